@@ -1,5 +1,6 @@
-//! The child processes of a run, one for each node. Dropping [`Children`] kills them through their handles and waits for
-//! them, whether the run finished, failed or panicked. No process is ever looked up by name.
+//! The child processes of a run, one for each node. Dropping [`Children`] kills them through their
+//! handles and waits for them, whether the run finished, failed or panicked. No process is ever
+//! looked up by name.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,8 +21,10 @@ pub struct Children(BTreeMap<u64, (Process, PathBuf)>);
 impl Children {
     /// Starts the process of `node`, appending its output to the file `log`.
     pub fn spawn(&mut self, node: u64, command: &mut Command, log: PathBuf) -> Result<(), Failure> {
-        log_to(command.stdin(Stdio::null()), &log).map_err(Failure::doing(format!("opening {}", log.display())))?;
-        let process = Process::spawn(command).map_err(Failure::doing(format!("starting {}", command.get_program().display())))?;
+        log_to(command.stdin(Stdio::null()), &log)
+            .map_err(Failure::doing(format!("opening {}", log.display())))?;
+        let process = Process::spawn(command)
+            .map_err(Failure::doing(format!("starting {}", command.get_program().display())))?;
         self.0.insert(node, (process, log));
         Ok(())
     }
@@ -47,15 +50,23 @@ impl Children {
 
     /// Sends a signal to one node.
     pub fn signal(&self, node: u64, signal: Signal) -> Result<(), Failure> {
-        self.process(node)?.signal(signal).map_err(Failure::doing(format!("sending {signal} to node {node}")))
+        self.process(node)?
+            .signal(signal)
+            .map_err(Failure::doing(format!("sending {signal} to node {node}")))
     }
 
     /// Returns an error if a child has exited unexpectedly.
     pub fn check(&mut self) -> Result<(), Failure> {
         for (node, (process, log)) in &mut self.0 {
-            if let Some(status) = process.child.try_wait().map_err(Failure::doing(format!("looking after node {node}")))? {
+            if let Some(status) = process
+                .child
+                .try_wait()
+                .map_err(Failure::doing(format!("looking after node {node}")))?
+            {
                 let tail = tail(log, LOG_LINES);
-                return Err(Failure::new(format!("node {node} ended by itself ({status}); its output ends with:\n{tail}")));
+                return Err(Failure::new(format!(
+                    "node {node} ended by itself ({status}); its output ends with:\n{tail}"
+                )));
             }
         }
         Ok(())

@@ -1,16 +1,19 @@
-//! `bench compare`: measures Kontiki and etcd alternately on one machine, and reports each figure with its target.
+//! `bench compare`: measures Kontiki and etcd alternately on one machine, and reports each figure
+//! with its target.
 //!
 //! ```text
 //!   round 1   Kontiki: start, write the keys, run the matrix, stop    │ etcd: the same │ Kontiki embedded: the same
 //!   round 2   Kontiki ...                                             │ etcd           │ ...
 //!     matrix, cell   the configurations to measure    store           a running cluster of either system
-//!     kill, idle     failover time and idle cost      report, targets the results and their targets
+//!     kill, idle     failover time and idle cost      report, targets the results and their
+//!                                                     targets
 //!     counters       fsyncs and messages
 //! ```
 //!
-//! Only one system runs at a time, and each round begins with empty disks. Ratios compare the two systems within one round,
-//! at most minutes apart, because the speed of a shared machine varies over time. ZooKeeper alone keeps its processes, which
-//! are idle between its turns, because a new JVM would need another warm-up.
+//! Only one system runs at a time, and each round begins with empty disks. Ratios compare the two
+//! systems within one round, at most minutes apart, because the speed of a shared machine varies
+//! over time. ZooKeeper alone keeps its processes, which are idle between its turns, because a new
+//! JVM would need another warm-up.
 
 mod cell;
 mod counters;
@@ -29,7 +32,9 @@ use tokio::time::{Instant, timeout};
 
 pub use cell::{Cell, Measurement, Row, Way};
 pub use idle::Idle;
-pub use matrix::{CONNECTIONS, Choices, of_manual, of_slow_disk, of_targets, once, quick, sustained};
+pub use matrix::{
+    CONNECTIONS, Choices, of_manual, of_slow_disk, of_targets, once, quick, sustained,
+};
 pub use report::{After, Report, Wait};
 
 use crate::disk::Device;
@@ -61,8 +66,8 @@ pub struct Plan {
     pub zookeeper: Option<ZooKeeper>,
     /// The path of the report in JSON.
     pub out: PathBuf,
-    /// The directory in which the run creates a temporary subdirectory for its data. Only that subdirectory is removed at the
-    /// end.
+    /// The directory in which the run creates a temporary subdirectory for its data. Only that
+    /// subdirectory is removed at the end.
     pub directory: PathBuf,
     /// The cells (benchmark configurations) that are measured in every round.
     pub cells: Vec<Cell>,
@@ -72,7 +77,8 @@ pub struct Plan {
     pub rounds: u32,
     /// The number of leaders killed per round and system. Kontiki's leader is also paused as often.
     pub kills: u32,
-    /// For each idle cluster to measure, its number of user partitions. Each cluster is measured once.
+    /// For each idle cluster to measure, its number of user partitions. Each cluster is measured
+    /// once.
     pub idle: Vec<u32>,
     /// The number of keys. `None` means 20,000, or fewer if values are large.
     pub keys: Option<u64>,
@@ -113,15 +119,17 @@ impl Block {
     }
 }
 
-/// Groups benchmark configurations by the cluster that they need. The groups are in measurement order, which alternates between
-/// Kontiki and etcd.
+/// Groups benchmark configurations by the cluster that they need. The groups are in measurement
+/// order, which alternates between Kontiki and etcd.
 fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
     for cell in cells {
         let home = cell.way.home();
         let partitions = cell.partitions;
         let value_bytes = cell.value_bytes;
-        let same = |block: &&mut Block| (block.home, block.partitions, block.value_bytes) == (home, partitions, value_bytes);
+        let same = |block: &&mut Block| {
+            (block.home, block.partitions, block.value_bytes) == (home, partitions, value_bytes)
+        };
         match blocks.iter_mut().find(same) {
             Some(block) => block.cells.push(cell),
             None => blocks.push(Block { home, partitions, value_bytes, cells: vec![cell] }),
@@ -131,14 +139,22 @@ fn blocks(cells: impl Iterator<Item = Cell>) -> Vec<Block> {
     blocks
 }
 
-/// Runs the comparison. A failure is reported, and the run continues. The report is written after each cluster, so an
-/// interrupted run keeps its results.
+/// Runs the comparison. A failure is reported, and the run continues. The report is written after
+/// each cluster, so an interrupted run keeps its results.
 pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure> {
     let started = Instant::now();
     let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory);
-    let directory = directory.map_err(Failure::doing(format!("making a directory in {}", plan.directory.display())))?;
+    let directory = directory
+        .map_err(Failure::doing(format!("making a directory in {}", plan.directory.display())))?;
     let report = Report::new(plan, Machine::look(directory.path(), &plan.server)?);
-    let mut run = Run { plan, progress, directory: directory.path(), started, report, zookeepers: BTreeMap::new() };
+    let mut run = Run {
+        plan,
+        progress,
+        directory: directory.path(),
+        started,
+        report,
+        zookeepers: BTreeMap::new(),
+    };
     run.save()?;
 
     for round in 1..=plan.rounds {
@@ -146,7 +162,11 @@ pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure
         let asked = plan.cells.iter().chain(once).filter(|cell| plan.has(cell.way));
         for block in blocks(asked.copied()) {
             let measured = run.block(&block, round).await;
-            run.report.note_failure(&format!("round {round}, {}", block.cells[0].answered_by()), measured, progress);
+            run.report.note_failure(
+                &format!("round {round}, {}", block.cells[0].answered_by()),
+                measured,
+                progress,
+            );
             run.save()?;
         }
     }
@@ -154,8 +174,11 @@ pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report, Failure
 
     for partitions in &plan.idle {
         progress(&format!("three idle nodes with {partitions} partitions"));
-        let directory = tempfile::tempdir_in(directory.path()).map_err(Failure::doing("making a directory for a cluster"))?;
-        let measured = idle::measure(plan, *partitions, directory.path()).await.map(|idle| run.report.idle.push(idle));
+        let directory = tempfile::tempdir_in(directory.path())
+            .map_err(Failure::doing("making a directory for a cluster"))?;
+        let measured = idle::measure(plan, *partitions, directory.path())
+            .await
+            .map(|idle| run.report.idle.push(idle));
         run.report.note_failure(&format!("idle with {partitions} partitions"), measured, progress);
         run.save()?;
     }
@@ -183,13 +206,25 @@ impl Run<'_> {
     async fn block(&mut self, block: &Block, round: u32) -> Result<(), Failure> {
         let mut store = self.store(block).await?;
         if let Some(ms) = store.first_put_ms {
-            self.report.waits.push(Wait { way: block.cells[0].way, partitions: block.partitions, after: After::Start, ms });
+            self.report.waits.push(Wait {
+                way: block.cells[0].way,
+                partitions: block.partitions,
+                after: After::Start,
+                ms,
+            });
         }
         // Sync now, or the kernel would write back the loaded keys during the first measurements.
-        tokio::task::spawn_blocking(nix::unistd::sync).await.map_err(Failure::doing("waiting for the disk"))?;
+        tokio::task::spawn_blocking(nix::unistd::sync)
+            .await
+            .map_err(Failure::doing("waiting for the disk"))?;
 
         for cell in &block.cells {
-            let what = format!("round {round} of {}: {}, {}", self.plan.rounds, cell.answered_by(), cell.question());
+            let what = format!(
+                "round {round} of {}: {}, {}",
+                self.plan.rounds,
+                cell.answered_by(),
+                cell.question()
+            );
             let window = self.plan.window * if cell.is_sustained { SUSTAINED_WINDOWS } else { 1 };
             let measured = self.turn(&mut store, cell, round, window).await.map(|measurement| {
                 (self.progress)(&format!("{what}: {}", measurement.line()));
@@ -198,7 +233,11 @@ impl Run<'_> {
             self.report.note_failure(&what, measured, self.progress);
         }
 
-        let result = if block.has_failover() { self.kills(&mut store, &block.cells[0]).await } else { Ok(()) };
+        let result = if block.has_failover() {
+            self.kills(&mut store, &block.cells[0]).await
+        } else {
+            Ok(())
+        };
         if block.home == Home::Zookeeper {
             self.zookeepers.insert(block.value_bytes, store);
         } else {
@@ -209,7 +248,9 @@ impl Run<'_> {
 
     /// Returns a cluster that is ready to be measured.
     async fn store(&mut self, block: &Block) -> Result<Store, Failure> {
-        let Some(zookeeper) = self.plan.zookeeper.as_ref().filter(|_| block.home == Home::Zookeeper) else {
+        let Some(zookeeper) =
+            self.plan.zookeeper.as_ref().filter(|_| block.home == Home::Zookeeper)
+        else {
             return Store::start(self.plan, block, self.directory).await;
         };
         if let Some(store) = self.zookeepers.remove(&block.value_bytes) {
@@ -221,14 +262,27 @@ impl Run<'_> {
         let steps = [64, 1, 64, 64, 1];
         for clients in steps {
             let cell = Cell { clients, rate: None, ..block.cells[0] };
-            let measurement = self.turn(&mut store, &cell, 0, zookeeper.warm_up / steps.len() as u32).await?;
-            (self.progress)(&format!("warm-up of ZooKeeper, {}: {}", cell.question(), measurement.line()));
+            let measurement =
+                self.turn(&mut store, &cell, 0, zookeeper.warm_up / steps.len() as u32).await?;
+            (self.progress)(&format!(
+                "warm-up of ZooKeeper, {}: {}",
+                cell.question(),
+                measurement.line()
+            ));
         }
         Ok(store)
     }
 
-    async fn turn(&self, store: &mut Store, cell: &Cell, round: u32, window: Duration) -> Result<Measurement, Failure> {
-        let connections = timeout(OVERDUE_MAX, store.connect(cell)).await.map_err(Failure::doing("connecting"))??;
+    async fn turn(
+        &self,
+        store: &mut Store,
+        cell: &Cell,
+        round: u32,
+        window: Duration,
+    ) -> Result<Measurement, Failure> {
+        let connections = timeout(OVERDUE_MAX, store.connect(cell))
+            .await
+            .map_err(Failure::doing("connecting"))??;
         let device = Device::under(self.directory);
         let load = Load {
             connections: &connections,
@@ -244,7 +298,8 @@ impl Run<'_> {
             seed: self.plan.seed.wrapping_add(u64::from(round)),
         };
 
-        // The counters are read while no call is in flight, so they match the number of completed calls.
+        // The counters are read while no call is in flight, so they match the number of completed
+        // calls.
         let before = store.counters().await;
         let tally = timeout(load.warm_up + window + OVERDUE_MAX, load.run()).await;
         let tally = tally.map_err(Failure::doing("waiting for the last calls"))??;
@@ -255,8 +310,16 @@ impl Run<'_> {
     async fn kills(&mut self, store: &mut Store, cell: &Cell) -> Result<(), Failure> {
         for _ in 0..self.plan.kills {
             let ms = store.kill_leader().await?;
-            (self.progress)(&format!("{}: no writes for {ms:.0} ms after SIGKILL of a leader", cell.answered_by()));
-            self.report.waits.push(Wait { way: cell.way, partitions: cell.partitions, after: After::Kill, ms });
+            (self.progress)(&format!(
+                "{}: no writes for {ms:.0} ms after SIGKILL of a leader",
+                cell.answered_by()
+            ));
+            self.report.waits.push(Wait {
+                way: cell.way,
+                partitions: cell.partitions,
+                after: After::Kill,
+                ms,
+            });
         }
 
         if cell.way.home() == Home::Etcd || cell.partitions > 1 {
@@ -264,8 +327,16 @@ impl Run<'_> {
         }
         for _ in 0..self.plan.kills {
             let ms = store.pause_leader().await?;
-            (self.progress)(&format!("{}: a put waited {ms:.0} ms after SIGSTOP of a leader", cell.answered_by()));
-            self.report.waits.push(Wait { way: cell.way, partitions: cell.partitions, after: After::Silence, ms });
+            (self.progress)(&format!(
+                "{}: a put waited {ms:.0} ms after SIGSTOP of a leader",
+                cell.answered_by()
+            ));
+            self.report.waits.push(Wait {
+                way: cell.way,
+                partitions: cell.partitions,
+                after: After::Silence,
+                ms,
+            });
         }
         Ok(())
     }
@@ -278,11 +349,19 @@ mod tests {
 
     #[test]
     fn each_cluster_is_started_once_in_a_round_and_theirs_lies_between_ours() {
-        let blocks = blocks(of_targets().into_iter().filter(|cell| !matches!(cell.way, Way::Baseline | Way::Zookeeper)));
+        let blocks = blocks(
+            of_targets()
+                .into_iter()
+                .filter(|cell| !matches!(cell.way, Way::Baseline | Way::Zookeeper)),
+        );
         let homes: Vec<Home> = blocks.iter().map(|block| block.home).collect();
         assert_eq!(homes[..4], [Home::Floor, Home::Servers, Home::Etcd, Home::Embedded]);
-        let others: Vec<_> = blocks[4..].iter().map(|block| (block.home, block.partitions)).collect();
-        assert_eq!(others, [(Home::Servers, 8), (Home::Servers, 64), (Home::Etcd, 1), (Home::Servers, 8)]);
+        let others: Vec<_> =
+            blocks[4..].iter().map(|block| (block.home, block.partitions)).collect();
+        assert_eq!(
+            others,
+            [(Home::Servers, 8), (Home::Servers, 64), (Home::Etcd, 1), (Home::Servers, 8)]
+        );
         let puts = blocks[2].cells.iter().filter(|cell| cell.operation == Operation::Put);
         assert_eq!(puts.count(), 5);
     }

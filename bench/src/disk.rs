@@ -1,5 +1,6 @@
-//! Describes the disk that holds the data: its file system, and the duration of one `fdatasync`. Write benchmarks are meaningless
-//! without these, because an fsync on an in-memory file system is free.
+//! Describes the disk that holds the data: its file system, and the duration of one `fdatasync`.
+//! Write benchmarks are meaningless without these, because an fsync on an in-memory file system is
+//! free.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -29,7 +30,8 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Measures the disk that holds a directory. This takes well under a second on any disk fit for a database.
+    /// Measures the disk that holds a directory. This takes well under a second on any disk fit for
+    /// a database.
     pub fn measure(directory: &Path) -> Result<Self, Failure> {
         let path = directory.join("fdatasync-probe");
         let doing = |what: &str| format!("{what} {}", path.display());
@@ -49,19 +51,26 @@ impl Disk {
         }
         std::fs::remove_file(&path).map_err(Failure::doing(doing("removing")))?;
         took_us.sort_unstable();
-        let at = |percent: usize| took_us.get(took_us.len() * percent / 100).copied().unwrap_or_default();
-        Ok(Self { file_system: file_system(directory), fdatasync_p50_us: at(50), fdatasync_p99_us: at(99) })
+        let at = |percent: usize| {
+            took_us.get(took_us.len() * percent / 100).copied().unwrap_or_default()
+        };
+        Ok(Self {
+            file_system: file_system(directory),
+            fdatasync_p50_us: at(50),
+            fdatasync_p99_us: at(99),
+        })
     }
 
-    /// Returns whether the file system is in memory, where an fsync is free and write benchmarks are meaningless.
+    /// Returns whether the file system is in memory, where an fsync is free and write benchmarks
+    /// are meaningless.
     pub fn is_memory(&self) -> bool {
         matches!(self.file_system.as_str(), "tmpfs" | "ramfs")
     }
 }
 
-/// The block device that holds a directory, used to count the bytes that all processes write to it. The per-process
-/// counters (`/proc/PID/io`) are unsuitable, because they charge a write of 300 bytes with its whole page cache folio of up
-/// to 2 MiB (seen with ext4 on Linux 6.18).
+/// The block device that holds a directory, used to count the bytes that all processes write to it.
+/// The per-process counters (`/proc/PID/io`) are unsuitable, because they charge a write of 300
+/// bytes with its whole page cache folio of up to 2 MiB (seen with ext4 on Linux 6.18).
 #[derive(Clone, Debug)]
 pub struct Device {
     /// Its statistics file, described in the kernel's `Documentation/block/stat.rst`.
@@ -72,7 +81,8 @@ pub struct Device {
 const SECTOR_BYTES: u64 = 512;
 
 impl Device {
-    /// Returns the device that holds a directory, or `None` if it is in memory, on a network or spread over several disks.
+    /// Returns the device that holds a directory, or `None` if it is in memory, on a network or
+    /// spread over several disks.
     pub fn under(directory: &Path) -> Option<Self> {
         let number = std::fs::metadata(directory).ok()?.dev();
         let device = number as nix::libc::dev_t;
@@ -98,8 +108,8 @@ fn file_system(directory: &Path) -> String {
     file_system_in(&mounts, &directory).unwrap_or("unknown").to_owned()
 }
 
-/// Returns the file system type of the longest mount point that contains `directory`. Among equal mount points, the last
-/// one hides the others.
+/// Returns the file system type of the longest mount point that contains `directory`. Among equal
+/// mount points, the last one hides the others.
 fn file_system_in<'m>(mounts: &'m str, directory: &Path) -> Option<&'m str> {
     let fields = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
@@ -115,7 +125,9 @@ mod tests {
 
     #[test]
     fn the_deepest_mount_point_decides() {
-        let mounts = "/dev/vda / ext4 rw 0 0\ntmpfs /tmp tmpfs rw 0 0\n/dev/vdb /tmp/x xfs rw 0 0\n";
+        let mounts = "/dev/vda / ext4 rw 0 0\n\
+                      tmpfs /tmp tmpfs rw 0 0\n\
+                      /dev/vdb /tmp/x xfs rw 0 0\n";
         assert_eq!(file_system_in(mounts, Path::new("/tmp/x/y")), Some("xfs"));
         assert_eq!(file_system_in(mounts, Path::new("/tmp/xy")), Some("tmpfs"));
         assert_eq!(file_system_in(mounts, Path::new("/home")), Some("ext4"));
@@ -124,7 +136,8 @@ mod tests {
 
     #[test]
     fn what_was_written_is_the_seventh_figure_in_sectors() {
-        let figures = "  856885    34662 90400834  1758885 12262856   230485 1122497016 12390139        0  2560728\n";
+        let figures = "  856885    34662 90400834  1758885 12262856   230485 1122497016 \
+                       12390139        0  2560728\n";
         assert_eq!(written(figures), Some(1_122_497_016 * 512));
         assert_eq!(written("1 2 3"), None);
         assert!(Device::under(Path::new("/proc")).is_none(), "no device");

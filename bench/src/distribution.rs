@@ -14,8 +14,8 @@ use crate::Failure;
 pub enum Distribution {
     /// Every key is equally likely
     Uniform,
-    /// Skewed: the nth most popular key is chosen n^0.99 times less often than the first; popular keys are spread over the key
-    /// space
+    /// Skewed: the nth most popular key is chosen n^0.99 times less often than the first; popular
+    /// keys are spread over the key space
     Zipfian,
 }
 
@@ -36,9 +36,10 @@ impl Chooser {
     pub fn new(distribution: Distribution, count: u64) -> Result<Self, Failure> {
         Ok(match distribution {
             Distribution::Uniform => Self::Uniform(count.max(1)),
-            Distribution::Zipfian => {
-                Self::Zipfian(Zipf::new(count as f64, THETA).map_err(Failure::doing(format!("choosing among {count} keys")))?)
-            }
+            Distribution::Zipfian => Self::Zipfian(
+                Zipf::new(count as f64, THETA)
+                    .map_err(Failure::doing(format!("choosing among {count} keys")))?,
+            ),
         })
     }
 
@@ -80,7 +81,10 @@ mod tests {
             let expected = draws as f64 * (rank as f64).powf(-0.99) / sum;
             let seen = counts[rank as usize - 1] as f64;
             // Allow the count to differ from its expected value by five standard deviations.
-            assert!((seen - expected).abs() < 5.0 * expected.sqrt(), "rank {rank}: {seen} times, {expected:.0} expected");
+            assert!(
+                (seen - expected).abs() < 5.0 * expected.sqrt(),
+                "rank {rank}: {seen} times, {expected:.0} expected"
+            );
         }
     }
 

@@ -19,7 +19,11 @@ const USER_PARTITION: PartitionId = PartitionId(2);
 pub async fn start_in_process(directory: &Path, members: &Members) -> Result<Vec<Node>, Error> {
     let start = |(id, addr): &(u64, String)| {
         let all = members.all().iter().map(|(id, addr)| (NodeId(*id), addr.clone()));
-        Node::builder(directory.join(id.to_string())).node_id(*id).listen(addr.as_str()).members(all).start()
+        Node::builder(directory.join(id.to_string()))
+            .node_id(*id)
+            .listen(addr.as_str())
+            .members(all)
+            .start()
     };
     let nodes = try_join_all(members.all().iter().map(start)).await?;
 
@@ -41,11 +45,18 @@ impl EmbeddedLeader {
         let members = cluster.members.clone();
         let name = cluster.name.clone();
         let data_dir = cluster.data_dir(EMBEDDED);
-        let others: Vec<u64> = members.all().iter().map(|(id, _)| *id).filter(|id| *id != EMBEDDED).collect();
+        let others: Vec<u64> =
+            members.all().iter().map(|(id, _)| *id).filter(|id| *id != EMBEDDED).collect();
         let servers = Servers::start(ClusterSettings { partitions: 1, ..cluster }, &others)?;
-        let addr = members.addr(EMBEDDED).ok_or_else(|| Failure::new("the embedded node is no member"))?;
+        let addr =
+            members.addr(EMBEDDED).ok_or_else(|| Failure::new("the embedded node is no member"))?;
         let all = members.all().iter().map(|(id, addr)| (NodeId(*id), addr.clone()));
-        let builder = Node::builder(data_dir).node_id(EMBEDDED).listen(addr).members(all).partitions(1).cluster_name(name);
+        let builder = Node::builder(data_dir)
+            .node_id(EMBEDDED)
+            .listen(addr)
+            .members(all)
+            .partitions(1)
+            .cluster_name(name);
         let node = builder.start().await.map_err(Failure::doing("starting an embedded node"))?;
         let mut started = Self { node, servers };
         match started.lead(members.all().len()).await {

@@ -1,12 +1,14 @@
-//! `bench everyday`: the calls that applications make, on keys, tables, locks and queues, beside the same work on PostgreSQL.
+//! `bench everyday`: the calls that applications make, on keys, tables, locks and queues, beside
+//! the same work on PostgreSQL.
 //!
 //! ```text
-//!   Kontiki      three nodes in this process, with callers at each, who use its embedded client or connect over gRPC
+//!   Kontiki      three nodes in this process, with callers at each, who use its embedded client or
+//!                connect over gRPC
 //!   PostgreSQL   pgbench over TCP, on a primary that waits for one of two standbys
 //! ```
 //!
-//! Each store has its usual set-up, not an equal one: PostgreSQL reads without a quorum, and leaves the cost of a delete to its
-//! vacuum. They take turns, and the other store idles meanwhile.
+//! Each store has its usual set-up, not an equal one: PostgreSQL reads without a quorum, and leaves
+//! the cost of a delete to its vacuum. They take turns, and the other store idles meanwhile.
 
 mod calls;
 mod jobs;
@@ -39,7 +41,12 @@ pub struct Plan {
     #[arg(long, value_delimiter = ',')]
     calls: Vec<Call>,
     /// Numbers of callers. PostgreSQL accepts 100 connections by default
-    #[arg(long, value_delimiter = ',', default_value = "3,64", value_parser = clap::value_parser!(u32).range(3..=96))]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "3,64",
+        value_parser = clap::value_parser!(u32).range(3..=96)
+    )]
     callers: Vec<u32>,
     /// Call the nodes over gRPC, and not through their embedded clients
     #[arg(long)]
@@ -48,7 +55,11 @@ pub struct Plan {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=32))]
     partitions: u64,
     /// The number of rows in the table
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(10_000..=100_000_000))]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u64).range(10_000..=100_000_000)
+    )]
     rows: u64,
     /// How many jobs Kontiki's queue completes before it is measured
     #[arg(long, default_value_t = 0, value_name = "JOBS")]
@@ -64,7 +75,11 @@ pub struct Plan {
 impl Plan {
     /// Returns the chosen calls, in an order in which none disturbs a later one.
     fn calls(&self) -> Vec<Call> {
-        Call::value_variants().iter().copied().filter(|call| self.calls.is_empty() || self.calls.contains(call)).collect()
+        Call::value_variants()
+            .iter()
+            .copied()
+            .filter(|call| self.calls.is_empty() || self.calls.contains(call))
+            .collect()
     }
 
     fn window(&self) -> Duration {
@@ -73,7 +88,12 @@ impl Plan {
 }
 
 /// Runs the benchmark, with its data below `directory`.
-pub async fn run(plan: &Plan, postgres: Option<&Postgres>, directory: &Path, say: &dyn Fn(&str)) -> Result<Vec<Figure>, Failure> {
+pub async fn run(
+    plan: &Plan,
+    postgres: Option<&Postgres>,
+    directory: &Path,
+    say: &dyn Fn(&str),
+) -> Result<Vec<Figure>, Failure> {
     let mut sql = None;
     match postgres {
         Some(postgres) => {
@@ -84,7 +104,8 @@ pub async fn run(plan: &Plan, postgres: Option<&Postgres>, directory: &Path, say
     }
 
     say("loading Kontiki");
-    let mut service = Service::start(directory, plan).await.map_err(Failure::doing("starting three nodes"))?;
+    let mut service =
+        Service::start(directory, plan).await.map_err(Failure::doing("starting three nodes"))?;
     let figures = measure(plan, &mut service, sql.as_ref(), say).await;
     service.stop().await;
     figures
@@ -98,7 +119,9 @@ async fn measure(
 ) -> Result<Vec<Figure>, Failure> {
     service.load().await.map_err(Failure::doing("loading Kontiki"))?;
     // Sync now, or the kernel would write back the loaded rows during the first turns.
-    tokio::task::spawn_blocking(nix::unistd::sync).await.map_err(Failure::doing("waiting for the disk"))?;
+    tokio::task::spawn_blocking(nix::unistd::sync)
+        .await
+        .map_err(Failure::doing("waiting for the disk"))?;
 
     let mut figures = Vec::new();
     for call in plan.calls() {
@@ -131,7 +154,8 @@ fn compare(call: Call, callers: u32, ours: &[f64], theirs: &[f64]) -> Vec<Figure
 
     let Spread { median, least, most } = Spread::of(ours);
     let note = format!("{least:.0} to {most:.0}");
-    let rate = Figure { experiment, name: name.clone(), value: median, unit, limit: Limit::None, note };
+    let rate =
+        Figure { experiment, name: name.clone(), value: median, unit, limit: Limit::None, note };
     if theirs.is_empty() {
         return vec![rate];
     }
@@ -139,6 +163,7 @@ fn compare(call: Call, callers: u32, ours: &[f64], theirs: &[f64]) -> Vec<Figure
     let ratios: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
     let Spread { median, least, most } = Spread::of(&ratios);
     let note = format!("{least:.2} to {most:.2}; PostgreSQL has {:.0}", Spread::of(theirs).median);
-    let limit = call.target().filter(|_| callers == TARGET_CALLERS).map_or(Limit::None, Limit::AtLeast);
+    let limit =
+        call.target().filter(|_| callers == TARGET_CALLERS).map_or(Limit::None, Limit::AtLeast);
     vec![rate, Figure { experiment, name, value: median, unit: "times PostgreSQL", limit, note }]
 }

@@ -3,7 +3,8 @@
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
-/// What a figure is compared with. A missed limit never fails the run, and is only shown in the table.
+/// What a figure is compared with. A missed limit never fails the run, and is only shown in the
+/// table.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Limit {
@@ -93,7 +94,14 @@ pub fn table(figures: &[Figure]) -> Table {
     for figure in figures {
         let shown = figure.shown();
         let limit = figure.limit_shown();
-        table.add_row([figure.experiment, &figure.name, &shown, &limit, figure.verdict(), &figure.note]);
+        table.add_row([
+            figure.experiment,
+            &figure.name,
+            &shown,
+            &limit,
+            figure.verdict(),
+            &figure.note,
+        ]);
     }
     if let Some(column) = table.column_mut(2) {
         column.set_cell_alignment(CellAlignment::Right);
@@ -123,7 +131,11 @@ impl Spread {
             even if even % 2 == 0 => f64::midpoint(sorted[middle - 1], sorted[middle]),
             _ => sorted[middle],
         };
-        Self { median, least: sorted.first().copied().unwrap_or_default(), most: sorted.last().copied().unwrap_or_default() }
+        Self {
+            median,
+            least: sorted.first().copied().unwrap_or_default(),
+            most: sorted.last().copied().unwrap_or_default(),
+        }
     }
 }
 
@@ -132,7 +144,14 @@ mod tests {
     use super::*;
 
     fn figure(value: f64, limit: Limit) -> Figure {
-        Figure { experiment: "x", name: "stop".into(), value, unit: "ms", limit, note: String::new() }
+        Figure {
+            experiment: "x",
+            name: "stop".into(),
+            value,
+            unit: "ms",
+            limit,
+            note: String::new(),
+        }
     }
 
     #[test]
@@ -141,7 +160,10 @@ mod tests {
         assert_eq!(figure(100.1, Limit::AtMost(100.0)).verdict(), "MISSED");
         assert_eq!(figure(0.79, Limit::AtLeast(0.8)).is_met(), Some(false));
         assert_eq!(figure(1.0, Limit::None).is_met(), None);
-        assert_eq!(figure(12.34, Limit::AtMost(100.0)).line(), "stop = 12.3 ms [at most 100 ms: met]");
+        assert_eq!(
+            figure(12.34, Limit::AtMost(100.0)).line(),
+            "stop = 12.3 ms [at most 100 ms: met]"
+        );
     }
 
     #[test]

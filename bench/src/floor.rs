@@ -1,6 +1,6 @@
-//! The floor is a baseline: a replicated put without Raft or a store, which shows what the machine and the gRPC library
-//! allow. Three processes each write to one preallocated file. The floor serves etcd's protocol, so callers need no
-//! additional client.
+//! The floor is a baseline: a replicated put without Raft or a store, which shows what the machine
+//! and the gRPC library allow. Three processes each write to one preallocated file. The floor
+//! serves etcd's protocol, so callers need no additional client.
 //!
 //! ```text
 //!   get   tonic ── a value from memory ── tonic
@@ -8,8 +8,8 @@
 //!                                    └── two followers, TCP ── file, fdatasync ── the first that answers
 //! ```
 //!
-//! **Invariant:** the floor does nothing clever. It stores nothing that could be read back, so no real store can be as
-//! fast, although a good one comes close.
+//! **Invariant:** the floor does nothing clever. It stores nothing that could be read back, so no
+//! real store can be as fast, although a good one comes close.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -30,8 +30,8 @@ use crate::connection::etcd_v3::{KeyValue, PutRequest, PutResponse, RangeRequest
 
 /// The size of the file. Writing wraps around when it is full.
 const FILE_BYTES: usize = 64 * 1024 * 1024;
-/// The maximum number of puts in a frame, which is a batch that is written and synced at once. With values of at most 256 KiB, a
-/// frame fits into the file.
+/// The maximum number of puts in a frame, which is a batch that is written and synced at once. With
+/// values of at most 256 KiB, a frame fits into the file.
 const FRAME_PUTS_MAX: usize = 200;
 /// The maximum number of queued puts.
 const WAITING_MAX: usize = 4096;
@@ -65,10 +65,13 @@ impl Log {
 /// Runs a follower, which writes and acknowledges the leader's frames until the leader disconnects.
 pub fn follow(listen: &str, log: &Path) -> Result<(), Failure> {
     let mut log = Log::create(log).map_err(Failure::doing("making the file"))?;
-    let listener = TcpListener::bind(listen).map_err(Failure::doing(format!("listening on {listen}")))?;
+    let listener =
+        TcpListener::bind(listen).map_err(Failure::doing(format!("listening on {listen}")))?;
     let (leader, _) = listener.accept().map_err(Failure::doing("waiting for the leader"))?;
     match write_frames(leader, &mut log) {
-        Err(error) if error.kind() != ErrorKind::UnexpectedEof => Err(Failure::doing("following")(error)),
+        Err(error) if error.kind() != ErrorKind::UnexpectedEof => {
+            Err(Failure::doing("following")(error))
+        }
         _ => Ok(()),
     }
 }
@@ -99,14 +102,20 @@ struct Leader {
 }
 
 /// Serves etcd's `KV` service at `listen`. Every read returns a value of `value_bytes`.
-pub async fn lead(listen: &str, followers: &[String], log: &Path, value_bytes: usize) -> Result<(), Failure> {
+pub async fn lead(
+    listen: &str,
+    followers: &[String],
+    log: &Path,
+    value_bytes: usize,
+) -> Result<(), Failure> {
     let addr = listen.parse().map_err(Failure::doing(format!("reading the address {listen}")))?;
     let log = Log::create(log).map_err(Failure::doing("making the file"))?;
     let (puts, waiting) = mpsc::channel(WAITING_MAX);
     let (written, acknowledged) = acknowledged::channel();
     let mut streams = Vec::new();
     for follower in followers {
-        let stream = connect(follower).map_err(Failure::doing(format!("connecting to the follower {follower}")))?;
+        let stream = connect(follower)
+            .map_err(Failure::doing(format!("connecting to the follower {follower}")))?;
         let written = written.clone();
         let answers = stream.try_clone().map_err(Failure::doing("sharing a connection"))?;
         std::thread::spawn(move || hear(answers, &written));
@@ -120,7 +129,12 @@ pub async fn lead(listen: &str, followers: &[String], log: &Path, value_bytes: u
         }
     });
     let service = KvServer::new(Leader { puts, value: Bytes::from(vec![7; value_bytes]) });
-    Server::builder().tcp_nodelay(true).add_service(service).serve(addr).await.map_err(Failure::doing("serving"))
+    Server::builder()
+        .tcp_nodelay(true)
+        .add_service(service)
+        .serve(addr)
+        .await
+        .map_err(Failure::doing("serving"))
 }
 
 fn connect(follower: &str) -> std::io::Result<TcpStream> {
@@ -137,7 +151,9 @@ fn connect(follower: &str) -> std::io::Result<TcpStream> {
 /// Reads a follower's acknowledgements, which are frame numbers, and forwards them to `written`.
 fn hear(mut follower: TcpStream, written: &acknowledged::Sender<u64>) {
     let mut number = [0; 8];
-    while follower.read_exact(&mut number).is_ok() && written.send(u64::from_le_bytes(number)).is_ok() {}
+    while follower.read_exact(&mut number).is_ok()
+        && written.send(u64::from_le_bytes(number)).is_ok()
+    {}
 }
 
 fn commit(
@@ -165,7 +181,8 @@ fn commit(
 
         log.append(&frame)?;
 
-        // One follower's acknowledgement makes a quorum. Skip the other follower's acknowledgements of older frames.
+        // One follower's acknowledgement makes a quorum. Skip the other follower's acknowledgements
+        // of older frames.
         while written.recv().map_err(std::io::Error::other)? < number {}
         for put in puts.drain(..) {
             // A caller that has given up needs no answer.
@@ -178,7 +195,10 @@ fn commit(
 
 #[tonic::async_trait]
 impl Kv for Leader {
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+    async fn range(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<RangeResponse>, Status> {
         let RangeRequest { key, limit, .. } = request.into_inner();
         let rows = usize::try_from(limit).unwrap_or_default().max(1);
         let kvs = vec![KeyValue { key, value: self.value.clone(), ..Default::default() }; rows];
@@ -222,14 +242,20 @@ mod tests {
                 Err(_) => tokio::task::yield_now().await,
             }
         };
-        connection.put(Bytes::from("k"), Bytes::from("a value that is looked for")).await.expect("acknowledged");
+        connection
+            .put(Bytes::from("k"), Bytes::from("a value that is looked for"))
+            .await
+            .expect("acknowledged");
 
         let holds = |node: u64| {
             let text = std::fs::read(path(node)).expect("its file");
             text.windows(26).take(100).any(|window| window == b"a value that is looked for")
         };
         assert!(holds(1) && (holds(2) || holds(3)));
-        assert_eq!(connection.get(Bytes::from("k")).await.expect("answered").expect("there").len(), 5);
+        assert_eq!(
+            connection.get(Bytes::from("k")).await.expect("answered").expect("there").len(),
+            5
+        );
         serving.abort();
     }
 }

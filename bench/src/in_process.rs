@@ -1,5 +1,5 @@
-//! Compares one embedded node with the stores that a service would otherwise embed. All of them run in this process, have the same
-//! cache size, and sync every write.
+//! Compares one embedded node with the stores that a service would otherwise embed. All of them run
+//! in this process, have the same cache size, and sync every write.
 //!
 //! ```text
 //!   small stores   load ── reopen ── reads, in turns ── puts, in turns
@@ -31,7 +31,8 @@ use crate::usage::Usage;
 
 /// The rows of a small store, which fit into every cache.
 const SMALL_ROWS: u32 = 10_000;
-/// A node caches a row only after several reads, so a warm-up reads each row of a small store about this often.
+/// A node caches a row only after several reads, so a warm-up reads each row of a small store about
+/// this often.
 const WARM_UP_BURSTS: u32 = 30;
 /// Compactions count as finished when this process uses less processor time than this in a second.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
@@ -40,8 +41,10 @@ const IDLE_WITHIN: Duration = Duration::from_secs(300);
 
 const CACHED_GET: Case = Case::new("cached get", Call::Get, 1, 10_000);
 const TWO_THREADS: Case = Case::new("cached get, two threads", Call::Get, 2, 10_000);
-const LIMITED_SCAN: Case = Case::new("ten rows by prefix, with a limit", Call::Scan { is_limited: true }, 1, 2000);
-const SCAN: Case = Case::new("ten rows by prefix, without a limit", Call::Scan { is_limited: false }, 1, 2000);
+const LIMITED_SCAN: Case =
+    Case::new("ten rows by prefix, with a limit", Call::Scan { is_limited: true }, 1, 2000);
+const SCAN: Case =
+    Case::new("ten rows by prefix, without a limit", Call::Scan { is_limited: false }, 1, 2000);
 const FIND: Case = Case::new("ten rows by an index", Call::Find, 1, 1000);
 const LONE_PUT: Case = Case::new("put, one caller", Call::Put, 1, 50);
 const PUTS: Case = Case::new("put, 64 callers", Call::Put, 64, 20);
@@ -68,7 +71,11 @@ pub struct Plan {
 }
 
 /// Runs the benchmark, with its data below `directory`.
-pub async fn run(plan: &Plan, directory: &Path, say: &dyn Fn(&str)) -> Result<Vec<Figure>, Failure> {
+pub async fn run(
+    plan: &Plan,
+    directory: &Path,
+    say: &dyn Fn(&str),
+) -> Result<Vec<Figure>, Failure> {
     if !cfg!(feature = "peers") {
         say("this build has no SQLite, redb or fjall; `make bench ARGS=embedded` adds them");
     }
@@ -97,7 +104,8 @@ impl Run<'_> {
             stores.push(store.close().await.open().await?);
         }
 
-        // The puts come last, because they would move the rows out of the stores' files and into their memtables.
+        // The puts come last, because they would move the rows out of the stores' files and into
+        // their memtables.
         self.in_turns(&[CACHED_GET, TWO_THREADS, LIMITED_SCAN, SCAN, FIND], &stores).await?;
         self.in_turns(&[LONE_PUT, PUTS], &stores).await?;
         close_all(stores).await;
@@ -112,7 +120,12 @@ impl Run<'_> {
             let mut store = Store::create(kind, directory, rows).await?;
             let start = Instant::now();
             store.load().await?;
-            self.results.add(LOAD, kind, "us", start.elapsed().as_secs_f64() * 1e6 / f64::from(rows));
+            self.results.add(
+                LOAD,
+                kind,
+                "us",
+                start.elapsed().as_secs_f64() * 1e6 / f64::from(rows),
+            );
 
             for _ in 0..self.plan.rounds {
                 let closed = store.close().await;
@@ -134,18 +147,25 @@ impl Run<'_> {
 
     /// Measures each case on each store in every round, after the caches have been filled.
     async fn in_turns(&mut self, cases: &[Case], stores: &[Store]) -> Outcome<()> {
-        let turns =
-            || cases.iter().flat_map(|case| stores.iter().filter(|store| case.suits(store.kind)).map(move |store| (case, store)));
+        let turns = || {
+            cases.iter().flat_map(|case| {
+                stores.iter().filter(|store| case.suits(store.kind)).map(move |store| (case, store))
+            })
+        };
         let window = Duration::from_millis(self.plan.window);
 
-        for (case, store) in turns().filter(|(case, _)| case.call != Call::Put && case.callers == 1) {
+        for (case, store) in turns().filter(|(case, _)| case.call != Call::Put && case.callers == 1)
+        {
             case.warm_up(store, WARM_UP_BURSTS).await.map_err(Failure::doing(store.kind.name()))?;
         }
 
         for round in 1..=self.plan.rounds {
             (self.say)(&format!("round {round}, from \"{}\" on", cases[0].name));
             for (case, store) in turns() {
-                let took = case.measure(store, window, round).await.map_err(Failure::doing(store.kind.name()))?;
+                let took = case
+                    .measure(store, window, round)
+                    .await
+                    .map_err(Failure::doing(store.kind.name()))?;
                 self.results.add(case.name, store.kind, "us", took);
             }
         }
@@ -187,7 +207,10 @@ mod tests {
             store.load_teams().await.expect("loaded");
             let store = store.close().await.open().await.expect("opened");
 
-            for case in [CACHED_GET, LIMITED_SCAN, SCAN, FIND, LONE_PUT].into_iter().filter(|case| case.suits(kind)) {
+            for case in [CACHED_GET, LIMITED_SCAN, SCAN, FIND, LONE_PUT]
+                .into_iter()
+                .filter(|case| case.suits(kind))
+            {
                 Case { burst: 1, ..case }.warm_up(&store, 3).await.expect(case.name);
             }
 

@@ -12,24 +12,32 @@ use bytes::Bytes;
 pub struct Keyspace {
     loaded: u64,
     value_bytes: usize,
-    /// The loaded keys in key order, for scans. The first scan builds this list, because millions of keys take gigabytes.
+    /// The loaded keys in key order, for scans. The first scan builds this list, because millions
+    /// of keys take gigabytes.
     ordered: OnceLock<Vec<Bytes>>,
     taken: AtomicU64,
     written: Mutex<Written>,
 }
 
-/// The numbers of the keys that have been written: all numbers less than `below`, and those in `above`.
+/// The numbers of the keys that have been written: all numbers less than `below`, and those in
+/// `above`.
 struct Written {
     below: u64,
     above: BTreeSet<u64>,
 }
 
 impl Keyspace {
-    /// Creates a keyspace that starts with `loaded` keys, each with a value of `value_bytes` bytes. The caller must write these
-    /// keys to the store.
+    /// Creates a keyspace that starts with `loaded` keys, each with a value of `value_bytes` bytes.
+    /// The caller must write these keys to the store.
     pub fn new(loaded: u64, value_bytes: usize) -> Self {
         let written = Mutex::new(Written { below: loaded, above: BTreeSet::new() });
-        Self { loaded, value_bytes, ordered: OnceLock::new(), taken: AtomicU64::new(loaded), written }
+        Self {
+            loaded,
+            value_bytes,
+            ordered: OnceLock::new(),
+            taken: AtomicU64::new(loaded),
+            written,
+        }
     }
 
     /// Returns the number of keys that exist from the start.
@@ -42,8 +50,8 @@ impl Keyspace {
         self.value_bytes
     }
 
-    /// Returns the start and end key of a range that holds `rows` loaded keys. `rows` must be less than the number of loaded
-    /// keys.
+    /// Returns the start and end key of a range that holds `rows` loaded keys. `rows` must be less
+    /// than the number of loaded keys.
     pub fn range(&self, chosen: u64, rows: usize) -> (Bytes, Bytes) {
         // Hash the choice, so that popular ranges are spread over the key space like popular keys.
         let ordered = self.ordered();
@@ -92,7 +100,10 @@ mod tests {
         let first_bytes: BTreeSet<u8> = starts.iter().map(|start| start[0]).collect();
         assert_eq!(first_bytes.len(), starts.len(), "{first_bytes:?}");
         let (from, end) = keyspace.range(7, 100);
-        assert_eq!(keyspace.ordered().iter().filter(|key| **key >= from && **key < end).count(), 100);
+        assert_eq!(
+            keyspace.ordered().iter().filter(|key| **key >= from && **key < end).count(),
+            100
+        );
     }
 
     #[test]

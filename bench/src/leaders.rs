@@ -1,5 +1,5 @@
-//! Finds the leaders of the user partitions after a cluster has started, and waits until they are placed as a run needs
-//! them.
+//! Finds the leaders of the user partitions after a cluster has started, and waits until they are
+//! placed as a run needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -34,9 +34,12 @@ pub fn node_count(leaders: &[u64]) -> usize {
     leaders.iter().collect::<BTreeSet<_>>().len()
 }
 
-/// Waits until the leaders of an idle cluster are where its program puts them, and returns them. Versions without the option
-/// `--spread-leaders` always spread them.
-pub async fn wait_until_placed(client: &Client, cluster: &ClusterSettings) -> Result<Vec<u64>, Failure> {
+/// Waits until the leaders of an idle cluster are where its program puts them, and returns them.
+/// Versions without the option `--spread-leaders` always spread them.
+pub async fn wait_until_placed(
+    client: &Client,
+    cluster: &ClusterSettings,
+) -> Result<Vec<u64>, Failure> {
     let help = Command::new(&cluster.binary).args(["server", "--help"]).output();
     let help = help.map_err(Failure::doing(format!("starting {}", cluster.binary.display())))?;
     if String::from_utf8_lossy(&help.stdout).contains("--spread-leaders") {
@@ -44,8 +47,13 @@ pub async fn wait_until_placed(client: &Client, cluster: &ClusterSettings) -> Re
     }
 
     let is_even = |leaders: &[u64]| {
-        let counts = cluster.members.all().iter().map(|(node, _)| leaders.iter().filter(|leader| *leader == node).count());
-        // The system partition counts towards the balance too, so one node may lead two fewer user partitions than another.
+        let counts = cluster
+            .members
+            .all()
+            .iter()
+            .map(|(node, _)| leaders.iter().filter(|leader| *leader == node).count());
+        // The system partition counts towards the balance too, so one node may lead two fewer user
+        // partitions than another.
         counts.clone().max().unwrap_or(0) - counts.min().unwrap_or(0) <= 2
     };
     wait_until(client, is_even).await
@@ -56,7 +64,10 @@ pub async fn wait_until_gathered(client: &Client) -> Result<Vec<u64>, Failure> {
     wait_until(client, |leaders| node_count(leaders) == 1).await
 }
 
-async fn wait_until(client: &Client, is_placed: impl Fn(&[u64]) -> bool) -> Result<Vec<u64>, Failure> {
+async fn wait_until(
+    client: &Client,
+    is_placed: impl Fn(&[u64]) -> bool,
+) -> Result<Vec<u64>, Failure> {
     let start = Instant::now();
     loop {
         let leaders = of_user_partitions(client).await?;
@@ -75,7 +86,9 @@ pub async fn lead(client: &Client, node: u64, partition: PartitionId) -> Result<
             return Ok(());
         }
         if start.elapsed() > PLACED_WITHIN {
-            return Err(Failure::new(format!("node {node} did not become leader of {partition} within {PLACED_WITHIN:?}")));
+            return Err(Failure::new(format!(
+                "node {node} did not become leader of {partition} within {PLACED_WITHIN:?}"
+            )));
         }
         // The transfer is refused until the node has caught up, so retry.
         let _ = client.transfer_leader(partition, NodeId(node)).await;

@@ -1,4 +1,5 @@
-//! Measures Kontiki from outside, with real server processes, sockets and disks, and only through the public API.
+//! Measures Kontiki from outside, with real server processes, sockets and disks, and only through
+//! the public API.
 //!
 //! ```text
 //!   compare      three servers against etcd, ZooKeeper or another build, alternately; with targets
@@ -21,13 +22,16 @@
 //!     └── figure                         a figure and its limit
 //! ```
 //!
-//! **Invariant:** no figure is asserted, because people learn to ignore a benchmark that fails on a busy machine.
+//! **Invariant:** no figure is asserted, because people learn to ignore a benchmark that fails on a
+//! busy machine.
 //!
-//! **Invariant:** every wait has a time limit, and every child is killed through its own handle, however the run ends.
+//! **Invariant:** every wait has a time limit, and every child is killed through its own handle,
+//! however the run ends.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "a program that starts servers, reads /proc and measures the machine; no library code lives here"
+    reason = "a program that starts servers, reads /proc and measures the machine; no library code \
+              lives here"
 )]
 
 pub mod children;

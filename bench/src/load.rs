@@ -1,8 +1,10 @@
 //! The load generator: runs concurrent callers against a store and times their calls.
 //!
 //! ```text
-//!   closed loop   each caller has one request in flight, and sends the next when it gets a response
-//!   open loop     requests begin at a fixed rate; latency counts from the time at which each was due (schedule.rs)
+//!   closed loop   each caller has one request in flight, and sends the next when it gets a
+//!                 response
+//!   open loop     requests begin at a fixed rate; latency counts from the time at which each was
+//!                 due (schedule.rs)
 //!
 //!      warm-up      |            window             |
 //!   ────────────────┼───────────────────────────────┼──────>
@@ -68,8 +70,8 @@ pub struct Tally {
     pub errors: u64,
     /// The first failure.
     pub first_error: Option<String>,
-    /// The number of open-loop requests that were never sent because no caller was free. Their waiting time counts as their
-    /// latency.
+    /// The number of open-loop requests that were never sent because no caller was free. Their
+    /// waiting time counts as their latency.
     pub unsent: u64,
     /// Latency in ns.
     pub latency: Histogram<u64>,
@@ -89,16 +91,19 @@ pub struct Tally {
 
 /// The highest latency that histograms resolve. The client gives up earlier.
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
-/// The histograms' precision in significant digits. A precision of 1% keeps them small enough for every caller to have its own
-/// histogram.
+/// The histograms' precision in significant digits. A precision of 1% keeps them small enough for
+/// every caller to have its own histogram.
 const DIGITS: u8 = 2;
-/// The pause after an error. Without it, a caller that is rejected immediately would saturate the CPU.
+/// The pause after an error. Without it, a caller that is rejected immediately would saturate the
+/// CPU.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long an overloaded open loop keeps sending its backlog after the measurement window has ended.
+/// How long an overloaded open loop keeps sending its backlog after the measurement window has
+/// ended.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_NS_MAX, DIGITS).expect("invariant: the bounds are in order")
+    Histogram::new_with_bounds(1, LATENCY_NS_MAX, DIGITS)
+        .expect("invariant: the bounds are in order")
 }
 
 impl Load<'_> {
@@ -116,12 +121,19 @@ impl Load<'_> {
         self.run_with(caller).await
     }
 
-    /// Like `run`, but each caller runs custom work instead of `self.operation`. `work` creates that work from the caller's
-    /// index.
-    pub(crate) async fn run_with<W: Work + 'static>(&self, work: impl Fn(usize) -> W) -> Result<Tally, Failure> {
+    /// Like `run`, but each caller runs custom work instead of `self.operation`. `work` creates
+    /// that work from the caller's index.
+    pub(crate) async fn run_with<W: Work + 'static>(
+        &self,
+        work: impl Fn(usize) -> W,
+    ) -> Result<Tally, Failure> {
         let begins = Instant::now();
-        let times = Times { opens: begins + self.warm_up, closes: begins + self.warm_up + self.window };
-        let schedule = self.rate.map(|rate| Schedule::start(begins, times.closes, rate, self.callers)).transpose()?;
+        let times =
+            Times { opens: begins + self.warm_up, closes: begins + self.warm_up + self.window };
+        let schedule = self
+            .rate
+            .map(|rate| Schedule::start(begins, times.closes, rate, self.callers))
+            .transpose()?;
         let answered = Arc::new(Answered::since(times.opens));
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
@@ -130,7 +142,8 @@ impl Load<'_> {
 
         let own = [std::process::id()];
         let written = || self.device.and_then(Device::written_bytes);
-        let each_server = || self.servers.iter().map(|pid| Usage::of(&[*pid])).collect::<Result<Vec<_>, _>>();
+        let each_server =
+            || self.servers.iter().map(|pid| Usage::of(&[*pid])).collect::<Result<Vec<_>, _>>();
 
         sleep_until(times.opens).await;
         let servers_before = each_server()?;
@@ -138,7 +151,11 @@ impl Load<'_> {
         let written_before = written();
 
         sleep_until(times.closes).await;
-        let servers: Vec<_> = each_server()?.into_iter().zip(servers_before).map(|(after, before)| after.since(before)).collect();
+        let servers: Vec<_> = each_server()?
+            .into_iter()
+            .zip(servers_before)
+            .map(|(after, before)| after.since(before))
+            .collect();
         let own_after = Usage::of(&own)?;
         let written_after = written();
 
@@ -201,7 +218,15 @@ struct Part {
 
 impl Part {
     fn new() -> Self {
-        Self { operations: 0, completed: 0, payload_bytes: 0, errors: 0, first_error: None, unsent: 0, latency: histogram() }
+        Self {
+            operations: 0,
+            completed: 0,
+            payload_bytes: 0,
+            errors: 0,
+            first_error: None,
+            unsent: 0,
+            latency: histogram(),
+        }
     }
 
     fn add(&mut self, other: Self) {
@@ -217,7 +242,8 @@ impl Part {
     /// Records the latency of a request that was scheduled for `due` and has just completed.
     fn note_latency(&mut self, due: Instant, times: Times) {
         if (times.opens..times.closes).contains(&due) {
-            self.latency.saturating_record(u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX));
+            self.latency
+                .saturating_record(u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX));
         }
     }
 }
@@ -228,7 +254,12 @@ pub(crate) trait Work: Send {
     fn next(&mut self) -> impl Future<Output = Result<u64, String>> + Send;
 }
 
-async fn call(mut work: impl Work, schedule: Option<Arc<Schedule>>, times: Times, answered: Arc<Answered>) -> Part {
+async fn call(
+    mut work: impl Work,
+    schedule: Option<Arc<Schedule>>,
+    times: Times,
+    answered: Arc<Answered>,
+) -> Part {
     let mut part = Part::new();
     loop {
         let due = match &schedule {
@@ -302,12 +333,15 @@ impl Work for Caller {
 }
 
 impl Caller {
-    /// Reads a key. A missing value or one of the wrong size is an error, because a fast wrong answer must not count.
+    /// Reads a key. A missing value or one of the wrong size is an error, because a fast wrong
+    /// answer must not count.
     async fn read(&mut self, n: u64) -> Result<u64, String> {
         let expected = self.keyspace.value_bytes();
         match self.connection.get(workload::key(n)).await? {
             Some(value) if value.len() == expected => Ok(0),
-            Some(value) => Err(format!("key {n} has a value of {} bytes, not {expected}", value.len())),
+            Some(value) => {
+                Err(format!("key {n} has a value of {} bytes, not {expected}", value.len()))
+            }
             None => Err(format!("key {n} is absent")),
         }
     }
@@ -321,7 +355,11 @@ impl Caller {
     async fn scan(&mut self, chosen: u64, rows: u32) -> Result<u64, String> {
         let expected = (rows as usize, rows as usize * self.keyspace.value_bytes());
         let found = self.connection.scan(self.keyspace.range(chosen, rows as usize), rows).await?;
-        if found == expected { Ok(0) } else { Err(format!("a scan found (rows, bytes) {found:?}, not {expected:?}")) }
+        if found == expected {
+            Ok(0)
+        } else {
+            Err(format!("a scan found (rows, bytes) {found:?}, not {expected:?}"))
+        }
     }
 }
 
@@ -329,7 +367,11 @@ impl Caller {
 const LOADERS: usize = 256;
 
 /// Writes all keys of a new keyspace.
-pub async fn fill(connections: &[Connection], keyspace: &Keyspace, seed: u64) -> Result<(), Failure> {
+pub async fn fill(
+    connections: &[Connection],
+    keyspace: &Keyspace,
+    seed: u64,
+) -> Result<(), Failure> {
     let pool = Source::pool(seed);
     let count = keyspace.loaded();
     let bytes = keyspace.value_bytes();

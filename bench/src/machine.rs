@@ -1,4 +1,5 @@
-//! The conditions under which a benchmark ran: build, CPUs, other load and disk. Each report begins with them.
+//! The conditions under which a benchmark ran: build, CPUs, other load and disk. Each report begins
+//! with them.
 
 use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
@@ -17,25 +18,30 @@ use crate::{Failure, usage};
 const LOAD_AVERAGE_QUIET: f64 = 0.5;
 
 /// The text of `Machine::fsync`. Durability is not configurable, so it is always the same.
-const FSYNC: &str = "every write is fdatasynced in the raft log of a majority before it is acknowledged; one fdatasync serves all \
-writes and groups that wait on a node; log segments have 64 MiB, written with zeros ahead; RocksDB's own log is off";
+const FSYNC: &str = "every write is fdatasynced in the raft log of a majority before it is \
+                     acknowledged; one fdatasync serves all writes and groups that wait on a node; \
+                     log segments have 64 MiB, written with zeros ahead; RocksDB's own log is off";
 
 /// The machine and the build at the start of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Machine {
     /// Kontiki's version.
     pub version: &'static str,
-    /// The commit checked out in the working directory, and its date. `None` outside a git repository.
+    /// The commit checked out in the working directory, and its date. `None` outside a git
+    /// repository.
     pub commit: Option<String>,
-    /// How this program was built: `release` or `dev`. The servers come from the same build unless `--server` says otherwise.
+    /// How this program was built: `release` or `dev`. The servers come from the same build unless
+    /// `--server` says otherwise.
     pub profile: &'static str,
     /// The server binary.
     pub server: String,
     /// The processor model, or `unknown` if the kernel does not report it.
     pub processor: String,
-    /// The number of processors available to this process. The load generator and the servers share them.
+    /// The number of processors available to this process. The load generator and the servers share
+    /// them.
     pub processors: usize,
-    /// The one-minute load average at the start. Other load on the machine makes the results worse than they should be.
+    /// The one-minute load average at the start. Other load on the machine makes the results worse
+    /// than they should be.
     pub load_average: Option<f64>,
     /// The disk that holds the data.
     pub disk: Disk,
@@ -61,7 +67,8 @@ impl Machine {
             load_average: usage::load_average(),
             disk: Disk::measure(directory)?,
             sync_delay_ms: crate::slow_sync::delay_ms(),
-            loopback_p50_us: loopback_p50_us().map_err(Failure::doing("measuring a round trip over loopback"))?,
+            loopback_p50_us: loopback_p50_us()
+                .map_err(Failure::doing("measuring a round trip over loopback"))?,
             fsync: FSYNC,
         })
     }
@@ -74,7 +81,8 @@ impl Machine {
         let disk = &self.disk;
         let commit = self.commit.as_deref().unwrap_or("unknown");
         let mut out = format!(
-            "Kontiki {version}, commit {commit}, {profile} build; {processors} processors ({}) shared by all servers and the load\n",
+            "Kontiki {version}, commit {commit}, {profile} build; {processors} processors ({}) \
+             shared by all servers and the load\n",
             self.processor
         );
         let p50 = disk.fdatasync_p50_us;
@@ -83,7 +91,8 @@ impl Machine {
         let trip = self.loopback_p50_us;
         let _ = writeln!(
             out,
-            "data on {system}: 4 KiB write + fdatasync p50 {p50} us, p99 {p99} us; loopback round trip {trip:.0} us"
+            "data on {system}: 4 KiB write + fdatasync p50 {p50} us, p99 {p99} us; loopback round \
+             trip {trip:.0} us"
         );
         for warning in self.warnings() {
             let _ = writeln!(out, "WARNING: {warning}");
@@ -95,12 +104,19 @@ impl Machine {
     /// Returns a warning for each condition that distorts the results.
     pub fn warnings(&self) -> Vec<String> {
         let busy = self.load_average.filter(|load| *load > LOAD_AVERAGE_QUIET).map(|load| {
-            format!("the load average was {load:.1} at the start: other programs ran beside, and the figures are worse than they should be")
+            format!(
+                "the load average was {load:.1} at the start: other programs ran beside, and the \
+                 figures are worse than they should be"
+            )
         });
         let memory = self.disk.is_memory().then(|| {
-            "the data lies in memory, where fdatasync is free: the figures of writes mean nothing. Use --dir.".to_owned()
+            "the data lies in memory, where fdatasync is free: the figures of writes mean nothing. \
+             Use --dir."
+                .to_owned()
         });
-        let slow = self.sync_delay_ms.map(|ms| format!("every sync of every system is delayed by {ms} ms (--slow-sync)"));
+        let slow = self
+            .sync_delay_ms
+            .map(|ms| format!("every sync of every system is delayed by {ms} ms (--slow-sync)"));
         busy.into_iter().chain(memory).chain(slow).collect()
     }
 
@@ -157,7 +173,10 @@ fn loopback_p50_us() -> std::io::Result<f64> {
 }
 
 fn model(cpuinfo: &str) -> Option<&str> {
-    cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(':')).map(|(_, name)| name.trim())
+    cpuinfo
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(':'))
+        .map(|(_, name)| name.trim())
 }
 
 #[cfg(test)]
@@ -167,9 +186,17 @@ mod tests {
     #[test]
     fn the_text_warns_where_figures_mean_little() {
         let text = Machine::bad().text();
-        for expected in ["commit abcdef0 of 2026-01-31", "data lies in memory", "load average was 3.0", "a processor"] {
+        for expected in [
+            "commit abcdef0 of 2026-01-31",
+            "data lies in memory",
+            "load average was 3.0",
+            "a processor",
+        ] {
             assert!(text.contains(expected), "`{expected}` is missing in:\n{text}");
         }
-        assert_eq!(model("processor\t: 0\nmodel name\t: Some CPU @ 2 GHz\n"), Some("Some CPU @ 2 GHz"));
+        assert_eq!(
+            model("processor\t: 0\nmodel name\t: Some CPU @ 2 GHz\n"),
+            Some("Some CPU @ 2 GHz")
+        );
     }
 }

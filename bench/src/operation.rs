@@ -1,5 +1,5 @@
-//! The callers' operations: one kind of call, a service's mix, or one of YCSB's mixes (Cooper et al., "Benchmarking Cloud Serving
-//! Systems with YCSB", 2010).
+//! The callers' operations: one kind of call, a service's mix, or one of YCSB's mixes (Cooper et
+//! al., "Benchmarking Cloud Serving Systems with YCSB", 2010).
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -68,7 +68,8 @@ impl Operation {
         }
     }
 
-    /// Returns whether this is a YCSB workload or the service mix. These always choose keys from a Zipfian distribution.
+    /// Returns whether this is a YCSB workload or the service mix. These always choose keys from a
+    /// Zipfian distribution.
     pub fn is_mix(self) -> bool {
         !matches!(self, Self::Put | Self::Get | Self::Scan)
     }
@@ -97,14 +98,34 @@ mod tests {
 
     #[test]
     fn each_mix_has_its_shares() {
-        let count = |operation: Operation, step| (0..100).filter(|drawn| operation.step(*drawn) == step).count();
-        assert_eq!((count(Operation::YcsbA, Step::Update), count(Operation::YcsbA, Step::Read)), (50, 50));
-        assert_eq!((count(Operation::YcsbB, Step::Update), count(Operation::YcsbB, Step::Read)), (5, 95));
+        let count = |operation: Operation, step| {
+            (0..100).filter(|drawn| operation.step(*drawn) == step).count()
+        };
+        assert_eq!(
+            (count(Operation::YcsbA, Step::Update), count(Operation::YcsbA, Step::Read)),
+            (50, 50)
+        );
+        assert_eq!(
+            (count(Operation::YcsbB, Step::Update), count(Operation::YcsbB, Step::Read)),
+            (5, 95)
+        );
         assert_eq!(count(Operation::YcsbC, Step::Read), 100);
-        assert_eq!((count(Operation::YcsbD, Step::Insert), count(Operation::YcsbD, Step::ReadLatest)), (5, 95));
-        assert_eq!((count(Operation::YcsbE, Step::Insert), count(Operation::YcsbE, Step::ScanSome)), (5, 95));
-        assert_eq!((count(Operation::YcsbF, Step::ReadModifyWrite), count(Operation::YcsbF, Step::Read)), (50, 50));
-        assert_eq!([Step::Read, Step::Update, Step::ScanFew].map(|step| count(Operation::Service, step)), [70, 25, 5]);
+        assert_eq!(
+            (count(Operation::YcsbD, Step::Insert), count(Operation::YcsbD, Step::ReadLatest)),
+            (5, 95)
+        );
+        assert_eq!(
+            (count(Operation::YcsbE, Step::Insert), count(Operation::YcsbE, Step::ScanSome)),
+            (5, 95)
+        );
+        assert_eq!(
+            (count(Operation::YcsbF, Step::ReadModifyWrite), count(Operation::YcsbF, Step::Read)),
+            (50, 50)
+        );
+        assert_eq!(
+            [Step::Read, Step::Update, Step::ScanFew].map(|step| count(Operation::Service, step)),
+            [70, 25, 5]
+        );
         assert_eq!(count(Operation::Put, Step::Update), 100);
     }
 }

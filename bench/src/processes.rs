@@ -1,4 +1,5 @@
-//! Server processes of a run: `kontiki server` as a user would start it, on loopback, with data in a directory of the run.
+//! Server processes of a run: `kontiki server` as a user would start it, on loopback, with data in
+//! a directory of the run.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -24,7 +25,8 @@ pub fn server_binary(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let path = match given {
         Some(path) => path,
         None => {
-            let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
+            let own = std::env::current_exe()
+                .map_err(Failure::doing("finding this program's own path"))?;
             own.with_file_name(BINARY)
         }
     };
@@ -32,7 +34,8 @@ pub fn server_binary(given: Option<PathBuf>) -> Result<PathBuf, Failure> {
         return Ok(path);
     }
     Err(Failure::new(format!(
-        "there is no server binary at {}; build it with `cargo build --profile dist -p kontiki-cli`, or name it with --server",
+        "there is no server binary at {}; build it with `cargo build --profile dist -p \
+         kontiki-cli`, or name it with --server",
         path.display()
     )))
 }
@@ -45,19 +48,24 @@ impl Members {
     /// Splits the members into a lower and an upper half, each numbered from 1.
     pub fn halves(&self) -> (Self, Self) {
         let (low, high) = self.0.split_at(self.0.len() / 2);
-        let numbered = |half: &[(u64, String)]| Self((1..).zip(half.iter().map(|(_, addr)| addr.clone())).collect());
+        let numbered = |half: &[(u64, String)]| {
+            Self((1..).zip(half.iter().map(|(_, addr)| addr.clone())).collect())
+        };
         (numbered(low), numbered(high))
     }
 
     /// Creates `count` members on loopback.
     pub fn on_loopback(count: u64) -> Result<Self, Failure> {
-        let members = (1..=count).map(|id| try_free_port().map(|port| (id, format!("127.0.0.1:{port}"))));
+        let members =
+            (1..=count).map(|id| try_free_port().map(|port| (id, format!("127.0.0.1:{port}"))));
         members.collect::<Result<_, _>>().map(Self).map_err(Failure::new)
     }
 
-    /// Creates `count` members, each on its own loopback address, so that placement treats them as separate machines.
+    /// Creates `count` members, each on its own loopback address, so that placement treats them as
+    /// separate machines.
     pub fn on_own_hosts(count: u64) -> Result<Self, Failure> {
-        let moved = |(id, addr): (u64, String)| (id, addr.replace("127.0.0.1:", &format!("127.0.0.{id}:")));
+        let moved =
+            |(id, addr): (u64, String)| (id, addr.replace("127.0.0.1:", &format!("127.0.0.{id}:")));
         Ok(Self(Self::on_loopback(count)?.0.into_iter().map(moved).collect()))
     }
 
@@ -130,14 +138,22 @@ impl Servers {
     /// Starts one node; its directory may hold data already.
     pub fn start_node(&mut self, node: u64) -> Result<(), Failure> {
         let settings = &self.settings;
-        let addr = settings.members.addr(node).ok_or_else(|| Failure::new(format!("node {node} is no member")))?;
+        let addr = settings
+            .members
+            .addr(node)
+            .ok_or_else(|| Failure::new(format!("node {node} is no member")))?;
         let members = settings.members.as_argument();
-        let mut place = ["--node-id", &node.to_string(), "--members", &members].map(str::to_owned).to_vec();
+        let mut place =
+            ["--node-id", &node.to_string(), "--members", &members].map(str::to_owned).to_vec();
         // One partition is the default, which `--boundaries` among the flags may replace.
         if settings.partitions != 1 {
             place.extend(["--partitions".to_owned(), settings.partitions.to_string()]);
         }
-        self.children.spawn(node, &mut command(settings, node, addr, &place), settings.log_path(node))
+        self.children.spawn(
+            node,
+            &mut command(settings, node, addr, &place),
+            settings.log_path(node),
+        )
     }
 
     /// Returns the cluster's settings.
@@ -193,7 +209,11 @@ fn command(settings: &ClusterSettings, node: u64, addr: &str, place: &[String]) 
 }
 
 /// Repeats `attempt` until it succeeds, a server exits, or the time limit passes.
-async fn while_starting<T, F>(servers: &mut Servers, what: &str, attempt: impl Fn() -> F) -> Result<T, Failure>
+async fn while_starting<T, F>(
+    servers: &mut Servers,
+    what: &str,
+    attempt: impl Fn() -> F,
+) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, String>>,
 {
@@ -205,10 +225,18 @@ where
     until(SERVES_WITHIN, ASK_EVERY, checked).await.map_err(Failure::doing(what))?
 }
 
-/// Waits until every node is ready and knows a leader for every partition. Returns how long that took.
-pub async fn wait_until_served(servers: &mut Servers, client: &Client, nodes: usize) -> Result<Duration, Failure> {
+/// Waits until every node is ready and knows a leader for every partition. Returns how long that
+/// took.
+pub async fn wait_until_served(
+    servers: &mut Servers,
+    client: &Client,
+    nodes: usize,
+) -> Result<Duration, Failure> {
     let start = Instant::now();
-    let served = || async { missing(&client.status().await.map_err(|error| error.to_string())?, nodes).map_or(Ok(()), Err) };
+    let served = || async {
+        missing(&client.status().await.map_err(|error| error.to_string())?, nodes)
+            .map_or(Ok(()), Err)
+    };
     while_starting(servers, "the cluster does not serve", served).await.map(|()| start.elapsed())
 }
 
@@ -222,15 +250,24 @@ fn missing(statuses: &Statuses, nodes: usize) -> Option<String> {
         Err(error) => Some(format!("{}: {error}", node.id)),
         Ok(status) if !status.ready => Some(format!("{} is not ready", node.id)),
         Ok(status) => {
-            let leaderless = status.partitions.iter().find(|partition| partition.leader.is_none())?;
+            let leaderless =
+                status.partitions.iter().find(|partition| partition.leader.is_none())?;
             Some(format!("{} knows no leader of {}", node.id, leaderless.id))
         }
     })
 }
 
 /// Connects a client to a cluster that may still be starting.
-pub async fn connect(servers: &mut Servers, addrs: &[String], options: &ClientOptions) -> Result<Client, Failure> {
-    let connect = || async { Client::connect_with(addrs.to_vec(), options.clone()).await.map_err(|error| error.to_string()) };
+pub async fn connect(
+    servers: &mut Servers,
+    addrs: &[String],
+    options: &ClientOptions,
+) -> Result<Client, Failure> {
+    let connect = || async {
+        Client::connect_with(addrs.to_vec(), options.clone())
+            .await
+            .map_err(|error| error.to_string())
+    };
     while_starting(servers, "no connection", connect).await
 }
 
@@ -244,7 +281,10 @@ mod tests {
         let addrs: std::collections::BTreeSet<String> = members.addrs().into_iter().collect();
         assert_eq!(addrs.len(), 3);
         let argument = members.as_argument();
-        assert!(argument.starts_with("1=127.0.0.1:") && argument.matches(',').count() == 2, "{argument}");
+        assert!(
+            argument.starts_with("1=127.0.0.1:") && argument.matches(',').count() == 2,
+            "{argument}"
+        );
         assert_eq!(members.addr(2), Some(members.addrs()[1].as_str()));
         assert_eq!(members.addr(4), None);
     }
@@ -274,6 +314,9 @@ mod tests {
                 Err(error) => break error.to_string(),
             }
         };
-        assert!(error.contains("node 1 ended by itself") && error.contains("--node-id 1"), "{error}");
+        assert!(
+            error.contains("node 1 ended by itself") && error.contains("--node-id 1"),
+            "{error}"
+        );
     }
 }

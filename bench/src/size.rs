@@ -1,4 +1,5 @@
-//! `bench size`: measures the store with much more data than its caches hold. Each part starts its own cluster.
+//! `bench size`: measures the store with much more data than its caches hold. Each part starts its
+//! own cluster.
 //!
 //! ```text
 //!   keys     millions of small keys, alternating with etcd
@@ -41,7 +42,11 @@ pub struct Plan {
     #[arg(long, value_enum, value_delimiter = ',')]
     pub part: Vec<Part>,
     /// keys: the number of keys
-    #[arg(long, default_value_t = 3_000_000, value_parser = clap::value_parser!(u64).range(1000..=100_000_000))]
+    #[arg(
+        long,
+        default_value_t = 3_000_000,
+        value_parser = clap::value_parser!(u64).range(1000..=100_000_000)
+    )]
     pub keys: u64,
     /// budget: gigabytes of rows; the disk needs five times as much
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=1000))]
@@ -50,7 +55,12 @@ pub struct Plan {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=100))]
     pub rounds: u64,
     /// How long each measurement lasts
-    #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 5000,
+        value_parser = clap::value_parser!(u64).range(100..=3_600_000)
+    )]
     pub window: u64,
     /// Seed of keys and values
     #[arg(long, default_value_t = 1)]
@@ -62,11 +72,13 @@ pub struct Plan {
 pub enum Part {
     /// Gets, puts and memory with millions of small keys, compared with etcd
     Keys,
-    /// Failed calls and peak memory of an import and heavy loads under a small budget; name a slow disk with --dir
+    /// Failed calls and peak memory of an import and heavy loads under a small budget; name a slow
+    /// disk with --dir
     Budget,
 }
 
-/// A run of `bench size`: its plan, the programs and the directory that it uses, and its progress callback.
+/// A run of `bench size`: its plan, the programs and the directory that it uses, and its progress
+/// callback.
 pub struct Run<'a> {
     /// What to measure.
     pub plan: &'a Plan,
@@ -84,10 +96,17 @@ impl Run<'_> {
     /// Runs the experiments that the plan selects.
     pub async fn measure(&self) -> Result<Vec<Figure>, Failure> {
         let mut figures = Vec::new();
-        for part in Part::value_variants().iter().filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part)) {
+        for part in Part::value_variants()
+            .iter()
+            .filter(|part| self.plan.part.is_empty() || self.plan.part.contains(part))
+        {
             let measured = match part {
-                Part::Keys => keys::measure(self).await.map_err(Failure::doing("measuring many keys")),
-                Part::Budget => budget::measure(self).await.map_err(Failure::doing("measuring the memory budget")),
+                Part::Keys => {
+                    keys::measure(self).await.map_err(Failure::doing("measuring many keys"))
+                }
+                Part::Budget => budget::measure(self)
+                    .await
+                    .map_err(Failure::doing("measuring the memory budget")),
             }?;
             figures.extend(measured);
         }
@@ -95,8 +114,16 @@ impl Run<'_> {
     }
 
     /// Creates a figure and reports it as progress, so that a later failure does not lose it.
-    fn figure(&self, experiment: &'static str, name: impl Into<String>, value: f64, unit: &'static str, limit: Limit) -> Figure {
-        let figure = Figure { experiment, name: name.into(), value, unit, limit, note: String::new() };
+    fn figure(
+        &self,
+        experiment: &'static str,
+        name: impl Into<String>,
+        value: f64,
+        unit: &'static str,
+        limit: Limit,
+    ) -> Figure {
+        let figure =
+            Figure { experiment, name: name.into(), value, unit, limit, note: String::new() };
         (self.say)(&format!("{experiment}: {}", figure.line()));
         figure
     }
@@ -113,7 +140,13 @@ impl Run<'_> {
     }
 
     /// Returns the load for one measurement: 64 callers that choose keys uniformly.
-    fn turn<'a>(&self, connections: &'a [Connection], keyspace: &'a Arc<Keyspace>, operation: Operation, round: u64) -> Load<'a> {
+    fn turn<'a>(
+        &self,
+        connections: &'a [Connection],
+        keyspace: &'a Arc<Keyspace>,
+        operation: Operation,
+        round: u64,
+    ) -> Load<'a> {
         let window = Duration::from_millis(self.plan.window);
         Load {
             connections,
@@ -126,8 +159,9 @@ impl Run<'_> {
             window,
             servers: &[],
             device: None,
-            // Give each round different seeds, or it would repeat the previous round's keys and find them cached. The shift
-            // leaves room for the number that each caller adds to the seed.
+            // Give each round different seeds, or it would repeat the previous round's keys and
+            // find them cached. The shift leaves room for the number that each caller adds to the
+            // seed.
             seed: self.plan.seed.wrapping_add(round << 16),
         }
     }
@@ -136,7 +170,9 @@ impl Run<'_> {
 /// Returns the operations per second of a measurement, or an error if any of its calls failed.
 fn rate(tally: &Tally) -> Result<f64, Failure> {
     match &tally.first_error {
-        Some(error) => Err(Failure::new(format!("{} calls failed, the first with: {error}", tally.errors))),
+        Some(error) => {
+            Err(Failure::new(format!("{} calls failed, the first with: {error}", tally.errors)))
+        }
         None => Ok(tally.per_second()),
     }
 }

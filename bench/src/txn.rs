@@ -1,8 +1,9 @@
-//! Measures transactions: one caller's latency compared with a put, and transfers between accounts compared with etcd or
-//! with another Kontiki program.
+//! Measures transactions: one caller's latency compared with a put, and transfers between accounts
+//! compared with etcd or with another Kontiki program.
 //!
-//! A transfer on etcd makes the fewest calls that its STM allows, as with `WithPrefetch`: one `Txn` reads both accounts,
-//! and a second compares their revisions and puts. On both stores, a scan checks the sum four times a second.
+//! A transfer on etcd makes the fewest calls that its STM allows, as with `WithPrefetch`: one `Txn`
+//! reads both accounts, and a second compares their revisions and puts. On both stores, a scan
+//! checks the sum four times a second.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -45,7 +46,8 @@ pub struct Plan {
     pub directory: PathBuf,
     /// The etcd to compare with, if any.
     pub etcd: Option<Etcd>,
-    /// Another Kontiki program. If it is given, only transfers are measured, and compared with it instead of etcd.
+    /// Another Kontiki program. If it is given, only transfers are measured, and compared with it
+    /// instead of etcd.
     pub baseline: Option<PathBuf>,
     /// How many of the accounts take part in transfers, at least two.
     pub accounts: u64,
@@ -75,7 +77,8 @@ impl Transfers {
     }
 }
 
-/// Returns the key of an account. Accounts are spread over all partitions, between the keys of other workloads.
+/// Returns the key of an account. Accounts are spread over all partitions, between the keys of
+/// other workloads.
 fn account_key(account: u64) -> Bytes {
     key(!account)
 }
@@ -94,8 +97,9 @@ impl Bank {
             Self::Kontiki(client) => Connection::Library(client),
             Self::Etcd(etcd) => Connection::Etcd(etcd),
         };
-        let puts =
-            stream::iter(0..ACCOUNTS).map(async |account| connection.clone().put(account_key(account), plus(&[], BALANCE)).await);
+        let puts = stream::iter(0..ACCOUNTS).map(async |account| {
+            connection.clone().put(account_key(account), plus(&[], BALANCE)).await
+        });
         Ok(puts.buffer_unordered(CALLERS as usize).try_collect().await?)
     }
 
@@ -103,16 +107,24 @@ impl Bank {
         match self {
             Self::Kontiki(client) => Ok(client
                 .transact(async |tx| {
-                    for (row, amount) in tx.batch_get(accounts.iter()).await?.into_iter().flatten().zip([-1, 1]) {
+                    for (row, amount) in
+                        tx.batch_get(accounts.iter()).await?.into_iter().flatten().zip([-1, 1])
+                    {
                         tx.put(row.key, plus(&row.value, amount));
                     }
                     Ok(())
                 })
                 .await?),
             Self::Etcd(etcd) => loop {
-                let get = |key| Request::RequestRange(RangeRequest { key, ..Default::default() }).into();
-                let read =
-                    etcd.txn(TxnRequest { success: accounts.clone().map(get).into(), ..Default::default() }).await?.into_inner();
+                let get =
+                    |key| Request::RequestRange(RangeRequest { key, ..Default::default() }).into();
+                let read = etcd
+                    .txn(TxnRequest {
+                        success: accounts.clone().map(get).into(),
+                        ..Default::default()
+                    })
+                    .await?
+                    .into_inner();
                 let mut write = TxnRequest::default();
                 let rows = read.responses.into_iter().filter_map(|one| match one.response? {
                     Response::ResponseRange(mut range) => range.kvs.pop(),
@@ -122,8 +134,16 @@ impl Bank {
                 for (row, amount) in rows.zip([-1, 1]) {
                     let target = CompareTarget::Mod.into();
                     let target_union = Some(TargetUnion::ModRevision(row.mod_revision));
-                    write.compare.push(Compare { target, key: row.key.clone(), target_union, ..Default::default() });
-                    write.success.push(Request::RequestPut(PutRequest::new(row.key, plus(&row.value, amount))).into());
+                    write.compare.push(Compare {
+                        target,
+                        key: row.key.clone(),
+                        target_union,
+                        ..Default::default()
+                    });
+                    write.success.push(
+                        Request::RequestPut(PutRequest::new(row.key, plus(&row.value, amount)))
+                            .into(),
+                    );
                 }
 
                 if etcd.txn(write).await?.into_inner().succeeded {
@@ -135,16 +155,30 @@ impl Bank {
 
     async fn check_sum(&self) -> Outcome<()> {
         let balances: Vec<i64> = match self.clone() {
-            Self::Kontiki(client) => client.scan(ScanOptions::all()).map_ok(|row| balance(&row.value)).try_collect().await?,
+            Self::Kontiki(client) => {
+                client
+                    .scan(ScanOptions::all())
+                    .map_ok(|row| balance(&row.value))
+                    .try_collect()
+                    .await?
+            }
             Self::Etcd(mut etcd) => {
-                let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-                etcd.range(all).await?.into_inner().kvs.iter().map(|row| balance(&row.value)).collect()
+                let all =
+                    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+                etcd.range(all)
+                    .await?
+                    .into_inner()
+                    .kvs
+                    .iter()
+                    .map(|row| balance(&row.value))
+                    .collect()
             }
         };
         check_total(balances.iter().sum())
     }
 
-    /// Runs one turn of transfers, and checks the total balance meanwhile. The store must hold no keys other than the accounts.
+    /// Runs one turn of transfers, and checks the total balance meanwhile. The store must hold no
+    /// keys other than the accounts.
     async fn transfers(&self, round: u64, accounts: u64) -> Outcome<Transfers> {
         let until = Instant::now() + WINDOW;
         let caller = |number: u64| {
@@ -156,9 +190,13 @@ impl Bank {
                     dice = mix(dice);
                     let from = dice % accounts;
                     let distance = 1 + (dice >> 32) % (accounts - 1);
-                    match bank.transfer([from, (from + distance) % accounts].map(account_key)).await {
+                    match bank.transfer([from, (from + distance) % accounts].map(account_key)).await
+                    {
                         Ok(()) => done.committed += u32::from(Instant::now() < until),
-                        Err(error) if error.downcast_ref().map(kontiki::Error::kind) == Some(ErrorKind::Conflict) => {
+                        Err(error)
+                            if error.downcast_ref().map(kontiki::Error::kind)
+                                == Some(ErrorKind::Conflict) =>
+                        {
                             done.starved += 1
                         }
                         Err(error) => return Err(error),
@@ -184,24 +222,31 @@ impl Bank {
 
 fn check_total(sum: i64) -> Outcome<()> {
     let expected = BALANCE * ACCOUNTS.cast_signed();
-    if sum == expected { Ok(()) } else { Err(format!("the accounts add up to {sum}, not {expected}").into()) }
+    if sum == expected {
+        Ok(())
+    } else {
+        Err(format!("the accounts add up to {sum}, not {expected}").into())
+    }
 }
 
 /// Starts etcd and creates the bank accounts in it.
 async fn etcd_bank(etcd: &Etcd, directory: &Path) -> Outcome<(EtcdServers, Bank)> {
     let mut nodes = etcd.start(directory)?;
     let leader = nodes.leader().await?;
-    let bank = Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
+    let bank =
+        Bank::Etcd(KvClient::new(channel(&nodes.members().addrs()[leader as usize - 1]).await?));
     bank.fill().await?;
     Ok((nodes, bank))
 }
 
-/// Returns the median latency, in microseconds, of writes that put one key for each byte in `firsts`. Each key begins with its
-/// byte.
+/// Returns the median latency, in microseconds, of writes that put one key for each byte in
+/// `firsts`. Each key begins with its byte.
 async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
     let mut took = Vec::new();
     for number in 0..WRITES {
-        let batch = firsts.iter().fold(WriteBatch::new(), |batch, first| batch.put(vec![*first, number as u8], plus(&[], 0)));
+        let batch = firsts.iter().fold(WriteBatch::new(), |batch, first| {
+            batch.put(vec![*first, number as u8], plus(&[], 0))
+        });
         let since = Instant::now();
         client.write(batch).await?;
         took.push(since.elapsed().as_secs_f64() * 1e6);
@@ -209,11 +254,17 @@ async fn latency_us(client: &Client, firsts: &[u8]) -> Outcome<f64> {
     Ok(Spread::of(&took).median)
 }
 
-/// Returns the medians of the pairs' first and second values, and the median and range of their ratios as text.
+/// Returns the medians of the pairs' first and second values, and the median and range of their
+/// ratios as text.
 fn compared(pairs: &[(f64, f64)]) -> (f64, f64, String) {
-    let of = |figure: fn(&(f64, f64)) -> f64| Spread::of(&pairs.iter().map(figure).collect::<Vec<_>>());
+    let of =
+        |figure: fn(&(f64, f64)) -> f64| Spread::of(&pairs.iter().map(figure).collect::<Vec<_>>());
     let Spread { median, least, most } = of(|pair| pair.0 / pair.1);
-    (of(|pair| pair.0).median, of(|pair| pair.1).median, format!("{median:.2} ({least:.2} to {most:.2})"))
+    (
+        of(|pair| pair.0).median,
+        of(|pair| pair.1).median,
+        format!("{median:.2} ({least:.2} to {most:.2})"),
+    )
 }
 
 /// Runs the benchmark, and passes each line of the result to `say`.
@@ -221,7 +272,12 @@ pub async fn run(plan: &Plan, say: &dyn Fn(&str)) -> Result<(), Failure> {
     measure(plan, say).await.map_err(Failure::doing("measuring transactions"))
 }
 
-async fn start(program: &Path, name: &str, partitions: u32, directory: &Path) -> Outcome<(Servers, Client)> {
+async fn start(
+    program: &Path,
+    name: &str,
+    partitions: u32,
+    directory: &Path,
+) -> Outcome<(Servers, Client)> {
     let members = Members::on_loopback(3)?;
     let addrs = members.addrs();
     let settings = ClusterSettings {
@@ -242,13 +298,19 @@ async fn start(program: &Path, name: &str, partitions: u32, directory: &Path) ->
 }
 
 /// Measures the transfers of two stores in turns, and describes the result.
-async fn compare_transfers(plan: &Plan, ours: &Bank, theirs: &Bank, their_name: &str) -> Outcome<String> {
+async fn compare_transfers(
+    plan: &Plan,
+    ours: &Bank,
+    theirs: &Bank,
+    their_name: &str,
+) -> Outcome<String> {
     let Plan { accounts, partitions, .. } = *plan;
     let mut pairs = Vec::new();
     let mut starved = [0, 0];
     for round in 0..plan.rounds {
         let our_turn = ours.transfers(round, accounts).await?;
-        let their_turn = theirs.transfers(round, accounts).await.map_err(Failure::doing(their_name))?;
+        let their_turn =
+            theirs.transfers(round, accounts).await.map_err(Failure::doing(their_name))?;
         pairs.push((our_turn.per_second(), their_turn.per_second()));
         starved[0] += our_turn.starved;
         starved[1] += their_turn.starved;
@@ -257,16 +319,20 @@ async fn compare_transfers(plan: &Plan, ours: &Bank, theirs: &Bank, their_name: 
     let (ours, theirs, ratio) = compared(&pairs);
     let case = format!("{CALLERS} callers, {accounts} accounts, {partitions} partitions");
     let starved = format!("{} and {} conflicted until their timeout", starved[0], starved[1]);
-    Ok(format!("{case}: {ours:.0} transfers per second, {their_name} {theirs:.0}: {ratio}; {starved}"))
+    Ok(format!(
+        "{case}: {ours:.0} transfers per second, {their_name} {theirs:.0}: {ratio}; {starved}"
+    ))
 }
 
 async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
-    let directory = tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory)?;
+    let directory =
+        tempfile::Builder::new().prefix("kontiki-bench-").tempdir_in(&plan.directory)?;
     let (_servers, client) = start(&plan.server, "txn", plan.partitions, directory.path()).await?;
     let ours = Bank::Kontiki(client.clone());
 
     if let Some(program) = &plan.baseline {
-        let (_servers, client) = start(program, "baseline", plan.partitions, directory.path()).await?;
+        let (_servers, client) =
+            start(program, "baseline", plan.partitions, directory.path()).await?;
         let theirs = Bank::Kontiki(client);
         tokio::try_join!(ours.fill(), theirs.fill())?;
         say(&compare_transfers(plan, &ours, &theirs, "baseline").await?);
@@ -278,13 +344,20 @@ async fn measure(plan: &Plan, say: &dyn Fn(&str)) -> Outcome<()> {
         pairs.push((latency_us(&client, &[0, u8::MAX]).await?, latency_us(&client, &[0]).await?));
     }
     let (txn, put, ratio) = compared(&pairs);
-    say(&format!("one caller: a write over two partitions {txn:.0} us, a put {put:.0} us: {ratio}; target under 2.5"));
+    say(&format!(
+        "one caller: a write over two partitions {txn:.0} us, a put {put:.0} us: {ratio}; target \
+         under 2.5"
+    ));
     client.delete_all().await?;
 
     ours.fill().await?;
     let Some(etcd) = &plan.etcd else {
         let turn = ours.transfers(0, plan.accounts).await?;
-        say(&format!("{:.0} transfers per second, and {} timeouts; {HOW_TO_INSTALL}", turn.per_second(), turn.starved));
+        say(&format!(
+            "{:.0} transfers per second, and {} timeouts; {HOW_TO_INSTALL}",
+            turn.per_second(),
+            turn.starved
+        ));
         return Ok(());
     };
     let (_nodes, theirs) = etcd_bank(etcd, directory.path()).await?;

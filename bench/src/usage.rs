@@ -1,4 +1,5 @@
-//! Reads the CPU time and memory of processes from `/proc/PID`. CPU time is the most stable metric on a shared machine.
+//! Reads the CPU time and memory of processes from `/proc/PID`. CPU time is the most stable metric
+//! on a shared machine.
 
 use std::iter::Sum;
 use std::ops::Add;
@@ -8,7 +9,8 @@ use serde::Serialize;
 
 use crate::Failure;
 
-/// Length of a tick in `/proc/PID/stat`. Linux reports to user space in hundredths of a second on every platform that we build for.
+/// Length of a tick in `/proc/PID/stat`. Linux reports to user space in hundredths of a second on
+/// every platform that we build for.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The combined resource usage of a set of processes.
@@ -36,7 +38,10 @@ impl Add for Usage {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { cpu: self.cpu + other.cpu, resident_bytes: self.resident_bytes + other.resident_bytes }
+        Self {
+            cpu: self.cpu + other.cpu,
+            resident_bytes: self.resident_bytes + other.resident_bytes,
+        }
     }
 }
 
@@ -53,9 +58,14 @@ fn of_process(pid: u32) -> Result<Usage, Failure> {
 
 /// Returns the CPU time of a process's threads whose names begin with `name`.
 pub(crate) fn threads_ms(pid: u32, name: &str) -> Option<f64> {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().map(|thread| thread.path());
-    let named = threads.filter(|thread| std::fs::read_to_string(thread.join("comm")).is_ok_and(|comm| comm.starts_with(name)));
-    let ns = named.filter_map(|thread| std::fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok());
+    let threads =
+        std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().map(|thread| thread.path());
+    let named = threads.filter(|thread| {
+        std::fs::read_to_string(thread.join("comm")).is_ok_and(|comm| comm.starts_with(name))
+    });
+    let ns = named.filter_map(|thread| {
+        std::fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse().ok()
+    });
     ns.reduce(|all: f64, one| all + one).map(|ns| ns / 1e6)
 }
 
@@ -75,8 +85,8 @@ fn read<T>(pid: u32, file: &str, parse: impl FnOnce(&str) -> Option<T>) -> Resul
     parse(&text).ok_or_else(|| Failure::new(format!("{path} has not the shape of proc(5): {text}")))
 }
 
-/// Parses utime + stime, fields 14 and 15. Fields are counted from the end of the program's name, which may contain spaces
-/// and parentheses.
+/// Parses utime + stime, fields 14 and 15. Fields are counted from the end of the program's name,
+/// which may contain spaces and parentheses.
 fn ticks(stat: &str) -> Option<u32> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_whitespace().skip(11);
@@ -108,7 +118,10 @@ mod tests {
 
     #[test]
     fn numbers_are_those_of_their_line() {
-        assert_eq!(number_after("Name:\tx\nVmHWM:\t  99 kB\nVmRSS:\t  12 kB\n", "VmRSS:"), Some(12));
+        assert_eq!(
+            number_after("Name:\tx\nVmHWM:\t  99 kB\nVmRSS:\t  12 kB\n", "VmRSS:"),
+            Some(12)
+        );
         assert_eq!(number_after("Name:\tx\n", "VmRSS:"), None);
     }
 

@@ -1,10 +1,11 @@
-//! `bench watch`: measures watchers, leases and locks against etcd. The systems alternate, each on a new three-node
-//! cluster, and only one runs at a time.
+//! `bench watch`: measures watchers, leases and locks against etcd. The systems alternate, each on
+//! a new three-node cluster, and only one runs at a time.
 //!
 //! ```text
 //!   events, leases   the parts of the benchmark: the same code measures both systems
 //!   front            the part in which the same etcd client calls both
-//!   order            the part that compares ordered and unordered watches over many partitions, without etcd
+//!   order            the part that compares ordered and unordered watches over many partitions,
+//!                    without etcd
 //!   audience         watchers, and the events that they have received
 //!   writers          callers that put, as fast as they can or at a fixed rate
 //!   store            a cluster of either system, and connections (links) to it
@@ -46,19 +47,38 @@ pub struct Plan {
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
     /// How long each configuration is measured, after a warm-up of a quarter of this time
-    #[arg(long, value_name = "MS", default_value_t = 2000, value_parser = clap::value_parser!(u64).range(100..=600_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 2000,
+        value_parser = clap::value_parser!(u64).range(100..=600_000)
+    )]
     pub window: u64,
-    /// Number of connections for watchers; they are measured with one watcher each, and then with ten
+    /// Number of connections for watchers; they are measured with one watcher each, and then with
+    /// ten
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
     pub connections: u32,
     /// lag and order: puts a second
-    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(
+        long,
+        default_value_t = 2000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000)
+    )]
     pub rate: u32,
     /// leases: how many
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
+    #[arg(
+        long,
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(1..=60_000)
+    )]
     pub leases: u32,
     /// leases: their TTL
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=600))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u32).range(2..=600)
+    )]
     pub ttl: u32,
 }
 
@@ -85,9 +105,11 @@ pub enum Part {
     Lock,
     /// Letting many leases expire at once, and keeping as many alive
     Leases,
-    /// Kontiki's etcd-compatible API: puts, range reads and event delay, measured with the same client as etcd
+    /// Kontiki's etcd-compatible API: puts, range reads and event delay, measured with the same
+    /// client as etcd
     Etcd,
-    /// An ordered and an unordered watch over 64 partitions: the delay of events, the put throughput and the log entries
+    /// An ordered and an unordered watch over 64 partitions: the delay of events, the put
+    /// throughput and the log entries
     Order,
 }
 
@@ -105,7 +127,8 @@ impl Part {
     }
 }
 
-/// A run of `bench watch`: its plan, the programs and the directory that it uses, and its progress callback.
+/// A run of `bench watch`: its plan, the programs and the directory that it uses, and its progress
+/// callback.
 pub struct Run<'a> {
     /// What to measure.
     pub plan: &'a Plan,
@@ -120,8 +143,8 @@ pub struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Runs the selected experiments. An experiment that fails yields no results and does not stop the others. The returned error
-    /// names the failed experiment.
+    /// Runs the selected experiments. An experiment that fails yields no results and does not stop
+    /// the others. The returned error names the failed experiment.
     pub async fn measure(&self) -> (Vec<Figure>, Result<(), Failure>) {
         if self.etcd.is_none() {
             (self.say)(HOW_TO_INSTALL);
@@ -131,7 +154,9 @@ impl Run<'_> {
         for part in Part::value_variants().iter().filter(|part| self.plan.includes(**part)) {
             match self.part(*part).await {
                 Ok(figures) => {
-                    figures.iter().for_each(|figure| (self.say)(&format!("{}; {}", figure.line(), figure.note)));
+                    figures.iter().for_each(|figure| {
+                        (self.say)(&format!("{}; {}", figure.line(), figure.note))
+                    });
                     all.extend(figures);
                 }
                 Err(failure) => {
@@ -160,7 +185,9 @@ impl Run<'_> {
         let plan = self.plan;
         let measured = async {
             let flags = if part == Part::Order { order::flags() } else { Vec::new() };
-            let store = &mut Store::start(&self.server, etcd, &self.directory, part == Part::Etcd, flags).await?;
+            let store =
+                &mut Store::start(&self.server, etcd, &self.directory, part == Part::Etcd, flags)
+                    .await?;
             match part {
                 Part::Events => events::throughput(plan, store).await,
                 Part::Lag => events::lag(plan, store).await,

@@ -1,4 +1,5 @@
-//! Generates the benchmark's keys and values. Keys are spread evenly over the key space, and values are incompressible.
+//! Generates the benchmark's keys and values. Keys are spread evenly over the key space, and values
+//! are incompressible.
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
@@ -15,19 +16,20 @@ pub const KEYS: u64 = 100_000;
 /// The number of keys that are written before anything is measured.
 pub const KEYS_LOADED: u64 = 10_000;
 
-/// The size of the pool of random bytes that values are sliced from. This makes creating a value free, and consecutive
-/// values differ.
+/// The size of the pool of random bytes that values are sliced from. This makes creating a value
+/// free, and consecutive values differ.
 const POOL_BYTES: usize = 1024 * 1024;
 
-/// Returns the `n`th key. It is hashed, so that keys are spread evenly over evenly split partitions.
+/// Returns the `n`th key. It is hashed, so that keys are spread evenly over evenly split
+/// partitions.
 pub fn key(n: u64) -> Bytes {
     let high = mix(n);
     let low = mix(!n);
     Bytes::from([high.to_be_bytes(), low.to_be_bytes()].concat())
 }
 
-/// SplitMix64's finaliser (Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014). Flipping any input bit flips
-/// about half of the output bits.
+/// SplitMix64's finaliser (Steele et al., "Fast Splittable Pseudorandom Number Generators", 2014).
+/// Flipping any input bit flips about half of the output bits.
 pub(crate) fn mix(n: u64) -> u64 {
     let z = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -90,7 +92,10 @@ mod tests {
         let keys: std::collections::BTreeSet<Bytes> = (0..KEYS_LOADED).map(key).collect();
         assert_eq!(keys.len() as u64, KEYS_LOADED);
         let low = keys.iter().filter(|key| key[0] < 0x80).count() as u64;
-        assert!(low.abs_diff(KEYS_LOADED / 2) < KEYS_LOADED / 20, "{low} of {KEYS_LOADED} in the lower half");
+        assert!(
+            low.abs_diff(KEYS_LOADED / 2) < KEYS_LOADED / 20,
+            "{low} of {KEYS_LOADED} in the lower half"
+        );
         assert!(keys.iter().all(|key| key.len() == KEY_BYTES));
     }
 

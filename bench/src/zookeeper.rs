@@ -1,5 +1,5 @@
-//! ZooKeeper, for comparison: three nodes on loopback, from Debian's package `libzookeeper-java`, with its defaults. Like
-//! Kontiki, it syncs its log on a quorum before it acknowledges a write.
+//! ZooKeeper, for comparison: three nodes on loopback, from Debian's package `libzookeeper-java`,
+//! with its defaults. Like Kontiki, it syncs its log on a quorum before it acknowledges a write.
 
 mod session;
 
@@ -26,8 +26,13 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 /// The interval between requests for the nodes' status, and the timeout of one.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const STATUS_WITHIN: Duration = Duration::from_secs(2);
-/// The timers of ZooKeeper's sample configuration, no HTTP port, and no limit on the connections from one address.
-const SETTINGS: &str = "tickTime=2000\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\nmaxClientCnxns=0\n";
+/// The timers of ZooKeeper's sample configuration, no HTTP port, and no limit on the connections
+/// from one address.
+const SETTINGS: &str = "tickTime=2000\n\
+                        initLimit=10\n\
+                        syncLimit=5\n\
+                        admin.enableServer=false\n\
+                        maxClientCnxns=0\n";
 
 /// An installed ZooKeeper.
 #[derive(Clone, Debug)]
@@ -45,7 +50,8 @@ impl ZooKeeper {
         let output = java(jar, "org.apache.zookeeper.Version").arg("--short").output();
         let Some(output) = output.ok().filter(|output| output.status.success()) else {
             return Err(Failure::new(format!(
-                "java cannot run ZooKeeper from {}; `apt-get install libzookeeper-java default-jre-headless` installs both",
+                "java cannot run ZooKeeper from {}; `apt-get install libzookeeper-java \
+                 default-jre-headless` installs both",
                 jar.display()
             )));
         };
@@ -59,7 +65,9 @@ impl ZooKeeper {
         let clients = Members::on_loopback(NODES)?;
         let (peers, elections) = Members::on_loopback(2 * NODES)?.halves();
         let mut settings = SETTINGS.to_owned();
-        for (((node, client), peer), election) in clients.all().iter().zip(peers.addrs()).zip(elections.addrs()) {
+        for (((node, client), peer), election) in
+            clients.all().iter().zip(peers.addrs()).zip(elections.addrs())
+        {
             let election_port = election.rsplit(':').next().unwrap_or_default();
             settings += &format!("server.{node}={peer}:{election_port};{client}\n");
         }
@@ -70,7 +78,9 @@ impl ZooKeeper {
             let file = data.with_extension("cfg");
             std::fs::create_dir(&data)
                 .and_then(|()| std::fs::write(data.join("myid"), node.to_string()))
-                .and_then(|()| std::fs::write(&file, format!("{settings}dataDir={}\n", data.display())))
+                .and_then(|()| {
+                    std::fs::write(&file, format!("{settings}dataDir={}\n", data.display()))
+                })
                 .map_err(Failure::doing(format!("preparing {}", data.display())))?;
 
             let mut command = java(&self.jar, "org.apache.zookeeper.server.quorum.QuorumPeerMain");
@@ -104,7 +114,8 @@ impl Ensemble {
         let start = Instant::now();
         while start.elapsed() < SERVES_WITHIN {
             self.children.check()?;
-            if let Ok(Some(addr)) = timeout(STATUS_WITHIN, leader_if_all_serve(&self.clients)).await {
+            if let Ok(Some(addr)) = timeout(STATUS_WITHIN, leader_if_all_serve(&self.clients)).await
+            {
                 return Ok(addr);
             }
             sleep(LOOK_EVERY).await;

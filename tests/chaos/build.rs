@@ -1,4 +1,5 @@
-//! Compiles the preload library (`preload/faults.c`), which simulates faults of a server's disk and wall clock.
+//! Compiles the preload library (`preload/faults.c`), which simulates faults of a server's disk and
+//! wall clock.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -18,7 +19,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let library = Path::new(&std::env::var("OUT_DIR")?).join("faults.so");
     let compiler = cc::Build::new().opt_level(2).cargo_metadata(false).try_get_compiler()?;
     let mut command = compiler.to_command();
-    command.args(["-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", source, "-ldl", "-o"]).arg(&library);
+    command
+        .args(["-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", source, "-ldl", "-o"])
+        .arg(&library);
     let status = command.status()?;
-    if status.success() { Ok(()) } else { Err(format!("{source} does not compile ({status}): {command:?}").into()) }
+    if status.success() {
+        Ok(())
+    } else {
+        Err(format!("{source} does not compile ({status}): {command:?}").into())
+    }
 }

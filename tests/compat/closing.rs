@@ -1,6 +1,6 @@
-//! An open cluster that other machines could reach is upgraded, closed and opened again, by the steps of the changelog and the
-//! manual. Clients work throughout: without credentials while it is open, and with an access token while all nodes use TLS. No
-//! call fails, and no write is lost.
+//! An open cluster that other machines could reach is upgraded, closed and opened again, by the
+//! steps of the changelog and the manual. Clients work throughout: without credentials while it is
+//! open, and with an access token while all nodes use TLS. No call fails, and no write is lost.
 
 use std::path::Path;
 
@@ -19,8 +19,8 @@ use super::upgrade::{OldClients, change, led_by, nothing_failed};
 /// Set for the process that runs a test inside its network namespace.
 const INSIDE: &str = "HAS_PRIVATE_NETWORK";
 
-/// Runs this test again in a network namespace of its own, so that its open ports are not exposed for real. Returns whether the
-/// caller is that second run.
+/// Runs this test again in a network namespace of its own, so that its open ports are not exposed
+/// for real. Returns whether the caller is that second run.
 async fn has_private_network(test: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -29,7 +29,9 @@ async fn has_private_network(test: &str) -> bool {
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args((!nix::unistd::geteuid().is_root()).then_some("--map-root-user"));
-        command.args(["--net", "sh", "-ec", r#"ip link set lo up; exec "$@""#, "sh"]).kill_on_drop(true);
+        command
+            .args(["--net", "sh", "-ec", r#"ip link set lo up; exec "$@""#, "sh"])
+            .kill_on_drop(true);
         command
     };
     if !unshare().arg("true").status().await.is_ok_and(|status| status.success()) {
@@ -45,7 +47,11 @@ async fn has_private_network(test: &str) -> bool {
     ]);
     let ended = again.env(INSIDE, "1").output().await.expect("it starts");
     let said = String::from_utf8_lossy(&ended.stdout);
-    assert!(ended.status.success() && said.contains(" 1 passed;"), "{said}{}", String::from_utf8_lossy(&ended.stderr));
+    assert!(
+        ended.status.success() && said.contains(" 1 passed;"),
+        "{said}{}",
+        String::from_utf8_lossy(&ended.stderr)
+    );
     false
 }
 
@@ -98,14 +104,28 @@ async fn there_and_back(old: &Path) {
     nothing_failed(&plain.end_beside(&others.end().await).await);
 
     let (token, _) = keyless.add_user("app", None).await.expect("the cluster is open");
-    keyless.grant("app", [Right::Read, Right::Write, Right::Observe].map(Right::everywhere)).await.expect("it is still open");
-    let app = cluster.client_with(ClientOptions { token: Some(token), timeout: DEADLINE, ..ClientOptions::default() }).await;
+    keyless
+        .grant("app", [Right::Read, Right::Write, Right::Observe].map(Right::everywhere))
+        .await
+        .expect("it is still open");
+    let app = cluster
+        .client_with(ClientOptions {
+            token: Some(token),
+            timeout: DEADLINE,
+            ..ClientOptions::default()
+        })
+        .await;
     let before = load::rows(&app).await;
     let load = Load::of(app.clone(), app).await;
     cluster.node(2).stop().await;
     run(&new, secret.expose(), "access close").await.expect_failure(2, &["n2 does not answer"]);
-    run(&new, secret.expose(), "--timeout 4s access close --force").await.expect_failure(0, &["n2 has not confirmed"]);
-    assert_eq!(keyless.put("k", "v").await.expect_err("an old connection").kind(), kontiki::ErrorKind::Denied);
+    run(&new, secret.expose(), "--timeout 4s access close --force")
+        .await
+        .expect_failure(0, &["n2 has not confirmed"]);
+    assert_eq!(
+        keyless.put("k", "v").await.expect_err("an old connection").kind(),
+        kontiki::ErrorKind::Denied
+    );
     cluster.node(2).start();
     cluster.node(2).says_often("the node is closed", 1).await;
     run(old, "", "put k v").await.expect_failure(6, &["takes no caller without a key"]);
@@ -125,7 +145,10 @@ async fn there_and_back(old: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn an_open_cluster_is_closed_and_opened_under_load() {
     if has_private_network("an_open_cluster_is_closed_and_opened_under_load").await {
         there_and_back(&program::kontiki()).await;

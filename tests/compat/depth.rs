@@ -1,17 +1,24 @@
-//! Holds the depth of the public futures. To prove that a future is `Send`, the compiler descends through every future and type
-//! inside it, and stops at the recursion limit of the caller's crate. What Kontiki uses of those 128 levels, a service cannot.
+//! Holds the depth of the public futures. To prove that a future is `Send`, the compiler descends
+//! through every future and type inside it, and stops at the recursion limit of the caller's crate.
+//! What Kontiki uses of those 128 levels, a service cannot.
 //!
-//! This program only has to compile. It is a crate of its own, because the limit applies to a whole crate, and because the compiler
-//! does not descend again into a type that it has proved before. Add new calls, and never raise the limit. If a call exceeds
-//! it, erase the type of an inner future with `.boxed()`; `Box::pin` keeps the type.
+//! This program only has to compile. It is a crate of its own, because the limit applies to a whole
+//! crate, and because the compiler does not descend again into a type that it has proved before.
+//! Add new calls, and never raise the limit. If a call exceeds it, erase the type of an inner
+//! future with `.boxed()`; `Box::pin` keeps the type.
 #![recursion_limit = "64"]
 #![allow(dead_code, reason = "nothing here runs")]
 
 use std::time::Duration;
 
-use kontiki::recipes::{Election, Held, Instance, Lock, Queue, Registration, Registry, Term, Watched};
+use kontiki::recipes::{
+    Election, Held, Instance, Lock, Queue, Registration, Registry, Term, Watched,
+};
 use kontiki::recipes::{Query, Table, TableMirror, TableStream, UniqueIndex};
-use kontiki::{Client, Error, Lease, Node, NodeId, PartitionId, ReadLevel, ScanOptions, Transaction, Watch, WriteBatch};
+use kontiki::{
+    Client, Error, Lease, Node, NodeId, PartitionId, ReadLevel, ScanOptions, Transaction, Watch,
+    WriteBatch,
+};
 use kontiki::{ClientOptions, Mark, NodeBuilder, PageStream, ScanStream, Token, WatchOptions};
 use kontiki_backup::{Backup, Restore};
 
@@ -40,9 +47,13 @@ fn transactions(client: &Client, tx: &mut Transaction, borrowed: &str) {
     spawn(client.transact(async |tx| tx.get(borrowed).await));
     spawn(client.update("key", Ok));
     spawn(client.transact(async |tx| tx.get("key").await));
-    spawn(client.transact_with(async |tx| Ok::<_, Error>(tx.scan(ScanOptions::all()).await?.len())));
+    spawn(
+        client.transact_with(async |tx| Ok::<_, Error>(tx.scan(ScanOptions::all()).await?.len())),
+    );
     spawn(tx.batch_get(["key"]));
-    spawn(client.transact(async |tx| tx.batch_get(borrowed.split(',').map(|name| name.trim_matches(' '))).await));
+    spawn(client.transact(async |tx| {
+        tx.batch_get(borrowed.split(',').map(|name| name.trim_matches(' '))).await
+    }));
 }
 
 fn keys(client: &Client, lease: &Lease, watch: &mut Watch) {
@@ -133,12 +144,17 @@ fn recipes(client: &Client, held: Held, term: Term, watched: &Watched<u64>, inst
     spawn(held.release());
     spawn(Election::new(client, "name").campaign("value"));
     spawn(Election::new(client, "name").follow());
-    spawn(Election::new(client, "name").while_leading("value", async |term| client.write(WriteBatch::new().guard(term)).await));
+    spawn(
+        Election::new(client, "name")
+            .while_leading("value", async |term| client.write(WriteBatch::new().guard(term)).await),
+    );
     spawn(term.resign());
     spawn(Queue::new(client, "name").push("key", "body"));
     spawn(Queue::new(client, "name").push_after(SECOND, "key", "body"));
     spawn(Queue::new(client, "name").work(1, async |_| Ok(WriteBatch::new())));
-    spawn(Queue::new(client, "name").work_until(async {}, SECOND, 1, async |_| Ok(WriteBatch::new())));
+    spawn(
+        Queue::new(client, "name").work_until(async {}, SECOND, 1, async |_| Ok(WriteBatch::new())),
+    );
     spawn(Queue::new(client, "name").dead_letters(1));
     spawn(Queue::new(client, "name").stats());
     spawn(Queue::new(client, "name").retry("key", 1));

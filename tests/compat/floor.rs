@@ -1,5 +1,6 @@
-//! Clusters of a release whose level is below the floor. They are upgraded with all nodes stopped, and a rolling upgrade is refused
-//! without harm. The current client does not work with their servers, so the release's own command line writes the rows.
+//! Clusters of a release whose level is below the floor. They are upgraded with all nodes stopped,
+//! and a rolling upgrade is refused without harm. The current client does not work with their
+//! servers, so the release's own command line writes the rows.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,11 +23,17 @@ async fn run(program: &Path, cluster: &Cluster, args: &[&str]) -> program::Said 
 /// Starts three nodes of the released program, and writes rows to all partitions.
 async fn filled_cluster() -> (Cluster, Rows) {
     let cluster = released_cluster().await;
-    let level = level_risen(&cluster.client().await, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
+    let level =
+        level_risen(&cluster.client().await, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     assert!(level < Level::OLDEST, "the released program is at level {level}");
 
-    let rows: Rows = (0..3000).map(|at| (format!("{}/{at:04}", ["a", "b", "c"][at % 3]), at.to_string())).collect();
-    let lines: Vec<_> = rows.iter().map(|(key, value)| serde_json::json!({ "key": key, "value": value }).to_string()).collect();
+    let rows: Rows = (0..3000)
+        .map(|at| (format!("{}/{at:04}", ["a", "b", "c"][at % 3]), at.to_string()))
+        .collect();
+    let lines: Vec<_> = rows
+        .iter()
+        .map(|(key, value)| serde_json::json!({ "key": key, "value": value }).to_string())
+        .collect();
     let file = cluster.folder().join("rows.jsonl");
     std::fs::write(&file, lines.join("\n") + "\n").expect("written");
     run(&released(), &cluster, &["import", &file.to_string_lossy()]).await.expect_ok();
@@ -70,7 +77,11 @@ async fn a_killed_cluster_serves_all_its_rows_once_its_dead_member_is_removed() 
     let new = program::kontiki();
     start_upgraded(&mut cluster, &[1, 2]);
     let until = Instant::now() + DEADLINE;
-    while !run(&new, &cluster, &["--timeout", "2s", "get", "a/0000"]).await.err.contains("start or remove those that are down") {
+    while !run(&new, &cluster, &["--timeout", "2s", "get", "a/0000"])
+        .await
+        .err
+        .contains("start or remove those that are down")
+    {
         assert!(Instant::now() < until, "no call names the remedy");
     }
     run(&new, &cluster, &["status"]).await.expect_failure(3, &["n3 does not answer"]);
@@ -108,5 +119,8 @@ async fn a_node_beside_older_members_stops_and_its_directory_opens_in_the_old_pr
     // The majority now needs the node that was refused.
     cluster.node(1).stop().await;
     run(&released(), &cluster, &["put", "a/0000", &rows["a/0000"]]).await.expect_ok();
-    assert_eq!(run(&released(), &cluster, &["export"]).await.expect_ok().lines().count(), rows.len());
+    assert_eq!(
+        run(&released(), &cluster, &["export"]).await.expect_ok().lines().count(),
+        rows.len()
+    );
 }

@@ -1,8 +1,10 @@
-//! Creates a folder of compatibility test data in tests/compat/data, using the program that `KONTIKI_RELEASED` names.
-//! `KONTIKI_KEEP` gives the folder's name, after the program's cluster level.
+//! Creates a folder of compatibility test data in tests/compat/data, using the program that
+//! `KONTIKI_RELEASED` names. `KONTIKI_KEEP` gives the folder's name, after the program's cluster
+//! level.
 //!
 //! ```text
-//!   one.tar.gz     the directory of a single node with four partitions, killed after its last write
+//!   one.tar.gz     the directory of a single node with four partitions, killed after its last
+//!                  write
 //!   three.tar.gz   the directories of three members, killed at once
 //!   backup.tar.gz  a full backup of the single node, and an incremental one on top of it
 //!   left.json      a description of their contents
@@ -27,13 +29,18 @@ async fn restart(cluster: &mut Cluster) {
     }
 }
 
-/// Revokes a node's TLS key directly in the data directory of a single node, as a restore does. Revoking it by removing a node
-/// would need certificates and a second node.
+/// Revokes a node's TLS key directly in the data directory of a single node, as a restore does.
+/// Revoking it by removing a node would need certificates and a second node.
 async fn revoke(server: &mut Server, level_max: Level) {
     server.stop().await;
     let data_dir = server.data().to_owned();
     let listen = server.addr().to_owned();
-    let node = Node::builder(data_dir).listen(listen).level_max(level_max).start().await.expect("it opens");
+    let node = Node::builder(data_dir)
+        .listen(listen)
+        .level_max(level_max)
+        .start()
+        .await
+        .expect("it opens");
     node.ready(DEADLINE).await.expect("ready");
     node.revoke_node_keys(&left::revoked()).await.expect("revoked");
     node.stop().await;
@@ -44,12 +51,14 @@ async fn revoke(server: &mut Server, level_max: Level) {
 async fn backup(cluster: &Cluster, to: &Path, base: Option<&Path>) {
     let mut args = vec!["--endpoints".to_owned(), cluster.addrs().join(","), "backup".to_owned()];
     args.extend(["--to".to_owned(), to.display().to_string()]);
-    args.extend(base.into_iter().flat_map(|base| ["--base".to_owned(), base.display().to_string()]));
+    args.extend(
+        base.into_iter().flat_map(|base| ["--base".to_owned(), base.display().to_string()]),
+    );
     program::end(program::command_of(&released(), args)).await.expect_ok();
 }
 
-/// Fills a cluster that runs the released program, restarts it halfway, and kills it at the end. If the folder `backups` is
-/// given, two backups are written there.
+/// Fills a cluster that runs the released program, restarts it halfway, and kills it at the end. If
+/// the folder `backups` is given, two backups are written there.
 async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     for id in 1..=cluster.nodes().len() as u64 {
         cluster.node(id).run_by(&released());
@@ -123,10 +132,14 @@ async fn finish(client: &Client, left: &mut Left) {
     left::check(client, left.addrs.len()).await;
     left.readmitted = Some(left::membership(client).await);
 
-    // Leave a transaction lock, a commit decision and the outcome of an else branch in the store. None of them changes a row.
+    // Leave a transaction lock, a commit decision and the outcome of an else branch in the store.
+    // None of them changes a row.
     kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
     let failing = kontiki::WriteBatch::new().if_absent("b/last");
-    client.write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent")).await.expect("written");
+    client
+        .write_or_else(failing, kontiki::WriteBatch::new().delete("a/absent"))
+        .await
+        .expect("written");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
-//! Samples whose nodes were killed before they had flushed, so that a later program must replay their whole history. A folder
-//! `logged-COMMIT` has the files `three.tar.gz` and `left.json`, and the module `open` checks it like the others.
+//! Samples whose nodes were killed before they had flushed, so that a later program must replay
+//! their whole history. A folder `logged-COMMIT` has the files `three.tar.gz` and `left.json`, and
+//! the module `open` checks it like the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,19 +65,25 @@ fn the_samples_replay_every_command() {
     let mut has_rejected_write = false;
     for release in Release::all("three.tar.gz") {
         let commands = unapplied(&release);
-        let names: BTreeSet<_> = commands.iter().map(|bytes| name_of(&encoding::decode(bytes).expect("a command"))).collect();
+        let names: BTreeSet<_> = commands
+            .iter()
+            .map(|bytes| name_of(&encoding::decode(bytes).expect("a command")))
+            .collect();
         println!("{} replays {} commands: {names:?}", release.name, commands.len());
         missing.retain(|name| !names.contains(name));
-        has_rejected_write |= commands.iter().any(|bytes| memchr::memmem::find(bytes, REJECTED.as_bytes()).is_some());
+        has_rejected_write |=
+            commands.iter().any(|bytes| memchr::memmem::find(bytes, REJECTED.as_bytes()).is_some());
     }
     assert!(missing.is_empty(), "no sample replays {missing:?}");
     assert!(has_rejected_write, "no sample replays a write that the lower limits rejected");
 }
 
-/// Makes the writes whose outcome depends on a limit of 4,096 keys, which a replay must apply as the old program did.
+/// Makes the writes whose outcome depends on a limit of 4,096 keys, which a replay must apply as
+/// the old program did.
 async fn exceed_limits(client: &Client, level: Level) {
     for part in 0..2 {
-        let batch = (0..2050).fold(WriteBatch::new(), |batch, at| batch.put(format!("b/many/{part}{at:04}"), ""));
+        let batch = (0..2050)
+            .fold(WriteBatch::new(), |batch, at| batch.put(format!("b/many/{part}{at:04}"), ""));
         client.write(batch).await.expect("written");
     }
 
@@ -84,12 +91,21 @@ async fn exceed_limits(client: &Client, level: Level) {
 
     if level >= Level::WHOLE_BATCHES {
         let batch = WriteBatch::new().delete_prefix("b/many/").put("b/erased", "never");
-        assert_eq!(client.write(batch).await.expect_err("too many keys").kind(), ErrorKind::Invalid);
+        assert_eq!(
+            client.write(batch).await.expect_err("too many keys").kind(),
+            ErrorKind::Invalid
+        );
     }
 
     // A page of a paged delete leaves four of these keys.
-    let [start, end] = ["b/many/", "b/many0"].map(|user| key::internal(client.namespace_id(), user.as_bytes()));
-    let page = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![Op::DeleteRange { start, end }] };
+    let [start, end] =
+        ["b/many/", "b/many0"].map(|user| key::internal(client.namespace_id(), user.as_bytes()));
+    let page = Write {
+        epoch: Epoch::default(),
+        request: None,
+        conditions: vec![],
+        ops: vec![Op::DeleteRange { start, end }],
+    };
     client.commit_or_page(page.into(), true).await.expect("written");
 }
 
@@ -119,7 +135,14 @@ async fn fill(client: &Client, addrs: Vec<String>, level: Level) -> Left {
     assert!(client.split_at("a/d").await.expect("split").changed);
     kontiki_tests::abandoned::prepare(client, "a/last", "c/last", "never").await.expect("prepared");
 
-    Left { has_ends: true, has_namespaces: true, has_pinned: true, has_logins: true, counted, ..left }
+    Left {
+        has_ends: true,
+        has_namespaces: true,
+        has_pinned: true,
+        has_logins: true,
+        counted,
+        ..left
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

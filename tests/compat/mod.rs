@@ -1,5 +1,5 @@
-//! Tests compatibility with released versions: their data opens completely, and their clusters can be upgraded node by
-//! node.
+//! Tests compatibility with released versions: their data opens completely, and their clusters can
+//! be upgraded node by node.
 //!
 //! ```text
 //!   open        the data directories, logs and backups in `data`, with the current program      `make test`
@@ -12,8 +12,8 @@
 //!   keep        writes a new folder in `data`                                                   by hand
 //! ```
 //!
-//! `make upgrade`, `floor` and `keep` run the program that `KONTIKI_RELEASED` names. `docs/internals/formats/README.md`
-//! describes how to add a folder.
+//! `make upgrade`, `floor` and `keep` run the program that `KONTIKI_RELEASED` names.
+//! `docs/internals/formats/README.md` describes how to add a folder.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -37,7 +37,7 @@ use std::path::PathBuf;
 
 /// Returns the path of the released `kontiki` program under test.
 fn released() -> PathBuf {
-    let named =
-        std::env::var_os("KONTIKI_RELEASED").expect("KONTIKI_RELEASED names the released program: `make upgrade` builds it");
+    let named = std::env::var_os("KONTIKI_RELEASED")
+        .expect("KONTIKI_RELEASED names the released program: `make upgrade` builds it");
     std::path::absolute(PathBuf::from(named)).expect("a path")
 }

@@ -36,8 +36,13 @@ impl Dial for Moved {
 
 /// Starts a node with its wall clock set to the time at which its data was made.
 async fn start(data: PathBuf, node: u64, listen: String, moved: &Moved, made_ms: u64) -> Node {
-    let env = Env { dial: Arc::new(moved.clone()), wall_ms: Arc::new(move || made_ms), ..Env::production() };
-    // Startup reads the newest Raft log segment to its end, so small segments make the next start faster.
+    let env = Env {
+        dial: Arc::new(moved.clone()),
+        wall_ms: Arc::new(move || made_ms),
+        ..Env::production()
+    };
+    // Startup reads the newest Raft log segment to its end, so small segments make the next start
+    // faster.
     let log = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let options = Node::builder(data).node_id(NodeId(node)).listen(listen).log(log);
     options.start_in(env).await.expect("it opens")
@@ -51,7 +56,8 @@ async fn reaches_the_newest_level(nodes: &[Node]) {
     }
 }
 
-/// Checks all data, waits until the nodes reach the newest cluster level, and checks again. Then compares the replicas.
+/// Checks all data, waits until the nodes reach the newest cluster level, and checks again. Then
+/// compares the replicas.
 async fn hold(nodes: &[Node], left: &Left) {
     for node in nodes {
         node.ready(DEADLINE).await.expect("ready");
@@ -70,12 +76,17 @@ async fn has_its_user(node: &Node, left: &Left) {
     let kept = client.users().await.expect("listed").users.remove("kept").expect("the user");
     assert_eq!((kept.keys.len(), kept.grants), (1, vec![Right::Read.on_prefix("a/")]));
 
-    let before = 1 + 6 * u64::from(left.has_namespaces) + 2 * u64::from(left.has_pinned) + 3 * u64::from(left.has_successor);
+    let before = 1
+        + 6 * u64::from(left.has_namespaces)
+        + 2 * u64::from(left.has_pinned)
+        + 3 * u64::from(left.has_successor);
     let before = before + 3 * u64::from(left.has_logins);
-    let rows: Vec<_> = client.audit(before, false).map_ok(|row| row.change).try_collect().await.expect("read");
+    let rows: Vec<_> =
+        client.audit(before, false).map_ok(|row| row.change).try_collect().await.expect("read");
     let mut expected = vec!["grant read on `a/` to kept"];
     if left.has_reasons {
-        expected.push("set the partitioning to split size 1048576 bytes, split load auto, merge off");
+        expected
+            .push("set the partitioning to split size 1048576 bytes, split load auto, merge off");
     }
 
     if left.is_reshaped {
@@ -86,10 +97,15 @@ async fn has_its_user(node: &Node, left: &Left) {
         ]);
     }
 
-    let at_address =
-        left.readmitted.as_ref().map(|addr| [format!("add node n2 at {addr}"), format!("readmit node n2 at {addr}")]);
+    let at_address = left
+        .readmitted
+        .as_ref()
+        .map(|addr| [format!("add node n2 at {addr}"), format!("readmit node n2 at {addr}")]);
     if let Some([added, readmitted]) = &at_address {
-        expected.extend(["set the replicas of the cluster to 5", "set the replicas of namespace kept to 5"]);
+        expected.extend([
+            "set the replicas of the cluster to 5",
+            "set the replicas of namespace kept to 5",
+        ]);
         expected.extend([added.as_str(), "remove node n2", readmitted.as_str()]);
     }
     assert_eq!(rows, expected);
@@ -101,7 +117,14 @@ async fn a_lone_node_goes_on_with_its_data() {
         let left = &release.left["one"];
         let has_rules = release.data(1).join("ACCESS").exists();
         for is_last in [false, true] {
-            let nodes = [start(release.data(1), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await];
+            let nodes = [start(
+                release.data(1),
+                1,
+                "127.0.0.1:0".to_owned(),
+                &Moved::default(),
+                left.made_ms,
+            )
+            .await];
             hold(&nodes, left).await;
             if has_rules {
                 has_its_user(&nodes[0], left).await;
@@ -121,7 +144,9 @@ async fn three_nodes_go_on_with_theirs() {
         let moved = Moved(left.addrs.iter().map(|addr| (addr.clone(), free_addr())).collect());
         let mut nodes = Vec::new();
         for (id, addr) in (1..).zip(&left.addrs) {
-            nodes.push(start(release.data(id), id, moved.0[addr].clone(), &moved, left.made_ms).await);
+            nodes.push(
+                start(release.data(id), id, moved.0[addr].clone(), &moved, left.made_ms).await,
+            );
         }
         hold(&nodes, left).await;
         for node in nodes {
@@ -132,26 +157,44 @@ async fn three_nodes_go_on_with_theirs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn below_the_floor_two_nodes_wait_unmarked_until_the_dead_third_is_removed() {
-    let is_tried = |release: &Release| ["level-01", "logged-4631c10"].contains(&release.name.as_str());
+    let is_tried =
+        |release: &Release| ["level-01", "logged-4631c10"].contains(&release.name.as_str());
     for release in Release::all("three.tar.gz").into_iter().filter(is_tried) {
         let left = &release.left["three"];
-        let identities = || [1, 2].map(|id| std::fs::read(release.data(id).join("IDENTITY")).expect("readable"));
+        let identities =
+            || [1, 2].map(|id| std::fs::read(release.data(id).join("IDENTITY")).expect("readable"));
         let before = identities();
         let moved = Moved(left.addrs.iter().map(|addr| (addr.clone(), free_addr())).collect());
         let mut nodes = Vec::new();
         for (id, addr) in (1..=2).zip(&left.addrs) {
-            nodes.push(start(release.data(id), id, moved.0[addr].clone(), &moved, left.made_ms).await);
+            nodes.push(
+                start(release.data(id), id, moved.0[addr].clone(), &moved, left.made_ms).await,
+            );
         }
 
         let client = nodes[0].client().with_timeout(DEADLINE);
         let until = Instant::now() + DEADLINE;
-        while !nodes[0].ready(ASK_EVERY).await.expect_err("a member is missing").message().contains("start or remove") {
+        while !nodes[0]
+            .ready(ASK_EVERY)
+            .await
+            .expect_err("a member is missing")
+            .message()
+            .contains("start or remove")
+        {
             assert!(Instant::now() < until, "{:?}", nodes[0].status());
         }
-        let refused = client.with_timeout(10 * ASK_EVERY).put("k", "v").await.expect_err("it is below the floor");
+        let refused = client
+            .with_timeout(10 * ASK_EVERY)
+            .put("k", "v")
+            .await
+            .expect_err("it is below the floor");
         assert_eq!(refused.kind(), ErrorKind::Unavailable, "{refused}");
         let route = nodes[0].held_map().partitions[1].route();
-        let refused = nodes[0].endpoint().open_session(route, DEADLINE).await.expect_err("an older client is refused too");
+        let refused = nodes[0]
+            .endpoint()
+            .open_session(route, DEADLINE)
+            .await
+            .expect_err("an older client is refused too");
         assert!(refused.to_string().contains("start or remove"), "{refused}");
         assert_eq!(identities(), before);
 
@@ -168,13 +211,23 @@ async fn below_the_floor_two_nodes_wait_unmarked_until_the_dead_third_is_removed
     }
 }
 
-/// `recover` builds a new cluster from the data directories, reading their logs to the end without running a node.
+/// `recover` builds a new cluster from the data directories, reading their logs to the end without
+/// running a node.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_directories_is_recovered() {
     for release in Release::all("three.tar.gz") {
         let to = release.scratch.path().join("recovered");
-        let mut args = vec!["recover".to_owned(), "--force".to_owned(), "--to".to_owned(), to.display().to_string()];
-        args.extend([1, 2, 3].iter().flat_map(|node| ["--from".to_owned(), release.data(*node).display().to_string()]));
+        let mut args = vec![
+            "recover".to_owned(),
+            "--force".to_owned(),
+            "--to".to_owned(),
+            to.display().to_string(),
+        ];
+        args.extend(
+            [1, 2, 3]
+                .iter()
+                .flat_map(|node| ["--from".to_owned(), release.data(*node).display().to_string()]),
+        );
         program::run(args).await.expect_ok();
         holds_the_rows(&to, &release.left["three"]).await;
     }
@@ -189,7 +242,9 @@ async fn a_backup_is_restored() {
         let incremental = folder("incremental");
         let data = folder("restored");
         program::run(["backup", "verify", &incremental, "--base", &full]).await.expect_ok();
-        program::run(["restore", "--from", &incremental, "--base", &full, "--data", &data]).await.expect_ok();
+        program::run(["restore", "--from", &incremental, "--base", &full, "--data", &data])
+            .await
+            .expect_ok();
         holds_the_rows(Path::new(&data), &release.left["one"]).await;
         manifests += &std::fs::read_to_string(folder("incremental/MANIFEST")).expect("readable");
     }
@@ -197,27 +252,43 @@ async fn a_backup_is_restored() {
     // Only a cluster that has its own name and uses no later feature writes format 2.
     let scratch = tempfile::tempdir().expect("a folder");
     sample::unpack(&sample::folder().join("named-backup.tar.gz"), scratch.path());
-    manifests += &std::fs::read_to_string(scratch.path().join("incremental/MANIFEST")).expect("readable");
+    manifests +=
+        &std::fs::read_to_string(scratch.path().join("incremental/MANIFEST")).expect("readable");
     let data = scratch.path().join("restored");
-    kontiki_backup::Restore::new(scratch.path()).latest().into_directory(&data).run().await.expect("restored");
+    kontiki_backup::Restore::new(scratch.path())
+        .latest()
+        .into_directory(&data)
+        .run()
+        .await
+        .expect("restored");
 
     let node = Node::open(data).await.expect("it opens");
     let values = node.client().get_many(["kept", "deleted", "added"]).await.expect("read");
-    assert_eq!(values.into_iter().map(|row| Some(row?.value)).collect::<Vec<_>>(), [Some("1".into()), None, Some("3".into())]);
+    assert_eq!(
+        values.into_iter().map(|row| Some(row?.value)).collect::<Vec<_>>(),
+        [Some("1".into()), None, Some("3".into())]
+    );
     assert_eq!(node.status().cluster_name, "orders");
 
     node.stop().await;
     for format in 1..=7 {
-        assert!(manifests.contains(&format!("\"format\": {format},")), "no backup has format {format}");
+        assert!(
+            manifests.contains(&format!("\"format\": {format},")),
+            "no backup has format {format}"
+        );
     }
 }
 
 /// Checks that a restored or recovered cluster has the rows of the original.
 async fn holds_the_rows(data: &Path, left: &Left) {
-    let node = start(data.to_owned(), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await;
+    let node =
+        start(data.to_owned(), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await;
     node.ready(DEADLINE).await.expect("ready");
     let rows = left::rows(&node.client().with_timeout(DEADLINE)).await;
-    assert_eq!(rows.into_iter().map(|(key, value, _)| (key, value)).collect::<Vec<_>>(), left.pairs());
+    assert_eq!(
+        rows.into_iter().map(|(key, value, _)| (key, value)).collect::<Vec<_>>(),
+        left.pairs()
+    );
     if left.has_ends {
         left::has_ends(&node.client().with_timeout(DEADLINE), true).await;
     }
@@ -231,7 +302,10 @@ async fn holds_the_rows(data: &Path, left: &Left) {
         super::pinned::has_logins(&node.client().with_timeout(DEADLINE)).await;
     }
     if left.has_revoked {
-        assert_eq!(node.client().with_timeout(DEADLINE).revoked_node_keys().await.expect("listed"), left::revoked());
+        assert_eq!(
+            node.client().with_timeout(DEADLINE).revoked_node_keys().await.expect("listed"),
+            left::revoked()
+        );
     }
     node.stop().await;
 }

@@ -22,7 +22,10 @@ impl Release {
     /// Returns the releases that have the named archive, with that archive unpacked.
     pub(crate) fn all(archive: &str) -> Vec<Self> {
         let folders = folders_with(archive);
-        assert!(folders.iter().any(|path| path.ends_with("level-01")), "the first release is missing: {folders:?}");
+        assert!(
+            folders.iter().any(|path| path.ends_with("level-01")),
+            "the first release is missing: {folders:?}"
+        );
         let unpacked = folders.into_iter().map(|folder| {
             let name = folder.file_name().expect("a name").to_string_lossy().into_owned();
             let left = std::fs::read(folder.join("left.json")).expect("readable");
@@ -40,7 +43,9 @@ impl Release {
 
 /// Returns the folders of the samples that have the named archive, in order. There is at least one.
 pub(crate) fn folders_with(archive: &str) -> Vec<PathBuf> {
-    let folders = std::fs::read_dir(folder()).expect("there are some").map(|entry| entry.expect("readable").path());
+    let folders = std::fs::read_dir(folder())
+        .expect("there are some")
+        .map(|entry| entry.expect("readable").path());
     let mut folders: Vec<PathBuf> = folders.filter(|path| path.join(archive).is_file()).collect();
     assert!(!folders.is_empty(), "no sample has {archive}");
     folders.sort();
@@ -49,14 +54,17 @@ pub(crate) fn folders_with(archive: &str) -> Vec<PathBuf> {
 
 /// Creates the folder of a new sample, which `KONTIKI_KEEP` names.
 pub(crate) fn new_folder() -> PathBuf {
-    let to = folder().join(std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder, such as level-18"));
+    let to = folder().join(
+        std::env::var_os("KONTIKI_KEEP").expect("KONTIKI_KEEP names the folder, such as level-18"),
+    );
     std::fs::create_dir_all(&to).expect("made");
     to
 }
 
 /// Writes the description of a sample's archives.
 pub(crate) fn describe(folder: &Path, left: &BTreeMap<&str, Left>) {
-    std::fs::write(folder.join("left.json"), serde_json::to_vec(left).expect("plain data")).expect("written");
+    std::fs::write(folder.join("left.json"), serde_json::to_vec(left).expect("plain data"))
+        .expect("written");
 }
 
 pub(crate) fn now_ms() -> u64 {
@@ -70,7 +78,8 @@ pub(crate) fn folder() -> PathBuf {
 
 /// Packs the entries `names` of a directory into an archive.
 pub(crate) fn pack(archive: &Path, folder: &Path, names: &[&str]) {
-    // Omit RocksDB's info log, which later versions never read. Pass `--sparse`, because Raft log segments are sparse files.
+    // Omit RocksDB's info log, which later versions never read. Pass `--sparse`, because Raft log
+    // segments are sparse files.
     let mut tar = Command::new("tar");
     tar.args([
         "--exclude=LOG",
@@ -82,7 +91,9 @@ pub(crate) fn pack(archive: &Path, folder: &Path, names: &[&str]) {
         "--group=0",
         "-czf",
     ]);
-    assert!(tar.arg(archive).arg("-C").arg(folder).args(names).status().expect("tar runs").success());
+    assert!(
+        tar.arg(archive).arg("-C").arg(folder).args(names).status().expect("tar runs").success()
+    );
 }
 
 /// Unpacks an archive into a directory.

@@ -1,5 +1,6 @@
-//! Upgrades a cluster of the released program to the current one, node by node and under load, and rolls back while the
-//! cluster level has not risen. Clients of both versions work throughout. No acknowledged write is lost, and no call fails.
+//! Upgrades a cluster of the released program to the current one, node by node and under load, and
+//! rolls back while the cluster level has not risen. Clients of both versions work throughout. No
+//! acknowledged write is lost, and no call fails.
 //!
 //! ```text
 //!   released  released  released     each kind of node leads everything for a while
@@ -39,7 +40,8 @@ const WRITES: u64 = 300;
 /// The exit code for errors in a data directory.
 pub(crate) const STORAGE: i32 = 5;
 
-/// Clients that run the released program: one continuous import, and a series of processes that put a row and read it back.
+/// Clients that run the released program: one continuous import, and a series of processes that put
+/// a row and read it back.
 pub(crate) struct OldClients {
     stopping: Arc<AtomicBool>,
     import: JoinHandle<(Child, Rows)>,
@@ -70,7 +72,12 @@ impl OldClients {
 /// Runs one import process, and keeps feeding it rows.
 async fn import(old: PathBuf, endpoints: String, stopping: Arc<AtomicBool>) -> (Child, Rows) {
     let mut import = program::command_of(&old, ["--endpoints", &endpoints, "import", "-"]);
-    let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
+    let mut import = import
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("starts");
     let mut input = import.stdin.take().expect("piped");
     let mut rows = Rows::new();
     while !stopping.load(Ordering::Relaxed) {
@@ -111,7 +118,8 @@ impl<A: Application> Running<A> {
     async fn start(client: &Client) -> Self {
         let began = Instant::now();
         let size = Size { scale: 1, ranges_max: 16 };
-        let installed = Deployment::install(client, size, Arc::new(move || began.elapsed()), 1).await;
+        let installed =
+            Deployment::install(client, size, Arc::new(move || began.elapsed()), 1).await;
         let deployment = installed.unwrap_or_else(|error| panic!("{}: {error}", A::NAME));
 
         let instance = tokio::spawn(Arc::clone(&deployment).serve(client.with_timeout(DEADLINE)));
@@ -121,7 +129,11 @@ impl<A: Application> Running<A> {
     /// Checks that no request has failed, and that all answers and data are those of the model.
     async fn end(self, client: &Client) {
         self.deployment.stop();
-        let figures = self.instance.await.expect("it ends").unwrap_or_else(|error| panic!("{}: {error}", A::NAME));
+        let figures = self
+            .instance
+            .await
+            .expect("it ends")
+            .unwrap_or_else(|error| panic!("{}: {error}", A::NAME));
         println!("{}: {figures:?}", A::NAME);
         assert!(figures.commits > 0 && figures.errors.is_empty(), "{}: {figures:?}", A::NAME);
 
@@ -145,7 +157,8 @@ pub(crate) async fn change(cluster: &mut Cluster, client: &Client, id: u64, prog
     let node = cluster.node(id);
     assert!(node.stop().await.success(), "a node that is told to stop does so in order");
 
-    // The client now knows that the node is gone, and must notice its return even if the node leads nothing.
+    // The client now knows that the node is gone, and must notice its return even if the node leads
+    // nothing.
     statuses(client).await.unwrap_or_else(|why| panic!("{why}"));
 
     node.run_by(program);
@@ -158,8 +171,14 @@ pub(crate) async fn change(cluster: &mut Cluster, client: &Client, id: u64, prog
 pub(crate) async fn led_by(load: &Load, id: u64) {
     let until = Instant::now() + DEADLINE;
     loop {
-        let leaders = all_led(&load.client, &PARTITIONS, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
-        let others: Vec<u64> = leaders.into_iter().filter(|(_, leader)| *leader != id).map(|(partition, _)| partition).collect();
+        let leaders = all_led(&load.client, &PARTITIONS, DEADLINE)
+            .await
+            .unwrap_or_else(|why| panic!("{why}"));
+        let others: Vec<u64> = leaders
+            .into_iter()
+            .filter(|(_, leader)| *leader != id)
+            .map(|(partition, _)| partition)
+            .collect();
         if others.is_empty() {
             break;
         }
@@ -190,19 +209,24 @@ async fn newest_level_reached(client: &Client) {
 /// Checks that no call failed. Graceful restarts must be invisible to a client that retries.
 pub(crate) fn nothing_failed(operations: &[Operation]) {
     // Conditions may fail, because two clients increment the same key.
-    let failed = operations.iter().filter(|operation| !operation.is_ok() && operation.outcome != Outcome::Refused);
+    let failed = operations
+        .iter()
+        .filter(|operation| !operation.is_ok() && operation.outcome != Outcome::Refused);
     load::none(&failed.map(|operation| format!("{operation:?}")).collect::<Vec<_>>());
 }
 
-/// Checks that the released program rejects a data directory of a higher cluster level, and says why.
+/// Checks that the released program rejects a data directory of a higher cluster level, and says
+/// why.
 async fn rollback_is_refused(cluster: &mut Cluster, (old, old_level): (&Path, Level), new: &Path) {
     let node = cluster.node(3);
     node.stop().await;
     node.run_by(old);
     let (code, said) = node.refuses().await;
     assert_eq!(code, Some(STORAGE), "{said}");
-    let refusal =
-        format!("IDENTITY has format {}, this program knows {old_level}; it was written by a newer version", Level::NEWEST);
+    let refusal = format!(
+        "IDENTITY has format {}, this program knows {old_level}; it was written by a newer version",
+        Level::NEWEST
+    );
     assert!(said.contains(&refusal), "{said}");
     node.run_by(new);
     node.start();
@@ -224,7 +248,11 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
         for leader in 1..=3 {
             led_by(&load, leader).await;
         }
-        assert_eq!(levels(&load.client).await, [old_level; 3], "a node of the released program is left");
+        assert_eq!(
+            levels(&load.client).await,
+            [old_level; 3],
+            "a node of the released program is left"
+        );
         println!("n{id} runs {}", program.display());
     }
 
@@ -240,7 +268,8 @@ async fn a_cluster_is_upgraded_node_by_node_and_goes_back_until_its_level_rises(
         led_by(&load, 3).await;
     }
 
-    // The replicas must be equal, although each switched between the two programs at different log entries.
+    // The replicas must be equal, although each switched between the two programs at different log
+    // entries.
     left::check(&load.client.with_timeout(DEADLINE), 3).await;
 
     let rows = others.end().await;
@@ -263,7 +292,11 @@ async fn applications_run_through_an_upgrade_and_a_rollback() {
     for (id, program) in [(1, &new), (2, &new), (2, &old), (1, &old), (3, &new), (1, &new)] {
         change(&mut cluster, &load.client, id, program).await;
         led_by(&load, id).await;
-        assert_eq!(levels(&load.client).await, [old_level; 3], "a node of the released program is left");
+        assert_eq!(
+            levels(&load.client).await,
+            [old_level; 3],
+            "a node of the released program is left"
+        );
     }
 
     change(&mut cluster, &load.client, 2, &new).await;
@@ -278,7 +311,8 @@ async fn applications_run_through_an_upgrade_and_a_rollback() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs the released program: make upgrade"]
 async fn a_cluster_is_created_by_released_and_present_programs_together() {
-    // The first member chooses the cluster's id, so test it with both the released and the current program.
+    // The first member chooses the cluster's id, so test it with both the released and the current
+    // program.
     for older in [&[1][..], &[3], &[2, 3]] {
         let mut cluster = Cluster::prepare(3, load::cuts());
         for id in older {

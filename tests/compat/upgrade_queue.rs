@@ -1,5 +1,6 @@
-//! Today's workers take a queue over from workers of the released library (`programs/queue-worker.rs`), in a rolling deploy. The queue
-//! has waiting, delayed, failing and dead jobs, and producers of both versions go on pushing.
+//! Today's workers take a queue over from workers of the released library
+//! (`programs/queue-worker.rs`), in a rolling deploy. The queue has waiting, delayed, failing and
+//! dead jobs, and producers of both versions go on pushing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -31,14 +32,24 @@ impl Released {
     fn start(node: &Node, attempts: u32) -> Self {
         let path = PathBuf::from(format!("{}-queue-worker", released().display()));
         let mut command = program::command_of(&path, [node.addr(), &attempts.to_string()]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`make upgrade` builds it");
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("`make upgrade` builds it");
         let answers = BufReader::new(child.stdout.take().expect("piped")).lines();
         Self { child, answers }
     }
 
     async fn push(&mut self, pushed: &mut Pushed, order_key: &str, delay_ms: u64) {
         let line = format!("{order_key} {} {delay_ms}\n", pushed.next(order_key));
-        self.child.stdin.as_mut().expect("piped").write_all(line.as_bytes()).await.expect("it reads");
+        self.child
+            .stdin
+            .as_mut()
+            .expect("piped")
+            .write_all(line.as_bytes())
+            .await
+            .expect("it reads");
         self.answers.next_line().await.expect("it writes").expect("it has pushed the job");
     }
 }
@@ -62,7 +73,9 @@ impl Pushed {
         }
         for _ in 0..5 {
             released.push(self, "delayed", DELAY_MS).await;
-            mail.push_after(Duration::from_millis(DELAY_MS), "later", self.next("later")).await.expect("pushed");
+            mail.push_after(Duration::from_millis(DELAY_MS), "later", self.next("later"))
+                .await
+                .expect("pushed");
         }
     }
 }
@@ -72,7 +85,8 @@ fn start_worker(client: &Client) -> JoinHandle<Result<(), Error>> {
     tokio::spawn(async move {
         let work = mail.work(4, async |job| {
             let worker = format!("current-{}", job.failures.min(1));
-            Ok(WriteBatch::new().append("done/", [&job.order_key[..], &job.body, worker.as_bytes()].join(&b' ')))
+            Ok(WriteBatch::new()
+                .append("done/", [&job.order_key[..], &job.body, worker.as_bytes()].join(&b' ')))
         });
         work.await
     })
@@ -82,8 +96,13 @@ fn start_worker(client: &Client) -> JoinHandle<Result<(), Error>> {
 async fn until_rows(client: &Client, prefix: &'static str, count: usize) -> Vec<String> {
     let found = async || {
         let rows = client.scan(ScanOptions::prefix(prefix)).fetch().await.expect("read");
-        let values: Vec<_> = rows.iter().map(|row| String::from_utf8_lossy(&row.value).into_owned()).collect();
-        if values.len() >= count { Ok(values) } else { Err(format!("`{prefix}` has {values:?}, and not {count} rows")) }
+        let values: Vec<_> =
+            rows.iter().map(|row| String::from_utf8_lossy(&row.value).into_owned()).collect();
+        if values.len() >= count {
+            Ok(values)
+        } else {
+            Err(format!("`{prefix}` has {values:?}, and not {count} rows"))
+        }
     };
     until(DEADLINE, ASK_EVERY, found).await.unwrap_or_else(|why| panic!("{why}"))
 }
@@ -92,7 +111,12 @@ async fn until_rows(client: &Client, prefix: &'static str, count: usize) -> Vec<
 #[ignore = "runs a program with the released library: make upgrade"]
 async fn no_job_is_lost_repeated_or_reordered() {
     let folder = tempfile::tempdir().expect("a folder");
-    let node = Node::builder(folder.path()).listen("127.0.0.1:0").level_max(Level::OLDEST).start().await.expect("it starts");
+    let node = Node::builder(folder.path())
+        .listen("127.0.0.1:0")
+        .level_max(Level::OLDEST)
+        .start()
+        .await
+        .expect("it starts");
     node.ready(DEADLINE).await.expect("ready");
     let client = node.client().with_timeout(DEADLINE);
     let mail = Queue::new(&client, "mail");
@@ -115,7 +139,9 @@ async fn no_job_is_lost_repeated_or_reordered() {
     until(DEADLINE, ASK_EVERY, has_failed).await.unwrap_or_else(|why| panic!("{why}"));
 
     // A released worker runs a delayed job of today's library, so a later push cannot overtake it.
-    mail.push_after(Duration::from_millis(DELAY_MS), "mixed", pushed.next("mixed")).await.expect("pushed");
+    mail.push_after(Duration::from_millis(DELAY_MS), "mixed", pushed.next("mixed"))
+        .await
+        .expect("pushed");
     let has_run = async || {
         let done = until_rows(&client, "done/", 0).await;
         ensure(done.iter().any(|done| done == "mixed 0 released"), "the delayed job has run")
@@ -142,8 +168,14 @@ async fn no_job_is_lost_repeated_or_reordered() {
     assert!(done[done.len() - 54..].iter().all(|done| done.contains("current")), "{done:?}");
 
     for (order_key, count) in &pushed.0 {
-        let bodies = done.iter().filter_map(|done| done.strip_prefix(&format!("{order_key} "))?.split(' ').next()?.parse().ok());
-        assert_eq!(bodies.collect::<Vec<usize>>(), Vec::from_iter(usize::from(order_key == "dead")..*count), "{order_key}");
+        let bodies = done.iter().filter_map(|done| {
+            done.strip_prefix(&format!("{order_key} "))?.split(' ').next()?.parse().ok()
+        });
+        assert_eq!(
+            bodies.collect::<Vec<usize>>(),
+            Vec::from_iter(usize::from(order_key == "dead")..*count),
+            "{order_key}"
+        );
     }
     assert!(done.contains(&"failing 0 current-1".to_owned()), "its failures are kept: {done:?}");
     let stats = mail.stats().await.expect("counted");

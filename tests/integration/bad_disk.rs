@@ -1,6 +1,11 @@
-//! Tests damaged, foreign and unusable data directories through the real program. Each is refused with an exit code and a
-//! message that names the file. Nothing else is lost: once the damage is undone, every acknowledged write is served.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it damages files and takes ports")]
+//! Tests damaged, foreign and unusable data directories through the real program. Each is refused
+//! with an exit code and a message that names the file. Nothing else is lost: once the damage is
+//! undone, every acknowledged write is served.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test: it damages files and takes ports"
+)]
 
 use std::fs;
 use std::net::TcpListener;
@@ -16,7 +21,8 @@ use futures::TryStreamExt as _;
 /// The exit code for errors in files, settings and addresses.
 const STORAGE: Option<i32> = Some(5);
 
-/// A single server with some acknowledged writes, killed so that the newest of them exist only in the Raft log.
+/// A single server with some acknowledged writes, killed so that the newest of them exist only in
+/// the Raft log.
 struct Fixture {
     server: Server,
     rows: Vec<Row>,
@@ -31,7 +37,8 @@ impl Fixture {
         ready(&mut server).await;
         let client = connect(&server).await;
         for at in 0..40 {
-            // Write sequentially and alternate between the two partitions, so that each write has its own frame and fsync.
+            // Write sequentially and alternate between the two partitions, so that each write has
+            // its own frame and fsync.
             let key = format!("{}/{at:02}", if at % 2 == 0 { "a" } else { "\u{ff}" });
             client.put(key, format!("value {at}")).await.expect("put");
         }
@@ -50,7 +57,8 @@ impl Fixture {
         segments(self.server.data())
     }
 
-    /// Checks that the server refuses to start, with exit code 5, a message that contains all of `words`, and no panic.
+    /// Checks that the server refuses to start, with exit code 5, a message that contains all of
+    /// `words`, and no panic.
     async fn refused(&mut self, words: &[&str]) {
         let (code, said) = self.server.refuses().await;
         assert_eq!(code, STORAGE, "{said}");
@@ -61,7 +69,12 @@ impl Fixture {
     }
 
     /// Changes a file, checks that the server refuses it, and undoes the change.
-    async fn refused_with(&mut self, path: &Path, change: impl FnOnce(&mut Vec<u8>), words: &[&str]) {
+    async fn refused_with(
+        &mut self,
+        path: &Path,
+        change: impl FnOnce(&mut Vec<u8>),
+        words: &[&str],
+    ) {
         let good = fs::read(path).expect("the file can be read");
         let mut bad = good.clone();
         change(&mut bad);
@@ -70,7 +83,10 @@ impl Fixture {
         let name = path.file_name().expect("a file").to_string_lossy().into_owned();
         let words: Vec<&str> = words.iter().copied().chain([name.as_str()]).collect();
         self.refused(&words).await;
-        assert!(fs::read(path).expect("it is still there") == bad, "what was refused is left as it was found");
+        assert!(
+            fs::read(path).expect("it is still there") == bad,
+            "what was refused is left as it was found"
+        );
         fs::write(path, &good).expect("the file can be written");
     }
 
@@ -90,7 +106,8 @@ impl Fixture {
         let client = connect(&self.server).await;
         assert_eq!(everything(&client).await, self.rows, "nothing is lost");
         let row = &mut self.rows[0];
-        row.version = client.put(row.key.clone(), row.value.clone()).await.expect("it takes writes");
+        row.version =
+            client.put(row.key.clone(), row.value.clone()).await.expect("it takes writes");
         self.server.kill().await;
     }
 }
@@ -110,8 +127,12 @@ async fn everything(client: &Client) -> Vec<Row> {
 }
 
 fn segments(data: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(data.join("log")).expect("there is a log").map(|entry| entry.expect("readable").path());
-    let mut found: Vec<_> = entries.filter(|path| path.extension().is_some_and(|extension| extension == "segment")).collect();
+    let entries = fs::read_dir(data.join("log"))
+        .expect("there is a log")
+        .map(|entry| entry.expect("readable").path());
+    let mut found: Vec<_> = entries
+        .filter(|path| path.extension().is_some_and(|extension| extension == "segment"))
+        .collect();
     found.sort();
     found
 }
@@ -143,12 +164,28 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
     // Corrupt a durable byte: in a middle frame's payload, in its length, and in the first frame.
     let middle = starts[starts.len() / 2];
     for at in [middle + 30, middle + 4, starts[0] + 24] {
-        node.refused_with(&log, |bytes| bytes[at] ^= 0x40, &["is corrupt", "at byte", "this is damage"]).await;
+        node.refused_with(
+            &log,
+            |bytes| bytes[at] ^= 0x40,
+            &["is corrupt", "at byte", "this is damage"],
+        )
+        .await;
     }
-    node.refused_with(&log, |bytes| bytes[starts[3]..end - 4096 / 8].fill(0), &["is corrupt", "at byte"]).await;
+    node.refused_with(
+        &log,
+        |bytes| bytes[starts[3]..end - 4096 / 8].fill(0),
+        &["is corrupt", "at byte"],
+    )
+    .await;
     // Damage the header: a newer format version, another kind of file, and a flipped bit.
-    node.refused_with(&log, |bytes| bytes[0] = 9, &["has format 9, this program knows 2", "newer"]).await;
-    node.refused_with(&log, |bytes| bytes[1..8].copy_from_slice(b"ELF\0\0\0\0"), &["not a segment of a Kontiki raft log"]).await;
+    node.refused_with(&log, |bytes| bytes[0] = 9, &["has format 9, this program knows 2", "newer"])
+        .await;
+    node.refused_with(
+        &log,
+        |bytes| bytes[1..8].copy_from_slice(b"ELF\0\0\0\0"),
+        &["not a segment of a Kontiki raft log"],
+    )
+    .await;
     node.refused_with(&log, |bytes| bytes[40] ^= 1, &["is corrupt", "CRC-32"]).await;
     // Truncate the file to various lengths, down to zero.
     for length in [end, starts[5] + 7, 20, 0] {
@@ -159,24 +196,28 @@ async fn a_damaged_log_is_named_and_nothing_else_is_lost() {
     fs::rename(&log, &renamed).expect("it can be moved");
     node.refused(&["0000000099.segment", "renamed or copied"]).await;
     fs::rename(&renamed, &log).expect("it can be moved back");
-    // Try twice, because the first failed start must not leave a new log behind that the second would mistake for the real one.
+    // Try twice, because the first failed start must not leave a new log behind that the second
+    // would mistake for the real one.
     for _ in 0..2 {
         node.refused_without(&log, &["node-1/log", "its segments are missing"]).await;
         node.refused_without(&node.path("log"), &["node-1/log", "its segments are missing"]).await;
     }
 
-    // A directory that has only its identity file left must not be mistaken for a new node. Try twice, because the first failed
-    // start must not leave files behind that let the second succeed.
+    // A directory that has only its identity file left must not be mistaken for a new node. Try
+    // twice, because the first failed start must not leave files behind that let the second
+    // succeed.
     let away = |name: &str| node.server.data().with_file_name(format!("{name}.away"));
     for name in ["log", "data"] {
         fs::rename(node.path(name), away(name)).expect("it can be moved");
     }
     for _ in 0..2 {
-        node.refused(&["node-1/log", "its segments are missing", "replace this node by a new one"]).await;
+        node.refused(&["node-1/log", "its segments are missing", "replace this node by a new one"])
+            .await;
     }
     for name in ["log", "data"] {
         fs::remove_dir_all(node.path(name)).expect("what the attempts have made goes");
-        fs::rename(node.server.data().with_file_name(format!("{name}.away")), node.path(name)).expect("it can be moved back");
+        fs::rename(node.server.data().with_file_name(format!("{name}.away")), node.path(name))
+            .expect("it can be moved back");
     }
 
     // A torn write after the last frame is not damage.
@@ -228,7 +269,8 @@ async fn a_segment_that_is_gone_from_the_middle_of_the_log_is_named() {
     ready(&mut server).await;
 
     let client = connect(&server).await;
-    let rows: Vec<Row> = client.scan(ScanOptions::all().keys_only()).try_collect().await.expect("scan");
+    let rows: Vec<Row> =
+        client.scan(ScanOptions::all().keys_only()).try_collect().await.expect("scan");
     assert_eq!(rows.len(), keys + 1, "nothing is lost");
 }
 
@@ -237,7 +279,12 @@ async fn a_foreign_or_newer_data_directory_is_refused() {
     let mut node = Fixture::new().await;
     let identity = node.path("IDENTITY");
     node.refused_with(&identity, |bytes| bytes[0] ^= 0x80, &["is damaged", "checksum"]).await;
-    node.refused_with(&identity, |bytes| *bytes = b"junk that nobody knows".to_vec(), &["is damaged", "checksum"]).await;
+    node.refused_with(
+        &identity,
+        |bytes| *bytes = b"junk that nobody knows".to_vec(),
+        &["is damaged", "checksum"],
+    )
+    .await;
     let length = fs::read(&identity).expect("readable").len();
     node.refused_with(&identity, |bytes| bytes[length / 2] ^= 1, &["is damaged", "checksum"]).await;
     node.refused_with(&identity, |bytes| bytes.truncate(2), &["is damaged"]).await;
@@ -255,7 +302,10 @@ async fn a_foreign_or_newer_data_directory_is_refused() {
     fs::write(foreign.join("thesis.tex"), "precious").expect("writable");
     node.server.set("--data", &foreign.to_string_lossy());
     node.refused(&["foreign", "thesis.tex", "not a Kontiki data directory"]).await;
-    let left: Vec<_> = fs::read_dir(&foreign).expect("readable").map(|entry| entry.expect("readable").file_name()).collect();
+    let left: Vec<_> = fs::read_dir(&foreign)
+        .expect("readable")
+        .map(|entry| entry.expect("readable").file_name())
+        .collect();
     assert!(left.iter().all(|name| name == "thesis.tex" || name == "LOCK"), "{left:?}");
     node.server.set("--data", &data);
 
@@ -276,7 +326,9 @@ async fn a_directory_that_cannot_be_used_is_named() {
     fs::write(&file, "x").expect("writable");
     let circle = data.with_file_name("circle");
     std::os::unix::fs::symlink(&circle, &circle).expect("a link");
-    for (path, word) in [(file.clone(), "a-file"), (file.join("inside"), "inside"), (circle, "circle")] {
+    for (path, word) in
+        [(file.clone(), "a-file"), (file.join("inside"), "inside"), (circle, "circle")]
+    {
         node.server.set("--data", &path.to_string_lossy());
         node.refused(&[word, "data directory"]).await;
     }
@@ -332,8 +384,8 @@ async fn a_taken_port_is_named() {
 
     node.server.set("--listen", &free);
 
-    // The harness probes readiness at the server's original HTTP port, which has changed, so check only that the server answers
-    // calls.
+    // The harness probes readiness at the server's original HTTP port, which has changed, so check
+    // only that the server answers calls.
     node.server.start();
     let client = connect_when_up(&free).await;
     assert_eq!(everything(&client).await, node.rows);

@@ -1,5 +1,5 @@
-//! An import that is killed resumes from its checkpoint. Every line ends up in the store once, and checkpointed lines are
-//! not sent again.
+//! An import that is killed resumes from its checkpoint. Every line ends up in the store once, and
+//! checkpointed lines are not sent again.
 #![allow(clippy::disallowed_methods, reason = "a test: it writes the files that are imported")]
 
 use std::fs;
@@ -36,8 +36,21 @@ fn write_lines(path: &Path, lines: u64) {
 
 /// Starts an import and does not wait.
 fn start(addrs: &str, file: &Path) -> Child {
-    let args = ["--endpoints", addrs, "-o", "json", "import", "--concurrency", "16", &file.to_string_lossy()];
-    program::command(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the import starts")
+    let args = [
+        "--endpoints",
+        addrs,
+        "-o",
+        "json",
+        "import",
+        "--concurrency",
+        "16",
+        &file.to_string_lossy(),
+    ];
+    program::command(args)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the import starts")
 }
 
 /// Returns the number of rows in the checkpoint, if there is one.
@@ -54,17 +67,28 @@ async fn noted_above(import: &mut Child, checkpoint: &Path, rows: u64) -> u64 {
             return found;
         }
         let ended = import.try_wait().expect("own children can be asked");
-        assert!(ended.is_none(), "the import ended ({ended:?}) before it could be interrupted: give it more lines");
+        assert!(
+            ended.is_none(),
+            "the import ended ({ended:?}) before it could be interrupted: give it more lines"
+        );
         assert!(Instant::now() < until, "nothing above {rows} rows was noted in {DEADLINE:?}");
         sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Waits for the import, and returns its exit code as a shell would report it, its standard output and its standard error.
+/// Waits for the import, and returns its exit code as a shell would report it, its standard output
+/// and its standard error.
 async fn ended(import: Child) -> (Option<i32>, String, String) {
-    let output = timeout(DEADLINE, import.wait_with_output()).await.expect("it ends").expect("own children can be waited for");
+    let output = timeout(DEADLINE, import.wait_with_output())
+        .await
+        .expect("it ends")
+        .expect("own children can be waited for");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code().or(output.status.signal().map(|signal| 128 + signal)), text(&output.stdout), text(&output.stderr))
+    (
+        output.status.code().or(output.status.signal().map(|signal| 128 + signal)),
+        text(&output.stdout),
+        text(&output.stderr),
+    )
 }
 
 async fn check(client: &Client, lines: u64) {
@@ -78,7 +102,10 @@ async fn check(client: &Client, lines: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn an_interrupted_import_goes_on() {
     let cluster = Cluster::start(3, Cuts::Even(4)).await;
     let addrs = cluster.addrs().join(",");
@@ -91,12 +118,17 @@ async fn an_interrupted_import_goes_on() {
     let first = noted_above(&mut import, &checkpoint, 0).await;
     import.start_kill().expect("it can be killed");
     assert_eq!(ended(import).await.0, Some(128 + 9), "SIGKILL ended it");
-    assert!(noted(&checkpoint).is_some_and(|rows| rows >= first && rows < LINES), "the checkpoint outlives the process");
+    assert!(
+        noted(&checkpoint).is_some_and(|rows| rows >= first && rows < LINES),
+        "the checkpoint outlives the process"
+    );
 
-    // On SIGINT the import finishes the writes in flight, checkpoints them, and prints how to resume.
+    // On SIGINT the import finishes the writes in flight, checkpoints them, and prints how to
+    // resume.
     let mut import = start(&addrs, &file);
     noted_above(&mut import, &checkpoint, first).await;
-    kill(Pid::from_raw(import.id().expect("it runs") as i32), Signal::SIGINT).expect("it can be interrupted");
+    kill(Pid::from_raw(import.id().expect("it runs") as i32), Signal::SIGINT)
+        .expect("it can be interrupted");
     let (code, _, said) = ended(import).await;
     assert_eq!(code, Some(130), "{said}");
     assert!(said.contains("run the same command to resume"), "{said}");
@@ -109,15 +141,26 @@ async fn an_interrupted_import_goes_on() {
     other[10] ^= 1;
     fs::write(&file, &other).expect("writable");
     let (code, _, said) = ended(start(&addrs, &file)).await;
-    assert!(code != Some(0) && said.contains("lines.jsonl") && said.contains("--restart"), "{code:?} {said}");
+    assert!(
+        code != Some(0) && said.contains("lines.jsonl") && said.contains("--restart"),
+        "{code:?} {said}"
+    );
     fs::write(&file, &good).expect("writable");
 
     // Run to completion. Only the rows after the checkpoint are sent.
     let (code, out, said) = ended(start(&addrs, &file)).await;
     assert_eq!(code, Some(0), "{said}");
-    let done: serde_json::Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
-    assert_eq!((done["rows_before"].as_u64(), done["rows"].as_u64()), (Some(second), Some(LINES - second)), "{out}");
+    let done: serde_json::Value =
+        serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
+    assert_eq!(
+        (done["rows_before"].as_u64(), done["rows"].as_u64()),
+        (Some(second), Some(LINES - second)),
+        "{out}"
+    );
     assert!(!checkpoint.exists(), "a complete import leaves no checkpoint");
-    println!("killed after {first} rows, interrupted after {second}, the last run put {}", LINES - second);
+    println!(
+        "killed after {first} rows, interrupted after {second}, the last run put {}",
+        LINES - second
+    );
     check(&cluster.client().await, LINES).await;
 }

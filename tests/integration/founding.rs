@@ -1,5 +1,5 @@
-//! Simulates cluster creation with initial members that start late, are interrupted, or have lost their disks. No second
-//! cluster may be created where one exists.
+//! Simulates cluster creation with initial members that start late, are interrupted, or have lost
+//! their disks. No second cluster may be created where one exists.
 
 use std::time::Duration;
 
@@ -39,10 +39,17 @@ fn first_members_may_come_late_in_any_order_and_all_are_awaited() {
             sleep(Duration::from_secs(3)).await;
             cluster.restart(order[1]).await?;
             sleep(PATIENCE).await;
-            assert!(!may_vote(&cluster, NodeId(order[0]))? && !may_vote(&cluster, NodeId(order[1]))?);
-            let waited = cluster.on(order[0], |node| async move { node.ready(Duration::from_millis(1)).await }).await?;
+            assert!(
+                !may_vote(&cluster, NodeId(order[0]))? && !may_vote(&cluster, NodeId(order[1]))?
+            );
+            let waited = cluster
+                .on(order[0], |node| async move { node.ready(Duration::from_millis(1)).await })
+                .await?;
             let why = waited.expect_err("a member is missing").to_string();
-            assert!(why.contains(&format!("start {} with", cluster.addresses()[order[2] as usize - 1])), "{why}");
+            assert!(
+                why.contains(&format!("start {} with", cluster.addresses()[order[2] as usize - 1])),
+                "{why}"
+            );
             cluster.restart(order[2]).await?;
             cluster.ready().await?;
             cluster.client().await?.put("k", "w").await?;
@@ -156,13 +163,25 @@ fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_o
                     }
                 };
                 assert_eq!(ended.kind(), ErrorKind::HistoryChanged, "{ended}");
-                assert_eq!(former.put("old", "2").await.expect_err("refused").kind(), ErrorKind::HistoryChanged);
+                assert_eq!(
+                    former.put("old", "2").await.expect_err("refused").kind(),
+                    ErrorKind::HistoryChanged
+                );
                 let new = cluster.client().await?;
-                let resumed = new.watch(WatchOptions::prefix("").after(mark)).next().await.ok_or("an update")?;
+                let resumed = new
+                    .watch(WatchOptions::prefix("").after(mark))
+                    .next()
+                    .await
+                    .ok_or("an update")?;
                 assert_eq!(resumed.expect_err("refused").kind(), ErrorKind::HistoryChanged);
-                assert_eq!(new.merge_token(&former.token()).expect_err("refused").kind(), ErrorKind::HistoryChanged);
+                assert_eq!(
+                    new.merge_token(&former.token()).expect_err("refused").kind(),
+                    ErrorKind::HistoryChanged
+                );
                 for node in cluster.nodes() {
-                    let written = cluster.on(node, |node| async move { node.client().put("new", "1").await }).await?;
+                    let written = cluster
+                        .on(node, |node| async move { node.client().put("new", "1").await })
+                        .await?;
                     assert_eq!(written.map(|_| ()).map_err(|error| error.to_string()), Ok(()));
                 }
             }
@@ -177,27 +196,31 @@ fn a_cluster_that_is_wiped_and_created_again_refuses_what_its_predecessor_gave_o
 
 #[test]
 fn a_cluster_begins_at_the_newest_level_that_all_its_first_members_know() {
-    for (nodes, held, expected) in [(3, 0, Level::NEWEST), (3, 1, Level::OLDEST), (5, 5, Level::OLDEST)] {
-        // The builder creates the nodes' options in order but sets their ids afterwards, so identify the node by counting the
-        // calls of this closure.
+    for (nodes, held, expected) in
+        [(3, 0, Level::NEWEST), (3, 1, Level::OLDEST), (5, 5, Level::OLDEST)]
+    {
+        // The builder creates the nodes' options in order but sets their ids afterwards, so
+        // identify the node by counting the calls of this closure.
         let made = std::cell::Cell::new(0);
         let limit = move |node: kontiki::NodeBuilder| {
             made.set(made.get() + 1);
             if made.get() == held { node.level_max(Level::OLDEST) } else { node }
         };
-        Cluster::builder().seed(held).nodes(nodes).configure(limit).run(move |cluster| async move {
-            wipe_all(&cluster).await?;
-            cluster.restart_all().await;
-            let first = loop {
-                match cluster.status(2)?.map(|status| status.cluster_level) {
-                    Some(level) if level > Level::FIRST => break level,
-                    _ => sleep(Duration::from_millis(1)).await,
-                }
-            };
-            assert_eq!(first, expected);
-            cluster.ready().await?;
-            Ok(())
-        });
+        Cluster::builder().seed(held).nodes(nodes).configure(limit).run(
+            move |cluster| async move {
+                wipe_all(&cluster).await?;
+                cluster.restart_all().await;
+                let first = loop {
+                    match cluster.status(2)?.map(|status| status.cluster_level) {
+                        Some(level) if level > Level::FIRST => break level,
+                        _ => sleep(Duration::from_millis(1)).await,
+                    }
+                };
+                assert_eq!(first, expected);
+                cluster.ready().await?;
+                Ok(())
+            },
+        );
     }
 }
 
@@ -221,12 +244,16 @@ fn a_member_that_returns_with_the_disk_of_the_former_cluster_stays_out_of_the_ne
         sleep(PATIENCE).await;
 
         let returned = cluster.status(3)?.ok_or("it runs")?;
-        assert!(returned.cluster == former && !returned.ready && returned.fault.is_none(), "{returned:?}");
+        assert!(
+            returned.cluster == former && !returned.ready && returned.fault.is_none(),
+            "{returned:?}"
+        );
         // Node 3 keeps its data for `kontiki recover`.
         assert!(may_vote(&cluster, NodeId(3))?, "{}", cluster.situation().await);
 
         for node in [1, 2] {
-            let old = cluster.on(node, |node| async move { node.client().get("old").await }).await??;
+            let old =
+                cluster.on(node, |node| async move { node.client().get("old").await }).await??;
             assert_eq!(old, None, "{}", cluster.situation().await);
         }
         Ok(())

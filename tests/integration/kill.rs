@@ -1,6 +1,6 @@
-//! Kills three real processes with SIGKILL, each in turn and then all at once, while clients write. Acknowledged writes
-//! survive, no retry is applied twice, and the cluster serves again. The stalls are printed
-//! (`make test ARGS='--show kill::'`).
+//! Kills three real processes with SIGKILL, each in turn and then all at once, while clients write.
+//! Acknowledged writes survive, no retry is applied twice, and the cluster serves again. The stalls
+//! are printed (`make test ARGS='--show kill::'`).
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -17,10 +17,12 @@ use kontiki_tests::progress;
 
 /// The minimum number of acknowledged writes for a test to be meaningful.
 const ENOUGH: u64 = 1000;
-/// The writes to await before each of four kills. A slow machine acknowledges too few during the kills and restarts alone.
+/// The writes to await before each of four kills. A slow machine acknowledges too few during the
+/// kills and restarts alone.
 const BEFORE_KILL: u64 = ENOUGH / 4;
 
-/// One group of keys per partition: partition 2 holds the keys before `b`, 3 those from `b`, and so on.
+/// One group of keys per partition: partition 2 holds the keys before `b`, 3 those from `b`, and so
+/// on.
 fn groups() -> Vec<Group> {
     (2..)
         .zip(["a", "b", "c", "d", "e", "f"])
@@ -32,22 +34,40 @@ fn cuts() -> Cuts {
     Cuts::At(["b", "c", "d", "e", "f"].map(str::to_owned).to_vec())
 }
 
-/// Prints how long writes stalled since `from_us`, both in the partitions that the killed node led and in the others.
+/// Prints how long writes stalled since `from_us`, both in the partitions that the killed node led
+/// and in the others.
 fn tell(what: &str, load: &Load, from_us: u64, of_node: impl Fn(u64) -> bool) {
     let mut led = Vec::new();
     let mut others = Vec::new();
     for (partition, stall) in load.history().stalls(from_us) {
-        if of_node(partition) { led.push(stall.as_millis()) } else { others.push(stall.as_millis()) }
+        if of_node(partition) {
+            led.push(stall.as_millis())
+        } else {
+            others.push(stall.as_millis())
+        }
     }
-    println!("{what}: longest time without an acknowledgement, ms: partitions it led {led:?}, the others {others:?}");
+    println!(
+        "{what}: longest time without an acknowledgement, ms: partitions it led {led:?}, the \
+         others {others:?}"
+    );
 }
 
 fn check(operations: &[Operation], finals: &Finals, cluster: &Cluster) {
-    let acknowledged = operations.iter().filter(|operation| operation.is_acknowledged_write()).count();
-    let failed = operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Failed { .. })).count();
-    let unknown = operations.iter().filter(|operation| matches!(operation.outcome, Outcome::Unknown { .. })).count();
+    let acknowledged =
+        operations.iter().filter(|operation| operation.is_acknowledged_write()).count();
+    let failed = operations
+        .iter()
+        .filter(|operation| matches!(operation.outcome, Outcome::Failed { .. }))
+        .count();
+    let unknown = operations
+        .iter()
+        .filter(|operation| matches!(operation.outcome, Outcome::Unknown { .. }))
+        .count();
     println!("{failed} calls failed, {unknown} left open");
-    assert!(acknowledged as u64 >= ENOUGH, "only {acknowledged} writes were acknowledged: this proves little");
+    assert!(
+        acknowledged as u64 >= ENOUGH,
+        "only {acknowledged} writes were acknowledged: this proves little"
+    );
     let violations = judge(operations, finals);
     if !violations.is_empty() {
         let kept = std::env::temp_dir().join(format!("kontiki-kill-{}.jsonl", std::process::id()));
@@ -56,7 +76,12 @@ fn check(operations: &[Operation], finals: &Finals, cluster: &Cluster) {
             .expect("the history can be kept");
         let logs: Vec<String> = cluster.nodes().iter().map(|node| node.log_tail(40)).collect();
         let shown = violations.iter().take(20).cloned().collect::<Vec<_>>().join("\n  ");
-        panic!("{} violations (history: {}):\n  {shown}\n{}", violations.len(), kept.display(), logs.join("\n---\n"));
+        panic!(
+            "{} violations (history: {}):\n  {shown}\n{}",
+            violations.len(),
+            kept.display(),
+            logs.join("\n---\n")
+        );
     }
 }
 
@@ -70,7 +95,9 @@ async fn no_acknowledged_write_is_lost_and_no_retry_is_applied_twice() {
 
     for id in 1..=3 {
         load.writes(BEFORE_KILL).await;
-        let leaders = progress::all_led(&client, &partitions, DEADLINE).await.expect("every partition is led");
+        let leaders = progress::all_led(&client, &partitions, DEADLINE)
+            .await
+            .expect("every partition is led");
         let from_us = history.now_us();
         cluster.node(id).kill().await;
         load.serves().await;
@@ -78,7 +105,10 @@ async fn no_acknowledged_write_is_lost_and_no_retry_is_applied_twice() {
         cluster.node(id).start();
         cluster.node(id).ready().await.unwrap_or_else(|why| panic!("{why}"));
         progress::caught_up(&client, id, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
-        println!("node {id} is back and has caught up after {} ms", (history.now_us() - from_us) / 1000);
+        println!(
+            "node {id} is back and has caught up after {} ms",
+            (history.now_us() - from_us) / 1000
+        );
     }
 
     load.writes(BEFORE_KILL).await;
@@ -93,7 +123,8 @@ async fn no_acknowledged_write_is_lost_and_no_retry_is_applied_twice() {
     check(&operations, &finals(&client).await, &cluster);
 }
 
-/// All nodes are killed at once and the clients stop, so whatever is there after the restart was on disk before.
+/// All nodes are killed at once and the clients stop, so whatever is there after the restart was on
+/// disk before.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_acknowledged_survives_the_death_of_all_nodes() {
     let mut cluster = Cluster::start(3, cuts()).await;

@@ -1,5 +1,5 @@
-//! The integration tests that span crates. They are one program, so that the store's generic code is compiled and linked
-//! once. A name selects a module: `make test-all ARGS=backup::`.
+//! The integration tests that span crates. They are one program, so that the store's generic code
+//! is compiled and linked once. A name selects a module: `make test-all ARGS=backup::`.
 
 mod api;
 mod backup;

@@ -1,12 +1,15 @@
-//! Simulates an operator who starts machines without their volume, with a clone of another's, or with a snapshot of any age
-//! (`snapshots`), who clones a staging cluster (`staging`), and who lets disks rot and fill while changing the replicas (`neglect`).
+//! Simulates an operator who starts machines without their volume, with a clone of another's, or
+//! with a snapshot of any age (`snapshots`), who clones a staging cluster (`staging`), and who lets
+//! disks rot and fill while changing the replicas (`neglect`).
 //!
-//! 1. **No problem listed means that nothing is wrong.** Some seconds after all machines can talk, each node lists a problem, or
-//!    serves every acknowledged write.
-//! 2. **Following the remedies ends in a healthy cluster,** whose replicas are equal. Only a reverted majority that has split the
-//!    members into two clusters may end in the advice to recover, which needs real directories.
+//! 1. **No problem listed means that nothing is wrong.** Some seconds after all machines can talk,
+//!    each node lists a problem, or serves every acknowledged write.
+//! 2. **Following the remedies ends in a healthy cluster,** whose replicas are equal. Only a
+//!    reverted majority that has split the members into two clusters may end in the advice to
+//!    recover, which needs real directories.
 //!
-//! No node can detect that all volumes were lost or reverted together, so the writes that no volume holds are not asked for.
+//! No node can detect that all volumes were lost or reverted together, so the writes that no volume
+//! holds are not asked for.
 
 mod advice;
 mod neglect;
@@ -34,7 +37,8 @@ const LATE: u32 = 24;
 const NOTICED_WITHIN: u32 = 8;
 /// How often the operator follows the remedies before they count as a dead end.
 const REMEDY_ROUNDS: u32 = 20;
-/// How often the operator follows the other remedies before recovering, or giving up a diverged node.
+/// How often the operator follows the other remedies before recovering, or giving up a diverged
+/// node.
 const ROUNDS_BEFORE_RECOVERY: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +99,8 @@ impl Operator {
         })
     }
 
-    /// Runs a cluster twice, each time until its first writes and a power cut. The snapshots are of the first run.
+    /// Runs a cluster twice, each time until its first writes and a power cut. The snapshots are of
+    /// the first run.
     async fn after_two_runs(cluster: Cluster, replicas: u32) -> Outcome<Self> {
         let mut this = Self::new(cluster, replicas).await?;
         this.write_once_healthy().await?;
@@ -109,7 +114,11 @@ impl Operator {
     }
 
     fn volumes(&self) -> Outcome<BTreeMap<NodeId, Disks>> {
-        self.cluster.nodes().into_iter().map(|node| Ok((node, self.cluster.host(node)?.disks()))).collect()
+        self.cluster
+            .nodes()
+            .into_iter()
+            .map(|node| Ok((node, self.cluster.host(node)?.disks())))
+            .collect()
     }
 
     fn take_snapshots(&mut self) -> Outcome {
@@ -145,8 +154,14 @@ impl Operator {
         for _ in 0..seconds {
             sleep(SECOND).await;
             for node in self.cluster.nodes() {
-                let why = self.cluster.status(node)?.and_then(|status| status.fault).or(self.cluster.host(node)?.refused());
-                if why.is_some_and(|why| why.contains("start this node again") || why.contains("could not join within")) {
+                let why = self
+                    .cluster
+                    .status(node)?
+                    .and_then(|status| status.fault)
+                    .or(self.cluster.host(node)?.refused());
+                if why.is_some_and(|why| {
+                    why.contains("start this node again") || why.contains("could not join within")
+                }) {
                     self.cluster.restart(node).await?;
                 }
             }
@@ -159,7 +174,11 @@ impl Operator {
         let writes = self.cluster.nodes().into_iter().map(|node| {
             let key = format!("{node} at {:?}", self.cluster.now());
             self.cluster.on(node, |node| async move {
-                node.client().with_timeout(2 * SECOND).put(key.clone(), VALUE).await.map(|_| (key, node.status().cluster))
+                node.client()
+                    .with_timeout(2 * SECOND)
+                    .put(key.clone(), VALUE)
+                    .await
+                    .map(|_| (key, node.status().cluster))
             })
         });
         let acknowledged: Vec<_> = join_all(writes).await.into_iter().flatten().flatten().collect();
@@ -169,13 +188,20 @@ impl Operator {
 
     /// Returns the problems that a node lists, or `None` if it does not get that far.
     async fn problems(&self, node: NodeId) -> Option<Vec<Problem>> {
-        let listed =
-            self.cluster.on(node, |node| async move { node.client().with_timeout(SECOND).problems().await }).await.ok()?.ok()?;
-        // The operator's own power cuts cause elections, which neither explain a mistake nor need a remedy.
+        let listed = self
+            .cluster
+            .on(node, |node| async move { node.client().with_timeout(SECOND).problems().await })
+            .await
+            .ok()?
+            .ok()?;
+        // The operator's own power cuts cause elections, which neither explain a mistake nor need a
+        // remedy.
         Some(
             listed
                 .into_iter()
-                .filter(|problem| problem.severity > Severity::Note && problem.code != "elections-repeated")
+                .filter(|problem| {
+                    problem.severity > Severity::Note && problem.code != "elections-repeated"
+                })
                 .collect(),
         )
     }
@@ -185,29 +211,37 @@ impl Operator {
     }
 
     async fn is_healthy(&self) -> bool {
-        let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
+        let listed =
+            join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
         listed.iter().all(|problems| problems.as_ref().is_some_and(Vec::is_empty))
     }
 
     /// Returns whether a node serves all these writes, or `None` if it does not answer.
     async fn serves(&self, node: NodeId, writes: &[(String, ClusterId)]) -> Outcome<Option<bool>> {
         let keys: Vec<_> = writes.iter().map(|(key, _)| key.clone()).collect();
-        let read = |client: Client| async move { try_join_all(keys.into_iter().map(|key| client.get(key))).await };
-        let rows = self.cluster.on(node, |node| read(node.client().with_timeout(3 * SECOND))).await?;
+        let read = |client: Client| async move {
+            try_join_all(keys.into_iter().map(|key| client.get(key))).await
+        };
+        let rows =
+            self.cluster.on(node, |node| read(node.client().with_timeout(3 * SECOND))).await?;
         Ok(rows.ok().map(|rows| rows.iter().all(Option::is_some)))
     }
 
-    /// The first invariant. A node that returns wrong data must list a critical problem, not merely that a peer is down.
+    /// The first invariant. A node that returns wrong data must list a critical problem, not merely
+    /// that a peer is down.
     async fn check_that_nothing_is_hidden(&self) -> Outcome {
         let check = async |node| {
             let Some(problems) = self.problems(node).await else { return Ok(()) };
             let is_fine = match self.serves(node, &self.written).await? {
-                Some(serves_all) => serves_all || problems.iter().any(|one| one.severity == Severity::Critical),
+                Some(serves_all) => {
+                    serves_all || problems.iter().any(|one| one.severity == Severity::Critical)
+                }
                 None => !problems.is_empty(),
             };
             assert!(
                 is_fine,
-                "{node} does not serve every write, and lists only {problems:?}\n{}",
+                "{node} does not serve every write, and lists only {problems:?}\n\
+                 {}",
                 self.cluster.situation().await
             );
             Ok(())
@@ -219,9 +253,13 @@ impl Operator {
     async fn repair(&mut self) -> Outcome {
         self.written.retain(|(_, cluster)| *cluster == self.meant);
         for round in 0..REMEDY_ROUNDS {
-            let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
+            let listed =
+                join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
             let listed: Vec<_> = listed.into_iter().flatten().flatten().collect();
-            if self.may_recover && round >= ROUNDS_BEFORE_RECOVERY && self.is_told_to_recover(&listed) {
+            if self.may_recover
+                && round >= ROUNDS_BEFORE_RECOVERY
+                && self.is_told_to_recover(&listed)
+            {
                 self.has_recovered = true;
                 return Ok(());
             }
@@ -239,37 +277,53 @@ impl Operator {
                 return self.check_that_nothing_is_hidden().await;
             }
         }
-        let listed = join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
+        let listed =
+            join_all(self.cluster.nodes().into_iter().map(|node| self.problems(node))).await;
         panic!("the remedies lead nowhere: {listed:?}\n{}", self.cluster.situation().await)
     }
 
-    /// Whether a remedy, or the message of a node that cannot start, names `recover` or a recipe that runs it.
+    /// Whether a remedy, or the message of a node that cannot start, names `recover` or a recipe
+    /// that runs it.
     fn is_told_to_recover(&self, listed: &[Problem]) -> bool {
-        let refusals = self.cluster.nodes().into_iter().filter_map(|node| self.cluster.host(node).ok()?.refused());
+        let refusals = self
+            .cluster
+            .nodes()
+            .into_iter()
+            .filter_map(|node| self.cluster.host(node).ok()?.refused());
         let mut advice = listed.iter().map(|one| one.remedy.clone()).chain(refusals);
         let signs = ["recover", "#restore-volume-snapshots", "#a-majority-is-lost"];
-        listed.iter().any(|one| one.code == "no-majority") || advice.any(|text| signs.iter().any(|sign| text.contains(sign)))
+        listed.iter().any(|one| one.code == "no-majority")
+            || advice.any(|text| signs.iter().any(|sign| text.contains(sign)))
     }
 
     async fn follow_remedy(&mut self, node: NodeId, listed: &[Problem]) -> Outcome {
         let status = self.cluster.status(node)?;
         let host = self.cluster.host(node)?;
-        let is_member = status.as_ref().is_some_and(|status| status.cluster == self.meant && status.fault.is_none());
-        let blames =
-            |one: &&Problem| one.node == Some(host.who().node) && ["two-clusters", "node-distrusted"].contains(&&*one.code);
+        let is_member = status
+            .as_ref()
+            .is_some_and(|status| status.cluster == self.meant && status.fault.is_none());
+        let blames = |one: &&Problem| {
+            one.node == Some(host.who().node)
+                && ["two-clusters", "node-distrusted"].contains(&&*one.code)
+        };
         let remedy = listed.iter().find(blames).map(|problem| problem.remedy.clone());
         if is_member && remedy.is_none() {
             return Ok(());
         }
 
-        // The remedies for a node that is down, in another cluster or on a copy all begin with its current volume.
+        // The remedies for a node that is down, in another cluster or on a copy all begin with its
+        // current volume.
         if let Some(volume) = self.unmounted.remove(&node) {
             self.cluster.crash(node).await?;
             host.replace_disks(Some(&volume));
             return Ok(self.cluster.restart(node).await?);
         }
 
-        let advice = status.and_then(|status| status.fault).or(host.refused()).or(remedy).unwrap_or_default();
+        let advice = status
+            .and_then(|status| status.fault)
+            .or(host.refused())
+            .or(remedy)
+            .unwrap_or_default();
         if advice.contains("empty directory") && !advice.contains("readmit") {
             self.cluster.wipe(node).await?;
             return Ok(self.cluster.restart(node).await?);
@@ -301,8 +355,8 @@ fn builder(seed: u64, nodes: u64, replicas: u32) -> Builder {
     Cluster::builder().seed(seed).nodes(nodes).boundaries(cuts).within(600 * SECOND)
 }
 
-/// Starts machines on the wrong volumes, while one voter of the system partition keeps its own. Returns whether the remedies led
-/// to a recovery.
+/// Starts machines on the wrong volumes, while one voter of the system partition keeps its own.
+/// Returns whether the remedies led to a recovery.
 fn err_and_repair(seed: u64) -> bool {
     let mut dice = Dice::of(seed, "mistakes");
     let (nodes, replicas) = *dice.pick(&[(3, 3), (3, 3), (5, 3), (5, 5)]);
@@ -321,11 +375,14 @@ fn err_and_repair(seed: u64) -> bool {
             Volume::CloneOf(kept, None),
         ];
 
-        let volumes = (1..=nodes).map(|node| if node == kept.0 { Volume::Own } else { *dice.pick(&choices) });
+        let volumes =
+            (1..=nodes).map(|node| if node == kept.0 { Volume::Own } else { *dice.pick(&choices) });
         let moments = operator.snapshots.len() as u64;
         let of_any_age = |volume| match volume {
             Volume::Snapshot(_) => Volume::Snapshot(history.below(moments) as usize),
-            Volume::CloneOf(other, _) if history.chance(2, 3) => Volume::CloneOf(other, Some(history.below(moments) as usize)),
+            Volume::CloneOf(other, _) if history.chance(2, 3) => {
+                Volume::CloneOf(other, Some(history.below(moments) as usize))
+            }
             other => other,
         };
         let volumes: Vec<_> = volumes.map(of_any_age).collect();
@@ -333,7 +390,8 @@ fn err_and_repair(seed: u64) -> bool {
 
         // A mistake does most harm while the machines that could reveal it are off.
         let lateness = |node: &u64| if volumes[*node as usize - 1] == Volume::Own { 3 } else { 1 };
-        let (late, early): (Vec<_>, Vec<_>) = (1..=nodes).partition(|node| dice.chance(lateness(node), 5));
+        let (late, early): (Vec<_>, Vec<_>) =
+            (1..=nodes).partition(|node| dice.chance(lateness(node), 5));
         operator.start(early, LATE).await?;
 
         let before = operator.written.len();
@@ -348,9 +406,9 @@ fn err_and_repair(seed: u64) -> bool {
 
 #[test]
 fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
-    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a majority is reverted. In
-    // 30356 empty members pass the existing cluster's id on to the first voter. In 1798980601203 an older copy's map lists a
-    // replica that its node has deleted.
+    // In 1040 an older copy acknowledges entries before it is found out, and in 1077 and 1097 a
+    // majority is reverted. In 30356 empty members pass the existing cluster's id on to the first
+    // voter. In 1798980601203 an older copy's map lists a replica that its node has deleted.
     for seed in (0..2).chain([1040, 1077, 1097, 30356, 1_798_980_601_203]) {
         err_and_repair(seed);
     }
@@ -358,7 +416,10 @@ fn mistakes_with_volumes_are_listed_and_their_remedies_work() {
 
 #[test]
 #[ignore = "takes minutes: make drill NAME=mistakes"]
-#[allow(clippy::disallowed_methods, reason = "the drill chooses the seeds, and uses all processors")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the drill chooses the seeds, and uses all processors"
+)]
 fn new_seeds_hide_no_mistake() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     let first = number("FIRST_SEED").unwrap_or(0);
@@ -433,15 +494,26 @@ fn a_cluster_that_was_created_without_any_volume_is_listed_once_one_is_mounted()
 
 #[test]
 fn a_reverted_majority_whose_start_counts_have_overtaken_is_not_followed() {
-    Cluster::builder().seed(6).nodes(4).configure(|node| node.balance(false)).run(|cluster| async move {
-        let mut operator = Operator::after_two_runs(cluster, 3).await?;
-        operator.mount(&[Volume::Snapshot(0), Volume::Snapshot(0), Volume::Own, Volume::Own])?;
-        operator.start([1, 2], 40).await?;
-        // The fourth node starts without a map.
-        operator.start([3, 4], NOTICED_WITHIN).await?;
-        assert!(operator.lists(1, "two-clusters").await, "{:?}", operator.problems(NodeId(1)).await);
-        operator.repair().await
-    });
+    Cluster::builder().seed(6).nodes(4).configure(|node| node.balance(false)).run(
+        |cluster| async move {
+            let mut operator = Operator::after_two_runs(cluster, 3).await?;
+            operator.mount(&[
+                Volume::Snapshot(0),
+                Volume::Snapshot(0),
+                Volume::Own,
+                Volume::Own,
+            ])?;
+            operator.start([1, 2], 40).await?;
+            // The fourth node starts without a map.
+            operator.start([3, 4], NOTICED_WITHIN).await?;
+            assert!(
+                operator.lists(1, "two-clusters").await,
+                "{:?}",
+                operator.problems(NodeId(1)).await
+            );
+            operator.repair().await
+        },
+    );
 }
 
 #[test]
@@ -465,10 +537,19 @@ fn a_wrong_clock_is_listed_and_reaches_the_metrics() {
         assert_eq!(client.problems().await?, []);
         assert!(!metrics().await?.contains("kontiki_problems{"));
         cluster.jump_clock(2, 60_000).await?;
-        let listed: Vec<_> = client.problems().await?.into_iter().map(|problem| (problem.code, problem.node)).collect();
+        let listed: Vec<_> = client
+            .problems()
+            .await?
+            .into_iter()
+            .map(|problem| (problem.code, problem.node))
+            .collect();
         assert_eq!(listed, [("clock-wrong".to_owned(), Some(NodeId(2)))]);
         sleep(11 * SECOND).await;
-        assert!(metrics().await?.contains(r#"kontiki_problems{code="clock-wrong",severity="warning"} 1"#));
+        assert!(
+            metrics()
+                .await?
+                .contains(r#"kontiki_problems{code="clock-wrong",severity="warning"} 1"#)
+        );
         Ok(())
     });
 }
@@ -477,10 +558,17 @@ fn a_wrong_clock_is_listed_and_reaches_the_metrics() {
 fn a_schedule_without_a_recent_backup_is_listed() {
     Cluster::builder().seed(5).nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
-        let set = |newest| cluster.on(1, move |node| async move { node.backup_gauges()(SECOND, newest) });
+        let set =
+            |newest| cluster.on(1, move |node| async move { node.backup_gauges()(SECOND, newest) });
         for _ in 0..2 {
-            let is_overdue = async || client.problems().await.map(|all| all.iter().any(|one| one.code == "backup-overdue"));
-            let now = std::time::UNIX_EPOCH + Duration::from_millis(client.put("k", "v").await?.ms());
+            let is_overdue = async || {
+                client
+                    .problems()
+                    .await
+                    .map(|all| all.iter().any(|one| one.code == "backup-overdue"))
+            };
+            let now =
+                std::time::UNIX_EPOCH + Duration::from_millis(client.put("k", "v").await?.ms());
             set(is_overdue().await?.then_some(now)).await?;
             assert!(!is_overdue().await?);
             sleep(20 * SECOND).await;

@@ -1,5 +1,9 @@
 //! The test kit as an application uses it: `kontiki::testing`, in an ordinary test program.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts itself")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that starts itself"
+)]
 
 use std::process::Command;
 use std::sync::Arc;
@@ -36,13 +40,18 @@ fn fail_over() {
         cluster.converged().await?;
         Ok(without_writes)
     });
-    assert!(without_writes < Duration::from_secs(4), "an election takes a second or two, not {without_writes:?}");
+    assert!(
+        without_writes < Duration::from_secs(4),
+        "an election takes a second or two, not {without_writes:?}"
+    );
 }
 
 #[test]
 fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
     // After 8 s without a write, the Raft groups are quiescent.
-    for (hang, idle_s) in [Hang::Sync, Hang::Write, Hang::Read].into_iter().flat_map(|hang| [(hang, 0), (hang, 8)]) {
+    for (hang, idle_s) in
+        [Hang::Sync, Hang::Write, Hang::Read].into_iter().flat_map(|hang| [(hang, 0), (hang, 8)])
+    {
         Cluster::builder().seed(3).partitions(4).run(move |cluster| async move {
             let client = cluster.client().await?;
             client.put("job", "old").await?;
@@ -54,14 +63,25 @@ fn calls_resume_within_three_seconds_when_the_disk_of_a_leader_hangs() {
             client.put("job", "new").await?;
             assert_eq!(value(&client, "job").await?, "new");
             let took = cluster.now() - since;
-            assert!(took < Duration::from_secs(3), "{hang:?} after {idle_s} idle seconds: {took:?}");
+            assert!(
+                took < Duration::from_secs(3),
+                "{hang:?} after {idle_s} idle seconds: {took:?}"
+            );
 
-            // The node also loses the leadership of its idle partitions, and leader balancing gives none of them back.
+            // The node also loses the leadership of its idle partitions, and leader balancing gives
+            // none of them back.
             sleep(Duration::from_secs(4)).await;
             for _ in 0..100 {
                 let status = cluster.status(leader)?.ok_or("it runs")?;
-                assert!(!status.ready && status.fault.is_some_and(|fault| fault.contains("the disk hangs")), "{hang:?}");
-                assert!(status.partitions.iter().all(|partition| partition.leader != Some(leader)), "{hang:?}: it leads");
+                assert!(
+                    !status.ready
+                        && status.fault.is_some_and(|fault| fault.contains("the disk hangs")),
+                    "{hang:?}"
+                );
+                assert!(
+                    status.partitions.iter().all(|partition| partition.leader != Some(leader)),
+                    "{hang:?}: it leads"
+                );
                 sleep(Duration::from_millis(100)).await;
             }
 
@@ -125,27 +145,35 @@ fn leadership_moves_to_a_slightly_slower_follower_while_many_sessions_open() {
 
 #[test]
 fn a_short_hang_of_all_disks_costs_no_election() {
-    Cluster::builder().seed(3).partitions(4).configure(|node| node.balance(false)).run(|cluster| async move {
-        let client = cluster.client().await?;
-        client.put("job", "old").await?;
-        let terms = || -> Outcome<Vec<u64>> {
-            Ok(cluster.status(NodeId(1))?.ok_or("it runs")?.partitions.iter().map(|partition| partition.term).collect())
-        };
-        let before = terms()?;
-        for node in cluster.nodes() {
-            cluster.hang_disk(node, Hang::Sync).await?;
-        }
-        let repair = async {
-            sleep(Duration::from_secs(4)).await;
+    Cluster::builder().seed(3).partitions(4).configure(|node| node.balance(false)).run(
+        |cluster| async move {
+            let client = cluster.client().await?;
+            client.put("job", "old").await?;
+            let terms = || -> Outcome<Vec<u64>> {
+                Ok(cluster
+                    .status(NodeId(1))?
+                    .ok_or("it runs")?
+                    .partitions
+                    .iter()
+                    .map(|partition| partition.term)
+                    .collect())
+            };
+            let before = terms()?;
             for node in cluster.nodes() {
-                cluster.repair_disk(node).await.expect("it exists");
+                cluster.hang_disk(node, Hang::Sync).await?;
             }
-        };
-        tokio::join!(client.put("job", "new"), repair).0?;
-        sleep(Duration::from_secs(2)).await;
-        assert_eq!(terms()?, before);
-        Ok(())
-    });
+            let repair = async {
+                sleep(Duration::from_secs(4)).await;
+                for node in cluster.nodes() {
+                    cluster.repair_disk(node).await.expect("it exists");
+                }
+            };
+            tokio::join!(client.put("job", "new"), repair).0?;
+            sleep(Duration::from_secs(2)).await;
+            assert_eq!(terms()?, before);
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -155,7 +183,9 @@ fn a_live_holder_keeps_its_lease_while_the_disks_of_a_quorum_hang() {
             let client = cluster.client().await?;
             let lease = client.lease("holder", Duration::from_secs(5)).await?;
             client.write(WriteBatch::new().put_with(&lease, "holder", "alive")).await?;
-            client.write(WriteBatch::new().put_for(Duration::from_secs(8), "timed", "alive")).await?;
+            client
+                .write(WriteBatch::new().put_for(Duration::from_secs(8), "timed", "alive"))
+                .await?;
             let leader = cluster.leader_of("holder").await?;
             let hanging = if nodes == 1 { vec![leader] } else { cluster.others(leader) };
             for node in &hanging {
@@ -167,8 +197,14 @@ fn a_live_holder_keeps_its_lease_while_the_disks_of_a_quorum_hang() {
             }
             cluster.ready().await?;
             sleep(Duration::from_secs(10)).await;
-            assert!(client.get("holder").await?.is_some(), "{hang:?} with {nodes} nodes: the lease has expired");
-            assert!(client.get("timed").await?.is_none(), "{hang:?} with {nodes} nodes: the lease clock is still paused");
+            assert!(
+                client.get("holder").await?.is_some(),
+                "{hang:?} with {nodes} nodes: the lease has expired"
+            );
+            assert!(
+                client.get("timed").await?.is_none(),
+                "{hang:?} with {nodes} nodes: the lease clock is still paused"
+            );
             Ok(())
         });
     }
@@ -177,7 +213,8 @@ fn a_live_holder_keeps_its_lease_while_the_disks_of_a_quorum_hang() {
 #[test]
 fn the_log_is_trimmed_beside_a_follower_whose_disk_hangs() {
     let tune = |node: kontiki::NodeBuilder| {
-        node.log_retention(kontiki::LogRetention { entries_per_group: 16, ..Default::default() }).balance(false)
+        node.log_retention(kontiki::LogRetention { entries_per_group: 16, ..Default::default() })
+            .balance(false)
     };
     Cluster::builder().seed(3).configure(tune).run(|cluster| async move {
         let client = cluster.client().await?;
@@ -189,7 +226,9 @@ fn the_log_is_trimmed_beside_a_follower_whose_disk_hangs() {
             client.put("job", at.to_string()).await?;
         }
         sleep(Duration::from_secs(15)).await;
-        let kept = cluster.on(leader, |node| async move { node.groups().expect("it runs").log_stats().entries }).await?;
+        let kept = cluster
+            .on(leader, |node| async move { node.groups().expect("it runs").log_stats().entries })
+            .await?;
         assert!(kept < 50, "the leader keeps {kept} entries");
 
         cluster.repair_disk(follower).await?;
@@ -202,48 +241,56 @@ fn the_log_is_trimmed_beside_a_follower_whose_disk_hangs() {
 fn a_blackout_loses_nothing_that_was_acknowledged() {
     for seed in 1..=3 {
         // With slow disks, the power fails while many writes are in flight.
-        Cluster::builder().seed(seed).boundaries(["b", "c"]).fsync(Duration::from_millis(20)).run(|cluster| async move {
-            let client = cluster.client().await?;
-            let acknowledged = Arc::new(AtomicU64::new(0));
-            let writers: Vec<_> = ["a", "b", "c"]
-                .map(|letter| {
-                    let client = client.clone();
-                    let acknowledged = Arc::clone(&acknowledged);
-                    tokio::spawn(async move {
-                        let mut written = Vec::new();
-                        for number in 0_u64.. {
-                            let key = format!("{letter}/{number:04}");
-                            if client.put(key.clone(), "x").await.is_err() {
-                                return written;
+        Cluster::builder().seed(seed).boundaries(["b", "c"]).fsync(Duration::from_millis(20)).run(
+            |cluster| async move {
+                let client = cluster.client().await?;
+                let acknowledged = Arc::new(AtomicU64::new(0));
+                let writers: Vec<_> = ["a", "b", "c"]
+                    .map(|letter| {
+                        let client = client.clone();
+                        let acknowledged = Arc::clone(&acknowledged);
+                        tokio::spawn(async move {
+                            let mut written = Vec::new();
+                            for number in 0_u64.. {
+                                let key = format!("{letter}/{number:04}");
+                                if client.put(key.clone(), "x").await.is_err() {
+                                    return written;
+                                }
+                                acknowledged.fetch_add(1, Ordering::Relaxed);
+                                written.push(key);
                             }
-                            acknowledged.fetch_add(1, Ordering::Relaxed);
-                            written.push(key);
-                        }
-                        written
+                            written
+                        })
                     })
-                })
-                .into();
+                    .into();
 
-            while acknowledged.load(Ordering::Relaxed) < 60 {
-                sleep(Duration::from_millis(1)).await;
-            }
-
-            cluster.blackout().await;
-            assert!(cluster.nodes().into_iter().all(|node| matches!(cluster.status(node), Ok(None))), "all are down");
-
-            sleep(Duration::from_secs(15)).await;
-            cluster.restart_all().await;
-            cluster.ready().await?;
-
-            for writer in writers {
-                for key in writer.await? {
-                    assert_eq!(value(&client, &key).await?, "x");
+                while acknowledged.load(Ordering::Relaxed) < 60 {
+                    sleep(Duration::from_millis(1)).await;
                 }
-            }
 
-            cluster.converged().await?;
-            Ok(())
-        });
+                cluster.blackout().await;
+                assert!(
+                    cluster
+                        .nodes()
+                        .into_iter()
+                        .all(|node| matches!(cluster.status(node), Ok(None))),
+                    "all are down"
+                );
+
+                sleep(Duration::from_secs(15)).await;
+                cluster.restart_all().await;
+                cluster.ready().await?;
+
+                for writer in writers {
+                    for key in writer.await? {
+                        assert_eq!(value(&client, &key).await?, "x");
+                    }
+                }
+
+                cluster.converged().await?;
+                Ok(())
+            },
+        );
     }
 }
 
@@ -296,7 +343,9 @@ fn a_service_runs_beside_every_node_and_again_after_a_crash() {
         let client = cluster.client().await?;
         let count = async |expected| -> Outcome {
             loop {
-                let rows: Vec<_> = futures::TryStreamExt::try_collect(client.scan(ScanOptions::prefix("start/"))).await?;
+                let rows: Vec<_> =
+                    futures::TryStreamExt::try_collect(client.scan(ScanOptions::prefix("start/")))
+                        .await?;
                 if rows.len() == expected {
                     return Ok(());
                 }
@@ -315,13 +364,17 @@ fn a_service_runs_beside_every_node_and_again_after_a_crash() {
 #[test]
 fn work_on_a_node_ends_with_its_process() {
     Cluster::builder().run(|cluster| async move {
-        let (working, crashed) = tokio::join!(cluster.on(1, |_| std::future::pending::<()>()), async {
-            sleep(Duration::from_millis(10)).await;
-            cluster.crash(1).await
-        });
+        let (working, crashed) =
+            tokio::join!(cluster.on(1, |_| std::future::pending::<()>()), async {
+                sleep(Duration::from_millis(10)).await;
+                cluster.crash(1).await
+            });
         crashed?;
         assert_eq!(working.expect_err("its process died").kind(), ErrorKind::Unavailable);
-        assert_eq!(cluster.on(1, async |_| ()).await.expect_err("it is down").kind(), ErrorKind::Unavailable);
+        assert_eq!(
+            cluster.on(1, async |_| ()).await.expect_err("it is down").kind(),
+            ErrorKind::Unavailable
+        );
         let situation = cluster.situation().await;
         assert!(situation.contains("n1 does not work: its process is dead"), "{situation}");
         assert_eq!(cluster.crash(7).await.expect_err("there is none").kind(), ErrorKind::Config);
@@ -425,8 +478,8 @@ fn a_minority_in_trouble_costs_time_but_no_answer() {
             client.put(format!("large/{number}"), vec![7; 900_000]).await?;
         }
         cluster.next_leader_of("k", leader).await?;
-        // Because of the earlier packet loss, the old leader may be deposed first and receive the large entries later as a
-        // follower.
+        // Because of the earlier packet loss, the old leader may be deposed first and receive the
+        // large entries later as a follower.
         let until = cluster.now() + Duration::from_secs(10);
         while !cluster.situation().await.contains(&format!("{leader} does not work")) {
             assert!(cluster.now() < until, "its log is not full:\n{}", cluster.situation().await);
@@ -436,7 +489,8 @@ fn a_minority_in_trouble_costs_time_but_no_answer() {
         cluster.restart(leader).await?;
 
         cluster.drift_clock(cluster.leader_of("k").await?, 500_000).await?;
-        let rows: Vec<_> = futures::TryStreamExt::try_collect(client.scan(ScanOptions::prefix("lossy/"))).await?;
+        let rows: Vec<_> =
+            futures::TryStreamExt::try_collect(client.scan(ScanOptions::prefix("lossy/"))).await?;
         assert_eq!(rows.len(), 10);
         cluster.ready().await?;
         cluster.converged().await?;
@@ -456,7 +510,8 @@ fn a_wiped_node_joins_as_a_new_one_also_if_the_others_answer_late() {
         cluster.wipe(wiped).await?;
         cluster.hold([wiped], cluster.others(wiped)).await?;
         cluster.restart(wiped).await?;
-        // While its messages are held back, the wiped node keeps asking the others for its identity.
+        // While its messages are held back, the wiped node keeps asking the others for its
+        // identity.
         sleep(Duration::from_secs(3)).await;
         cluster.heal().await;
         cluster.ready().await?;
@@ -490,7 +545,8 @@ fn a_failure_says_why_the_seed_what_happened_and_how_to_repeat_it() {
         "KONTIKI_TESTING_SEED=11 cargo test -- --exact testing::a_failure_says_why",
     ];
     parts.iter().for_each(|part| assert!(text.contains(part), "`{part}` is missing in:\n{text}"));
-    let error = Cluster::builder().check(async |_| -> Outcome { Err("an error of its own".into()) });
+    let error =
+        Cluster::builder().check(async |_| -> Outcome { Err("an error of its own".into()) });
     assert_eq!(error.expect_err("an error fails it").why(), "an error of its own");
 }
 
@@ -504,18 +560,23 @@ fn what_hangs_panics_elsewhere_or_makes_no_sense_fails_too() {
     assert!(why.contains("not ended within 5s") && why.contains("leads in term"), "{why}");
     let panics = Cluster::builder().check(|cluster| async move {
         // tokio would normally swallow this panic.
-        cluster.on(1, async |_| drop(tokio::spawn(async { panic!("in a task of a node") }))).await?;
+        cluster
+            .on(1, async |_| drop(tokio::spawn(async { panic!("in a task of a node") })))
+            .await?;
         sleep(Duration::from_secs(1)).await;
         Ok(())
     });
     assert!(panics.expect_err("a task has panicked").why().contains("in a task of a node"));
     let none = Cluster::builder().nodes(0).check(|_| async { Ok(()) });
     assert!(none.expect_err("no nodes").why().contains("give 1 to 16"));
-    let unfit = Cluster::builder().configure(|node| node.dead_after(Duration::ZERO)).check(|_| async { Ok(()) });
+    let unfit = Cluster::builder()
+        .configure(|node| node.dead_after(Duration::ZERO))
+        .check(|_| async { Ok(()) });
     assert!(unfit.expect_err("options that make no sense").why().contains("cannot start"));
 }
 
-/// This is not a test itself. The next test runs this simulation in separate processes, and compares the traces.
+/// This is not a test itself. The next test runs this simulation in separate processes, and
+/// compares the traces.
 #[test]
 #[ignore = "the next test starts it"]
 fn traced() {
@@ -539,18 +600,27 @@ fn traced() {
 fn the_same_seed_gives_the_same_run_in_two_processes() {
     let trace = |seed: &str| {
         let mut command = Command::new(std::env::current_exe().expect("this program is somewhere"));
-        command.args(["--ignored", "--exact", "testing::traced", "--nocapture"]).env("KONTIKI_TESTING_SEED", seed);
+        command
+            .args(["--ignored", "--exact", "testing::traced", "--nocapture"])
+            .env("KONTIKI_TESTING_SEED", seed);
         let output = command.output().expect("it starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         // Drop the line that shows the test's real duration.
-        text.lines().filter(|line| !line.starts_with("test result")).map(str::to_owned).collect::<Vec<_>>()
+        text.lines()
+            .filter(|line| !line.starts_with("test result"))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
     };
     let first = trace("7");
     let second = trace("7");
     let other = trace("8");
     let differs = first.iter().zip(&second).position(|(one, other)| one != other);
-    assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "the traces differ at line {differs:?}");
+    assert_eq!(
+        differs.map(|at| (&first[at], &second[at])),
+        None,
+        "the traces differ at line {differs:?}"
+    );
     assert_eq!(first.len(), second.len());
     assert!(first.len() > 5_000, "a trace of {} lines shows too little", first.len());
     assert_ne!(first, other, "another seed is another run");

@@ -1,7 +1,9 @@
-//! Checks that the modules of one folder do not import each other in a cycle, at any depth of a crate.
+//! Checks that the modules of one folder do not import each other in a cycle, at any depth of a
+//! crate.
 //!
-//! A module counts together with its submodules, and an import of a re-export counts as one of the defining module. A module and
-//! its own submodules may use each other. Only `use` declarations at the top level of a module are read.
+//! A module counts together with its submodules, and an import of a re-export counts as one of the
+//! defining module. A module and its own submodules may use each other. Only `use` declarations at
+//! the top level of a module are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,8 @@ use crate::sources::Source;
 pub const ALLOWED: &[&str] = &[
     // A batch holds leases, and a lease is granted and revoked by a batch.
     "kontiki_client::client::{batch, lease}",
-    // `limits` holds both the limits that the other modules use and the checks of those modules' types.
+    // `limits` holds both the limits that the other modules use and the checks of those modules'
+    // types.
     "kontiki_types::{counter, lease, limits, pinned, txn, write}",
 ];
 
@@ -28,9 +31,13 @@ pub fn check_cycles(mut sources: Vec<Source>, allowed: &[&str]) -> Vec<String> {
     let found = cycles(&Tree::read(&sources).imports());
     let new = found.iter().filter(|cycle| !allowed.contains(&cycle.as_str()));
     let gone = allowed.iter().filter(|cycle| !found.contains(**cycle));
-    new.map(|cycle| format!("{cycle} import each other: move what they share into a module of its own"))
-        .chain(gone.map(|cycle| format!("{cycle} is not a cycle any more: correct the list of allowed cycles")))
-        .collect()
+    new.map(|cycle| {
+        format!("{cycle} import each other: move what they share into a module of its own")
+    })
+    .chain(gone.map(|cycle| {
+        format!("{cycle} is not a cycle any more: correct the list of allowed cycles")
+    }))
+    .collect()
 }
 
 fn cycles(imports: &[(String, String)]) -> BTreeSet<String> {
@@ -39,14 +46,21 @@ fn cycles(imports: &[(String, String)]) -> BTreeSet<String> {
         let from: Vec<&str> = from.split("::").collect();
         let to: Vec<&str> = to.split("::").collect();
         if let Some(depth) = from.iter().zip(&to).position(|(own, other)| own != other) {
-            folders.entry(from[..depth].join("::")).or_default().entry(from[depth]).or_default().insert(to[depth]);
+            folders
+                .entry(from[..depth].join("::"))
+                .or_default()
+                .entry(from[depth])
+                .or_default()
+                .insert(to[depth]);
         }
     }
     let mut found = BTreeSet::new();
     for (folder, imports) in &folders {
         for module in imports.keys() {
-            let cycle: Vec<&str> =
-                reachable(imports, module).into_iter().filter(|other| reachable(imports, other).contains(module)).collect();
+            let cycle: Vec<&str> = reachable(imports, module)
+                .into_iter()
+                .filter(|other| reachable(imports, other).contains(module))
+                .collect();
             if !cycle.is_empty() {
                 found.insert(format!("{folder}::{{{}}}", cycle.join(", ")));
             }
@@ -60,7 +74,9 @@ fn reachable<'a>(imports: &Imports<'a>, start: &'a str) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
     let mut pending = vec![start];
     while let Some(module) = pending.pop() {
-        pending.extend(imports.get(module).into_iter().flatten().copied().filter(|next| seen.insert(*next)));
+        pending.extend(
+            imports.get(module).into_iter().flatten().copied().filter(|next| seen.insert(*next)),
+        );
     }
     seen
 }
@@ -73,28 +89,44 @@ mod tests {
     fn found(code: &str, allowed: &[&str]) -> Vec<String> {
         let a = "use super::b::B; pub struct A; make!(Made);";
         let b = "use super::c; pub struct B;";
-        let text = format!("mod f {{ pub use a::A; struct Own; mod a {{ {a} }} mod b {{ {b} }} mod c {{ {code} }} }}");
+        let text = format!(
+            "mod f {{ pub use a::A; struct Own; mod a {{ {a} }} mod b {{ {b} }} mod c {{ {code} }} \
+             }}"
+        );
         check_cycles(vec![Source { path: "crates/x/src/main.rs".to_owned(), text }], allowed)
     }
 
     #[test]
     fn a_cycle_is_found_through_macros_groups_re_exports_and_submodules() {
-        for code in ["use super::a::Made;", "use crate::f::{Own, a};", "use super::A as Z;", "mod d { use super::super::a; }"] {
+        for code in [
+            "use super::a::Made;",
+            "use crate::f::{Own, a};",
+            "use super::A as Z;",
+            "mod d { use super::super::a; }",
+        ] {
             let found = found(code, &[]);
-            assert!(matches!(&found[..], [only] if only.starts_with("x::f::{a, b, c} import")), "{code}: {found:?}");
+            assert!(
+                matches!(&found[..], [only] if only.starts_with("x::f::{a, b, c} import")),
+                "{code}: {found:?}"
+            );
         }
     }
 
     #[test]
     fn the_parent_and_tests_close_no_cycle() {
-        for code in ["use super::Own;", "#[cfg(test)] use super::A;", "#[cfg(test)] mod tests { use crate::f::A; }"] {
+        for code in [
+            "use super::Own;",
+            "#[cfg(test)] use super::A;",
+            "#[cfg(test)] mod tests { use crate::f::A; }",
+        ] {
             assert_eq!(found(code, &[]), Vec::<String>::new(), "{code}");
         }
     }
 
     #[test]
     fn an_allowed_cycle_may_neither_grow_nor_stay_listed_when_it_is_gone() {
-        let violations = ["use super::b;", "", "use super::a;"].map(|code| found(code, &["x::f::{b, c}"]).len());
+        let violations =
+            ["use super::b;", "", "use super::a;"].map(|code| found(code, &["x::f::{b, c}"]).len());
         assert_eq!(violations, [0, 1, 2]);
     }
 }

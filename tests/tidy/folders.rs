@@ -1,25 +1,28 @@
-//! Checks that the folders of a crate form layers, like the crates: a file may use only its own folder and those below it.
+//! Checks that the folders of a crate form layers, like the crates: a file may use only its own
+//! folder and those below it.
 //!
 //! ```text
 //!   crates/NAME/src/log/queue.rs   use crate::node::Groups;     imports a higher layer: a violation
 //!   crates/NAME/src/lib.rs         pub use node::Groups;        `crate::Groups` counts as `node`
 //! ```
 //!
-//! A folder here is a module that the crate's root declares, such as `log/` or the file `log.rs`. The root may use all of
-//! them. So may code under `#[cfg(test)]`, so that a test in a lower folder can build what it needs.
+//! A folder here is a module that the crate's root declares, such as `log/` or the file `log.rs`.
+//! The root may use all of them. So may code under `#[cfg(test)]`, so that a test in a lower folder
+//! can build what it needs.
 
 use std::collections::HashMap;
 
 use crate::sources::{Source, code, only_in_tests};
 
-/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row, because its module
-/// `limits` holds both the limits that other modules use and the checks of those modules' types.
+/// For each crate, its folders from the highest layer to the lowest. `kontiki-types` has no row,
+/// because its module `limits` holds both the limits that other modules use and the checks of those
+/// modules' types.
 const FOLDERS: &[(&str, &[&str])] = &[
     (
         "kontiki-backup",
         &[
-            "schedule", "restore", "rebuild", "load", "backup", "proof", "catalog", "target", "summary", "format", "store",
-            "pace", "report", "blocking", "error",
+            "schedule", "restore", "rebuild", "load", "backup", "proof", "catalog", "target",
+            "summary", "format", "store", "pace", "report", "blocking", "error",
         ],
     ),
     (
@@ -40,8 +43,28 @@ const FOLDERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("kontiki-client", &["client", "remote", "router", "endpoint", "dial", "options"]),
-    ("kontiki-console", &["console", "pages", "problems", "health", "listing", "history", "layout", "query", "text", "clock"]),
-    ("kontiki-etcd", &["import", "front", "http", "services", "store", "convert", "error", "host", "pb", "generated"]),
+    (
+        "kontiki-console",
+        &[
+            "console", "pages", "problems", "health", "listing", "history", "layout", "query",
+            "text", "clock",
+        ],
+    ),
+    (
+        "kontiki-etcd",
+        &[
+            "import",
+            "front",
+            "http",
+            "services",
+            "store",
+            "convert",
+            "error",
+            "host",
+            "pb",
+            "generated",
+        ],
+    ),
     ("kontiki-observe", &["explain", "stopwatch", "trace"]),
     (
         "kontiki-placement",
@@ -66,7 +89,10 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "limits",
         ],
     ),
-    ("kontiki-proto", &["error", "convert", "wire", "pack", "v1", "generated", "codec", "metadata"]),
+    (
+        "kontiki-proto",
+        &["error", "convert", "wire", "pack", "v1", "generated", "codec", "metadata"],
+    ),
     ("kontiki-raft", &["upkeep", "node", "replica", "adapter", "snapshot", "log", "base"]),
     (
         "kontiki-recipes",
@@ -90,7 +116,19 @@ const FOLDERS: &[(&str, &[&str])] = &[
     ),
     (
         "kontiki-server",
-        &["start", "services", "local", "watch", "leases", "txn", "cluster", "transport", "state", "directory", "base"],
+        &[
+            "start",
+            "services",
+            "local",
+            "watch",
+            "leases",
+            "txn",
+            "cluster",
+            "transport",
+            "state",
+            "directory",
+            "base",
+        ],
     ),
     (
         "kontiki-storage",
@@ -162,30 +200,56 @@ const FOLDERS: &[(&str, &[&str])] = &[
 ];
 
 /// The folders of the server's `cluster`, which is large enough to have layers of its own.
-const CLUSTER: &[&str] = &["placement", "identity", "replicas", "namespaces", "reshape", "peers", "access", "members", "system"];
+const CLUSTER: &[&str] = &[
+    "placement",
+    "identity",
+    "replicas",
+    "namespaces",
+    "reshape",
+    "peers",
+    "access",
+    "members",
+    "system",
+];
 
 /// An identifier, `::`, or one other character, with its line.
 type Token = (usize, String);
 
-/// Checks that every module of a crate is listed in `FOLDERS`, and uses no module of a higher layer.
+/// Checks that every module of a crate is listed in `FOLDERS`, and uses no module of a higher
+/// layer.
 pub fn check_folders(sources: &[Source]) -> Vec<String> {
-    let of_crates = FOLDERS.iter().flat_map(|(name, row)| check_crate(&format!("crates/{name}/src/"), row, sources));
+    let of_crates = FOLDERS
+        .iter()
+        .flat_map(|(name, row)| check_crate(&format!("crates/{name}/src/"), row, sources));
     of_crates.chain(sources.iter().filter_map(check_in_cluster)).collect()
 }
 
 fn check_in_cluster(source: &Source) -> Option<String> {
-    let file = source.path.strip_prefix("crates/kontiki-server/src/cluster/").filter(|file| *file != "mod.rs")?;
+    let file = source
+        .path
+        .strip_prefix("crates/kontiki-server/src/cluster/")
+        .filter(|file| *file != "mod.rs")?;
     let own = CLUSTER.iter().position(|folder| *folder == module(file)[0]);
     let is_used = |folder: &&str| source.text.contains(&format!("crate::cluster::{folder}"));
     let looks_down = own.is_some_and(|own| !CLUSTER[..own].iter().any(is_used));
-    (!looks_down).then(|| format!("{} must be in one of {CLUSTER:?}, and use only the folders that follow", source.path))
+    (!looks_down).then(|| {
+        format!(
+            "{} must be in one of {CLUSTER:?}, and use only the folders that follow",
+            source.path
+        )
+    })
 }
 
 fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
-    let files: Vec<(&str, &Source)> =
-        sources.iter().filter_map(|source| Some((source.path.strip_prefix(root)?, source))).collect();
+    let files: Vec<(&str, &Source)> = sources
+        .iter()
+        .filter_map(|source| Some((source.path.strip_prefix(root)?, source)))
+        .collect();
     let is_root = |file: &str| matches!(file, "lib.rs" | "main.rs");
-    let exported = files.iter().find(|(file, _)| is_root(file)).map(|(_, lib)| exports(&tokens(&code(&lib.text))));
+    let exported = files
+        .iter()
+        .find(|(file, _)| is_root(file))
+        .map(|(_, lib)| exports(&tokens(&code(&lib.text))));
     let exported = exported.unwrap_or_default();
     let place = |name: &str| row.iter().position(|folder| *folder == name);
     let mut violations: Vec<String> = row
@@ -194,17 +258,21 @@ fn check_crate(root: &str, row: &[&str], sources: &[Source]) -> Vec<String> {
         .map(|folder| format!("{root} has no {folder}, which its row names"))
         .collect();
 
-    for (file, source) in files.iter().filter(|(file, source)| !is_root(file) && !only_in_tests(&source.path, sources)) {
+    for (file, source) in files
+        .iter()
+        .filter(|(file, source)| !is_root(file) && !only_in_tests(&source.path, sources))
+    {
         let module = module(file);
         let Some(own) = place(module[0]) else {
-            violations.push(format!("{} has no place in the row of its crate: {row:?}", source.path));
+            violations
+                .push(format!("{} has no place in the row of its crate: {row:?}", source.path));
             continue;
         };
 
         for (line, name) in from_root(&without_tests(tokens(&code(&source.text))), module.len()) {
             let folder = exported.get(&name).unwrap_or(&name);
-            // What the crate root re-exports from other crates counts as the lowest layer. The root's own definitions, and glob
-            // imports from the root, count as the highest.
+            // What the crate root re-exports from other crates counts as the lowest layer. The
+            // root's own definitions, and glob imports from the root, count as the highest.
             let is_foreign = folder != &name && place(folder).is_none();
             if !is_foreign && place(folder).is_none_or(|used| used < own) {
                 violations.push(format!(
@@ -270,8 +338,8 @@ fn without_tests(tokens: Vec<Token>) -> Vec<Token> {
     left
 }
 
-/// Returns the names in the crate's root that a file refers to, either through `crate::` or through enough `super::` to
-/// reach the root from a module at `depth`.
+/// Returns the names in the crate's root that a file refers to, either through `crate::` or through
+/// enough `super::` to reach the root from a module at `depth`.
 fn from_root(tokens: &[Token], depth: usize) -> Vec<Token> {
     let mut found = Vec::new();
     let mut braces = 0_usize;
@@ -290,7 +358,10 @@ fn from_root(tokens: &[Token], depth: usize) -> Vec<Token> {
             }
             "crate" if is(tokens, at + 1, "::") => found.extend(first_segments(&tokens[at + 2..])),
             "super" if at < 2 || !is(tokens, at - 2, "super") => {
-                let ups = tokens[at..].chunks(2).take_while(|pair| is(pair, 0, "super") && is(pair, 1, "::")).count();
+                let ups = tokens[at..]
+                    .chunks(2)
+                    .take_while(|pair| is(pair, 0, "super") && is(pair, 1, "::"))
+                    .count();
                 if ups == depth + inline.len() {
                     found.extend(first_segments(&tokens[at + 2 * ups..]));
                 }
@@ -334,8 +405,12 @@ fn exports(tokens: &[Token]) -> HashMap<String, String> {
     let uses = tokens.iter().enumerate().filter(|(_, (_, token))| token == "use");
     for (at, _) in uses {
         let Some((_, from)) = tokens.get(at + 1) else { continue };
-        let end = tokens[at..].iter().position(|(_, token)| token == ";").map_or(tokens.len(), |length| at + length + 1);
-        let last = tokens[at..end].windows(2).filter(|pair| [",", "}", ";"].contains(&pair[1].1.as_str()));
+        let end = tokens[at..]
+            .iter()
+            .position(|(_, token)| token == ";")
+            .map_or(tokens.len(), |length| at + length + 1);
+        let last =
+            tokens[at..end].windows(2).filter(|pair| [",", "}", ";"].contains(&pair[1].1.as_str()));
         exported.extend(last.map(|pair| (pair[0].1.clone(), from.clone())));
     }
     exported
@@ -349,9 +424,22 @@ mod tests {
 
     /// Returns the violations in one file of a sample crate whose layers are `ROW`.
     fn found(file: &str, text: &str) -> Vec<String> {
-        let root = "pub mod base;\npub use log::{Queue, queue::Writer as LogWriter};\npub use node::Groups;\npub use types::Id;\nfn own() {}";
-        let files = [("lib.rs", root), ("node.rs", ""), ("log/mod.rs", ""), ("base/mod.rs", ""), (file, text)];
-        let source = |(file, text): (&str, &str)| Source { path: format!("crates/x/src/{file}"), text: text.to_owned() };
+        let root = "pub mod base;\n\
+                    pub use log::{Queue, queue::Writer as LogWriter};\n\
+                    pub use node::Groups;\n\
+                    pub use types::Id;\n\
+                    fn own() {}";
+        let files = [
+            ("lib.rs", root),
+            ("node.rs", ""),
+            ("log/mod.rs", ""),
+            ("base/mod.rs", ""),
+            (file, text),
+        ];
+        let source = |(file, text): (&str, &str)| Source {
+            path: format!("crates/x/src/{file}"),
+            text: text.to_owned(),
+        };
         check_crate("crates/x/src/", &ROW, &files.map(source))
     }
 
@@ -388,7 +476,11 @@ mod tests {
         ] {
             assert_eq!(found("log/queue.rs", good), Vec::<String>::new(), "{good}");
         }
-        assert_eq!(found("log/queue.rs", "#[cfg(test)]\nmod tests {}\nuse crate::node;").len(), 1, "a test ends where it ends");
+        assert_eq!(
+            found("log/queue.rs", "#[cfg(test)]\nmod tests {}\nuse crate::node;").len(),
+            1,
+            "a test ends where it ends"
+        );
         assert_eq!(found("node/inbound.rs", "use crate::{base, log, node};"), Vec::<String>::new());
     }
 

@@ -1,6 +1,6 @@
-//! `tests/sim/planted` holds patches that introduce bugs on purpose, to test the tests. They go stale when the code that they patch
-//! changes, and are rarely run because that is slow. These checks ensure that each patch still applies, and says what
-//! finds it.
+//! `tests/sim/planted` holds patches that introduce bugs on purpose, to test the tests. They go
+//! stale when the code that they patch changes, and are rarely run because that is slow. These
+//! checks ensure that each patch still applies, and says what finds it.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -15,8 +15,8 @@ pub struct Planted {
 /// Returns the patches that no longer apply.
 pub fn check_patches(root: &Path, all: &[Planted]) -> Vec<String> {
     let stale = |planted: &Planted| {
-        // Like tests/sim/planted/run, run outside any repository. Otherwise git silently skips files whose paths it resolves
-        // against a different root.
+        // Like tests/sim/planted/run, run outside any repository. Otherwise git silently skips
+        // files whose paths it resolves against a different root.
         let mut git = Command::new("git")
             .args(["apply", "--check", "-"])
             .current_dir(root)
@@ -31,7 +31,9 @@ pub fn check_patches(root: &Path, all: &[Planted]) -> Vec<String> {
         let _ = git.stdin.take().expect("invariant: asked for").write_all(planted.patch.as_bytes());
         let output = git.wait_with_output().expect("git ends");
         let said = String::from_utf8_lossy(&output.stderr);
-        (!output.status.success()).then(|| format!("tests/sim/planted/{}.patch does not apply: {}", planted.name, said.trim()))
+        (!output.status.success()).then(|| {
+            format!("tests/sim/planted/{}.patch does not apply: {}", planted.name, said.trim())
+        })
     };
     all.iter().filter_map(stale).collect()
 }
@@ -39,7 +41,11 @@ pub fn check_patches(root: &Path, all: &[Planted]) -> Vec<String> {
 /// Returns the planted bugs that do not say what finds them.
 pub fn check_finders(all: &[Planted]) -> Vec<String> {
     let silent = all.iter().filter(|planted| !planted.patch.contains("\nFound by: "));
-    silent.map(|planted| format!("tests/sim/planted/{}.patch lacks the line `Found by:`", planted.name)).collect()
+    silent
+        .map(|planted| {
+            format!("tests/sim/planted/{}.patch lacks the line `Found by:`", planted.name)
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -54,10 +60,20 @@ mod tests {
     fn a_stale_patch_is_found() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::write(folder.path().join("file"), "one\ntwo\nthree\n").expect("writable");
-        let patch = |was: &str| format!("Why.\n\n--- a/file\n+++ b/file\n@@ -1,3 +1,3 @@\n one\n-{was}\n+other\n three\n");
+        let patch = |was: &str| {
+            format!(
+                "Why.\n\n--- a/file\n\
+                 +++ b/file\n@@ -1,3 +1,3 @@\n one\n\
+                 -{was}\n\
+                 +other\n three\n"
+            )
+        };
         assert_eq!(check_patches(folder.path(), &planted(&patch("two"))), Vec::<String>::new());
         let stale = check_patches(folder.path(), &planted(&patch("too")));
-        assert!(matches!(&stale[..], [why] if why.contains("99-example") && why.contains("file")), "{stale:?}");
+        assert!(
+            matches!(&stale[..], [why] if why.contains("99-example") && why.contains("file")),
+            "{stale:?}"
+        );
         let none = check_patches(folder.path(), &planted("Only words.\n"));
         assert_eq!(none.len(), 1, "a patch that changes nothing plants nothing");
     }
@@ -65,6 +81,9 @@ mod tests {
     #[test]
     fn a_bug_without_its_finder_is_found() {
         assert_eq!(check_finders(&planted("Why.\n")).len(), 1);
-        assert_eq!(check_finders(&planted("Why.\nFound by: cargo test example\n")), Vec::<String>::new());
+        assert_eq!(
+            check_finders(&planted("Why.\nFound by: cargo test example\n")),
+            Vec::<String>::new()
+        );
     }
 }

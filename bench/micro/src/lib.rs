@@ -6,16 +6,16 @@
 //!   a new count ── Figures ─────────┘
 //! ```
 //!
-//! The program in `main.rs` produces the figures. This library contains only text handling and arithmetic, so that its
-//! tests do not link a database.
+//! The program in `main.rs` produces the figures. This library contains only text handling and
+//! arithmetic, so that its tests do not link a database.
 
 use std::fmt::{self, Write as _};
 
 /// A cost that exceeds the recorded one by more than this percentage is a regression.
 pub const WORSE_PERCENT: f64 = 3.0;
 
-/// The noise floor per operation for each number of a [`Cost`]. Work that happens once in a few hundred operations may
-/// or may not fall within the measured operations.
+/// The noise floor per operation for each number of a [`Cost`]. Work that happens once in a few
+/// hundred operations may or may not fall within the measured operations.
 const CHANCE: [f64; 4] = [0.0, 0.02, 1.0, 0.2];
 
 /// What one operation costs.
@@ -27,7 +27,8 @@ pub struct Cost {
     pub allocations: f64,
     /// The bytes that these allocations requested.
     pub bytes: f64,
-    /// The atomic read-modify-write operations, which limit a path on many cores. `None` if a file of figures lacks them.
+    /// The atomic read-modify-write operations, which limit a path on many cores. `None` if a file
+    /// of figures lacks them.
     pub atomics: Option<f64>,
 }
 
@@ -44,7 +45,8 @@ impl Cost {
 /// The cost of every hot path, and the environment in which it was counted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Figures {
-    /// The name and version of everything other than our code that affects the counts, such as the compiler, C library and CPU.
+    /// The name and version of everything other than our code that affects the counts, such as the
+    /// compiler, C library and CPU.
     pub counted_with: Vec<(String, String)>,
     /// The name and cost of each hot path, in the order in which they were measured.
     pub paths: Vec<(String, Cost)>,
@@ -63,7 +65,11 @@ impl fmt::Display for Figures {
         for (name, version) in &self.counted_with {
             writeln!(f, "{name:<12}{version}")?;
         }
-        writeln!(f, "\n{PATH:<22}{:>14}{:>13}{:>11}{:>11}", "instructions", "allocations", "bytes", "atomics")?;
+        writeln!(
+            f,
+            "\n{PATH:<22}{:>14}{:>13}{:>11}{:>11}",
+            "instructions", "allocations", "bytes", "atomics"
+        )?;
         for (path, Cost { instructions, allocations, bytes, atomics }) in &self.paths {
             let atomics = atomics.map_or_else(String::new, |atomics| format!("{atomics:>11.1}"));
             writeln!(f, "{path:<22}{instructions:>14.0}{allocations:>13.2}{bytes:>11.0}{atomics}")?;
@@ -92,10 +98,16 @@ impl Figures {
             let numbers: Result<Vec<f64>, _> = rest.split_whitespace().map(str::parse).collect();
             let numbers = numbers.ok().filter(|numbers| numbers.len() <= Cost::COLUMNS.len());
             let Some([instructions, allocations, bytes, atomics @ ..]) = numbers.as_deref() else {
-                return Err(format!("line {number} is `{line}`; it should be a path and three or four numbers"));
+                return Err(format!(
+                    "line {number} is `{line}`; it should be a path and three or four numbers"
+                ));
             };
-            let cost =
-                Cost { instructions: *instructions, allocations: *allocations, bytes: *bytes, atomics: atomics.first().copied() };
+            let cost = Cost {
+                instructions: *instructions,
+                allocations: *allocations,
+                bytes: *bytes,
+                atomics: atomics.first().copied(),
+            };
             figures.paths.push((name.to_owned(), cost));
         }
         Ok(figures)
@@ -111,10 +123,11 @@ impl Figures {
 pub struct Comparison {
     /// One line for each hot path, with its cost and the change from the recorded cost.
     pub table: String,
-    /// One sentence for each hot path that has regressed or has no recorded cost. Empty if the check passes.
+    /// One sentence for each hot path that has regressed or has no recorded cost. Empty if the
+    /// check passes.
     pub worse: Vec<String>,
-    /// The hot paths that improved by more than the regression threshold, or lack a recorded number. Their new costs should be recorded, or the gain may be
-    /// lost unnoticed.
+    /// The hot paths that improved by more than the regression threshold, or lack a recorded
+    /// number. Their new costs should be recorded, or the gain may be lost unnoticed.
     pub better: Vec<String>,
     /// The differences from the recorded environment, which may explain a change.
     pub counted_otherwise: Vec<String>,
@@ -124,13 +137,23 @@ pub struct Comparison {
 pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
     let mut comparison = Comparison::default();
     for (name, version) in &now.counted_with {
-        let before = recorded.counted_with.iter().find(|(known, _)| known == name).map_or("nothing", |(_, version)| version);
+        let before = recorded
+            .counted_with
+            .iter()
+            .find(|(known, _)| known == name)
+            .map_or("nothing", |(_, version)| version);
         if before != version {
-            comparison.counted_otherwise.push(format!("{name} is {version}; the figures were recorded with {before}"));
+            comparison
+                .counted_otherwise
+                .push(format!("{name} is {version}; the figures were recorded with {before}"));
         }
     }
 
-    let _ = writeln!(comparison.table, "{PATH:<22}{:>20}{:>20}{:>20}{:>20}", "instructions", "allocations", "bytes", "atomics");
+    let _ = writeln!(
+        comparison.table,
+        "{PATH:<22}{:>20}{:>20}{:>20}{:>20}",
+        "instructions", "allocations", "bytes", "atomics"
+    );
     for (path, cost) in &now.paths {
         let Some(before) = recorded.get(path) else {
             comparison.worse.push(format!("{path} has no recorded figure"));
@@ -140,7 +163,9 @@ pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
         let _ = write!(comparison.table, "{path:<22}");
         let mut improved = false;
         let mut recorded_numbers = before.numbers();
-        for (((name, decimals), now), chance) in Cost::COLUMNS.into_iter().zip(cost.numbers()).zip(CHANCE) {
+        for (((name, decimals), now), chance) in
+            Cost::COLUMNS.into_iter().zip(cost.numbers()).zip(CHANCE)
+        {
             let Some(before) = recorded_numbers.next() else {
                 let _ = write!(comparison.table, "{now:>13.decimals$}    new");
                 improved = true;
@@ -151,7 +176,8 @@ pub fn compare(recorded: &Figures, now: &Figures) -> Comparison {
             let _ = write!(comparison.table, "{now:>13.decimals$}{percent:>+6.1}%");
             if percent > WORSE_PERCENT && now - before > chance {
                 comparison.worse.push(format!(
-                    "{path}: {now:.decimals$} {name} per operation, recorded are {before:.decimals$} ({percent:+.0} %)"
+                    "{path}: {now:.decimals$} {name} per operation, recorded are \
+                     {before:.decimals$} ({percent:+.0} %)"
                 ));
             }
             improved |= percent < -WORSE_PERCENT && before - now > chance;
@@ -177,10 +203,18 @@ mod tests {
     use super::*;
 
     fn figures(rustc: &str, paths: &[(&str, [f64; 3])]) -> Figures {
-        let cost = |[instructions, allocations, bytes]: [f64; 3]| Cost { instructions, allocations, bytes, atomics: None };
+        let cost = |[instructions, allocations, bytes]: [f64; 3]| Cost {
+            instructions,
+            allocations,
+            bytes,
+            atomics: None,
+        };
         Figures {
             counted_with: vec![("rustc".to_owned(), rustc.to_owned())],
-            paths: paths.iter().map(|(name, numbers)| ((*name).to_owned(), cost(*numbers))).collect(),
+            paths: paths
+                .iter()
+                .map(|(name, numbers)| ((*name).to_owned(), cost(*numbers)))
+                .collect(),
         }
     }
 
@@ -192,7 +226,10 @@ mod tests {
         );
         assert_eq!(Figures::parse(&written.to_string()), Ok(written));
         let broken = Figures::parse("path a b c\nstorage/apply 1 many 3\n").expect_err("no number");
-        assert_eq!(broken, "line 2 is `storage/apply 1 many 3`; it should be a path and three or four numbers");
+        assert_eq!(
+            broken,
+            "line 2 is `storage/apply 1 many 3`; it should be a path and three or four numbers"
+        );
     }
 
     #[test]
@@ -200,14 +237,25 @@ mod tests {
         let recorded = figures("1", &[("a", [1000.0, 10.0, 500.0])]);
         let worse = |numbers| compare(&recorded, &figures("1", &[("a", numbers)])).worse;
         assert!(worse([1029.0, 10.2, 514.0]).is_empty());
-        assert_eq!(worse([1031.0, 10.0, 500.0]), ["a: 1031 instructions per operation, recorded are 1000 (+3 %)"]);
-        assert_eq!(worse([1000.0, 12.0, 500.0]), ["a: 12.00 allocations per operation, recorded are 10.00 (+20 %)"]);
-        assert_eq!(worse([1000.0, 10.0, 1000.0]), ["a: 1000 bytes allocated per operation, recorded are 500 (+100 %)"]);
+        assert_eq!(
+            worse([1031.0, 10.0, 500.0]),
+            ["a: 1031 instructions per operation, recorded are 1000 (+3 %)"]
+        );
+        assert_eq!(
+            worse([1000.0, 12.0, 500.0]),
+            ["a: 12.00 allocations per operation, recorded are 10.00 (+20 %)"]
+        );
+        assert_eq!(
+            worse([1000.0, 10.0, 1000.0]),
+            ["a: 1000 bytes allocated per operation, recorded are 500 (+100 %)"]
+        );
     }
 
     #[test]
     fn atomic_operations_are_compared_once_they_are_recorded() {
-        let parse = |numbers: &str| Figures::parse(&format!("path\na 1000 10 500 {numbers}")).expect("valid");
+        let parse = |numbers: &str| {
+            Figures::parse(&format!("path\na 1000 10 500 {numbers}")).expect("valid")
+        };
         assert_eq!(Figures::parse(&parse("30").to_string()), Ok(parse("30")));
         assert_eq!(
             compare(&parse("30"), &parse("32")).worse,
@@ -222,14 +270,20 @@ mod tests {
     fn the_first_allocation_of_a_path_that_had_none_is_too_much() {
         let recorded = figures("1", &[("a", [1000.0, 0.0, 0.0])]);
         assert_eq!(compare(&recorded, &figures("1", &[("a", [1000.0, 0.05, 0.0])])).worse.len(), 1);
-        assert!(compare(&recorded, &figures("1", &[("a", [1000.0, 0.01, 0.4])])).worse.is_empty(), "one in a hundred operations");
+        assert!(
+            compare(&recorded, &figures("1", &[("a", [1000.0, 0.01, 0.4])])).worse.is_empty(),
+            "one in a hundred operations"
+        );
         assert!(compare(&recorded, &recorded).worse.is_empty());
     }
 
     #[test]
     fn what_is_new_what_is_better_and_another_compiler_are_told() {
         let recorded = figures("1", &[("a", [1000.0, 10.0, 500.0])]);
-        let now = compare(&recorded, &figures("2", &[("a", [800.0, 10.0, 500.0]), ("b", [1.0, 1.0, 1.0])]));
+        let now = compare(
+            &recorded,
+            &figures("2", &[("a", [800.0, 10.0, 500.0]), ("b", [1.0, 1.0, 1.0])]),
+        );
         assert_eq!(now.worse, ["b has no recorded figure"]);
         assert_eq!(now.better, ["a"]);
         assert_eq!(now.counted_otherwise, ["rustc is 2; the figures were recorded with 1"]);

@@ -1,5 +1,5 @@
-//! `micro`: measures the cost of one operation on each hot path, as counts for the regression guard and as times for
-//! developers.
+//! `micro`: measures the cost of one operation on each hot path, as counts for the regression guard
+//! and as times for developers.
 //!
 //! ```text
 //!   paths   the hot paths, with their data from one seed
@@ -8,9 +8,11 @@
 //!     └── time       each under criterion                                              make bench ARGS='micro time'
 //! ```
 //!
-//! The program is not in `benches/`, where each benchmark would be another executable that `make test-all` links with RocksDB.
+//! The program is not in `benches/`, where each benchmark would be another executable that
+//! `make test-all` links with RocksDB.
 //!
-//! **Invariant:** counts are reproducible, because no real clock, thread or random number affects how much work is done.
+//! **Invariant:** counts are reproducible, because no real clock, thread or random number affects
+//! how much work is done.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -29,7 +31,8 @@ use clap::{Args, Parser, Subcommand};
 use kontiki_bench::Failure;
 use kontiki_micro::{Figures, compare};
 
-// The simulated nodes need the hooks that this macro installs. Outside a simulation, the hooks pass all calls through.
+// The simulated nodes need the hooks that this macro installs. Outside a simulation, the hooks pass
+// all calls through.
 kontiki_testing::deterministic!();
 
 /// Measures the cost of one operation on each hot path.
@@ -42,7 +45,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Count instructions, allocations and atomic operations, and compare with the recorded figures: fails if a path costs over 3 % more
+    /// Count instructions, allocations and atomic operations, and compare with the recorded
+    /// figures: fails if a path costs over 3 % more
     Guard(Guard),
     /// Time the hot paths that need no simulated cluster, with criterion
     Time {
@@ -51,7 +55,8 @@ enum Command {
     },
     /// List the hot paths
     List,
-    /// Run one hot path a fixed number of times and print its allocations; `guard` runs this command under callgrind
+    /// Run one hot path a fixed number of times and print its allocations; `guard` runs this
+    /// command under callgrind
     Count {
         /// The name of the hot path
         name: String,
@@ -81,7 +86,9 @@ fn main() -> ExitCode {
         }
         Command::Count { name } => {
             let path = paths::ALL.iter().find(|path| path.name == name);
-            let counted = path.ok_or_else(|| Failure::new(format!("no path is called {name}"))).and_then(guard::count);
+            let counted = path
+                .ok_or_else(|| Failure::new(format!("no path is called {name}")))
+                .and_then(guard::count);
             counted.map(|counted| println!("{counted}")).map(|()| true)
         }
     };
@@ -95,20 +102,23 @@ fn main() -> ExitCode {
     }
 }
 
-/// Measures the hot paths, and records their costs or compares them with the recorded ones. Returns whether the check passed.
+/// Measures the hot paths, and records their costs or compares them with the recorded ones. Returns
+/// whether the check passed.
 fn run(asked: &Guard) -> Result<bool, Failure> {
     let file = asked.figures.display();
     let own = std::env::current_exe().map_err(Failure::doing("finding this program's own path"))?;
     let profiles = own.with_file_name("micro-profiles");
     let now = guard::figures(&asked.only, &profiles)?;
     if asked.record {
-        std::fs::write(&asked.figures, now.to_string()).map_err(Failure::doing(format!("writing {file}")))?;
+        std::fs::write(&asked.figures, now.to_string())
+            .map_err(Failure::doing(format!("writing {file}")))?;
         print!("{now}");
         println!("written to {file}");
         return Ok(true);
     }
 
-    let recorded = std::fs::read_to_string(&asked.figures).map_err(Failure::doing(format!("reading {file}")))?;
+    let recorded = std::fs::read_to_string(&asked.figures)
+        .map_err(Failure::doing(format!("reading {file}")))?;
     let recorded = Figures::parse(&recorded).map_err(Failure::doing(&file))?;
     let comparison = compare(&recorded, &now);
     print!("{}", comparison.table);
@@ -119,7 +129,8 @@ fn run(asked: &Guard) -> Result<bool, Failure> {
 
     if !comparison.better.is_empty() {
         println!(
-            "better: {}; record that (`make bench ARGS='micro guard --record'`), or it may be lost again unseen",
+            "better: {}; record that (`make bench ARGS='micro guard --record'`), or it may be lost \
+             again unseen",
             comparison.better.join(", ")
         );
     }
@@ -134,7 +145,8 @@ fn run(asked: &Guard) -> Result<bool, Failure> {
     }
 
     println!(
-        "Where it goes: callgrind_annotate --threshold=100 {}\nIf it is worth it, record it: make bench ARGS='micro guard --record'",
+        "Where it goes: callgrind_annotate --threshold=100 {}\n\
+         If it is worth it, record it: make bench ARGS='micro guard --record'",
         profiles.join("PATH.callgrind.1").display()
     );
     Ok(false)

@@ -1,5 +1,5 @@
-//! Counts the work between two marker functions. This program's allocator counts allocations, and callgrind, which is given
-//! the functions' names, counts instructions and atomic operations.
+//! Counts the work between two marker functions. This program's allocator counts allocations, and
+//! callgrind, which is given the functions' names, counts instructions and atomic operations.
 
 use std::alloc::System;
 
@@ -16,7 +16,8 @@ pub(crate) const END: &str = "*::counting_ends";
 /// The allocator's statistics when counting began.
 pub(crate) struct Begun(Stats);
 
-/// The allocations of Rust code. RocksDB's C++ allocations are not counted, although its instructions are.
+/// The allocations of Rust code. RocksDB's C++ allocations are not counted, although its
+/// instructions are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Allocated {
     pub(crate) allocations: usize,
@@ -32,7 +33,8 @@ pub(crate) fn counting_begins() -> Begun {
 
 #[inline(never)]
 pub(crate) fn counting_ends(begun: &Begun) -> Allocated {
-    let Stats { allocations, deallocations, reallocations, bytes_allocated, .. } = ALLOCATOR.stats() - begun.0;
+    let Stats { allocations, deallocations, reallocations, bytes_allocated, .. } =
+        ALLOCATOR.stats() - begun.0;
     let own_atomics = 2 * (allocations + deallocations) + 3 * reallocations;
     Allocated { allocations: allocations + reallocations, bytes: bytes_allocated, own_atomics }
 }

@@ -1,7 +1,8 @@
-//! The hot paths. Each is the work that one layer does for every request, under a typical load: values of 256 B, and 64
-//! writers whose writes share an entry. All data comes from one seed.
+//! The hot paths. Each is the work that one layer does for every request, under a typical load:
+//! values of 256 B, and 64 writers whose writes share an entry. All data comes from one seed.
 //!
-//! To add a path, add a line to [`ALL`] and a function that prepares it, then run `make bench ARGS='micro guard --record'`.
+//! To add a path, add a line to [`ALL`] and a function that prepares it, then run
+//! `make bench ARGS='micro guard --record'`.
 
 mod access;
 mod client;
@@ -11,7 +12,9 @@ mod storage;
 
 use kontiki_bench::Failure;
 use kontiki_bench::workload::{self, Source};
-use kontiki_types::{Bytes, Command, Epoch, NamespaceId, Op, PartitionId, RequestId, SessionId, Version, Write, key};
+use kontiki_types::{
+    Bytes, Command, Epoch, NamespaceId, Op, PartitionId, RequestId, SessionId, Version, Write, key,
+};
 
 use crate::meter::Allocated;
 
@@ -26,7 +29,8 @@ pub(crate) struct Path {
     pub(crate) name: &'static str,
     /// A description of one operation.
     pub(crate) operation: &'static str,
-    /// The number of operations to measure. It is large enough to include work that happens only occasionally.
+    /// The number of operations to measure. It is large enough to include work that happens only
+    /// occasionally.
     pub(crate) count: u64,
     pub(crate) kind: Kind,
 }
@@ -35,8 +39,9 @@ pub(crate) struct Path {
 pub(crate) enum Kind {
     /// In isolation: prepared once and then repeated.
     Alone(fn() -> Result<Box<dyn Operation>, Failure>),
-    /// In a simulated cluster with concurrent callers. The function runs the given number of operations and returns their
-    /// allocations. Such a path can be counted but not timed, so use `bench quick` to time real nodes.
+    /// In a simulated cluster with concurrent callers. The function runs the given number of
+    /// operations and returns their allocations. Such a path can be counted but not timed, so use
+    /// `bench quick` to time real nodes.
     Cluster(fn(u64) -> Result<Allocated, Failure>),
 }
 
@@ -59,8 +64,18 @@ impl<F: FnMut() -> Result<(), Failure>> Operation for F {
 
 /// All paths, from the lowest layer to the highest.
 pub(crate) const ALL: &[Path] = &[
-    Path { name: "types/encode", operation: "encode a command of 64 puts", count: 200, kind: Kind::Alone(encoding::encode) },
-    Path { name: "types/decode", operation: "decode it, borrowed", count: 200, kind: Kind::Alone(encoding::decode) },
+    Path {
+        name: "types/encode",
+        operation: "encode a command of 64 puts",
+        count: 200,
+        kind: Kind::Alone(encoding::encode),
+    },
+    Path {
+        name: "types/decode",
+        operation: "decode it, borrowed",
+        count: 200,
+        kind: Kind::Alone(encoding::decode),
+    },
     Path {
         name: "types/rights",
         operation: "judge a put of a user with 64 grants",
@@ -109,7 +124,12 @@ pub(crate) const ALL: &[Path] = &[
         count: 5000,
         kind: Kind::Alone(client::get),
     },
-    Path { name: "client/put", operation: "route a put, as a request of a session", count: 5000, kind: Kind::Alone(client::put) },
+    Path {
+        name: "client/put",
+        operation: "route a put, as a request of a session",
+        count: 5000,
+        kind: Kind::Alone(client::put),
+    },
     Path {
         name: "node/put",
         operation: "put by 64 callers in the process of a single node",
@@ -142,7 +162,8 @@ pub(crate) const ALL: &[Path] = &[
     },
     Path {
         name: "cluster/put-spread",
-        operation: "put by 64 callers into each of 64 partitions, likewise: most are an entry of their own",
+        operation: "put by 64 callers into each of 64 partitions, likewise: most are an entry of \
+                    their own",
         count: 1280,
         kind: Kind::Cluster(cluster::cluster_put_spread),
     },
@@ -166,17 +187,23 @@ fn internal(n: u64) -> Bytes {
     key::internal(NamespaceId::DEFAULT, &workload::key(n))
 }
 
-/// Returns the command of log entry `entry`, with one put per writer. The writers share one session and have received the
-/// replies to all earlier entries.
+/// Returns the command of log entry `entry`, with one put per writer. The writers share one session
+/// and have received the replies to all earlier entries.
 fn command(source: &mut Source, session: SessionId, entry: u64) -> Command<Bytes> {
     let first = entry * WRITERS + 1;
     let write = |sequence| Write {
         epoch: Epoch { conf: 1, bounds: 1 },
         request: Some(RequestId { session, sequence, acknowledged_below: first }),
         conditions: vec![],
-        ops: vec![Op::Put { key: key::internal(NamespaceId::DEFAULT, &source.key(KEYS)), value: source.value() }],
+        ops: vec![Op::Put {
+            key: key::internal(NamespaceId::DEFAULT, &source.key(KEYS)),
+            value: source.value(),
+        }],
     };
-    Command::Writes { stamp_ms: 1_700_000_000_000 + entry, writes: (first..first + WRITERS).map(write).collect() }
+    Command::Writes {
+        stamp_ms: 1_700_000_000_000 + entry,
+        writes: (first..first + WRITERS).map(write).collect(),
+    }
 }
 
 /// Returns the id of a session opened at this version.

@@ -1,5 +1,5 @@
-//! Times a hot path with criterion, for developers who want nanoseconds. It asserts nothing, because other work on the
-//! machine changes the times.
+//! Times a hot path with criterion, for developers who want nanoseconds. It asserts nothing,
+//! because other work on the machine changes the times.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use kontiki_bench::Failure;
 use crate::guard::chosen;
 use crate::paths::Kind;
 
-/// Times the paths whose names contain one of `only`, or all paths if `only` is empty. The counting allocator adds a nanosecond
-/// or two to each allocation.
+/// Times the paths whose names contain one of `only`, or all paths if `only` is empty. The counting
+/// allocator adds a nanosecond or two to each allocation.
 pub(crate) fn run(only: &[String]) -> Result<(), Failure> {
     let mut criterion = Criterion::default()
         .without_plots()

@@ -1,4 +1,5 @@
-//! One row of the comparison: the access path (`Way`), the operation, the number of clients, and the measurements.
+//! One row of the comparison: the access path (`Way`), the operation, the number of clients, and
+//! the measurements.
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -18,7 +19,8 @@ pub enum Way {
     Grpc,
     /// Kontiki, its own client library over gRPC
     Client,
-    /// Kontiki, function calls to a node in the same process, which is the leader of a three-node cluster
+    /// Kontiki, function calls to a node in the same process, which is the leader of a three-node
+    /// cluster
     Embedded,
     /// etcd, plain unary gRPC
     Etcd,
@@ -26,12 +28,13 @@ pub enum Way {
     Baseline,
     /// ZooKeeper, for puts only; needs --zookeeper
     Zookeeper,
-    /// The best that this machine allows: only the gRPC library and three fsynced files, without a store
+    /// The best that this machine allows: only the gRPC library and three fsynced files, without a
+    /// store
     Floor,
 }
 
-/// The kind of cluster that an access path needs. Configurations with the same `Home`, partition count and value size share a
-/// cluster.
+/// The kind of cluster that an access path needs. Configurations with the same `Home`, partition
+/// count and value size share a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Home {
     Floor,
@@ -79,7 +82,8 @@ pub struct Cell {
     pub distribution: Distribution,
     /// The number of concurrent callers.
     pub clients: usize,
-    /// The number of connections that the callers share. For `Way::Client`, it is the number of library clients.
+    /// The number of connections that the callers share. For `Way::Client`, it is the number of
+    /// library clients.
     pub connections: usize,
     /// The number of user partitions. etcd counts as having one.
     pub partitions: u32,
@@ -87,12 +91,14 @@ pub struct Cell {
     pub value_bytes: usize,
     /// The requests per second of an open loop, or `None` for a closed loop.
     pub rate: Option<u32>,
-    /// Whether it is measured several times as long as the others, so that flushes and compactions count.
+    /// Whether it is measured several times as long as the others, so that flushes and compactions
+    /// count.
     pub is_sustained: bool,
 }
 
 impl Cell {
-    /// Describes the workload without the access path, so that comparable configurations get the same text.
+    /// Describes the workload without the access path, so that comparable configurations get the
+    /// same text.
     pub fn question(&self) -> String {
         let plural = if self.clients == 1 { "" } else { "s" };
         let mut text = format!("{}, {} client{plural}", self.operation.name(), self.clients);
@@ -111,7 +117,8 @@ impl Cell {
         text
     }
 
-    /// Describes the measured system: the access path, and the number of partitions if there are several.
+    /// Describes the measured system: the access path, and the number of partitions if there are
+    /// several.
     pub fn answered_by(&self) -> String {
         match self.partitions {
             1 => self.way.name().to_owned(),
@@ -121,8 +128,16 @@ impl Cell {
 
     /// Returns whether `other` has the same workload but a different access path.
     pub(super) fn is_beside(&self, other: &Self) -> bool {
-        let question =
-            |cell: &Self| (cell.operation, cell.distribution, cell.clients, cell.value_bytes, cell.rate, cell.is_sustained);
+        let question = |cell: &Self| {
+            (
+                cell.operation,
+                cell.distribution,
+                cell.clients,
+                cell.value_bytes,
+                cell.rate,
+                cell.is_sustained,
+            )
+        };
         self.way != other.way && question(self) == question(other)
     }
 }
@@ -144,10 +159,11 @@ pub struct Measurement {
     pub max_us: f64,
     /// The longest time in which no operation succeeded, in ms.
     pub gap_ms: f64,
-    /// CPU time of all server processes for one operation, in us. For `Way::Embedded` it includes the callers, because they share
-    /// a process with one of the three nodes.
+    /// CPU time of all server processes for one operation, in us. For `Way::Embedded` it includes
+    /// the callers, because they share a process with one of the three nodes.
     pub server_cpu_us: Option<f64>,
-    /// The part of that time that the busiest node used. On separate machines, this node would limit the throughput.
+    /// The part of that time that the busiest node used. On separate machines, this node would
+    /// limit the throughput.
     pub busiest_cpu_us: Option<f64>,
     /// The part that Kontiki's compactions used.
     pub compaction_cpu_us: Option<f64>,
@@ -159,8 +175,8 @@ pub struct Measurement {
     pub leading_nodes: Option<usize>,
     /// CPU time of the load generator's process for one operation, in us.
     pub client_cpu_us: Option<f64>,
-    /// Write amplification: the bytes written to the data's disk, divided by the bytes of keys and values written in the same
-    /// time.
+    /// Write amplification: the bytes written to the data's disk, divided by the bytes of keys and
+    /// values written in the same time.
     pub disk_per_payload: Option<f64>,
     /// Resident memory of all servers at the end, in bytes.
     pub resident_bytes: u64,
@@ -173,9 +189,15 @@ pub struct Measurement {
 }
 
 impl Measurement {
-    pub(super) fn new(round: u32, tally: &Tally, counted: Counters, leading_nodes: Option<usize>) -> Self {
-        let per_operation =
-            |total: Option<f64>| total.filter(|_| tally.completed > 0).map(|total| total / tally.completed as f64);
+    pub(super) fn new(
+        round: u32,
+        tally: &Tally,
+        counted: Counters,
+        leading_nodes: Option<usize>,
+    ) -> Self {
+        let per_operation = |total: Option<f64>| {
+            total.filter(|_| tally.completed > 0).map(|total| total / tally.completed as f64)
+        };
         let payload = tally.payload_bytes as f64;
         Self {
             round,
@@ -192,7 +214,10 @@ impl Measurement {
             append_messages: per_operation(counted.append_messages),
             leading_nodes,
             client_cpu_us: tally.cpu_us(tally.own),
-            disk_per_payload: tally.written_bytes.filter(|_| payload > 0.0).map(|bytes| bytes as f64 / payload),
+            disk_per_payload: tally
+                .written_bytes
+                .filter(|_| payload > 0.0)
+                .map(|bytes| bytes as f64 / payload),
             resident_bytes: tally.servers.resident_bytes,
             errors: tally.errors,
             first_error: tally.first_error.clone(),
@@ -212,15 +237,21 @@ pub struct Row {
 }
 
 impl Row {
-    /// Returns the median and range of one metric over all rounds, or `None` if no round has that metric.
+    /// Returns the median and range of one metric over all rounds, or `None` if no round has that
+    /// metric.
     pub fn spread(&self, figure: impl Fn(&Measurement) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.rounds.iter().filter_map(figure).collect();
         (!values.is_empty()).then(|| Spread::of(&values))
     }
 
-    /// Divides one metric of this row by that of `other` in each round, and returns the median and range of the ratios. Rounds in
-    /// which either value is missing, or the divisor is zero, are left out.
-    pub fn ratio(&self, other: &Self, figure: impl Fn(&Measurement) -> Option<f64>) -> Option<Spread> {
+    /// Divides one metric of this row by that of `other` in each round, and returns the median and
+    /// range of the ratios. Rounds in which either value is missing, or the divisor is zero, are
+    /// left out.
+    pub fn ratio(
+        &self,
+        other: &Self,
+        figure: impl Fn(&Measurement) -> Option<f64>,
+    ) -> Option<Spread> {
         let pairs = self.rounds.iter().filter_map(|ours| {
             let theirs = other.rounds.iter().find(|theirs| theirs.round == ours.round)?;
             Some(figure(ours)? / figure(theirs).filter(|value| *value > 0.0)?)
@@ -280,7 +311,10 @@ pub(super) mod tests {
         assert_eq!(ratio, Spread { median: 2.0, least: 1.0, most: 4.0 });
         let mut lacks_the_second = theirs.clone();
         lacks_the_second.rounds.remove(1);
-        assert_eq!(ours.ratio(&lacks_the_second, |round| Some(round.per_second)).expect("two pairs").most, 2.0);
+        assert_eq!(
+            ours.ratio(&lacks_the_second, |round| Some(round.per_second)).expect("two pairs").most,
+            2.0
+        );
         assert!(ours.ratio(&row(Way::Etcd, &[]), |round| Some(round.per_second)).is_none());
     }
 
@@ -292,6 +326,9 @@ pub(super) mod tests {
         assert!(!Cell { clients: 1, ..ours }.is_beside(&theirs));
         assert!(!Cell { rate: Some(1000), ..ours }.is_beside(&theirs));
         assert!(!theirs.is_beside(&theirs));
-        assert_eq!(Cell { rate: Some(1000), value_bytes: 16, ..ours }.question(), "put, 64 clients, 16 B, 1000/s asked");
+        assert_eq!(
+            Cell { rate: Some(1000), value_bytes: 16, ..ours }.question(),
+            "put, 64 clients, 16 B, 1000/s asked"
+        );
     }
 }

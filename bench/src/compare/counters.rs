@@ -1,4 +1,5 @@
-//! What Kontiki's nodes count themselves. Counts depend far less on the noise of a machine than rates do.
+//! What Kontiki's nodes count themselves. Counts depend far less on the noise of a machine than
+//! rates do.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::usage::threads_ms;
 /// The timeout of one request for the metrics.
 const SCRAPE_WITHIN: Duration = Duration::from_secs(2);
 
-/// The totals of all nodes. A total is missing if a node does not report it, as older versions do for messages.
+/// The totals of all nodes. A total is missing if a node does not report it, as older versions do
+/// for messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counters {
     /// The fsyncs of the Raft logs.
@@ -37,7 +39,11 @@ impl Counters {
         Self {
             fsyncs: total("log_fsync_seconds_count"),
             append_messages: total("raft_append_messages_total"),
-            compaction_ms: servers.pids().into_iter().map(|pid| threads_ms(pid, "rocksdb:low")).sum(),
+            compaction_ms: servers
+                .pids()
+                .into_iter()
+                .map(|pid| threads_ms(pid, "rocksdb:low"))
+                .sum(),
         }
     }
 
@@ -77,7 +83,9 @@ mod tests {
 
     #[test]
     fn a_metric_is_found_by_its_whole_name() {
-        let metrics = "# HELP kontiki_sent x\nkontiki_sent_bytes 7\nkontiki_sent{node=\"1\"} 5\n";
+        let metrics = "# HELP kontiki_sent x\n\
+                       kontiki_sent_bytes 7\n\
+                       kontiki_sent{node=\"1\"} 5\n";
         assert_eq!(value_in(metrics, "sent"), Some(5.0));
         assert_eq!(value_in(metrics, "sent_bytes"), Some(7.0));
         assert_eq!(value_in(metrics, "absent"), None);

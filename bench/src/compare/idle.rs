@@ -13,7 +13,8 @@ use crate::processes::{self, Servers};
 use crate::usage::Usage;
 use crate::{Failure, leaders};
 
-/// How long to wait after startup for leaders to move, log files to be created, and partitions to quiesce.
+/// How long to wait after startup for leaders to move, log files to be created, and partitions to
+/// quiesce.
 const SETTLES: Duration = Duration::from_secs(12);
 /// The measured time.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -30,7 +31,11 @@ pub struct Idle {
 }
 
 /// Starts a cluster and measures it without load.
-pub(super) async fn measure(plan: &Plan, partitions: u32, directory: &Path) -> Result<Idle, Failure> {
+pub(super) async fn measure(
+    plan: &Plan,
+    partitions: u32,
+    directory: &Path,
+) -> Result<Idle, Failure> {
     let cluster = settings(plan, partitions, directory)?;
     let addrs = cluster.members.addrs();
     let ids = cluster.members.all().iter().map(|(id, _)| *id).collect::<Vec<_>>();
@@ -40,10 +45,12 @@ pub(super) async fn measure(plan: &Plan, partitions: u32, directory: &Path) -> R
     leaders::wait_until_placed(&client, servers.settings()).await?;
     drop(client);
     sleep(SETTLES).await;
-    let look = || servers.pids().into_iter().map(|pid| Usage::of(&[pid])).collect::<Result<Vec<_>, _>>();
+    let look =
+        || servers.pids().into_iter().map(|pid| Usage::of(&[pid])).collect::<Result<Vec<_>, _>>();
     let before = look()?;
     sleep(WINDOW).await;
-    let used: Vec<Usage> = look()?.into_iter().zip(before).map(|(after, before)| after.since(before)).collect();
+    let used: Vec<Usage> =
+        look()?.into_iter().zip(before).map(|(after, before)| after.since(before)).collect();
     let cpu = used.iter().map(|usage| usage.cpu).max().unwrap_or_default();
     Ok(Idle {
         partitions,

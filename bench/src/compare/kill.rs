@@ -1,9 +1,10 @@
-//! Measures the write outage after a leader dies, from SIGKILL to the first acknowledged put that was sent after it. Both
-//! systems are probed in the same way: with a put every few milliseconds to each surviving node, over connections opened
-//! beforehand. With several partitions, the outage lasts until each has taken a put.
+//! Measures the write outage after a leader dies, from SIGKILL to the first acknowledged put that
+//! was sent after it. Both systems are probed in the same way: with a put every few milliseconds to
+//! each surviving node, over connections opened beforehand. With several partitions, the outage
+//! lasts until each has taken a put.
 //!
-//! A leader that falls silent closes no connection, so a caller also has to notice that its call is lost. That outage is
-//! therefore measured through the client library, with its default timeouts.
+//! A leader that falls silent closes no connection, so a caller also has to notice that its call is
+//! lost. That outage is therefore measured through the client library, with its default timeouts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,29 +25,36 @@ use crate::{Failure, leaders};
 const PUT_EVERY: Duration = Duration::from_millis(10);
 /// The time limit for the cluster to accept a put.
 const BACK_WITHIN: Duration = Duration::from_secs(20);
-/// The number of puts after SIGSTOP, of which the slowest counts. The first may still be answered before the process stops.
+/// The number of puts after SIGSTOP, of which the slowest counts. The first may still be answered
+/// before the process stops.
 const PUTS_AFTER_PAUSE: u64 = 10;
 
 impl Store {
-    /// Kills the leader, measures the outage, restarts the node, and waits until all three nodes are healthy. Returns the
-    /// outage in milliseconds.
+    /// Kills the leader, measures the outage, restarts the node, and waits until all three nodes
+    /// are healthy. Returns the outage in milliseconds.
     pub(super) async fn kill_leader(&mut self) -> Result<f64, Failure> {
         // Drawing the value takes milliseconds, which must not count towards the outage.
         let value = Source::pool(0).slice(..workload::VALUE_BYTES);
 
         match &mut self.running {
             Running::Servers { servers, client } => {
-                let leader = leaders::wait_until_placed(client, servers.settings()).await?.first().copied();
-                let leader = leader.ok_or_else(|| Failure::new("no node leads a user partition"))?;
+                let leader =
+                    leaders::wait_until_placed(client, servers.settings()).await?.first().copied();
+                let leader =
+                    leader.ok_or_else(|| Failure::new("no node leads a user partition"))?;
                 let mut left = Vec::new();
-                for (_, addr) in servers.settings().members.all().iter().filter(|(node, _)| *node != leader) {
+                for (_, addr) in
+                    servers.settings().members.all().iter().filter(|(node, _)| *node != leader)
+                {
                     left.push(Connection::grpc(addr).await?);
                 }
                 let keys = key_of_each_partition(client);
 
                 let killed = Instant::now();
                 servers.kill(leader)?;
-                let outages_ms = try_join_all(keys.iter().map(|key| first_put(killed, &left, *key, &value))).await?;
+                let outages_ms =
+                    try_join_all(keys.iter().map(|key| first_put(killed, &left, *key, &value)))
+                        .await?;
                 let took_ms = outages_ms.into_iter().fold(0.0, f64::max);
 
                 servers.start_node(leader)?;
@@ -72,8 +80,8 @@ impl Store {
         }
     }
 
-    /// Pauses the leader of the only user partition while one caller puts, and then resumes it. Returns the longest time that a
-    /// put took, in milliseconds.
+    /// Pauses the leader of the only user partition while one caller puts, and then resumes it.
+    /// Returns the longest time that a put took, in milliseconds.
     pub(super) async fn pause_leader(&mut self) -> Result<f64, Failure> {
         let Running::Servers { servers, client } = &mut self.running else {
             return Err(Failure::new("a silent leader is measured only for Kontiki's servers"));
@@ -96,7 +104,10 @@ async fn slowest_put(client: &Client) -> Result<Duration, Failure> {
     let mut slowest = Duration::ZERO;
     for number in 0..PUTS_AFTER_PAUSE {
         let sent = Instant::now();
-        client.put(workload::key(number), vec![0; workload::VALUE_BYTES]).await.map_err(Failure::doing("putting"))?;
+        client
+            .put(workload::key(number), vec![0; workload::VALUE_BYTES])
+            .await
+            .map_err(Failure::doing("putting"))?;
         slowest = slowest.max(sent.elapsed());
     }
     Ok(slowest)
@@ -107,14 +118,21 @@ fn key_of_each_partition(client: &Client) -> Vec<u64> {
     let map = client.map();
     let mut keys = BTreeMap::new();
     for number in 0..workload::KEYS_LOADED {
-        if let Some(partition) = map.lookup(&key::internal(NamespaceId::DEFAULT, &workload::key(number))) {
+        if let Some(partition) =
+            map.lookup(&key::internal(NamespaceId::DEFAULT, &workload::key(number)))
+        {
             keys.entry(partition.id).or_insert(number);
         }
     }
     keys.into_values().collect()
 }
 
-async fn first_put(killed: Instant, left: &[Connection], key: u64, value: &Bytes) -> Result<f64, Failure> {
+async fn first_put(
+    killed: Instant,
+    left: &[Connection],
+    key: u64,
+    value: &Bytes,
+) -> Result<f64, Failure> {
     let mut puts = JoinSet::new();
     let mut next = interval(PUT_EVERY);
     let mut last_error = String::new();
@@ -132,5 +150,7 @@ async fn first_put(killed: Instant, left: &[Connection], key: u64, value: &Bytes
             },
         }
     }
-    Err(Failure::new(format!("no put was acknowledged within {BACK_WITHIN:?} of the leader's death: {last_error}")))
+    Err(Failure::new(format!(
+        "no put was acknowledged within {BACK_WITHIN:?} of the leader's death: {last_error}"
+    )))
 }

@@ -1,5 +1,6 @@
-//! The cells (benchmark configurations) that a run measures. By default these are the cells that the performance targets need,
-//! plus some that help to explain the results. With command-line options, they are every combination of the given values.
+//! The cells (benchmark configurations) that a run measures. By default these are the cells that
+//! the performance targets need, plus some that help to explain the results. With command-line
+//! options, they are every combination of the given values.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +40,14 @@ pub struct Choices {
 impl Default for Choices {
     fn default() -> Self {
         Self {
-            ways: vec![Way::Grpc, Way::Client, Way::Embedded, Way::Etcd, Way::Baseline, Way::Zookeeper],
+            ways: vec![
+                Way::Grpc,
+                Way::Client,
+                Way::Embedded,
+                Way::Etcd,
+                Way::Baseline,
+                Way::Zookeeper,
+            ],
             operations: vec![Operation::Put],
             distributions: vec![Distribution::Uniform],
             clients: vec![64],
@@ -69,15 +77,18 @@ impl Choices {
 
         let cells = vary(vec![any], &self.ways, |cell, way| cell.way = way);
         let cells = vary(cells, &self.operations, |cell, operation| cell.operation = operation);
-        let cells = vary(cells, &self.distributions, |cell, distribution| cell.distribution = distribution);
+        let cells =
+            vary(cells, &self.distributions, |cell, distribution| cell.distribution = distribution);
         let cells = vary(cells, &self.clients, |cell, clients| cell.clients = clients);
         let cells = vary(cells, &self.partitions, |cell, partitions| cell.partitions = partitions);
         let cells = vary(cells, &self.value_bytes, |cell, bytes| cell.value_bytes = bytes);
 
         let rates: Vec<Option<u32>> = self.rates.iter().copied().map(Some).collect();
         let rates = if rates.is_empty() { vec![None] } else { rates };
-        let mut cells: Vec<Cell> =
-            vary(cells, &rates, |cell, rate| cell.rate = rate).into_iter().map(|cell| self.sensible(cell)).collect();
+        let mut cells: Vec<Cell> = vary(cells, &rates, |cell, rate| cell.rate = rate)
+            .into_iter()
+            .map(|cell| self.sensible(cell))
+            .collect();
         let mut seen = BTreeSet::new();
         cells.retain(|cell| cell.way != Way::Zookeeper || cell.operation == Operation::Put);
         cells.retain(|cell| seen.insert(*cell));
@@ -88,11 +99,13 @@ impl Choices {
         let (connections, partitions) = match cell.way {
             Way::Grpc => (self.connections, cell.partitions),
             Way::Client | Way::Baseline => (self.library_clients, cell.partitions),
-            // The embedded cluster has one user partition, and the other systems have no partitions.
+            // The embedded cluster has one user partition, and the other systems have no
+            // partitions.
             Way::Embedded => (1, 1),
             Way::Etcd | Way::Zookeeper | Way::Floor => (self.connections, 1),
         };
-        let distribution = if cell.operation.is_mix() { Distribution::Zipfian } else { cell.distribution };
+        let distribution =
+            if cell.operation.is_mix() { Distribution::Zipfian } else { cell.distribution };
         Cell { connections, partitions, distribution, ..cell }
     }
 }
@@ -100,7 +113,8 @@ impl Choices {
 /// Returns one copy of each configuration for each of `values`. `set` stores the value in the copy.
 fn vary<T: Copy>(cells: Vec<Cell>, values: &[T], set: impl Fn(&mut Cell, T)) -> Vec<Cell> {
     let mut varied = Vec::with_capacity(cells.len() * values.len());
-    for (cell, value) in cells.iter().flat_map(|cell| values.iter().map(move |value| (cell, value))) {
+    for (cell, value) in cells.iter().flat_map(|cell| values.iter().map(move |value| (cell, value)))
+    {
         let mut cell = *cell;
         set(&mut cell, *value);
         varied.push(cell);
@@ -131,7 +145,10 @@ pub fn of_manual() -> Vec<Cell> {
         of(&[Way::Zookeeper], Operation::Put, &[1, 64], &[1]),
         of(&[Way::Client, Way::Baseline], Operation::Put, &[64], &[8, 64]),
         of(&[Way::Client], Operation::Put, &[1024], &[8]),
-        of(&main, Operation::Service, &[64], &[8]).into_iter().map(|cell| Cell { value_bytes: 1024, ..cell }).collect(),
+        of(&main, Operation::Service, &[64], &[8])
+            .into_iter()
+            .map(|cell| Cell { value_bytes: 1024, ..cell })
+            .collect(),
     ]
     .concat()
 }
@@ -159,7 +176,8 @@ pub fn of_targets() -> Vec<Cell> {
     .concat()
 }
 
-/// Returns puts that are large enough, and last long enough, to cause compactions. They are measured in the first round only.
+/// Returns puts that are large enough, and last long enough, to cause compactions. They are
+/// measured in the first round only.
 pub fn sustained() -> Vec<Cell> {
     let puts = of(&[Way::Grpc, Way::Etcd], Operation::Put, &[64], &[1]);
     // From 2 KiB on, a node would take the puts for an import, and defer its compactions.
@@ -168,13 +186,26 @@ pub fn sustained() -> Vec<Cell> {
 
 /// Returns the configurations that are measured when syncs are delayed.
 pub fn of_slow_disk() -> Vec<Cell> {
-    Choices { ways: vec![Way::Grpc, Way::Client, Way::Etcd, Way::Floor], clients: vec![1, 8, 64], ..Choices::default() }.cells()
+    Choices {
+        ways: vec![Way::Grpc, Way::Client, Way::Etcd, Way::Floor],
+        clients: vec![1, 8, 64],
+        ..Choices::default()
+    }
+    .cells()
 }
 
-/// Returns the configurations that only help to explain the results. They are measured in the first round only.
+/// Returns the configurations that only help to explain the results. They are measured in the first
+/// round only.
 pub fn once() -> Vec<Cell> {
     let both = vec![Way::Client, Way::Etcd];
-    let ycsb = [Operation::YcsbA, Operation::YcsbB, Operation::YcsbC, Operation::YcsbD, Operation::YcsbE, Operation::YcsbF];
+    let ycsb = [
+        Operation::YcsbA,
+        Operation::YcsbB,
+        Operation::YcsbC,
+        Operation::YcsbD,
+        Operation::YcsbE,
+        Operation::YcsbF,
+    ];
     [
         Choices { ways: both.clone(), operations: ycsb.to_vec(), ..Choices::default() },
         Choices { ways: both.clone(), rates: vec![2000], ..Choices::default() },
@@ -200,7 +231,10 @@ mod tests {
         };
         let cells = choices.cells();
         let count = |way| cells.iter().filter(|cell| cell.way == way).count();
-        assert_eq!([count(Way::Grpc), count(Way::Client), count(Way::Embedded), count(Way::Etcd)], [2, 2, 1, 1]);
+        assert_eq!(
+            [count(Way::Grpc), count(Way::Client), count(Way::Embedded), count(Way::Etcd)],
+            [2, 2, 1, 1]
+        );
         assert!(cells.iter().all(|cell| cell.distribution == Distribution::Zipfian));
     }
 
@@ -209,7 +243,10 @@ mod tests {
         let cells = of_targets();
         let once = once();
         for cell in cells.iter().chain(&once).filter(|cell| cell.way != Way::Etcd) {
-            let asked = cells.iter().chain(&once).any(|other| other.way == Way::Etcd && cell.is_beside(other));
+            let asked = cells
+                .iter()
+                .chain(&once)
+                .any(|other| other.way == Way::Etcd && cell.is_beside(other));
             assert!(asked, "{cell:?}");
         }
         assert!(!once.iter().any(|cell| cells.contains(cell)));

@@ -97,7 +97,11 @@ pub struct Report {
 impl Measurement {
     /// Summarizes the measurement in one line.
     pub(super) fn line(&self) -> String {
-        let errors = self.first_error.as_ref().map(|error| format!(", {} FAILED: {error}", self.errors)).unwrap_or_default();
+        let errors = self
+            .first_error
+            .as_ref()
+            .map(|error| format!(", {} FAILED: {error}", self.errors))
+            .unwrap_or_default();
         format!(
             "{:.0}/s, p50 {:.0} us, p99 {:.0} us, CPU {} us{errors}",
             self.per_second,
@@ -150,7 +154,12 @@ impl Report {
     }
 
     /// Records why something could not be measured.
-    pub(super) fn note_failure(&mut self, what: &str, measured: Result<(), Failure>, progress: &dyn Fn(&str)) {
+    pub(super) fn note_failure(
+        &mut self,
+        what: &str,
+        measured: Result<(), Failure>,
+        progress: &dyn Fn(&str),
+    ) {
         if let Err(failure) = measured {
             let failure = format!("{what}: {failure}");
             progress(&failure);
@@ -158,10 +167,13 @@ impl Report {
         }
     }
 
-    /// Returns the row that has the same workload as `row` but the access path `way`. If several rows match, returns the one with
-    /// the fewest partitions.
+    /// Returns the row that has the same workload as `row` but the access path `way`. If several
+    /// rows match, returns the one with the fewest partitions.
     pub(super) fn beside(&self, row: &Row, way: Way) -> Option<&Row> {
-        let same = self.rows.iter().filter(|other| other.cell.way == way && row.cell.is_beside(&other.cell));
+        let same = self
+            .rows
+            .iter()
+            .filter(|other| other.cell.way == way && row.cell.is_beside(&other.cell));
         same.min_by_key(|other| other.cell.partitions)
     }
 
@@ -170,12 +182,12 @@ impl Report {
         row.ratio(self.beside(row, Way::Etcd)?, |round| Some(round.per_second))
     }
 
-    /// Returns the median and range of the write outages of the system behind the access path `way`.
+    /// Returns the median and range of the write outages of the system behind the access path
+    /// `way`.
     pub(super) fn waited_ms(&self, way: Way, partitions: u32, after: After) -> Option<Spread> {
-        let same = self
-            .waits
-            .iter()
-            .filter(|wait| wait.way.home() == way.home() && wait.partitions == partitions && wait.after == after);
+        let same = self.waits.iter().filter(|wait| {
+            wait.way.home() == way.home() && wait.partitions == partitions && wait.after == after
+        });
         let all: Vec<f64> = same.map(|wait| wait.ms).collect();
         (!all.is_empty()).then(|| Spread::of(&all))
     }
@@ -184,29 +196,44 @@ impl Report {
     fn method(&self) -> Vec<String> {
         let etcd = self.etcd.as_ref().map_or_else(
             || crate::etcd::HOW_TO_INSTALL.to_owned(),
-            |version| format!("etcd {version}: three nodes with its defaults, which sync its log before a write is acknowledged"),
+            |version| {
+                format!(
+                    "etcd {version}: three nodes with its defaults, which sync its log before a \
+                     write is acknowledged"
+                )
+            },
         );
         let mut lines = vec![
             etcd,
             format!(
-                "{} rounds, ours and theirs in turns, on empty disks each time; only one system runs at a time; {} keys, {} ms counted after {} ms \
-                 of warm-up",
+                "{} rounds, ours and theirs in turns, on empty disks each time; only one system \
+                 runs at a time; {} keys, {} ms counted after {} ms of warm-up",
                 self.rounds, self.keys, self.window_ms, self.warm_up_ms
             ),
-            "figures are medians of the rounds, with the range; a ratio is the median of the ratios of pairs of one round"
+            "figures are medians of the rounds, with the range; a ratio is the median of the \
+             ratios of pairs of one round"
                 .to_owned(),
-            "all reads are linearizable; each call goes to its leader; only etcd is told the end key of a scan".to_owned(),
-            "floor: the same gRPC library with a file on each of three nodes, synced, and no Raft and no store between them"
+            "all reads are linearizable; each call goes to its leader; only etcd is told the end \
+             key of a scan"
                 .to_owned(),
-            "server CPU is that of all three nodes; embedded, that of the callers too, who share a process with one of them"
+            "floor: the same gRPC library with a file on each of three nodes, synced, and no Raft \
+             and no store between them"
+                .to_owned(),
+            "server CPU is that of all three nodes; embedded, that of the callers too, who share a \
+             process with one of them"
                 .to_owned(),
         ];
 
         if let Some(version) = &self.zookeeper {
-            lines.push(format!("ZooKeeper {version}: three nodes with its defaults, warmed up once, and idle between its turns"));
+            lines.push(format!(
+                "ZooKeeper {version}: three nodes with its defaults, warmed up once, and idle \
+                 between its turns"
+            ));
         }
         if let Some(program) = &self.baseline {
-            lines.push(format!("baseline: {program}, called through the client library of this build"));
+            lines.push(format!(
+                "baseline: {program}, called through the client library of this build"
+            ));
         }
         lines
     }
@@ -221,13 +248,24 @@ impl Report {
         if !self.targets.is_empty() {
             let _ = writeln!(out, "\nTargets\n{}", figure::table(&self.targets));
         }
-        for (row, round) in self.rows.iter().flat_map(|row| row.rounds.iter().map(move |round| (row, round))) {
-            let what = format!("{}, {}, round {}", row.cell.answered_by(), row.cell.question(), round.round);
+        for (row, round) in
+            self.rows.iter().flat_map(|row| row.rounds.iter().map(move |round| (row, round)))
+        {
+            let what = format!(
+                "{}, {}, round {}",
+                row.cell.answered_by(),
+                row.cell.question(),
+                round.round
+            );
             if let Some(error) = &round.first_error {
                 let _ = writeln!(out, "{what}: {} FAILED, first: {error}", round.errors);
             }
             if round.unsent > 0 {
-                let _ = writeln!(out, "{what}: {} requests were never sent: the rate is above what it can do", round.unsent);
+                let _ = writeln!(
+                    out,
+                    "{what}: {} requests were never sent: the rate is above what it can do",
+                    round.unsent
+                );
             }
         }
         for failure in &self.failures {
@@ -240,7 +278,10 @@ impl Report {
         let mut table = Table::new();
         table.load_preset(presets::ASCII_MARKDOWN);
         table.set_header(
-            ["what", "by", "ops/s", "range", "x etcd"].into_iter().chain(COLUMNS.map(|(heading, _)| heading)).collect::<Vec<_>>(),
+            ["what", "by", "ops/s", "range", "x etcd"]
+                .into_iter()
+                .chain(COLUMNS.map(|(heading, _)| heading))
+                .collect::<Vec<_>>(),
         );
         for row in &self.rows {
             let rate = row.spread(|round| Some(round.per_second)).unwrap_or_default();
@@ -249,9 +290,11 @@ impl Report {
                 row.cell.answered_by(),
                 format!("{:.0}", rate.median),
                 format!("{:.0}-{:.0}", rate.least, rate.most),
-                self.times_etcd(row).map_or_else(String::new, |times| format!("{:.2}", times.median)),
+                self.times_etcd(row)
+                    .map_or_else(String::new, |times| format!("{:.2}", times.median)),
             ];
-            let medians = COLUMNS.map(|(_, figure)| number(row.spread(figure).map(|spread| spread.median)));
+            let medians =
+                COLUMNS.map(|(_, figure)| number(row.spread(figure).map(|spread| spread.median)));
             table.add_row(first.into_iter().chain(medians).collect::<Vec<_>>());
         }
 
@@ -268,7 +311,8 @@ impl Report {
 
     /// Writes the report to a JSON file.
     pub fn write_json(&self, path: &Path) -> Result<(), Failure> {
-        std::fs::write(path, self.json()? + "\n").map_err(Failure::doing(format!("writing {}", path.display())))
+        std::fs::write(path, self.json()? + "\n")
+            .map_err(Failure::doing(format!("writing {}", path.display())))
     }
 }
 
@@ -289,7 +333,8 @@ mod tests {
 
     fn report() -> Report {
         let mut report = Report::empty(Machine::bad());
-        report.rows = vec![row(Way::Grpc, &[150.0, 100.0, 120.0]), row(Way::Etcd, &[50.0, 60.0, 50.0])];
+        report.rows =
+            vec![row(Way::Grpc, &[150.0, 100.0, 120.0]), row(Way::Etcd, &[50.0, 60.0, 50.0])];
         report.rows.push(row(Way::Floor, &[300.0, 200.0, 240.0]));
         report.rows[0].rounds[1].errors = 7;
         report.rows[0].rounds[1].first_error = Some("no quorum".into());
@@ -317,7 +362,8 @@ mod tests {
 
     #[test]
     fn the_json_holds_every_round() {
-        let json: serde_json::Value = serde_json::from_str(&report().json().expect("encodes")).expect("parses");
+        let json: serde_json::Value =
+            serde_json::from_str(&report().json().expect("encodes")).expect("parses");
         assert_eq!(json["rows"][0]["way"], "grpc");
         assert_eq!(json["rows"][0]["rounds"][2]["per_second"], 120.0);
         assert_eq!(json["disk"]["file_system"], "tmpfs");

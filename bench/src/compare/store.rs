@@ -1,5 +1,5 @@
-//! A running three-node cluster of one of the compared systems, loaded with keys. Each group of benchmark configurations (`Block`) starts one
-//! on empty disks and removes it afterwards.
+//! A running three-node cluster of one of the compared systems, loaded with keys. Each group of
+//! benchmark configurations (`Block`) starts one on empty disks and removes it afterwards.
 
 use std::path::Path;
 use std::process::Command;
@@ -31,7 +31,8 @@ const PUT_WITHIN: Duration = Duration::from_millis(250);
 const PUT_EVERY: Duration = Duration::from_millis(5);
 /// The time limit for a cluster to accept its first put.
 const SERVES_WITHIN: Duration = Duration::from_secs(30);
-/// The default number of keys, and the limit on their total size. With large values there are fewer keys.
+/// The default number of keys, and the limit on their total size. With large values there are fewer
+/// keys.
 pub(super) const KEYS: u64 = 20_000;
 const LOADED_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// The number of connections used to write the keys.
@@ -51,8 +52,8 @@ pub(super) struct Store {
     pub(super) running: Running,
     seed: u64,
     pub(super) keyspace: Arc<Keyspace>,
-    /// The time from starting three processes on empty disks to the first acknowledged put. It is measured only for Kontiki's
-    /// servers and etcd.
+    /// The time from starting three processes on empty disks to the first acknowledged put. It is
+    /// measured only for Kontiki's servers and etcd.
     pub(super) first_put_ms: Option<f64>,
     _directory: TempDir,
 }
@@ -60,16 +61,21 @@ pub(super) struct Store {
 impl Store {
     /// Starts a cluster and writes its keys.
     pub(super) async fn start(plan: &Plan, block: &Block, parent: &Path) -> Result<Self, Failure> {
-        let temporary = tempfile::tempdir_in(parent).map_err(Failure::doing("making a directory for a cluster"))?;
+        let temporary = tempfile::tempdir_in(parent)
+            .map_err(Failure::doing("making a directory for a cluster"))?;
         let directory = temporary.path();
         let (mut running, first_put_ms) = match block.home {
             Home::Servers => servers(plan, &plan.server, block, directory).await?,
             Home::Baseline => {
-                let program = plan.baseline.as_ref().ok_or_else(|| Failure::new("name the other program with --baseline"))?;
+                let program = plan
+                    .baseline
+                    .as_ref()
+                    .ok_or_else(|| Failure::new("name the other program with --baseline"))?;
                 servers(plan, program, block, directory).await?
             }
             Home::Zookeeper => {
-                let zookeeper = plan.zookeeper.as_ref().ok_or_else(|| Failure::new("add --zookeeper"))?;
+                let zookeeper =
+                    plan.zookeeper.as_ref().ok_or_else(|| Failure::new("add --zookeeper"))?;
                 (Running::ZooKeeper(zookeeper.start(directory)?), None)
             }
             Home::Embedded => {
@@ -81,14 +87,19 @@ impl Store {
         };
 
         let row_bytes = (workload::KEY_BYTES + block.value_bytes) as u64;
-        let keys = plan.keys.unwrap_or(KEYS.min(LOADED_BYTES_MAX / row_bytes)).max(2 * u64::from(SCAN_ROWS));
+        let keys = plan
+            .keys
+            .unwrap_or(KEYS.min(LOADED_BYTES_MAX / row_bytes))
+            .max(2 * u64::from(SCAN_ROWS));
         let keyspace = Arc::new(Keyspace::new(keys, block.value_bytes));
         let filled = async {
             let connections = connect(&mut running, Way::Grpc, FILL_CONNECTIONS, plan.seed).await?;
             load::fill(&connections, &keyspace, plan.seed).await
         };
         match filled.await {
-            Ok(()) => Ok(Self { running, seed: plan.seed, keyspace, first_put_ms, _directory: temporary }),
+            Ok(()) => {
+                Ok(Self { running, seed: plan.seed, keyspace, first_put_ms, _directory: temporary })
+            }
             Err(failure) => {
                 stop(running).await;
                 Err(failure)
@@ -138,7 +149,11 @@ async fn stop(running: Running) {
 }
 
 /// Returns the settings for a Kontiki cluster.
-pub(super) fn settings(plan: &Plan, partitions: u32, directory: &Path) -> Result<ClusterSettings, Failure> {
+pub(super) fn settings(
+    plan: &Plan,
+    partitions: u32,
+    directory: &Path,
+) -> Result<ClusterSettings, Failure> {
     Ok(ClusterSettings {
         binary: plan.server.clone(),
         directory: directory.to_owned(),
@@ -154,9 +169,18 @@ fn options(seed: u64) -> ClientOptions {
     ClientOptions { seed: Some(seed), ..ClientOptions::default() }
 }
 
-async fn servers(plan: &Plan, program: &Path, block: &Block, directory: &Path) -> Result<(Running, Option<f64>), Failure> {
+async fn servers(
+    plan: &Plan,
+    program: &Path,
+    block: &Block,
+    directory: &Path,
+) -> Result<(Running, Option<f64>), Failure> {
     let http = Some(Members::on_loopback(NODES)?);
-    let mut cluster = ClusterSettings { binary: program.to_owned(), http, ..settings(plan, block.partitions, directory)? };
+    let mut cluster = ClusterSettings {
+        binary: program.to_owned(),
+        http,
+        ..settings(plan, block.partitions, directory)?
+    };
     if block.cells.iter().any(|cell| cell.is_sustained) {
         // This halves the memtables, so that compactions begin within the turn.
         cluster.flags.push("--memory=512MiB".to_owned());
@@ -191,18 +215,23 @@ async fn floor(value_bytes: usize, directory: &Path) -> Result<(Running, Option<
     for (node, addr) in members.all() {
         let file = directory.join(format!("floor-{node}"));
         let mut command = Command::new(&own);
-        command.args(["floor", "--listen", addr, "--value-bytes", &value_bytes.to_string()]).arg("--file").arg(&file);
+        command
+            .args(["floor", "--listen", addr, "--value-bytes", &value_bytes.to_string()])
+            .arg("--file")
+            .arg(&file);
         if *addr == leader {
             command.args(["--followers", &followers.join(",")]);
         }
         children.spawn(*node, &mut command, file.with_extension("log"))?;
     }
     first_put(Instant::now(), || children.check(), || Connection::etcd(&leader)).await?;
-    // The floor has no elections, and no catalogue or store to open, so its startup time is meaningless.
+    // The floor has no elections, and no catalogue or store to open, so its startup time is
+    // meaningless.
     Ok((Running::Floor { children, addr: leader }, None))
 }
 
-/// Retries a put against a starting node until it is acknowledged. Returns the milliseconds since `start`.
+/// Retries a put against a starting node until it is acknowledged. Returns the milliseconds since
+/// `start`.
 async fn first_put<F>(
     start: Instant,
     mut check: impl FnMut() -> Result<(), Failure>,
@@ -214,26 +243,43 @@ where
     let value = Source::pool(0).slice(..workload::VALUE_BYTES);
     loop {
         check()?;
-        let put = async { connect().await.map_err(|error| error.to_string())?.put(workload::key(0), value.clone()).await };
-        let answer = timeout(PUT_WITHIN, put).await.unwrap_or_else(|_| Err(format!("no answer within {PUT_WITHIN:?}")));
+        let put = async {
+            connect()
+                .await
+                .map_err(|error| error.to_string())?
+                .put(workload::key(0), value.clone())
+                .await
+        };
+        let answer = timeout(PUT_WITHIN, put)
+            .await
+            .unwrap_or_else(|_| Err(format!("no answer within {PUT_WITHIN:?}")));
         match answer {
             Ok(()) => return Ok(start.elapsed().as_secs_f64() * 1000.0),
             Err(error) if start.elapsed() > SERVES_WITHIN => {
-                return Err(Failure::new(format!("the cluster took no put within {SERVES_WITHIN:?}: {error}")));
+                return Err(Failure::new(format!(
+                    "the cluster took no put within {SERVES_WITHIN:?}: {error}"
+                )));
             }
             Err(_) => sleep(PUT_EVERY).await,
         }
     }
 }
 
-/// Opens connections to a cluster. `way` matters only for Kontiki's servers, which have two access paths.
-async fn connect(running: &mut Running, way: Way, count: usize, seed: u64) -> Result<Vec<Connection>, Failure> {
+/// Opens connections to a cluster. `way` matters only for Kontiki's servers, which have two access
+/// paths.
+async fn connect(
+    running: &mut Running,
+    way: Way,
+    count: usize,
+    seed: u64,
+) -> Result<Vec<Connection>, Failure> {
     let mut connections = Vec::with_capacity(count);
     match running {
         Running::Embedded(node) => connections.push(Connection::Library(node.client())),
         Running::Servers { servers, client } if way == Way::Grpc => {
             for _ in 0..count {
-                connections.push(Connection::grpc_at_leaders(client, &servers.settings().members).await?);
+                connections
+                    .push(Connection::grpc_at_leaders(client, &servers.settings().members).await?);
             }
         }
         Running::ZooKeeper(nodes) => {
@@ -245,7 +291,9 @@ async fn connect(running: &mut Running, way: Way, count: usize, seed: u64) -> Re
         Running::Servers { servers, .. } => {
             let addrs = servers.settings().members.addrs();
             for _ in 0..count {
-                connections.push(Connection::Library(processes::connect(servers, &addrs, &options(seed)).await?));
+                connections.push(Connection::Library(
+                    processes::connect(servers, &addrs, &options(seed)).await?,
+                ));
             }
         }
         Running::Floor { addr, .. } => {

@@ -1,5 +1,5 @@
-//! The performance targets. Most are ratios to etcd or to the floor in the same run, because absolute figures depend on the
-//! machine. When a target is met, raise it here.
+//! The performance targets. Most are ratios to etcd or to the floor in the same run, because
+//! absolute figures depend on the machine. When a target is met, raise it here.
 
 use std::time::Duration;
 
@@ -60,8 +60,8 @@ const SLOW_DISK_RATIOS: &[Ratio] = &[
     (Way::Client, Operation::Put, &[64], Of::PerSecond, Way::Etcd, Limit::AtLeast(3.0)),
 ];
 
-/// The limits on the longest gap between responses and on the 99.9th percentile latency, for puts at a fixed rate. They are meant
-/// for a run of twenty minutes at 70% of peak throughput.
+/// The limits on the longest gap between responses and on the 99.9th percentile latency, for puts
+/// at a fixed rate. They are meant for a run of twenty minutes at 70% of peak throughput.
 const STEADY_GAP_MS_MAX: f64 = 250.0;
 const STEADY_P999_MS_MAX: f64 = 50.0;
 /// The limit on the time from starting three nodes on empty disks to the first acknowledged put.
@@ -69,17 +69,26 @@ const COLD_START_MS_MAX: f64 = 1000.0;
 /// The limits on the median and the worst time from killing a leader to the first acknowledged put.
 const KILL_MS_MAX: f64 = 200.0;
 const KILL_WORST_MS_MAX: f64 = 500.0;
-/// The CPU and memory limits for each of three idle nodes. The second number is the highest partition count to which the limit
-/// applies.
+/// The CPU and memory limits for each of three idle nodes. The second number is the highest
+/// partition count to which the limit applies.
 const IDLE_CPU_PERCENT_MAX: (f64, u32) = (3.0, 1000);
 const IDLE_MB_MAX: (f64, u32) = (400.0, 200);
 
 impl Report {
-    /// Sorts the rows, compares them with the performance targets, and records how long the run took.
+    /// Sorts the rows, compares them with the performance targets, and records how long the run
+    /// took.
     pub(super) fn finish(&mut self, took: Duration) {
         // Keep the rows of the same workload together, across all access paths.
         self.rows.sort_by_key(|Row { cell, .. }| {
-            (cell.value_bytes, cell.rate, cell.operation, cell.distribution, cell.clients, cell.way, cell.partitions)
+            (
+                cell.value_bytes,
+                cell.rate,
+                cell.operation,
+                cell.distribution,
+                cell.clients,
+                cell.way,
+                cell.partitions,
+            )
         });
         self.targets = held_against(self);
         self.took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
@@ -92,12 +101,17 @@ fn held_against(report: &Report) -> Vec<Figure> {
     let ratios = if report.machine.sync_delay_ms.is_some() { SLOW_DISK_RATIOS } else { RATIOS };
     for (way, operation, clients, of, other, limit) in ratios {
         for count in *clients {
-            let is_plain = |row: &&Row| row.cell.rate.is_none() && row.cell.value_bytes == crate::workload::VALUE_BYTES;
+            let is_plain = |row: &&Row| {
+                row.cell.rate.is_none() && row.cell.value_bytes == crate::workload::VALUE_BYTES
+            };
             let asked = |row: &&Row| {
-                (row.cell.way, row.cell.operation, row.cell.clients, row.cell.partitions) == (*way, *operation, *count, 1)
+                (row.cell.way, row.cell.operation, row.cell.clients, row.cell.partitions)
+                    == (*way, *operation, *count, 1)
             };
             let Some(ours) = report.rows.iter().filter(is_plain).find(asked) else { continue };
-            figures.extend(report.beside(ours, *other).and_then(|theirs| ratio(ours, theirs, *of, *limit)));
+            figures.extend(
+                report.beside(ours, *other).and_then(|theirs| ratio(ours, theirs, *of, *limit)),
+            );
         }
     }
     figures.extend(report.rows.iter().filter_map(|row| over_partitions(report, row)));
@@ -113,7 +127,11 @@ fn held_against(report: &Report) -> Vec<Figure> {
 fn ratio(ours: &Row, theirs: &Row, of: Of, limit: Limit) -> Option<Figure> {
     let ratio = ours.ratio(theirs, |round| of.get(round))?;
     let value = |row: &Row| row.spread(|round| of.get(round)).unwrap_or_default().median;
-    let partitions = if ours.cell.partitions > 1 { format!(", {} partitions", ours.cell.partitions) } else { String::new() };
+    let partitions = if ours.cell.partitions > 1 {
+        format!(", {} partitions", ours.cell.partitions)
+    } else {
+        String::new()
+    };
     Some(Figure {
         experiment: ours.cell.way.name(),
         name: format!("{}{partitions}: {}", ours.cell.question(), of.name()),
@@ -126,12 +144,18 @@ fn ratio(ours: &Row, theirs: &Row, of: Of, limit: Limit) -> Option<Figure> {
             Way::Grpc | Way::Client | Way::Embedded => "x one",
         },
         limit,
-        note: format!("{:.2} to {:.2}; {:.4} beside {:.4}", ratio.least, ratio.most, value(ours), value(theirs)),
+        note: format!(
+            "{:.2} to {:.2}; {:.4} beside {:.4}",
+            ratio.least,
+            ratio.most,
+            value(ours),
+            value(theirs)
+        ),
     })
 }
 
-/// Compares a result on several partitions with the same workload on one partition. The mixed `Service` workload is compared with
-/// etcd instead.
+/// Compares a result on several partitions with the same workload on one partition. The mixed
+/// `Service` workload is compared with etcd instead.
 fn over_partitions(report: &Report, ours: &Row) -> Option<Figure> {
     let theirs = match ours.cell {
         Cell { partitions: 1, .. } | Cell { rate: Some(_), .. } => return None,
@@ -139,7 +163,12 @@ fn over_partitions(report: &Report, ours: &Row) -> Option<Figure> {
         cell => report.rows.iter().find(|row| row.cell == Cell { partitions: 1, ..cell }),
     };
     let has_target = ours.cell.way == Way::Grpc && ours.cell.operation == Operation::Service;
-    ratio(ours, theirs?, Of::PerSecond, if has_target { Limit::AtLeast(SERVICE_MIX_MIN) } else { Limit::None })
+    ratio(
+        ours,
+        theirs?,
+        Of::PerSecond,
+        if has_target { Limit::AtLeast(SERVICE_MIX_MIN) } else { Limit::None },
+    )
 }
 
 /// Compares a result with that of the other Kontiki program, on as many partitions.
@@ -147,13 +176,24 @@ fn over_baseline(report: &Report, ours: &Row) -> Option<Figure> {
     if ours.cell.way != Way::Client {
         return None;
     }
-    let theirs = report.rows.iter().find(|row| row.cell == Cell { way: Way::Baseline, ..ours.cell })?;
+    let theirs =
+        report.rows.iter().find(|row| row.cell == Cell { way: Way::Baseline, ..ours.cell })?;
     ratio(ours, theirs, Of::PerSecond, Limit::None)
 }
 
 /// Shows how well the puts to several partitions share their fsyncs and messages.
 fn counts(row: &Row) -> Vec<Figure> {
-    if !matches!(row.cell, Cell { way: Way::Client, operation: Operation::Put, clients: 64, partitions: 8, rate: None, .. }) {
+    if !matches!(
+        row.cell,
+        Cell {
+            way: Way::Client,
+            operation: Operation::Put,
+            clients: 64,
+            partitions: 8,
+            rate: None,
+            ..
+        }
+    ) {
         return Vec::new();
     }
 
@@ -168,7 +208,8 @@ fn counts(row: &Row) -> Vec<Figure> {
         })
     };
     let fsyncs = figure("fsyncs", row.spread(|round| round.fsyncs), FSYNCS_MAX);
-    let messages = figure("append messages", row.spread(|round| round.append_messages), APPEND_MESSAGES_MAX);
+    let messages =
+        figure("append messages", row.spread(|round| round.append_messages), APPEND_MESSAGES_MAX);
     fsyncs.into_iter().chain(messages).collect()
 }
 
@@ -197,31 +238,68 @@ fn steady(report: &Report) -> Vec<Figure> {
 
 fn waits(report: &Report) -> Vec<Figure> {
     let asked = [
-        (After::Start, 1, "three nodes on empty disks, to the first put", Limit::AtMost(COLD_START_MS_MAX), false),
-        (After::Kill, 1, "SIGKILL of the leader, to the first put", Limit::AtMost(KILL_MS_MAX), false),
+        (
+            After::Start,
+            1,
+            "three nodes on empty disks, to the first put",
+            Limit::AtMost(COLD_START_MS_MAX),
+            false,
+        ),
+        (
+            After::Kill,
+            1,
+            "SIGKILL of the leader, to the first put",
+            Limit::AtMost(KILL_MS_MAX),
+            false,
+        ),
         (After::Kill, 1, "the same, worst", Limit::AtMost(KILL_WORST_MS_MAX), true),
-        (After::Kill, 8, "SIGKILL of a leader, to a put in each of 8 partitions", Limit::AtMost(KILL_MS_MAX), false),
+        (
+            After::Kill,
+            8,
+            "SIGKILL of a leader, to a put in each of 8 partitions",
+            Limit::AtMost(KILL_MS_MAX),
+            false,
+        ),
         (After::Kill, 8, "the same, worst", Limit::AtMost(KILL_WORST_MS_MAX), true),
-        (After::Silence, 1, "SIGSTOP of the leader, a put of the client library", Limit::None, false),
+        (
+            After::Silence,
+            1,
+            "SIGSTOP of the leader, a put of the client library",
+            Limit::None,
+            false,
+        ),
         (After::Silence, 1, "the same, worst", Limit::None, true),
     ];
     let figure = |(after, partitions, name, limit, is_worst): (After, u32, &str, Limit, bool)| {
         let value = |spread: Spread| if is_worst { spread.most } else { spread.median };
-        let other = |way: Way| Some(format!("{}: {:.0} ms", way.name(), value(report.waited_ms(way, partitions, after)?)));
+        let other = |way: Way| {
+            Some(format!(
+                "{}: {:.0} ms",
+                way.name(),
+                value(report.waited_ms(way, partitions, after)?)
+            ))
+        };
         Some(Figure {
             experiment: "no writes",
             name: name.to_owned(),
             value: value(report.waited_ms(Way::Grpc, partitions, after)?),
             unit: "ms",
             limit,
-            note: [Way::Etcd, Way::Baseline].into_iter().filter_map(other).collect::<Vec<_>>().join("; "),
+            note: [Way::Etcd, Way::Baseline]
+                .into_iter()
+                .filter_map(other)
+                .collect::<Vec<_>>()
+                .join("; "),
         })
     };
     asked.into_iter().filter_map(figure).collect()
 }
 
 fn idle(report: &Report) -> Vec<Figure> {
-    let figure = |idle: &Idle, name: &str, (value, unit): (f64, &'static str), (most, up_to): (f64, u32)| Figure {
+    let figure = |idle: &Idle,
+                  name: &str,
+                  (value, unit): (f64, &'static str),
+                  (most, up_to): (f64, u32)| Figure {
         experiment: "idle",
         name: format!("three nodes, {} partitions: {name}", idle.partitions),
         value,
@@ -232,7 +310,10 @@ fn idle(report: &Report) -> Vec<Figure> {
     let both = |idle: &Idle| {
         let cpu = (idle.cpu_percent, "% of a core");
         let memory = (idle.resident_bytes as f64 / 1e6, "MB");
-        [figure(idle, "CPU", cpu, IDLE_CPU_PERCENT_MAX), figure(idle, "memory", memory, IDLE_MB_MAX)]
+        [
+            figure(idle, "CPU", cpu, IDLE_CPU_PERCENT_MAX),
+            figure(idle, "memory", memory, IDLE_MB_MAX),
+        ]
     };
     report.idle.iter().flat_map(both).collect()
 }
@@ -240,7 +321,9 @@ fn idle(report: &Report) -> Vec<Figure> {
 fn embedded(report: &Report) -> Vec<Figure> {
     let find = |operation, clients| {
         let asked = (Way::Embedded, operation, clients, None);
-        report.rows.iter().find(|row| (row.cell.way, row.cell.operation, row.cell.clients, row.cell.rate) == asked)
+        report.rows.iter().find(|row| {
+            (row.cell.way, row.cell.operation, row.cell.clients, row.cell.rate) == asked
+        })
     };
 
     let figure = |name: &str, value, limit, note: &str| Figure {
@@ -252,17 +335,21 @@ fn embedded(report: &Report) -> Vec<Figure> {
         note: note.to_owned(),
     };
 
-    let get = find(Operation::Get, 64).and_then(|row| row.spread(|round| round.server_cpu_us)).map(|cpu| {
-        let note = "CPU of all three nodes and of the callers";
-        figure("get, 64 clients: CPU for one", cpu.median, Limit::None, note)
-    });
+    let get = find(Operation::Get, 64).and_then(|row| row.spread(|round| round.server_cpu_us)).map(
+        |cpu| {
+            let note = "CPU of all three nodes and of the callers";
+            figure("get, 64 clients: CPU for one", cpu.median, Limit::None, note)
+        },
+    );
 
-    let put = find(Operation::Put, 1).and_then(|row| row.spread(|round| Some(round.p50_us))).map(|p50| {
-        let machine = &report.machine;
-        let most = (2 * machine.disk.fdatasync_p50_us) as f64 + machine.loopback_p50_us;
-        let note = "two fdatasyncs and one round trip over loopback, measured when the run began";
-        figure("put, 1 client: median latency", p50.median, Limit::AtMostMeasured(most), note)
-    });
+    let put =
+        find(Operation::Put, 1).and_then(|row| row.spread(|round| Some(round.p50_us))).map(|p50| {
+            let machine = &report.machine;
+            let most = (2 * machine.disk.fdatasync_p50_us) as f64 + machine.loopback_p50_us;
+            let note =
+                "two fdatasyncs and one round trip over loopback, measured when the run began";
+            figure("put, 1 client: median latency", p50.median, Limit::AtMostMeasured(most), note)
+        });
     get.into_iter().chain(put).collect()
 }
 
@@ -281,9 +368,15 @@ mod tests {
         let figures = held_against(&report);
         assert_eq!(figures.len(), 3, "puts, CPU, disk: {figures:?}");
         assert_eq!((figures[0].value, figures[0].is_met()), (2.4, None));
-        report.rows.extend([row(Way::Floor, &[300.0, 200.0, 240.0]), row(Way::Client, &[200.0, 240.0, 200.0])]);
+        report.rows.extend([
+            row(Way::Floor, &[300.0, 200.0, 240.0]),
+            row(Way::Client, &[200.0, 240.0, 200.0]),
+        ]);
         let judged = |report: &Report| -> Vec<_> {
-            held_against(report).iter().filter_map(|figure| Some((figure.value, figure.is_met()?))).collect()
+            held_against(report)
+                .iter()
+                .filter_map(|figure| Some((figure.value, figure.is_met()?)))
+                .collect()
         };
         assert_eq!(judged(&report), [(0.5, false)]);
         report.machine.sync_delay_ms = Some(3);
@@ -295,20 +388,35 @@ mod tests {
         let mut report = Report::empty(Machine::bad());
         report.rows = vec![row(Way::Client, &[100.0]), row(Way::Client, &[50.0])];
         report.rows[1].cell.partitions = 64;
-        let figures: Vec<_> = held_against(&report).iter().map(|figure| (figure.value, figure.is_met())).collect();
+        let figures: Vec<_> =
+            held_against(&report).iter().map(|figure| (figure.value, figure.is_met())).collect();
         assert_eq!(figures, [(0.5, None)]);
     }
 
     #[test]
     fn the_baseline_is_compared_on_as_many_partitions() {
         let mut report = Report::empty(Machine::bad());
-        report.rows = vec![row(Way::Baseline, &[10.0]), row(Way::Baseline, &[50.0]), row(Way::Client, &[75.0])];
+        report.rows = vec![
+            row(Way::Baseline, &[10.0]),
+            row(Way::Baseline, &[50.0]),
+            row(Way::Client, &[75.0]),
+        ];
         for (row, partitions) in report.rows.iter_mut().zip([4, 8, 8]) {
             row.cell.partitions = partitions;
         }
 
-        let figures: Vec<_> = held_against(&report).iter().map(|figure| (figure.value, figure.unit, figure.is_met())).collect();
-        assert_eq!(figures, [(1.5, "x baseline", None), (0.11, "fsyncs", Some(true)), (0.2, "append messages", Some(false))]);
+        let figures: Vec<_> = held_against(&report)
+            .iter()
+            .map(|figure| (figure.value, figure.unit, figure.is_met()))
+            .collect();
+        assert_eq!(
+            figures,
+            [
+                (1.5, "x baseline", None),
+                (0.11, "fsyncs", Some(true)),
+                (0.2, "append messages", Some(false))
+            ]
+        );
     }
 
     #[test]

@@ -18,7 +18,8 @@ pub(super) const BACKLOG_PER_SECOND: u64 = 40_000;
 const ORDER_KEYS: u64 = 10_000;
 const BODY: [u8; 100] = [b'x'; 100];
 const BATCH_JOBS: u64 = 500;
-/// The jobs that are completed before the measurement are pushed and run in portions of this size, with this many slots.
+/// The jobs that are completed before the measurement are pushed and run in portions of this size,
+/// with this many slots.
 const PORTION_JOBS: u64 = 50_000;
 const PORTION_SLOTS: u32 = 192;
 const PORTION_WITHIN: Duration = Duration::from_secs(120);
@@ -36,7 +37,12 @@ pub(super) struct Jobs {
 impl Jobs {
     pub(super) fn new(clients: &[Client]) -> Self {
         let queues = clients.iter().map(|client| Queue::new(client, "jobs")).collect();
-        Self { client: clients[0].clone(), queues, pushed: AtomicU64::new(0), started: Arc::default() }
+        Self {
+            client: clients[0].clone(),
+            queues,
+            pushed: AtomicU64::new(0),
+            started: Arc::default(),
+        }
     }
 
     fn next_order_key(&self) -> String {
@@ -95,7 +101,12 @@ impl Jobs {
 }
 
 /// Works until the sender of `stop` is dropped.
-async fn work(queue: Queue, slots: usize, started: Arc<AtomicU64>, mut stop: watch::Receiver<()>) -> Result<(), Error> {
+async fn work(
+    queue: Queue,
+    slots: usize,
+    started: Arc<AtomicU64>,
+    mut stop: watch::Receiver<()>,
+) -> Result<(), Error> {
     let stopped = async move {
         let _ = stop.changed().await;
     };

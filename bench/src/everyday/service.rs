@@ -1,4 +1,5 @@
-//! Kontiki's side of the benchmark: three instances of a service in this process, each with a node and its own callers.
+//! Kontiki's side of the benchmark: three instances of a service in this process, each with a node
+//! and its own callers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -43,7 +44,11 @@ struct Instance {
 }
 
 fn expect(found: u64, expected: u64) -> Outcome<()> {
-    if found == expected { Ok(()) } else { Err(format!("the call has met {found} rows, not {expected}").into()) }
+    if found == expected {
+        Ok(())
+    } else {
+        Err(format!("the call has met {found} rows, not {expected}").into())
+    }
 }
 
 impl Instance {
@@ -62,11 +67,18 @@ impl Instance {
         match call {
             Call::Get => expect(table.get(&id).await?.is_some().into(), 1)?,
             Call::Unique => expect(by_mail.get(&mail(id)).await?.is_some().into(), 1)?,
-            Call::Ten => expect(by_age.find(&(dice % AGES)).limit(10).fetch().await?.len() as u64, 10)?,
+            Call::Ten => {
+                expect(by_age.find(&(dice % AGES)).limit(10).fetch().await?.len() as u64, 10)?
+            }
             Call::Count => expect(table.range(..).count().await?, self.rows)?,
             Call::CountIndex => expect(by_age.range(..).count().await?, self.rows)?,
-            Call::Update => expect(table.update(&id, |user| user.2 += 1).await?.is_some().into(), 1)?,
-            Call::Upgrade => expect(table.upgrade(|_, user| Ok((user.0, user.1, user.2 + 1, user.3))).await?, self.rows)?,
+            Call::Update => {
+                expect(table.update(&id, |user| user.2 += 1).await?.is_some().into(), 1)?
+            }
+            Call::Upgrade => expect(
+                table.upgrade(|_, user| Ok((user.0, user.1, user.2 + 1, user.3))).await?,
+                self.rows,
+            )?,
             Call::Delete => expect(by_age.range(..).delete().await?, self.rows)?,
             Call::Insert => {
                 let id = self.new_id(dice);
@@ -77,10 +89,19 @@ impl Instance {
                 table.put(&id, &user(id)).await?;
             }
             Call::PutKey => client.put(key("key"), value()).await.map(drop)?,
-            Call::PutTtl => client.write(WriteBatch::new().put_for(TTL, key("session"), value())).await.map(drop)?,
-            Call::UpdateKey => client.update(key("key"), |_| Ok(Some(vec![8_u8; VALUE_BYTES]))).await.map(drop)?,
-            Call::UpdateBusy => client.update("busy", |_| Ok(Some(vec![8_u8; VALUE_BYTES]))).await.map(drop)?,
-            Call::Lock => Lock::new(client, format!("locks/{dice}")).acquire().await?.release().await?,
+            Call::PutTtl => client
+                .write(WriteBatch::new().put_for(TTL, key("session"), value()))
+                .await
+                .map(drop)?,
+            Call::UpdateKey => {
+                client.update(key("key"), |_| Ok(Some(vec![8_u8; VALUE_BYTES]))).await.map(drop)?
+            }
+            Call::UpdateBusy => {
+                client.update("busy", |_| Ok(Some(vec![8_u8; VALUE_BYTES]))).await.map(drop)?
+            }
+            Call::Lock => {
+                Lock::new(client, format!("locks/{dice}")).acquire().await?.release().await?
+            }
             Call::Push => self.jobs.push(self.at).await?,
             Call::Run => unreachable!("workers run the jobs"),
         }
@@ -119,7 +140,11 @@ impl<'a> Service<'a> {
 
         let mut clients = Vec::new();
         for node in &nodes {
-            clients.push(if plan.remote { Client::connect(members.addrs()).await? } else { node.client() });
+            clients.push(if plan.remote {
+                Client::connect(members.addrs()).await?
+            } else {
+                node.client()
+            });
         }
 
         let version = 1;
@@ -129,7 +154,15 @@ impl<'a> Service<'a> {
         for (at, client) in clients.into_iter().enumerate() {
             let users = Users::open(&client, version)?;
             let (jobs, added) = (Arc::clone(&jobs), Arc::clone(&added));
-            instances.push(Instance { at, client, users, jobs, added, rows: plan.rows, partitions: plan.partitions });
+            instances.push(Instance {
+                at,
+                client,
+                users,
+                jobs,
+                added,
+                rows: plan.rows,
+                partitions: plan.partitions,
+            });
         }
         Ok(Self { plan, nodes, instances, version, _directory: directory })
     }
@@ -137,7 +170,10 @@ impl<'a> Service<'a> {
     /// Fixes the partitions, writes the rows and keys, and completes the jobs.
     pub(super) async fn load(&self) -> Outcome<()> {
         let Instance { client, users, .. } = &self.instances[0];
-        let fixed = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off).merge(false);
+        let fixed = SettingsChange::default()
+            .split_size(SplitLimit::Off)
+            .split_load(SplitLimit::Off)
+            .merge(false);
         client.change_partition_settings(fixed).await?;
         for key in users.boundaries(self.plan.rows, self.plan.partitions) {
             client.split_at(key).await?;
@@ -146,7 +182,13 @@ impl<'a> Service<'a> {
 
         for first in (0..KEYS).step_by(BATCH_KEYS as usize) {
             let keys = (first..first + BATCH_KEYS).map(|number| format!("key/{number}"));
-            client.write(keys.fold(WriteBatch::new(), |batch, key| batch.put(key, vec![7_u8; VALUE_BYTES]))).await?;
+            client
+                .write(
+                    keys.fold(WriteBatch::new(), |batch, key| {
+                        batch.put(key, vec![7_u8; VALUE_BYTES])
+                    }),
+                )
+                .await?;
         }
         self.instances[0].jobs.complete(self.plan.completed_jobs).await?;
         self.load_users().await

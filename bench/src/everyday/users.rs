@@ -1,6 +1,7 @@
 //! The table of users, with a unique index by mail and an index by age.
 //!
-//! The loaded rows leave gaps between their ids, so that new rows can be appended in every partition.
+//! The loaded rows leave gaps between their ids, so that new rows can be appended in every
+//! partition.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::{Client, Error, Key, WriteBatch};
@@ -52,11 +53,14 @@ impl Users {
         }
 
         let of_rows = partitions - boundaries.len() as u64;
-        boundaries.extend((1..of_rows).map(|part| self.table.stored_key(&((part * rows / of_rows) << GAP_BITS))));
+        boundaries.extend(
+            (1..of_rows).map(|part| self.table.stored_key(&((part * rows / of_rows) << GAP_BITS))),
+        );
         boundaries
     }
 
-    /// Fills the empty table. It writes the documented keys directly, which is several times quicker than a put for each row.
+    /// Fills the empty table. It writes the documented keys directly, which is several times
+    /// quicker than a put for each row.
     pub(super) async fn load(&self, client: &Client, rows: u64) -> Outcome<()> {
         // The first put creates the record, in which the indexes of an empty table are finished.
         self.table.put(&0, &user(0)).await?;

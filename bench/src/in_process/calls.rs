@@ -1,7 +1,8 @@
 //! Times one kind of call on one store.
 //!
-//! A cached get takes little longer than the load generator needs to count it. One operation of the generator is therefore a burst
-//! of calls, which for a store with a blocking API also shares one change of threads.
+//! A cached get takes little longer than the load generator needs to count it. One operation of the
+//! generator is therefore a burst of calls, which for a store with a blocking API also shares one
+//! change of threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,8 @@ impl Case {
         Self { name, call, callers, burst }
     }
 
-    /// Returns whether this store takes part. Only two have indexes, and SQLite has one connection, which readers cannot share.
+    /// Returns whether this store takes part. Only two have indexes, and SQLite has one connection,
+    /// which readers cannot share.
     pub(super) fn suits(self, kind: Kind) -> bool {
         match self.call {
             Call::Find => matches!(kind, Kind::Node | Kind::SharedRuntime | Kind::Sqlite),
@@ -71,7 +73,8 @@ impl Case {
     /// Returns the elapsed time in microseconds, divided by the calls of all callers.
     pub(super) async fn measure(self, store: &Store, window: Duration, round: u32) -> Outcome<f64> {
         let first = Bursts::new(self, store, round);
-        let bursts = |caller: usize| Bursts { seed: first.seed | (caller as u64) << 32, ..first.clone() };
+        let bursts =
+            |caller: usize| Bursts { seed: first.seed | (caller as u64) << 32, ..first.clone() };
         let load = Load {
             connections: &[],
             keyspace: &Arc::new(Keyspace::new(1, 0)),
@@ -92,7 +95,9 @@ impl Case {
         let took = start.elapsed();
         match tally.first_error {
             Some(error) => Err(error.into()),
-            None if tally.completed == 0 => Err("no call has begun within the window; use a longer one".into()),
+            None if tally.completed == 0 => {
+                Err("no call has begun within the window; use a longer one".into())
+            }
             None => Ok(took.as_secs_f64() * 1e6 / tally.completed as f64 / f64::from(self.burst)),
         }
     }
@@ -116,7 +121,9 @@ impl Work for Bursts {
             Engine::Peer(peer) => {
                 let peer = Arc::clone(peer);
                 let this = self.clone();
-                tokio::task::spawn_blocking(move || this.on_peer(peer.as_ref())).await.map_err(|error| error.to_string())?
+                tokio::task::spawn_blocking(move || this.on_peer(peer.as_ref()))
+                    .await
+                    .map_err(|error| error.to_string())?
             }
         };
         done.map(|()| 0).map_err(|error| error.to_string())
@@ -126,7 +133,13 @@ impl Work for Bursts {
 impl Bursts {
     fn new(case: Case, store: &Store, round: u32) -> Self {
         let seed = u64::from(round) << 48;
-        Self { case, rows: store.rows, engine: store.engine.clone(), pool: Source::pool(seed), seed }
+        Self {
+            case,
+            rows: store.rows,
+            engine: store.engine.clone(),
+            pool: Source::pool(seed),
+            seed,
+        }
     }
 
     async fn on_node(&self, node: &Caller) -> Outcome<()> {
@@ -136,7 +149,9 @@ impl Bursts {
             let key = rows::key(row);
             let found = match self.case.call {
                 Call::Get => node.get(&key).await?,
-                Call::Scan { is_limited } => node.scan(rows::prefix(&key), is_limited.then_some(GROUP_ROWS)).await?,
+                Call::Scan { is_limited } => {
+                    node.scan(rows::prefix(&key), is_limited.then_some(GROUP_ROWS)).await?
+                }
                 Call::LongScan => node.scan_from(&key, LONG_SCAN_ROWS).await?,
                 Call::Find => node.find(row % TEAMS).await?,
                 Call::Put => node.put(rows::row(row, &mut source)).await.map(|()| 0)?,
@@ -154,9 +169,10 @@ impl Bursts {
             let key = rows::key(row);
             let found = match self.case.call {
                 Call::Get => peer.get(&key)?,
-                Call::Scan { is_limited } => {
-                    peer.scan(rows::keys_under(rows::prefix(&key)), if is_limited { GROUP_ROWS } else { u32::MAX })?
-                }
+                Call::Scan { is_limited } => peer.scan(
+                    rows::keys_under(rows::prefix(&key)),
+                    if is_limited { GROUP_ROWS } else { u32::MAX },
+                )?,
                 Call::LongScan => peer.scan(key..end, LONG_SCAN_ROWS)?,
                 Call::Find => peer.find(row % TEAMS)?,
                 Call::Put => peer.write(&[rows::row(row, &mut source)]).map(|()| 0)?,
@@ -180,6 +196,10 @@ impl Bursts {
             Call::LongScan => LONG_SCAN_ROWS,
             Call::Put => 0,
         };
-        if found == expected { Ok(()) } else { Err(format!("a call has found {found} rows instead of {expected}").into()) }
+        if found == expected {
+            Ok(())
+        } else {
+            Err(format!("a call has found {found} rows instead of {expected}").into())
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! The calls of the comparison, on an embedded node. Each read returns the number of rows that it has found.
+//! The calls of the comparison, on an embedded node. Each read returns the number of rows that it
+//! has found.
 
 use std::hint::black_box;
 
@@ -33,7 +34,8 @@ impl Caller {
     }
 
     pub(super) async fn write(&self, rows: Vec<(Key, Bytes)>) -> Outcome<()> {
-        let batch = rows.into_iter().fold(WriteBatch::new(), |batch, (key, value)| batch.put(key, value));
+        let batch =
+            rows.into_iter().fold(WriteBatch::new(), |batch, (key, value)| batch.put(key, value));
         self.client.write(batch).await?;
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! The other embedded stores, behind one blocking interface. Each has its default settings, except for the size of its cache and
-//! for syncing every write.
+//! The other embedded stores, behind one blocking interface. Each has its default settings, except
+//! for the size of its cache and for syncing every write.
 
 #[cfg(feature = "peers")]
 mod fjall;

@@ -55,7 +55,9 @@ impl Store {
     pub(super) async fn load(&self) -> Outcome<()> {
         let mut source = Source::new(1, &Source::pool(1));
         for first in (0..self.rows).step_by(BATCH_ROWS as usize) {
-            let batch: Vec<_> = (first..self.rows.min(first + BATCH_ROWS)).map(|row| rows::row(row, &mut source)).collect();
+            let batch: Vec<_> = (first..self.rows.min(first + BATCH_ROWS))
+                .map(|row| rows::row(row, &mut source))
+                .collect();
             match &self.engine {
                 Engine::Node(node) => node.write(batch).await?,
                 Engine::Peer(peer) => block_in_place(|| peer.write(&batch))?,
@@ -94,7 +96,11 @@ impl Closed {
             Engine::Node(node) => node.get(&rows::key(0)).await?,
             Engine::Peer(peer) => block_in_place(|| peer.get(&rows::key(0)))?,
         };
-        if found == 1 { Ok(store) } else { Err(format!("{} has lost its first row", store.kind.name()).into()) }
+        if found == 1 {
+            Ok(store)
+        } else {
+            Err(format!("{} has lost its first row", store.kind.name()).into())
+        }
     }
 
     async fn start(self) -> Outcome<Store> {
@@ -110,11 +116,18 @@ impl Closed {
         };
 
         let caller = Caller::new(node.client().with_timeout(CALL_TIMEOUT))?;
-        Ok(Store { kind, rows, engine: Engine::Node(Arc::new(caller)), node: Some(node), directory })
+        Ok(Store {
+            kind,
+            rows,
+            engine: Engine::Node(Arc::new(caller)),
+            node: Some(node),
+            directory,
+        })
     }
 }
 
-/// Returns the disk space of a file or folder. A file with several names counts once, and one that was just deleted not at all.
+/// Returns the disk space of a file or folder. A file with several names counts once, and one that
+/// was just deleted not at all.
 fn allocated_bytes(path: &Path) -> std::io::Result<u64> {
     let about = match path.metadata() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),

@@ -1,4 +1,5 @@
-//! Kontiki's side of the ledger: three instances of a service in this process, each with an embedded node and its own callers.
+//! Kontiki's side of the ledger: three instances of a service in this process, each with an
+//! embedded node and its own callers.
 
 use std::cmp::Reverse;
 use std::error::Error;
@@ -83,7 +84,9 @@ impl Instance {
         let account = dice.random_range(0..self.scale * ACCOUNTS);
         let teller = dice.random_range(0..self.scale * TELLERS);
         let branch = dice.random_range(0..self.scale);
-        let history = || WriteBatch::new().append("history/", format!("{account} {teller} {branch} {AMOUNT}"));
+        let history = || {
+            WriteBatch::new().append("history/", format!("{account} {teller} {branch} {AMOUNT}"))
+        };
 
         match method {
             Method::Transaction => {
@@ -107,7 +110,11 @@ impl Instance {
         }
     }
 
-    async fn transfer_until(self: Arc<Self>, method: Method, end: Instant) -> Result<Counts, kontiki::Error> {
+    async fn transfer_until(
+        self: Arc<Self>,
+        method: Method,
+        end: Instant,
+    ) -> Result<Counts, kontiki::Error> {
         let mut dice = SmallRng::from_os_rng();
         let mut counts = Counts::default();
         while Instant::now() < end {
@@ -129,7 +136,10 @@ impl Instance {
     /// Returns the total balance of the tellers, and that of the branches.
     async fn totals(&self) -> Result<[i64; 2], kontiki::Error> {
         let total = |rows: Vec<(u64, i64)>| rows.iter().map(|(_, balance)| balance).sum::<i64>();
-        Ok([total(self.tellers.range(..).fetch().await?), total(self.branches.range(..).fetch().await?)])
+        Ok([
+            total(self.tellers.range(..).fetch().await?),
+            total(self.branches.range(..).fetch().await?),
+        ])
     }
 }
 
@@ -159,14 +169,21 @@ impl Bank {
 
         let Instance { client, accounts, .. } = &*instances[0];
         for first in (0..scale * ACCOUNTS).step_by(BATCH_ROWS as usize) {
-            let rows = (first..first + BATCH_ROWS).fold(WriteBatch::new(), |batch, id| batch.put(accounts.stored_key(&id), "0"));
+            let rows = (first..first + BATCH_ROWS)
+                .fold(WriteBatch::new(), |batch, id| batch.put(accounts.stored_key(&id), "0"));
             client.write(rows).await?;
         }
         Ok(Self { nodes, instances, _directory: directory })
     }
 
-    /// Lets the callers, who are spread over the instances, transfer for `window`. Fails unless each commit was applied once.
-    pub(super) async fn turn(&self, method: Method, callers: u32, window: Duration) -> Outcome<Turn> {
+    /// Lets the callers, who are spread over the instances, transfer for `window`. Fails unless
+    /// each commit was applied once.
+    pub(super) async fn turn(
+        &self,
+        method: Method,
+        callers: u32,
+        window: Duration,
+    ) -> Outcome<Turn> {
         let first = &self.instances[0];
         let before = first.totals().await?;
 
@@ -193,17 +210,27 @@ impl Bank {
         let expected = before.map(|total| total + AMOUNT * i64::from(all.committed));
         let found = first.totals().await?;
         if found != expected {
-            return Err(format!("the tellers and the branches add up to {found:?}, not {expected:?}").into());
+            return Err(format!(
+                "the tellers and the branches add up to {found:?}, not {expected:?}"
+            )
+            .into());
         }
 
         let leaders = leaders::of_user_partitions(&first.client).await?;
         let mut order: [usize; INSTANCES] = std::array::from_fn(|at| at);
-        order.sort_by_key(|at| Reverse(leaders.iter().filter(|node| **node == *at as u64 + 1).count()));
+        order.sort_by_key(|at| {
+            Reverse(leaders.iter().filter(|node| **node == *at as u64 + 1).count())
+        });
         let per_caller = order.map(|at| f64::from(by_instance[at]) / f64::from(callers_at[at]));
         let total = per_caller.iter().sum::<f64>().max(f64::MIN_POSITIVE);
         let percent = per_caller.map(|commits| 100.0 * commits / total);
         let p99_ms = percentile_99(all.times).as_secs_f64() * 1000.0;
-        Ok(Turn { per_second: f64::from(all.in_time) / window.as_secs_f64(), percent, p99_ms, starved: all.starved })
+        Ok(Turn {
+            per_second: f64::from(all.in_time) / window.as_secs_f64(),
+            percent,
+            p99_ms,
+            starved: all.starved,
+        })
     }
 
     pub(super) async fn stop(self) {

@@ -1,5 +1,5 @@
-//! Measures the longest time without any response. Latency cannot distinguish a few slow requests, during which others
-//! complete, from a stall of the whole store.
+//! Measures the longest time without any response. Latency cannot distinguish a few slow requests,
+//! during which others complete, from a stall of the whole store.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -22,7 +22,8 @@ impl Answered {
 
     /// Records a response.
     pub(super) fn note(&self, now: Instant) {
-        let now = u64::try_from(now.saturating_duration_since(self.opens).as_nanos()).unwrap_or(u64::MAX);
+        let now =
+            u64::try_from(now.saturating_duration_since(self.opens).as_nanos()).unwrap_or(u64::MAX);
         let last = self.last.fetch_max(now, Ordering::Relaxed);
         self.longest.fetch_max(now.saturating_sub(last), Ordering::Relaxed);
     }

@@ -13,7 +13,8 @@ use crate::connection::Connection;
 use crate::processes::{self, ClusterSettings, Members, Servers};
 use crate::usage::Usage;
 
-/// Servers count as having finished their background work once each averages less than 1/30 of a CPU core for this long.
+/// Servers count as having finished their background work once each averages less than 1/30 of a
+/// CPU core for this long.
 const QUIET_FOR: Duration = Duration::from_secs(3);
 /// A node begins the compactions that it has deferred within this time after an import.
 const COMPACTS_WITHIN: Duration = Duration::from_secs(13);
@@ -33,7 +34,8 @@ pub(super) async fn await_quiet(pids: &[u32]) -> Result<Duration, Failure> {
     Ok(start.elapsed())
 }
 
-/// Three servers, each on its own loopback address. They are killed, and their data is removed, when this is dropped.
+/// Three servers, each on its own loopback address. They are killed, and their data is removed,
+/// when this is dropped.
 pub(super) struct Cluster {
     pub(super) client: Client,
     pub(super) servers: Servers,
@@ -70,17 +72,24 @@ impl Cluster {
 
     /// Returns the directories of the nodes' RocksDB table files.
     pub(super) fn tables(&self) -> Vec<PathBuf> {
-        (1..=NODES).map(|node| page_cache::tables_of(&self.servers.settings().data_dir(node))).collect()
+        (1..=NODES)
+            .map(|node| page_cache::tables_of(&self.servers.settings().data_dir(node)))
+            .collect()
     }
 
     /// Keeps all keys in one partition, as etcd has them.
     pub(super) async fn disable_splits(&self) -> Result<(), Failure> {
-        let whole = SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
-        self.client.change_partition_settings(whole).await.map(drop).map_err(Failure::doing("switching splits off"))
+        let whole =
+            SettingsChange::default().split_size(SplitLimit::Off).split_load(SplitLimit::Off);
+        self.client
+            .change_partition_settings(whole)
+            .await
+            .map(drop)
+            .map_err(Failure::doing("switching splits off"))
     }
 
-    /// Waits for the compactions that earlier writes have caused, which would otherwise use CPU time during the next
-    /// measurements.
+    /// Waits for the compactions that earlier writes have caused, which would otherwise use CPU
+    /// time during the next measurements.
     pub(super) async fn await_compactions(&self, run: &Run<'_>) -> Result<(), Failure> {
         sleep(COMPACTS_WITHIN).await;
         let waited = await_quiet(&self.servers.pids()).await?;

@@ -12,7 +12,8 @@ use crate::keys::Keyspace;
 use crate::workload::{self, Source};
 use crate::{Failure, etcd};
 
-/// The number of rows per batch and the number of batches in flight, for small values and for large ones.
+/// The number of rows per batch and the number of batches in flight, for small values and for large
+/// ones.
 const SMALL_BATCHES: (u64, u64) = (etcd::TXN_OPS_MAX, 4);
 const LARGE_BATCHES: (u64, u64) = (128, 16);
 /// The benchmark is aborted when one batch has failed this many times.
@@ -27,11 +28,16 @@ pub(super) struct Filled {
 }
 
 /// Writes the keys of `keyspace`.
-pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keyspace) -> Result<Filled, Failure> {
+pub(super) async fn fill(
+    run: &Run<'_>,
+    connection: &Connection,
+    keyspace: &Keyspace,
+) -> Result<Filled, Failure> {
     let count = keyspace.loaded();
     let value_bytes = keyspace.value_bytes();
     let pool = Source::pool(run.plan.seed);
-    let (batch_rows, loaders) = if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };
+    let (batch_rows, loaders) =
+        if value_bytes <= SMALL_VALUE_BYTES { SMALL_BATCHES } else { LARGE_BATCHES };
     let start = Instant::now();
     let next = Cell::new(0);
 
@@ -43,11 +49,14 @@ pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keys
         while next.get() < count {
             let first = next.replace(next.get() + batch_rows);
             let numbers = first..count.min(first + batch_rows);
-            let rows: Vec<_> = numbers.map(|n| (workload::key(n), source.bytes(value_bytes))).collect();
+            let rows: Vec<_> =
+                numbers.map(|n| (workload::key(n), source.bytes(value_bytes))).collect();
             let mut attempts = 1;
             while let Err(error) = connection.put_all(&rows).await {
                 if attempts == ATTEMPTS_MAX {
-                    return Err(Failure::new(format!("a batch failed {attempts} times, the last time with: {error}")));
+                    return Err(Failure::new(format!(
+                        "a batch failed {attempts} times, the last time with: {error}"
+                    )));
                 }
                 (run.say)(&format!("a batch failed: {error}"));
                 failed_calls.set(failed_calls.get() + 1);
@@ -65,5 +74,8 @@ pub(super) async fn fill(run: &Run<'_>, connection: &Connection, keyspace: &Keys
     try_join_all((0..loaders).map(&load)).await?;
 
     let megabytes = count as f64 * (workload::KEY_BYTES + value_bytes) as f64 / 1e6;
-    Ok(Filled { megabytes_per_second: megabytes / start.elapsed().as_secs_f64(), failed_calls: failed_calls.get() })
+    Ok(Filled {
+        megabytes_per_second: megabytes / start.elapsed().as_secs_f64(),
+        failed_calls: failed_calls.get(),
+    })
 }

@@ -41,13 +41,18 @@ impl Rates {
         Spread::of(&self.0).median
     }
 
-    /// Returns the median, over all rounds, of this throughput divided by that of `other` in the same round.
+    /// Returns the median, over all rounds, of this throughput divided by that of `other` in the
+    /// same round.
     fn times(&self, other: &Self) -> f64 {
-        Spread::of(&self.0.iter().zip(&other.0).map(|(ours, theirs)| ours / theirs).collect::<Vec<_>>()).median
+        Spread::of(
+            &self.0.iter().zip(&other.0).map(|(ours, theirs)| ours / theirs).collect::<Vec<_>>(),
+        )
+        .median
     }
 }
 
-/// Measures each access path once per round. Each measurement waits until the background work of the previous one has ended.
+/// Measures each access path once per round. Each measurement waits until the background work of
+/// the previous one has ended.
 async fn in_turns(
     run: &Run<'_>,
     ways: &[Way<'_>],
@@ -81,7 +86,9 @@ async fn filled_cluster(run: &Run<'_>) -> Result<(Cluster, Arc<Keyspace>), Failu
     Ok((cluster, keyspace))
 }
 
-async fn connections(connect: impl AsyncFn() -> Result<Connection, Failure>) -> Result<Vec<Connection>, Failure> {
+async fn connections(
+    connect: impl AsyncFn() -> Result<Connection, Failure>,
+) -> Result<Vec<Connection>, Failure> {
     futures::future::try_join_all((0..CONNECTIONS).map(|_| connect())).await
 }
 
@@ -101,13 +108,20 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     if let Some(etcd) = &mut etcd {
         (run.say)(&format!("writing {} keys to etcd", run.plan.keys));
         let leader = etcd.leader().await?;
-        theirs = connections(async || Connection::etcd(etcd.members().addr(leader).unwrap_or_default()).await).await?;
+        theirs = connections(async || {
+            Connection::etcd(etcd.members().addr(leader).unwrap_or_default()).await
+        })
+        .await?;
         fill(run, &theirs[0], keyspace).await?;
     }
     let library = cluster.library();
     let plain = to_leader(cluster).await?;
     let mut ways = vec![Way::to(cluster, &library), Way::to(cluster, &plain)];
-    ways.extend(etcd.as_ref().map(|etcd| Way { connections: &theirs, data: etcd.databases(), pids: etcd.pids() }));
+    ways.extend(etcd.as_ref().map(|etcd| Way {
+        connections: &theirs,
+        data: etcd.databases(),
+        pids: etcd.pids(),
+    }));
 
     let gets = in_turns(run, &ways, keyspace, Operation::Get).await?;
     let puts = in_turns(run, &ways, keyspace, Operation::Put).await?;
@@ -121,14 +135,27 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<Vec<Figure>, Failure> {
     for (name, rates, way, target) in rows {
         figures.push(run.figure("keys", name, rates[way].median(), "per second", Limit::None));
         if let Some(etcd) = rates.get(2) {
-            figures.push(run.figure("keys", format!("{name}, times etcd"), rates[way].times(etcd), "times", target));
+            figures.push(run.figure(
+                "keys",
+                format!("{name}, times etcd"),
+                rates[way].times(etcd),
+                "times",
+                target,
+            ));
         }
     }
-    let megabytes = |pids: Vec<u32>| Usage::of(&pids).map(|usage| usage.resident_bytes as f64 / 1e6);
+    let megabytes =
+        |pids: Vec<u32>| Usage::of(&pids).map(|usage| usage.resident_bytes as f64 / 1e6);
     let memory = megabytes(cluster.servers.pids())?;
     figures.push(run.figure("keys", "memory of three nodes", memory, "MB", Limit::None));
     if let Some(etcd) = &etcd {
-        figures.push(run.figure("keys", "memory, times etcd", memory / megabytes(etcd.pids())?, "times", Limit::AtMost(0.25)));
+        figures.push(run.figure(
+            "keys",
+            "memory, times etcd",
+            memory / megabytes(etcd.pids())?,
+            "times",
+            Limit::AtMost(0.25),
+        ));
     }
     Ok(figures)
 }

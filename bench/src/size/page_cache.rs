@@ -1,5 +1,6 @@
-//! Loads a store's data files into the page cache before it is measured. The operating system may evict the files of a store that
-//! was idle while another one was filled or measured, and the benchmark would then measure the disk.
+//! Loads a store's data files into the page cache before it is measured. The operating system may
+//! evict the files of a store that was idle while another one was filled or measured, and the
+//! benchmark would then measure the disk.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,12 +17,13 @@ pub(super) fn tables_of(node: &Path) -> PathBuf {
 pub(super) fn load(directories: &[PathBuf]) -> Result<(), Failure> {
     directories.iter().try_for_each(|directory| {
         let read = tokio::task::block_in_place(|| read_files(directory));
-        read.map(drop).map_err(Failure::doing(format!("reading the data files in {}", directory.display())))
+        read.map(drop)
+            .map_err(Failure::doing(format!("reading the data files in {}", directory.display())))
     })
 }
 
-/// Reads RocksDB's tables and etcd's database, and returns their size. No other file is opened, because closing a lock file
-/// would release the lock of a store in this process.
+/// Reads RocksDB's tables and etcd's database, and returns their size. No other file is opened,
+/// because closing a lock file would release the lock of a store in this process.
 fn read_files(directory: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {

@@ -1,5 +1,5 @@
-//! Watchers of Kontiki or etcd. The watchers on one `Link` (a client or channel) share a stream, as the watchers in one
-//! application process would.
+//! Watchers of Kontiki or etcd. The watchers on one `Link` (a client or channel) share a stream, as
+//! the watchers in one application process would.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -30,7 +30,9 @@ pub(super) fn end_of(prefix: &str) -> Bytes {
 async fn feed(client: &Client, options: WatchOptions) -> Outcome<Feed> {
     let mut watch = client.watch(options);
     while watch.next().await.ok_or("a watch has ended")??.age.is_none() {}
-    let stamps = |update: Update| update.events.iter().filter_map(|it| it.value.as_deref()).map(stamp_of).collect();
+    let stamps = |update: Update| {
+        update.events.iter().filter_map(|it| it.value.as_deref()).map(stamp_of).collect()
+    };
     Ok(watch.map_ok(stamps).err_into().boxed())
 }
 
@@ -49,16 +51,29 @@ async fn feeds(link: &Link, prefixes: Vec<String>) -> Outcome<Vec<Feed>> {
                     ..Default::default()
                 })),
             };
-            let requests = stream::iter(prefixes.iter().map(create).collect::<Vec<_>>()).chain(stream::pending());
-            let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+            let requests = stream::iter(prefixes.iter().map(create).collect::<Vec<_>>())
+                .chain(stream::pending());
+            let mut client =
+                WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
             let mut answers = client.watch(requests).await?.into_inner();
             for _ in &prefixes {
-                answers.message().await?.filter(|answer| answer.created).ok_or("etcd has not begun a watch")?;
+                answers
+                    .message()
+                    .await?
+                    .filter(|answer| answer.created)
+                    .ok_or("etcd has not begun a watch")?;
             }
 
             let stamps = answers.map(|answer| match answer? {
-                answer if answer.canceled => Err(format!("etcd has ended a watch: {}", answer.cancel_reason).into()),
-                answer => Ok(answer.events.iter().filter_map(|it| it.kv.as_ref()).map(|row| stamp_of(&row.value)).collect()),
+                answer if answer.canceled => {
+                    Err(format!("etcd has ended a watch: {}", answer.cancel_reason).into())
+                }
+                answer => Ok(answer
+                    .events
+                    .iter()
+                    .filter_map(|it| it.kv.as_ref())
+                    .map(|row| stamp_of(&row.value))
+                    .collect()),
             });
             Ok(vec![stamps.boxed()])
         }
@@ -72,7 +87,8 @@ pub(super) struct Heard {
     pub(super) lags: Histogram<u64>,
     /// The longest time between two events on the same client or channel (`Link`).
     pub(super) silence: u64,
-    /// The timestamp of the newest event received. With several `Link`s, it is the minimum of their newest timestamps.
+    /// The timestamp of the newest event received. With several `Link`s, it is the minimum of their
+    /// newest timestamps.
     pub(super) newest: u64,
     last_at: Option<u64>,
 }
@@ -94,9 +110,13 @@ impl Heard {
         let Some(newest) = stamps.last() else { return Ok(()) };
         let now = stamp(Instant::now());
         self.events += stamps.len() as u64;
-        self.silence = self.silence.max(self.last_at.replace(now).map_or(0, |last| now.saturating_sub(last)));
+        self.silence =
+            self.silence.max(self.last_at.replace(now).map_or(0, |last| now.saturating_sub(last)));
         self.newest = self.newest.max(*newest);
-        Ok(stamps.iter().filter(|_| times_lag).try_for_each(|due| self.lags.record(now.saturating_sub(*due)))?)
+        Ok(stamps
+            .iter()
+            .filter(|_| times_lag)
+            .try_for_each(|due| self.lags.record(now.saturating_sub(*due)))?)
     }
 }
 
@@ -112,16 +132,23 @@ pub(super) struct Audience {
 }
 
 impl Audience {
-    /// Starts `each` watchers on every client or channel in `links`. `prefix` maps a watcher's index to the prefix that it
-    /// watches.
-    pub(super) async fn gather(links: &[Link], each: u64, prefix: impl Fn(u64) -> String, times_lag: bool) -> Outcome<Self> {
+    /// Starts `each` watchers on every client or channel in `links`. `prefix` maps a watcher's
+    /// index to the prefix that it watches.
+    pub(super) async fn gather(
+        links: &[Link],
+        each: u64,
+        prefix: impl Fn(u64) -> String,
+        times_lag: bool,
+    ) -> Outcome<Self> {
         let begin = |(at, link)| feeds(link, (at * each..(at + 1) * each).map(&prefix).collect());
         Self::read(futures::future::try_join_all((0..).zip(links).map(begin)).await?, times_lag)
     }
 
     /// Starts a single watcher of Kontiki, whose delays are recorded.
     pub(super) async fn one(link: &Link, options: WatchOptions) -> Outcome<Self> {
-        let Link::Kontiki(client) = link else { return Err("only Kontiki's watches have these options".into()) };
+        let Link::Kontiki(client) = link else {
+            return Err("only Kontiki's watches have these options".into());
+        };
         Self::read(vec![vec![feed(client, options).await?]], true)
     }
 

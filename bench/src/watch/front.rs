@@ -1,5 +1,5 @@
-//! Measures Kontiki's etcd-compatible API. Callers are first spread over all nodes, as a client that knows all endpoints would
-//! spread them, and then all connect to the leader.
+//! Measures Kontiki's etcd-compatible API. Callers are first spread over all nodes, as a client
+//! that knows all endpoints would spread them, and then all connect to the leader.
 
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -12,7 +12,8 @@ use super::{Outcome, Plan, events};
 use crate::figure::Limit::AtLeast;
 use crate::workload::{Source, VALUE_BYTES, key, mix};
 
-/// The number of keys that puts choose from. For reads, each caller repeatedly reads one key of its own.
+/// The number of keys that puts choose from. For reads, each caller repeatedly reads one key of its
+/// own.
 const KEYS: u64 = 100_000;
 
 /// Returns a value from a random place of the pool.
@@ -57,7 +58,12 @@ pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sampl
         let links = store.links(ETCD_CONNECTIONS, at).await?;
         for (what, puts, times) in [("puts", true, 1.5), ("ranges", false, 2.5)] {
             let rate = per_second(plan, &links, &pool, puts).await?;
-            samples.push(Sample::new(format!("{what} at {place}"), rate, "/s", Target::TimesEtcd(AtLeast(times))));
+            samples.push(Sample::new(
+                format!("{what} at {place}"),
+                rate,
+                "/s",
+                Target::TimesEtcd(AtLeast(times)),
+            ));
         }
     }
     samples.extend(events::delays(plan, store).await?);

@@ -16,7 +16,9 @@ use super::{Outcome, Plan};
 use crate::connection::etcd_v3::kv_client::KvClient;
 use crate::connection::etcd_v3::lease_client::LeaseClient;
 use crate::connection::etcd_v3::lock_client::LockClient;
-use crate::connection::etcd_v3::{LeaseGrantRequest, LeaseKeepAliveRequest, LockRequest, PutRequest, UnlockRequest};
+use crate::connection::etcd_v3::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LockRequest, PutRequest, UnlockRequest,
+};
 use crate::figure::Limit::{AtLeast, AtMost};
 use crate::usage::Usage;
 
@@ -47,26 +49,41 @@ async fn grant(link: &Link, key: String, seconds: u32) -> Outcome<Granted> {
         Link::Etcd(channel) => {
             let asked = LeaseGrantRequest { ttl: seconds.into(), id: 0 };
             let lease = LeaseClient::new(channel.clone()).lease_grant(asked).await?.into_inner().id;
-            KvClient::new(channel.clone()).put(PutRequest { lease, ..PutRequest::new(key.into(), value) }).await?;
+            KvClient::new(channel.clone())
+                .put(PutRequest { lease, ..PutRequest::new(key.into(), value) })
+                .await?;
             Ok(Granted::Etcd(lease))
         }
     }
 }
 
-/// Renews etcd's leases every third of their TTL over one stream, as etcd's own client does. Returns only on an error.
+/// Renews etcd's leases every third of their TTL over one stream, as etcd's own client does.
+/// Returns only on an error.
 async fn keep(link: &Link, granted: &[Granted], ttl: Duration) -> Outcome<()> {
     let Link::Etcd(channel) = link else { return std::future::pending().await };
-    let ids: Vec<_> = granted.iter().filter_map(|it| if let Granted::Etcd(id) = it { Some(*id) } else { None }).collect();
-    let groups: Vec<_> = ids.chunks(ids.len().div_ceil(RENEWAL_GROUPS as usize)).map(<[_]>::to_vec).collect();
-    let ticks = stream::unfold(interval(ttl / 3 / groups.len() as u32), async |mut ticks| Some((ticks.tick().await, ticks)));
-    let due = ticks.zip(stream::iter(groups.into_iter().cycle())).flat_map(|(_, group)| stream::iter(group));
+    let ids: Vec<_> = granted
+        .iter()
+        .filter_map(|it| if let Granted::Etcd(id) = it { Some(*id) } else { None })
+        .collect();
+    let groups: Vec<_> =
+        ids.chunks(ids.len().div_ceil(RENEWAL_GROUPS as usize)).map(<[_]>::to_vec).collect();
+    let ticks = stream::unfold(interval(ttl / 3 / groups.len() as u32), async |mut ticks| {
+        Some((ticks.tick().await, ticks))
+    });
+    let due = ticks
+        .zip(stream::iter(groups.into_iter().cycle()))
+        .flat_map(|(_, group)| stream::iter(group));
     let mut client = LeaseClient::new(channel.clone());
-    let mut answers = client.lease_keep_alive(due.map(|id| LeaseKeepAliveRequest { id }).boxed()).await?.into_inner();
+    let mut answers = client
+        .lease_keep_alive(due.map(|id| LeaseKeepAliveRequest { id }).boxed())
+        .await?
+        .into_inner();
     while answers.message().await?.is_some() {}
     Err("etcd has ended the stream of renewals".into())
 }
 
-/// Measures leases that are left to expire, and then the same number that are kept alive for one TTL.
+/// Measures leases that are left to expire, and then the same number that are kept alive for one
+/// TTL.
 pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     let links = store.for_callers().await?;
     let ttl = Duration::from_secs(plan.ttl.into());
@@ -75,14 +92,18 @@ pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
         let one = move |(number, link)| grant(link, format!("{prefix}{number:06}"), plan.ttl);
         stream::iter((0..count).zip(links.iter().cycle())).map(one).buffer_unordered(CALLERS)
     };
-    let left = async |prefix: &'static str, most| links[0].connection().scan((prefix.into(), end_of(prefix)), most).await;
+    let left = async |prefix: &'static str, most| {
+        links[0].connection().scan((prefix.into(), end_of(prefix)), most).await
+    };
 
     grants("ending/").try_for_each(async |_| Ok(())).await?;
     let over = Instant::now() + ttl;
     sleep_until(over).await;
     while left("ending/", 1).await?.0 > 0 {
         if over.elapsed() > GONE_WITHIN {
-            return Err(format!("leased keys are still there {GONE_WITHIN:?} after their time").into());
+            return Err(
+                format!("leased keys are still there {GONE_WITHIN:?} after their time").into()
+            );
         }
         sleep(LOOK_EVERY).await;
     }
@@ -100,14 +121,24 @@ pub(super) async fn many(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
     };
     let busy = cpu.as_secs_f64() * 1e3 / ttl.as_secs_f64();
     Ok(vec![
-        Sample::new(format!("{count} are gone after the last TTL"), late, "s", Target::TimesEtcd(AtMost(0.1))),
-        Sample::new(format!("processor time to keep {count}"), busy, "ms/s", Target::TimesEtcd(AtMost(1.0))),
+        Sample::new(
+            format!("{count} are gone after the last TTL"),
+            late,
+            "s",
+            Target::TimesEtcd(AtMost(0.1)),
+        ),
+        Sample::new(
+            format!("processor time to keep {count}"),
+            busy,
+            "ms/s",
+            Target::TimesEtcd(AtMost(1.0)),
+        ),
         Sample::new("kept", kept as f64, "leases", Target::Own(AtLeast(count.into()))),
     ])
 }
 
-/// Measures one caller's lock throughput. Each Kontiki lock has its own lease, whereas etcd's locks share one, as in an etcd
-/// client session.
+/// Measures one caller's lock throughput. Each Kontiki lock has its own lease, whereas etcd's locks
+/// share one, as in an etcd client session.
 pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>> {
     let rate = match store.links(1, At::Leader).await?.remove(0) {
         Link::Kontiki(client) => {
@@ -122,7 +153,8 @@ pub(super) async fn lock(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sample>>
                 .id;
             let mut locks = LockClient::new(channel);
             let turn = async || {
-                let key = locks.lock(LockRequest { name: "lock".into(), lease }).await?.into_inner().key;
+                let key =
+                    locks.lock(LockRequest { name: "lock".into(), lease }).await?.into_inner().key;
                 Ok(locks.unlock(UnlockRequest { key }).await.map(drop)?)
             };
             per_second(plan, turn).await?

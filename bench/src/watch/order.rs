@@ -1,4 +1,5 @@
-//! The experiment that measures what the order of a watch over many partitions costs its reader and the writers.
+//! The experiment that measures what the order of a watch over many partitions costs its reader and
+//! the writers.
 
 use kontiki_client::WatchOptions;
 use tokio::time::Instant;
@@ -27,15 +28,20 @@ pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sampl
     let link = store.links(1, At::All).await?.pop().ok_or("no client")?;
     let mut samples = Vec::new();
     for (rows, load) in [(HOT, "one hot partition"), (SPREAD, "spread writes")] {
-        for (options, order) in [(WatchOptions::all().unordered(), "unordered"), (WatchOptions::all(), "ordered")] {
+        for (options, order) in
+            [(WatchOptions::all().unordered(), "unordered"), (WatchOptions::all(), "ordered")]
+        {
             let name = format!("{load}, {order}");
             let audience = Audience::one(&link, options.clone()).await?;
-            let unlimited = write_to(plan, store, audience, "1 watcher".to_owned(), rows, None).await?;
+            let unlimited =
+                write_to(plan, store, audience, "1 watcher".to_owned(), rows, None).await?;
 
             let audience = Audience::one(&link, options).await?;
             let entries_before = store.log_entries().await?;
             let began = Instant::now();
-            let steady = write_to(plan, store, audience, "1 watcher".to_owned(), rows, Some(plan.rate)).await?;
+            let steady =
+                write_to(plan, store, audience, "1 watcher".to_owned(), rows, Some(plan.rate))
+                    .await?;
             let seconds = began.elapsed().as_secs_f64();
             let entries = store.log_entries().await? - entries_before;
 
@@ -46,7 +52,9 @@ pub(super) async fn measure(plan: &Plan, store: &mut Store) -> Outcome<Vec<Sampl
                 ("99 % delay", delay_ms(0.99), "ms"),
                 ("log entries", entries as f64 / seconds, "/s"),
             ];
-            let sample = |(what, value, unit)| Sample::new(format!("{name}: {what}"), value, unit, Target::Own(Limit::None));
+            let sample = |(what, value, unit)| {
+                Sample::new(format!("{name}: {what}"), value, unit, Target::Own(Limit::None))
+            };
             samples.extend(figures.map(sample));
         }
     }

@@ -1,5 +1,5 @@
-//! Starts a Kontiki or etcd cluster, and opens clients to it. Kontiki has one partition by default, and is called through its
-//! client library or through its etcd-compatible API.
+//! Starts a Kontiki or etcd cluster, and opens clients to it. Kontiki has one partition by default,
+//! and is called through its client library or through its etcd-compatible API.
 
 use std::path::Path;
 
@@ -55,8 +55,8 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Starts etcd if it is given, and otherwise Kontiki. With `use_front`, clients connect to Kontiki's etcd-compatible API.
-    /// Otherwise its servers get `flags`.
+    /// Starts etcd if it is given, and otherwise Kontiki. With `use_front`, clients connect to
+    /// Kontiki's etcd-compatible API. Otherwise its servers get `flags`.
     pub(super) async fn start(
         server: &Path,
         etcd: Option<&Etcd>,
@@ -106,7 +106,9 @@ impl Store {
                 }
                 return Ok(links);
             }
-            Nodes::Front(servers, fronts) => (leader_of(fronts, || servers.check()).await?, &*fronts),
+            Nodes::Front(servers, fronts) => {
+                (leader_of(fronts, || servers.check()).await?, &*fronts)
+            }
             Nodes::Etcd(nodes) => (nodes.leader().await?, nodes.members()),
         };
         let chosen = members.all().iter().filter(|(node, _)| match at {
@@ -122,13 +124,26 @@ impl Store {
 
     /// Opens the clients or channels that many callers share.
     pub(super) async fn for_callers(&mut self) -> Outcome<Vec<Link>> {
-        self.links(if matches!(self.nodes, Nodes::Kontiki(_)) { 1 } else { ETCD_CONNECTIONS }, At::Leader).await
+        self.links(
+            if matches!(self.nodes, Nodes::Kontiki(_)) { 1 } else { ETCD_CONNECTIONS },
+            At::Leader,
+        )
+        .await
     }
 
-    /// Returns how many log entries the first node of a Kontiki cluster has applied, over all partitions.
+    /// Returns how many log entries the first node of a Kontiki cluster has applied, over all
+    /// partitions.
     pub(super) async fn log_entries(&mut self) -> Outcome<u64> {
-        let Nodes::Kontiki(servers) = &mut self.nodes else { return Err("only Kontiki's log entries are counted".into()) };
-        let (_, status) = connect(servers).await?.status().await?.into_iter().next().ok_or("the cluster has no node")?;
+        let Nodes::Kontiki(servers) = &mut self.nodes else {
+            return Err("only Kontiki's log entries are counted".into());
+        };
+        let (_, status) = connect(servers)
+            .await?
+            .status()
+            .await?
+            .into_iter()
+            .next()
+            .ok_or("the cluster has no node")?;
         Ok(status?.partitions.iter().map(|replica| replica.applied_index).sum())
     }
 

@@ -1,4 +1,5 @@
-//! Callers that write the watched keys. Each value begins with the time for which its put was scheduled.
+//! Callers that write the watched keys. Each value begins with the time for which its put was
+//! scheduled.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -47,7 +48,9 @@ impl Rows {
     async fn put(self, link: &Link, number: u64, due: Instant) -> Result<(), String> {
         let from = mix(number) as usize % (POOL.len() - self.value_bytes);
         let value = [&stamp(due).to_be_bytes(), &POOL[from + 8..from + self.value_bytes]].concat();
-        link.connection().put(format!("{}{number:010}", self.share(number)).into(), value.into()).await
+        link.connection()
+            .put(format!("{}{number:010}", self.share(number)).into(), value.into())
+            .await
     }
 }
 
@@ -83,7 +86,8 @@ impl Writers {
         Self { callers, done }
     }
 
-    /// Sends a put over each of `links` at a fixed interval, without waiting for responses, and ignores errors.
+    /// Sends a put over each of `links` at a fixed interval, without waiting for responses, and
+    /// ignores errors.
     pub(super) fn regardless(links: Vec<Link>, rows: Rows, every: Duration) -> Self {
         let mut callers = JoinSet::new();
         callers.spawn(async move {

@@ -1,5 +1,6 @@
-//! As much of ZooKeeper's client protocol as a put needs. Callers share a session, and their requests are pipelined, as in
-//! ZooKeeper's own clients. It sends no pings, so a session that is not used expires.
+//! As much of ZooKeeper's client protocol as a put needs. Callers share a session, and their
+//! requests are pipelined, as in ZooKeeper's own clients. It sends no pings, so a session that is
+//! not used expires.
 //!
 //! ```text
 //!   request    length, request id, operation, arguments       numbers are big-endian; bytes follow their length
@@ -43,7 +44,9 @@ pub struct Session {
 impl Session {
     /// Opens a new session.
     pub async fn open(addr: &str) -> Result<Self, Failure> {
-        let stream = handshake(addr).await.map_err(Failure::doing(format!("opening a ZooKeeper session at {addr}")))?;
+        let stream = handshake(addr)
+            .await
+            .map_err(Failure::doing(format!("opening a ZooKeeper session at {addr}")))?;
         let (reader, writer) = stream.into_split();
         let (requests, queued) = unbounded_channel();
         let (sent, in_flight) = unbounded_channel();
@@ -52,7 +55,8 @@ impl Session {
         Ok(Self { requests })
     }
 
-    /// Sets the znode that is named after the key. Only the first put of a key takes a second request, which creates the znode.
+    /// Sets the znode that is named after the key. Only the first put of a key takes a second
+    /// request, which creates the znode.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> Result<(), String> {
         let mut set = request(SET_DATA, key, value);
         set.put_i32(ANY_VERSION);
@@ -140,7 +144,10 @@ async fn send(
     Ok(())
 }
 
-async fn receive(mut reader: BufReader<OwnedReadHalf>, mut in_flight: UnboundedReceiver<(i32, Reply)>) -> io::Result<()> {
+async fn receive(
+    mut reader: BufReader<OwnedReadHalf>,
+    mut in_flight: UnboundedReceiver<(i32, Reply)>,
+) -> io::Result<()> {
     while let Some((id, reply)) = in_flight.recv().await {
         let frame = read_frame(&mut reader).await?;
         let mut header = frame.as_slice();

@@ -4,8 +4,9 @@
 //!   cluster ── pages at version T ──> channel ──> parts (written by a thread that may block) ──> manifest
 //! ```
 //!
-//! **Invariant:** a backup that reports success can be restored. Before its manifest is written, it is read back together
-//! with the earlier backups in its chain. A failed backup is removed, so it never blocks the next one.
+//! **Invariant:** a backup that reports success can be restored. Before its manifest is written, it
+//! is read back together with the earlier backups in its chain. A failed backup is removed, so it
+//! never blocks the next one.
 
 pub(crate) mod contents;
 mod job;
@@ -35,10 +36,11 @@ use crate::store::Location;
 use crate::summary::Summary;
 use crate::target::Target;
 
-/// One backup of a running cluster: a consistent snapshot of all namespaces, with their quotas and the cluster's users.
+/// One backup of a running cluster: a consistent snapshot of all namespaces, with their quotas and
+/// the cluster's users.
 ///
-/// Dropping the future of [`Backup::run`] stops the backup. A backup that stops or fails removes its files, and repeating the call
-/// starts over.
+/// Dropping the future of [`Backup::run`] stops the backup. A backup that stops or fails removes
+/// its files, and repeating the call starts over.
 #[must_use = "a backup does nothing until it is run"]
 pub struct Backup {
     client: Client,
@@ -56,12 +58,16 @@ pub struct Backup {
 
 impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backup").field("to", &self.to).field("base", &self.base).finish_non_exhaustive()
+        f.debug_struct("Backup")
+            .field("to", &self.to)
+            .field("base", &self.base)
+            .finish_non_exhaustive()
     }
 }
 
 impl Backup {
-    /// Prepares a full backup into a location that is new or empty. The client's own namespace does not matter.
+    /// Prepares a full backup into a location that is new or empty. The client's own namespace does
+    /// not matter.
     pub fn new(client: &Client, to: impl Into<Location>) -> Self {
         Self {
             client: client.clone(),
@@ -77,8 +83,9 @@ impl Backup {
         }
     }
 
-    /// Writes only what has changed since the backup `base`, which may be incremental itself. The base must be younger than the
-    /// cluster's retention, or the backup fails with `ErrorKind::Version`.
+    /// Writes only what has changed since the backup `base`, which may be incremental itself. The
+    /// base must be younger than the cluster's retention, or the backup fails with
+    /// `ErrorKind::Version`.
     pub fn base(self, base: impl Into<Location>) -> Self {
         Self { base: Some(base.into()), ..self }
     }
@@ -88,13 +95,14 @@ impl Backup {
         Self { only: Some(name.into()), ..self }
     }
 
-    /// Skips reading and verifying the base and the earlier backups of its chain. The backup then cannot notice that the cluster
-    /// was reverted to a state from before its base.
+    /// Skips reading and verifying the base and the earlier backups of its chain. The backup then
+    /// cannot notice that the cluster was reverted to a state from before its base.
     pub fn skip_chain_check(self) -> Self {
         Self { checks_chain: false, ..self }
     }
 
-    /// Sets the size at which a new part file begins. Like the hidden flag `--part-bytes`, this method is meant for tests.
+    /// Sets the size at which a new part file begins. Like the hidden flag `--part-bytes`, this
+    /// method is meant for tests.
     #[doc(hidden)]
     pub fn part_bytes(self, part_bytes: u64) -> Self {
         Self { part_bytes, ..self }
@@ -106,21 +114,33 @@ impl Backup {
         self
     }
 
-    /// Calls `progress` after each page of rows, with the total that this run has read from the cluster.
+    /// Calls `progress` after each page of rows, with the total that this run has read from the
+    /// cluster.
     pub fn on_progress(mut self, progress: impl Fn(Copied) + Send + Sync + 'static) -> Self {
         self.reporter.on_progress = Arc::new(progress);
         self
     }
 
-    /// Stops the backup when `cancel` completes. Unlike dropping the future, this waits until another backup can use the
-    /// location.
+    /// Stops the backup when `cancel` completes. Unlike dropping the future, this waits until
+    /// another backup can use the location.
     pub fn cancel_on(self, cancel: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { cancel: Box::pin(cancel), ..self }
     }
 
     /// Makes the backup and reads it back.
     pub async fn run(self) -> Result<Summary, Error> {
-        let Self { client, to, base, only, checks_chain, part_bytes, reporter, mut cancel, lineage, pace } = self;
+        let Self {
+            client,
+            to,
+            base,
+            only,
+            checks_chain,
+            part_bytes,
+            reporter,
+            mut cancel,
+            lineage,
+            pace,
+        } = self;
         to.check()?;
         let (cluster, base) = tokio::select! {
             biased;
@@ -128,7 +148,18 @@ impl Backup {
             checked = check(&client, &to, base, checks_chain) => checked,
         }?;
         let target = Target::claim(to, lineage.is_some(), reporter.clone()).await?;
-        let job = Job { client, cluster, only, base, checks_chain, target, part_bytes, reporter, pace, lineage };
+        let job = Job {
+            client,
+            cluster,
+            only,
+            base,
+            checks_chain,
+            target,
+            part_bytes,
+            reporter,
+            pace,
+            lineage,
+        };
         let made = job.run(cancel).boxed().await;
         job.target.release().await;
         made
@@ -143,13 +174,16 @@ async fn check(
     checks_chain: bool,
 ) -> Result<(ClusterId, Option<Arc<Stored>>), Error> {
     let base = match base {
-        // Resolve the base's path only once, because a symbolic link may be changed while the backup runs.
-        Some(dir) => Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?),
+        // Resolve the base's path only once, because a symbolic link may be changed while the
+        // backup runs.
+        Some(dir) => {
+            Some(blocking(move || Stored::open(&dir.check().and_then(|()| dir.resolved())?)).await?)
+        }
         None => None,
     };
 
-    // Refresh the partition map, because the backup's contents depend on the cluster level (feature version) in it. An embedded
-    // client's map is empty before its first call.
+    // Refresh the partition map, because the backup's contents depend on the cluster level (feature
+    // version) in it. An embedded client's map is empty before its first call.
     client.refresh_map().await?;
     let cluster = client.cluster().ok_or_else(|| internal("the cluster did not report its id"))?;
     if let Some(base) = &base {
@@ -157,14 +191,15 @@ async fn check(
         let other = base.manifest.cluster;
         if other != cluster {
             return Err(bad_file(format!(
-                "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a full backup, without --base"
+                "the base {dir} is a backup of the cluster {other}, and this is {cluster}; make a \
+                 full backup, without --base"
             )));
         }
 
         if checks_chain && !dir.shares_store(to) {
             return Err(usage(format!(
-                "the base {dir} is in another store than {to}, where a restore would not find it; keep a chain in one bucket or \
-                 on local disks, or give --skip-chain-check"
+                "the base {dir} is in another store than {to}, where a restore would not find it; \
+                 keep a chain in one bucket or on local disks, or give --skip-chain-check"
             )));
         }
 

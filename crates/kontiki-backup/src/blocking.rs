@@ -16,7 +16,9 @@ pub(crate) fn blocking<T: Send + 'static>(
     Box::pin(async move {
         match working.await {
             Ok(result) => result,
-            Err(error) if error.is_cancelled() => Err(Error::new(ErrorKind::Stopped, "the runtime is shutting down")),
+            Err(error) if error.is_cancelled() => {
+                Err(Error::new(ErrorKind::Stopped, "the runtime is shutting down"))
+            }
             Err(error) => Err(internal(format!("reading or writing a backup: {error}"))),
         }
     })

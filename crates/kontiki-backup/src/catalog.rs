@@ -1,7 +1,8 @@
 //! Finds the backups directly below a location, and determines which of them are whole.
 //!
-//! This needs only one listing and the manifests, and no part file is read. A backup counts as whole if its manifest is readable,
-//! each of its parts is listed with the right length, and its base is whole.
+//! This needs only one listing and the manifests, and no part file is read. A backup counts as
+//! whole if its manifest is readable, each of its parts is listed with the right length, and its
+//! base is whole.
 
 pub(crate) mod choice;
 pub(crate) mod dates;
@@ -40,18 +41,21 @@ pub struct Listed {
     pub location: Location,
     /// The backup's summary, or `None` if it is unfinished or its manifest cannot be read.
     pub summary: Option<Summary>,
-    /// Why the backup cannot be restored, or `None` if it and the earlier backups of its chain have all their files.
+    /// Why the backup cannot be restored, or `None` if it and the earlier backups of its chain have
+    /// all their files.
     pub problem: Option<String>,
-    /// The id of the backup's history, for [`Restore::history`](crate::Restore::history), if the backup has a summary.
+    /// The id of the backup's history, for [`Restore::history`](crate::Restore::history), if the
+    /// backup has a summary.
     pub history: Option<String>,
     /// Whether a schedule has compared the backup with the cluster, and found them equal.
     pub is_proven: bool,
 }
 
-/// Lists the backups directly below a location, such as that of a schedule, one history after another and oldest first. If the
-/// location is itself a backup, lists that backup's chain instead.
+/// Lists the backups directly below a location, such as that of a schedule, one history after
+/// another and oldest first. If the location is itself a backup, lists that backup's chain instead.
 ///
-/// This checks only that files exist and have the right length. `Restore::verify` checks their contents.
+/// This checks only that files exist and have the right length. `Restore::verify` checks their
+/// contents.
 pub async fn list(location: impl Into<Location>) -> Result<Vec<Listed>, Error> {
     let location: Location = location.into();
     location.check()?;
@@ -67,13 +71,21 @@ pub async fn list(location: impl Into<Location>) -> Result<Vec<Listed>, Error> {
     for history in histories(&found) {
         all.extend(history.members.iter().map(|member| listed(member.found, Some(history.name()))));
     }
-    all.extend(found.iter().filter(|one| one.backup.is_none() && one.has_files).map(|one| listed(one, None)));
+    all.extend(
+        found
+            .iter()
+            .filter(|one| one.backup.is_none() && one.has_files)
+            .map(|one| listed(one, None)),
+    );
     Ok(all)
 }
 
 /// Says why a backup with the file `DIFFERS` is not restored.
 pub(crate) fn difference(dir: &Location) -> String {
-    format!("it differed from the cluster, as {} describes; remove that file to restore it anyway", dir.join(DIFFERS))
+    format!(
+        "it differed from the cluster, as {} describes; remove that file to restore it anyway",
+        dir.join(DIFFERS)
+    )
 }
 
 /// One folder of a location.
@@ -95,7 +107,8 @@ pub(crate) struct Found {
     pub differs: bool,
     /// When the manifest was written, by the store's clock, in ms since the Unix epoch.
     pub completed_ms: u64,
-    /// Whether a part file was modified after the manifest was written. If so, the file is not the one that the backup verified.
+    /// Whether a part file was modified after the manifest was written. If so, the file is not the
+    /// one that the backup verified.
     pub is_modified: bool,
     /// When any of its files was last written, in ms since the Unix epoch.
     pub modified_ms: u64,
@@ -120,10 +133,13 @@ impl Files {
         self.modified_ms = self.modified_ms.max(item.modified_ms);
         if item.is_denied && item.name != LOST_AND_FOUND {
             self.is_denied |= path.trim_end_matches('/') == PARTS;
-            // A closed folder may hold a backup. It then stands in for the manifest, which was the last to change it.
+            // A closed folder may hold a backup. It then stands in for the manifest, which was the
+            // last to change it.
             self.items.extend(path.is_empty().then(|| (MANIFEST.to_owned(), item.clone())));
         }
-        let is_part = path.split_once('/').is_some_and(|(folder, name)| folder == PARTS && part::is_file_name(name));
+        let is_part = path
+            .split_once('/')
+            .is_some_and(|(folder, name)| folder == PARTS && part::is_file_name(name));
         if is_part || [MANIFEST, PROGRESS, WRITER, PROVEN, DIFFERS].contains(&path) {
             self.items.insert(path.to_owned(), item.clone());
         }
@@ -146,15 +162,25 @@ fn folders(location: &Location) -> Result<Vec<(String, Files)>, Error> {
     Ok(folders.into_iter().collect())
 }
 
-/// Converts an error about one backup into the reason why it cannot be restored. A failed request to an object store says nothing
-/// about the backup, so it stays an error. The exception is the refusal of one object, such as an archived one or another owner's,
-/// which would otherwise make every listing fail, and so stop the schedule.
+/// Converts an error about one backup into the reason why it cannot be restored. A failed request
+/// to an object store says nothing about the backup, so it stays an error. The exception is the
+/// refusal of one object, such as an archived one or another owner's, which would otherwise make
+/// every listing fail, and so stop the schedule.
 fn problem_of(error: Error, dir: &Location) -> Result<String, Error> {
-    if error.is_bad_file() || dir.local().is_some() || is_refusal(&error) { Ok(error.to_string()) } else { Err(error) }
+    if error.is_bad_file() || dir.local().is_some() || is_refusal(&error) {
+        Ok(error.to_string())
+    } else {
+        Err(error)
+    }
 }
 
 /// Describes the backup in one folder, without checking its base.
-fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<Stored>, Error>>) -> Result<Found, Error> {
+fn examine(
+    name: &str,
+    dir: Location,
+    files: &Files,
+    opened: Option<Result<Arc<Stored>, Error>>,
+) -> Result<Found, Error> {
     let manifest = files.items.get(MANIFEST);
     let differs = files.items.contains_key(DIFFERS);
     let (backup, mut problem) = match opened {
@@ -169,8 +195,15 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
             Some(item) if item.bytes == part.bytes => {
                 is_modified |= manifest.is_some_and(|last| item.modified_ms > last.modified_ms)
             }
-            None if files.is_denied => problem = Some(format!("this user may not read {}", dir.join(PARTS))),
-            _ => problem = Some(format!("the part {} is missing, or has another length than it was written with", part.file)),
+            None if files.is_denied => {
+                problem = Some(format!("this user may not read {}", dir.join(PARTS)))
+            }
+            _ => {
+                problem = Some(format!(
+                    "the part {} is missing, or has another length than it was written with",
+                    part.file
+                ))
+            }
         }
     }
 
@@ -191,13 +224,23 @@ fn examine(name: &str, dir: Location, files: &Files, opened: Option<Result<Arc<S
     })
 }
 
-/// Finds the base of each backup. A base that is not in `found` is looked up as in a restore, which also searches `bases`.
+/// Finds the base of each backup. A base that is not in `found` is looked up as in a restore, which
+/// also searches `bases`.
 fn link(mut found: Vec<Found>, bases: &[Location]) -> Result<Vec<Found>, Error> {
     for at in 0..found.len() {
-        let Some(base) = found[at].backup.as_ref().and_then(|backup| backup.manifest.base.clone()) else { continue };
-        let sibling = base.sibling().and_then(|name| found.binary_search_by(|other| other.name.as_str().cmp(name)).ok());
-        let is_base =
-            |other: &usize| found[*other].backup.as_ref().is_none_or(|other| other.manifest_crc32 == base.manifest_crc32);
+        let Some(base) = found[at].backup.as_ref().and_then(|backup| backup.manifest.base.clone())
+        else {
+            continue;
+        };
+        let sibling = base
+            .sibling()
+            .and_then(|name| found.binary_search_by(|other| other.name.as_str().cmp(name)).ok());
+        let is_base = |other: &usize| {
+            found[*other]
+                .backup
+                .as_ref()
+                .is_none_or(|other| other.manifest_crc32 == base.manifest_crc32)
+        };
         let sibling = sibling.filter(is_base);
         found[at].base = sibling;
         if sibling.is_none()
@@ -211,10 +254,13 @@ fn link(mut found: Vec<Found>, bases: &[Location]) -> Result<Vec<Found>, Error> 
 }
 
 fn inherit_problems(mut found: Vec<Found>) -> Vec<Found> {
-    let broken: Vec<_> = (0..found.len()).map(|at| chain_of(&found, at).find(|link| found[*link].problem.is_some())).collect();
+    let broken: Vec<_> = (0..found.len())
+        .map(|at| chain_of(&found, at).find(|link| found[*link].problem.is_some()))
+        .collect();
     for (at, broken) in broken.into_iter().enumerate() {
         if let Some(broken) = broken.filter(|broken| *broken != at) {
-            found[at].problem = Some(format!("it depends on {}, which is not whole", found[broken].dir));
+            found[at].problem =
+                Some(format!("it depends on {}, which is not whole", found[broken].dir));
         }
     }
     found
@@ -235,7 +281,8 @@ fn of_chain(dir: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
     Ok(inherit_problems(found))
 }
 
-/// Lists the backups in one location. It caches the manifests, and rereads only those that have changed.
+/// Lists the backups in one location. It caches the manifests, and rereads only those that have
+/// changed.
 #[derive(Default)]
 pub(crate) struct Catalog {
     known: HashMap<String, (Item, Arc<Stored>)>,
@@ -245,20 +292,32 @@ type Opening = BoxFuture<'static, Result<Arc<Stored>, Error>>;
 
 impl Catalog {
     /// Returns the folders directly below a location, sorted by name.
-    pub(crate) async fn survey(&mut self, location: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
+    pub(crate) async fn survey(
+        &mut self,
+        location: &Location,
+        bases: &[Location],
+    ) -> Result<Vec<Found>, Error> {
         let listed = location.clone();
         let folders = blocking(move || folders(&listed)).await?;
         let mut found = Vec::new();
         let mut known = HashMap::new();
         for group in folders.chunks(READ_AT_ONCE) {
-            let mut opening: Vec<Option<Opening>> = group.iter().map(|(name, files)| self.open(location, name, files)).collect();
+            let mut opening: Vec<Option<Opening>> =
+                group.iter().map(|(name, files)| self.open(location, name, files)).collect();
             for (at, (name, files)) in group.iter().enumerate() {
                 let opened = match opening[at].take() {
                     Some(opening) => Some(opening.await),
                     None => None,
                 };
                 let one = examine(name, location.join(name), files, opened)?;
-                known.extend(files.items.get(MANIFEST).cloned().zip(one.backup.clone()).map(|read| (name.clone(), read)));
+                known.extend(
+                    files
+                        .items
+                        .get(MANIFEST)
+                        .cloned()
+                        .zip(one.backup.clone())
+                        .map(|read| (name.clone(), read)),
+                );
                 found.push(one);
             }
         }
@@ -278,11 +337,16 @@ impl Catalog {
     }
 
     /// Returns the chain if the location is a backup, and otherwise the folders below it.
-    async fn around(&mut self, location: &Location, bases: &[Location]) -> Result<Vec<Found>, Error> {
+    async fn around(
+        &mut self,
+        location: &Location,
+        bases: &[Location],
+    ) -> Result<Vec<Found>, Error> {
         let dir = location.clone();
         let given = bases.to_vec();
         let opening = blocking(move || {
-            // A missing local directory is an error. In an object store, a missing prefix is indistinguishable from an empty one.
+            // A missing local directory is an error. In an object store, a missing prefix is
+            // indistinguishable from an empty one.
             dir.resolved()?;
             Manifest::is_in(&dir)?.then(|| of_chain(&dir, &given)).transpose()
         });

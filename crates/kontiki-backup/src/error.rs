@@ -1,4 +1,5 @@
-//! The errors that this crate raises itself. They are ordinary [`Error`]s, whose source is a [`Cause`].
+//! The errors that this crate raises itself. They are ordinary [`Error`]s, whose source is a
+//! [`Cause`].
 
 use std::{fmt, io};
 
@@ -8,9 +9,11 @@ use kontiki_types::{Error, ErrorKind, Fault};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// A disk or an object store failed. The kind is `Storage`, and the same call may succeed later.
+    /// A disk or an object store failed. The kind is `Storage`, and the same call may succeed
+    /// later.
     Io,
-    /// A location holds something other than expected, such as a damaged or incomplete backup. The kind is `Storage`.
+    /// A location holds something other than expected, such as a damaged or incomplete backup. The
+    /// kind is `Storage`.
     Contents,
     /// The request is invalid for this backup or cluster. The kind is `Invalid`.
     Usage,
@@ -43,7 +46,8 @@ pub(crate) fn io_error(action: impl fmt::Display, error: &io::Error) -> Error {
     Error::with_source(ErrorKind::Storage, format!("{action} failed: {error}"), Cause::Io)
 }
 
-/// Creates the error for a failed I/O operation on a file of a backup. Adds advice if the disk is full.
+/// Creates the error for a failed I/O operation on a file of a backup. Adds advice if the disk is
+/// full.
 pub(crate) fn failed(action: &str, place: impl fmt::Display, error: &io::Error) -> Error {
     let failure = io_error(format!("{action} {place}"), error);
     if Fault::is_out_of_space(error) {

@@ -1,5 +1,6 @@
-//! Backs up, verifies and restores the key-value store Kontiki from inside a program. The `kontiki` command uses this crate too,
-//! so your program and the command can read each other's backups. `docs/operate/backup.md` describes what a backup holds.
+//! Backs up, verifies and restores the key-value store Kontiki from inside a program. The `kontiki`
+//! command uses this crate too, so your program and the command can read each other's backups.
+//! `docs/operate/backup.md` describes what a backup holds.
 //!
 //! ```
 //! use kontiki::Node;
@@ -39,10 +40,11 @@
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
 //! | restore one table or prefix into a running cluster | [`Restore::into_prefix`] |
 //!
-//! Everything except restoring into a directory needs only a `Client`, which may be embedded or remote. All futures are `Send`.
-//! They need a tokio runtime, because files are read and written on its blocking pool. Errors have the client's error type, and
-//! [`Cause`] identifies those that this crate raises itself. The advice in error messages names command-line options, each of
-//! which has a corresponding method here.
+//! Everything except restoring into a directory needs only a `Client`, which may be embedded or
+//! remote. All futures are `Send`. They need a tokio runtime, because files are read and written on
+//! its blocking pool. Errors have the client's error type, and [`Cause`] identifies those that this
+//! crate raises itself. The advice in error messages names command-line options, each of which has
+//! a corresponding method here.
 //!
 //! Each module depends only on those below it:
 //!

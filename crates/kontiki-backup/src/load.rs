@@ -1,5 +1,8 @@
 //! Writes rows in key order into namespaces, in batches that stay inside one partition.
-#![cfg_attr(not(feature = "rocksdb"), allow(dead_code, reason = "only a new cluster gets several namespaces"))]
+#![cfg_attr(
+    not(feature = "rocksdb"),
+    allow(dead_code, reason = "only a new cluster gets several namespaces")
+)]
 
 pub(crate) mod namespaces;
 pub(crate) mod versions;
@@ -31,8 +34,13 @@ const WRITES_AT_ONCE: usize = 16;
 /// A write in flight.
 type Writing = BoxFuture<'static, Result<Copied, Error>>;
 
-/// Writes all rows into their namespaces, and returns their number. Reports the durable rows as progress.
-pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Reporter) -> Result<u64, Error> {
+/// Writes all rows into their namespaces, and returns their number. Reports the durable rows as
+/// progress.
+pub(crate) async fn load(
+    mut rows: Rows,
+    targets: &mut Targets,
+    reporter: &Reporter,
+) -> Result<u64, Error> {
     let mut imports = BTreeMap::new();
     for (id, revision) in targets.pinned() {
         let client = targets.for_rows(id, reporter).await?;
@@ -45,13 +53,18 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
     let mut copied = Copied::default();
     while let Some((namespace, row)) = next_row(&mut rows, &mut under_way, &mut copied).await? {
         if let Some(import) = imports.get_mut(&namespace) {
-            // Finish the writes in flight first. Nothing would poll them while this row is pushed to the import of its pinned
-            // (etcd-compatible) namespace, and they could time out.
+            // Finish the writes in flight first. Nothing would poll them while this row is pushed
+            // to the import of its pinned (etcd-compatible) namespace, and they could time out.
             while let Some(written) = under_way.next().await {
                 copied += written?;
             }
             copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
-            import.push(row.into_pair().ok_or_else(|| bad_file("a row of a pinned namespace is truncated"))?).await?;
+            import
+                .push(
+                    row.into_pair()
+                        .ok_or_else(|| bad_file("a row of a pinned namespace is truncated"))?,
+                )
+                .await?;
             continue;
         }
 
@@ -85,7 +98,8 @@ pub(crate) async fn load(mut rows: Rows, targets: &mut Targets, reporter: &Repor
     Ok(copied.rows)
 }
 
-/// Waits for the next row, and keeps the writes in flight going. They would time out during an outage of the backup's store.
+/// Waits for the next row, and keeps the writes in flight going. They would time out during an
+/// outage of the backup's store.
 async fn next_row(
     rows: &mut Rows,
     under_way: &mut FuturesUnordered<Writing>,
@@ -103,8 +117,8 @@ async fn next_row(
 
 struct Batch {
     client: Client,
-    /// The end key of the batch's partition, if that key is inside the namespace. A batch stops there, because a batch that spans
-    /// partitions would need a slower distributed transaction.
+    /// The end key of the batch's partition, if that key is inside the namespace. A batch stops
+    /// there, because a batch that spans partitions would need a slower distributed transaction.
     partition_end: Option<Bytes>,
     puts: WriteBatch,
     bytes: usize,
@@ -114,17 +128,30 @@ impl Batch {
     fn from(client: Client, first: &[u8]) -> Self {
         let id = client.namespace_id();
         let map = client.map();
-        let end = map.lookup(&key::internal(id, first)).map(|home| &home.range.end).filter(|end| key::namespace_of(end) == id);
-        Self { partition_end: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)), client, puts: WriteBatch::new(), bytes: 0 }
+        let end = map
+            .lookup(&key::internal(id, first))
+            .map(|home| &home.range.end)
+            .filter(|end| key::namespace_of(end) == id);
+        Self {
+            partition_end: end.map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..)),
+            client,
+            puts: WriteBatch::new(),
+            bytes: 0,
+        }
     }
 
     fn takes(&self, row: &SavedRow) -> bool {
-        let has_room = self.puts.len() < BATCH_ROWS && self.bytes + row.key.len() + row.value.len() <= BATCH_BYTES;
+        let has_room = self.puts.len() < BATCH_ROWS
+            && self.bytes + row.key.len() + row.value.len() <= BATCH_BYTES;
         has_room && self.partition_end.as_ref().is_none_or(|partition_end| row.key < partition_end)
     }
 
     fn with(self, row: SavedRow) -> Self {
-        Self { bytes: self.bytes + row.key.len() + row.value.len(), puts: row.put(self.puts), ..self }
+        Self {
+            bytes: self.bytes + row.key.len() + row.value.len(),
+            puts: row.put(self.puts),
+            ..self
+        }
     }
 
     fn write(self) -> Writing {

@@ -1,8 +1,9 @@
 //! Slows a backup down, so that it uses only a small share of a node that also serves clients.
 //!
-//! A backup cannot measure the processor time that it causes, because other threads and nodes prefetch its pages. It therefore
-//! pauses for a multiple of each page's estimated cost. A page of changes can be small although many keys were examined for it,
-//! so the time that the backup had to wait for the page counts too. That time also grows when the cluster is busy.
+//! A backup cannot measure the processor time that it causes, because other threads and nodes
+//! prefetch its pages. It therefore pauses for a multiple of each page's estimated cost. A page of
+//! changes can be small although many keys were examined for it, so the time that the backup had to
+//! wait for the page counts too. That time also grows when the cluster is busy.
 
 use std::time::Duration;
 
@@ -16,9 +17,11 @@ const NANOS_PER_ROW: u64 = 12_000;
 const NANOS_PER_BYTE: u64 = 40;
 /// The pause, as a multiple of the time that the cluster took to return a page.
 const PAUSE_PER_WAIT: u32 = 9;
-/// Verifying rows is estimated to be cheaper by this factor than reading them from the cluster and writing them.
+/// Verifying rows is estimated to be cheaper by this factor than reading them from the cluster and
+/// writing them.
 const VERIFYING_IS_CHEAPER_BY: u32 = 4;
-/// The longest pause after a page. It is short, so that requests for prefetched pages do not time out during the pause.
+/// The longest pause after a page. It is short, so that requests for prefetched pages do not time
+/// out during the pause.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The speed of a backup. The default is full speed.
@@ -44,7 +47,9 @@ impl Pace {
     }
 
     async fn pause(self, pause: Duration) {
-        let left = self.until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
+        let left = self
+            .until
+            .map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
         if !left.is_zero() {
             sleep(pause.min(left)).await;
         }
@@ -52,7 +57,12 @@ impl Pace {
 }
 
 fn pause_for(copied: Copied) -> Duration {
-    Duration::from_nanos(copied.rows.saturating_mul(NANOS_PER_ROW).saturating_add(copied.bytes.saturating_mul(NANOS_PER_BYTE)))
+    Duration::from_nanos(
+        copied
+            .rows
+            .saturating_mul(NANOS_PER_ROW)
+            .saturating_add(copied.bytes.saturating_mul(NANOS_PER_BYTE)),
+    )
 }
 
 #[cfg(test)]
@@ -71,7 +81,10 @@ mod tests {
         let pace = Pace::slow_for(Duration::from_secs(60));
         assert_eq!(paused(Pace::default(), page, 50).await, 0);
         assert!((52..=53).contains(&paused(pace, page, 1).await));
-        assert!((450..=451).contains(&paused(pace, Copied::default(), 50).await), "a slow page without rows");
+        assert!(
+            (450..=451).contains(&paused(pace, Copied::default(), 50).await),
+            "a slow page without rows"
+        );
         assert!((1000..=1001).contains(&paused(pace, page, 5000).await));
         sleep(Duration::from_secs(60)).await;
         assert_eq!(paused(pace, page, 50).await, 0);

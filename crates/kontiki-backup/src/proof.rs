@@ -1,4 +1,5 @@
-//! Compares the rows that a chain would restore with the rows that the running cluster had at the chain's version.
+//! Compares the rows that a chain would restore with the rows that the running cluster had at the
+//! chain's version.
 //!
 //! ```text
 //!   cluster ── pages ──> channel ──> a thread that may block <── merged entries ── chain
@@ -38,15 +39,16 @@ pub struct Compared {
     pub chain: Vec<Summary>,
     /// The number of rows that are equal in the chain and in the cluster.
     pub rows: u64,
-    /// The number of rows that the cluster can no longer show: those of a deleted namespace, and etcd's keys that were changed
-    /// after the backup and then compacted.
+    /// The number of rows that the cluster can no longer show: those of a deleted namespace, and
+    /// etcd's keys that were changed after the backup and then compacted.
     pub skipped: u64,
 }
 
 /// What is compared besides the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// The version of each row, so that no value is transferred. Pinned (etcd-compatible) namespaces are left out.
+    /// The version of each row, so that no value is transferred. Pinned (etcd-compatible)
+    /// namespaces are left out.
     Versions,
     /// The value of each row, and that the time that it has left is part of its TTL.
     Values,
@@ -72,7 +74,9 @@ impl Tally {
         let is_equal = |saved: &Entry, live: &Entry| match depth {
             Depth::Versions => saved.version == live.version,
             Depth::Values => {
-                saved.value == live.value && saved.ttl_ms.is_some() == live.ttl_ms.is_some() && saved.ttl_ms <= live.ttl_ms
+                saved.value == live.value
+                    && saved.ttl_ms.is_some() == live.ttl_ms.is_some()
+                    && saved.ttl_ms <= live.ttl_ms
             }
         };
         let (count, differs) = match (saved, live) {
@@ -92,12 +96,16 @@ impl Tally {
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { equal, missing, surplus, changed, .. } = self;
-        write!(f, "rows missing: {missing}, surplus: {surplus}, different: {changed}, equal: {equal}")
+        write!(
+            f,
+            "rows missing: {missing}, surplus: {surplus}, different: {changed}, equal: {equal}"
+        )
     }
 }
 
-/// Compares a chain with the client's cluster, and checks every byte of the chain on the way. The temporary files of a long chain
-/// are created in `scratch`, or else in the system's temporary folder.
+/// Compares a chain with the client's cluster, and checks every byte of the chain on the way. The
+/// temporary files of a long chain are created in `scratch`, or else in the system's temporary
+/// folder.
 pub(crate) async fn compare(
     client: &Client,
     chain: &Arc<Chain>,
@@ -116,11 +124,14 @@ pub(crate) async fn compare(
     let own = Arc::clone(chain);
     let scratch = scratch.map(PathBuf::from);
     let ids = namespaces.iter().map(|namespace| namespace.id).collect();
-    let counting = blocking(move || tally(&own, ids, scratch.as_deref(), pages, depth, &|| !abandoned.is_cancelled()));
+    let counting = blocking(move || {
+        tally(&own, ids, scratch.as_deref(), pages, depth, &|| !abandoned.is_cancelled())
+    });
 
     let reading = async move {
         for namespace in namespaces {
-            let reader = Reader { client: client.namespace_of(&namespace), pages: sender.clone(), pace };
+            let reader =
+                Reader { client: client.namespace_of(&namespace), pages: sender.clone(), pace };
             reader.read(manifest.version, pinned.get(&namespace.id).copied(), depth).await?;
         }
         Ok::<_, Error>(())

@@ -34,7 +34,10 @@ pub(crate) struct Reporter {
 
 impl Default for Reporter {
     fn default() -> Self {
-        Self { on_note: Arc::new(|note: &str| tracing::info!("{note}")), on_progress: Arc::new(|_: Copied| {}) }
+        Self {
+            on_note: Arc::new(|note: &str| tracing::info!("{note}")),
+            on_progress: Arc::new(|_: Copied| {}),
+        }
     }
 }
 
@@ -59,7 +62,9 @@ impl Reporter {
 /// Runs a callback. A broken progress display must not cost a backup or a restore.
 fn contain(callback: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(callback)).is_err() {
-        tracing::warn!("the callback for notes or progress has panicked; the backup or restore continues");
+        tracing::warn!(
+            "the callback for notes or progress has panicked; the backup or restore continues"
+        );
     }
 }
 
@@ -94,7 +99,10 @@ mod tests {
 
     #[test]
     fn a_panicking_callback_does_not_reach_the_operation() {
-        let reporter = Reporter { on_note: Arc::new(|_: &str| panic!("note")), on_progress: Arc::new(|_| panic!("progress")) };
+        let reporter = Reporter {
+            on_note: Arc::new(|_: &str| panic!("note")),
+            on_progress: Arc::new(|_| panic!("progress")),
+        };
         assert!(catch_unwind(AssertUnwindSafe(|| reporter.note("done"))).is_ok());
         assert!(catch_unwind(AssertUnwindSafe(|| reporter.progress(Copied::default()))).is_ok());
     }

@@ -21,7 +21,8 @@ use crate::error::{failed, usage};
 /// A file or a folder that a store has listed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
-    /// Its path below the listed folder. The path of a folder ends with a slash. Only local stores list folders.
+    /// Its path below the listed folder. The path of a folder ends with a slash. Only local stores
+    /// list folders.
     pub name: String,
     pub bytes: u64,
     /// When the item was written, according to the store's clock, in ms since the Unix epoch.
@@ -44,7 +45,8 @@ pub(crate) trait Sink: Send {
 
 /// A file system or a bucket.
 pub(crate) trait Store: Send + Sync {
-    /// The text that precedes a path in the name of a location: `s3://BUCKET/`, or nothing for the local file system.
+    /// The text that precedes a path in the name of a location: `s3://BUCKET/`, or nothing for the
+    /// local file system.
     fn root(&self) -> &str;
 
     /// Returns whether a file exists.
@@ -53,26 +55,32 @@ pub(crate) trait Store: Send + Sync {
     /// Reads a small file.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// Opens a file for reading from start to end. A remote file is fetched in ranges of `range_bytes`.
+    /// Opens a file for reading from start to end. A remote file is fetched in ranges of
+    /// `range_bytes`.
     fn open(&self, path: &Path, range_bytes: u64) -> io::Result<Opened>;
 
-    /// Visits the files below a folder, at least three levels deep. A folder that does not exist is empty.
-    fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<()>;
+    /// Visits the files below a folder, at least three levels deep. A folder that does not exist is
+    /// empty.
+    fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>)
+    -> io::Result<()>;
 
     /// Starts writing a file, which replaces any file of that name.
     fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error>;
 
-    /// Writes a small file atomically and durably, unless it exists. Returns whether it was written. A store without
-    /// conditional writes also returns `true` if the file already has these bytes.
+    /// Writes a small file atomically and durably, unless it exists. Returns whether it was
+    /// written. A store without conditional writes also returns `true` if the file already has
+    /// these bytes.
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error>;
 
     /// Removes files of one folder durably, in any order. Files that do not exist are skipped.
     fn remove(&self, paths: &[PathBuf]) -> io::Result<()>;
 }
 
-/// The place of a backup, or of the backups of a schedule: a local directory, or a prefix in an S3 bucket.
+/// The place of a backup, or of the backups of a schedule: a local directory, or a prefix in an S3
+/// bucket.
 ///
-/// Paths and strings convert to local directories. With the feature `s3`, `S3::location` returns a location in a bucket.
+/// Paths and strings convert to local directories. With the feature `s3`, `S3::location` returns a
+/// location in a bucket.
 #[derive(Clone)]
 pub struct Location {
     pub(crate) store: Arc<dyn Store>,
@@ -80,7 +88,8 @@ pub struct Location {
 }
 
 impl Location {
-    /// Returns the location of a local directory. If the path is a URL, any use of the location fails.
+    /// Returns the location of a local directory. If the path is a URL, any use of the location
+    /// fails.
     pub fn directory(path: impl Into<PathBuf>) -> Self {
         let path: PathBuf = path.into();
         // Keep only the scheme, because the rest of a URL may contain a password.
@@ -109,10 +118,13 @@ impl Location {
         self.store.root() == other.store.root()
     }
 
-    /// Refuses a URL that was given as a local path, which would otherwise silently become a local folder.
+    /// Refuses a URL that was given as a local path, which would otherwise silently become a local
+    /// folder.
     pub(crate) fn check(&self) -> Result<(), Error> {
         match self.local().and_then(scheme) {
-            Some(_) => Err(usage(format!("`{self}` is a URL, not a local path; for S3, get the location from `S3::location`"))),
+            Some(_) => Err(usage(format!(
+                "`{self}` is a URL, not a local path; for S3, get the location from `S3::location`"
+            ))),
             None => Ok(()),
         }
     }
@@ -150,16 +162,25 @@ impl Location {
 
     /// Removes a file, if it exists.
     pub(crate) fn remove(&self) -> Result<(), Error> {
-        self.store.remove(std::slice::from_ref(&self.path)).map_err(|error| failed("removing", self, &error))
+        self.store
+            .remove(std::slice::from_ref(&self.path))
+            .map_err(|error| failed("removing", self, &error))
     }
 }
 
-/// Returns whether an object store has refused a request, for example because the object is archived, or has another owner or
-/// encryption key. Invalid credentials say nothing about the object, so they do not count.
+/// Returns whether an object store has refused a request, for example because the object is
+/// archived, or has another owner or encryption key. Invalid credentials say nothing about the
+/// object, so they do not count.
 pub(crate) fn is_refusal(error: &Error) -> bool {
     let has_any = |words: &[&str]| words.iter().any(|word| error.message().contains(word));
-    let of_caller =
-        ["ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId", "SignatureDoesNotMatch", "RequestTime"];
+    let of_caller = [
+        "ExpiredToken",
+        "InvalidToken",
+        "TokenRefreshRequired",
+        "InvalidAccessKeyId",
+        "SignatureDoesNotMatch",
+        "RequestTime",
+    ];
     has_any(&["403 Forbidden", "400 Bad Request"]) && !has_any(&of_caller)
 }
 
@@ -167,7 +188,8 @@ pub(crate) fn is_refusal(error: &Error) -> bool {
 pub(crate) fn scheme(path: &Path) -> Option<String> {
     let text = path.to_string_lossy();
     let (scheme, _) = text.split_once("://")?;
-    (!scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric())).then(|| scheme.to_owned())
+    (!scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric()))
+        .then(|| scheme.to_owned())
 }
 
 impl fmt::Display for Location {

@@ -9,7 +9,8 @@ use crate::format::manifest::Manifest;
 use crate::report::{show_bytes, time_of};
 use crate::store::Location;
 
-/// Describes one complete backup. It prints as one line, such as `full backup of version 7 in /backups/a: 2 rows, 127 B`.
+/// Describes one complete backup. It prints as one line, such as
+/// `full backup of version 7 in /backups/a: 2 rows, 127 B`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// Where the backup is.
@@ -53,8 +54,8 @@ impl Summary {
         }
     }
 
-    /// Returns the time of the state that the backup holds, by the cluster's clock. Returns `None` for a backup that holds only a
-    /// pinned (etcd-compatible) namespace.
+    /// Returns the time of the state that the backup holds, by the cluster's clock. Returns `None`
+    /// for a backup that holds only a pinned (etcd-compatible) namespace.
     pub fn time(&self) -> Option<SystemTime> {
         (self.version > Version::ZERO).then(|| time_of(self.time_ms))
     }

@@ -16,8 +16,8 @@ use crate::format::manifest::Manifest;
 use crate::report::Reporter;
 use crate::store::Location;
 
-/// The steps of a backup that depend on how its location is reserved. They block, and so does dropping a destination, which
-/// removes an unfinished backup.
+/// The steps of a backup that depend on how its location is reserved. They block, and so does
+/// dropping a destination, which removes an unfinished backup.
 pub(crate) trait Destination: Send + Sync {
     /// Starts a new backup, discarding any unfinished one.
     fn begin(&self) -> Result<(), Error>;
@@ -35,8 +35,8 @@ struct Held {
     _until_released: DropGuard,
 }
 
-/// A reserved location. It is released once this value is dropped and all work on it has ended, even if the backup was
-/// cancelled.
+/// A reserved location. It is released once this value is dropped and all work on it has ended,
+/// even if the backup was cancelled.
 pub(crate) struct Target {
     pub dir: Location,
     held: Arc<OffThread<Held>>,
@@ -45,7 +45,11 @@ pub(crate) struct Target {
 
 impl Target {
     /// Reserves a location. Only an unscheduled backup to a local directory uses a file lock.
-    pub(crate) async fn claim(dir: Location, is_scheduled: bool, reporter: Reporter) -> Result<Self, Error> {
+    pub(crate) async fn claim(
+        dir: Location,
+        is_scheduled: bool,
+        reporter: Reporter,
+    ) -> Result<Self, Error> {
         let claiming = blocking(move || {
             let destination: Box<dyn Destination> = if !is_scheduled && dir.local().is_some() {
                 Box::new(Locked::claim(&dir.path)?)
@@ -55,7 +59,10 @@ impl Target {
                 Box::new(Claimed::claim_contested(&dir, &reporter)?)
             };
             let released = CancellationToken::new();
-            let held = Arc::new(off_thread(Held { destination, _until_released: released.clone().drop_guard() }));
+            let held = Arc::new(off_thread(Held {
+                destination,
+                _until_released: released.clone().drop_guard(),
+            }));
             Ok(Self { dir, held, released })
         });
         claiming.await

@@ -1,4 +1,5 @@
-//! Tests backups against an object store in memory, each of whose requests can fail, lose its response or pause.
+//! Tests backups against an object store in memory, each of whose requests can fail, lose its
+//! response or pause.
 #![cfg(all(feature = "rocksdb", feature = "s3"))]
 
 mod bucket;
@@ -43,19 +44,36 @@ async fn node() -> (TempDir, Node) {
 }
 
 /// Writes a backup of one row at the time `ms` as a schedule does, but without a cluster.
-async fn write(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location>) -> Result<(), Error> {
+async fn write(
+    dir: Location,
+    cluster: ClusterId,
+    ms: u64,
+    base: Option<Location>,
+) -> Result<(), Error> {
     write_with(dir, cluster, ms, base, Origin::default()).await
 }
 
-async fn write_with(dir: Location, cluster: ClusterId, ms: u64, base: Option<Location>, origin: Origin) -> Result<(), Error> {
+async fn write_with(
+    dir: Location,
+    cluster: ClusterId,
+    ms: u64,
+    base: Option<Location>,
+    origin: Origin,
+) -> Result<(), Error> {
     let writing = blocking(move || {
         let claimed = Claimed::claim(&dir)?;
         let version = Version::from_ms(ms);
-        let recorded = base.as_ref().map(|base| Stored::open(base)?.as_base_of(&dir)).transpose()?;
+        let recorded =
+            base.as_ref().map(|base| Stored::open(base)?.as_base_of(&dir)).transpose()?;
         claimed.begin()?;
         let mut manifest = Manifest::new(cluster, version, recorded, Vec::new());
         let mut part = PartWriter::create(&dir.join(PARTS), &manifest.header(1))?;
-        part.push(&Entry { key: ms.to_string().into(), value: Some("value".into()), version, ttl_ms: None })?;
+        part.push(&Entry {
+            key: ms.to_string().into(),
+            value: Some("value".into()),
+            version,
+            ttl_ms: None,
+        })?;
         manifest.add_part(part.finish()?);
         manifest.set_origin(origin);
         claimed.check()?;

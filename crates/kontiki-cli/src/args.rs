@@ -1,5 +1,6 @@
-//! Parses the command line in two stages. The module `typed` produces the raw arguments defined in `low`, and the module `high`
-//! validates them. Commands see only validated arguments, so a mistake in any argument is reported before a request is sent.
+//! Parses the command line in two stages. The module `typed` produces the raw arguments defined in
+//! `low`, and the module `high` validates them. Commands see only validated arguments, so a mistake
+//! in any argument is reported before a request is sent.
 
 pub mod access;
 mod backup;

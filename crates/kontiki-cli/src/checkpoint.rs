@@ -1,6 +1,7 @@
-//! The checkpoint from which an interrupted import resumes: a small JSON file, replaced atomically. It records a hash of the
-//! input consumed so far, and the ids of the cluster and namespace. A checkpoint is therefore never used with another input file,
-//! or with a store that lacks the imported rows.
+//! The checkpoint from which an interrupted import resumes: a small JSON file, replaced atomically.
+//! It records a hash of the input consumed so far, and the ids of the cluster and namespace. A
+//! checkpoint is therefore never used with another input file, or with a store that lacks the
+//! imported rows.
 
 use std::path::{Path, PathBuf};
 
@@ -33,16 +34,31 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Returns the checkpoint at the start of the input.
     pub fn start() -> Self {
-        Self { format: FORMAT, offset_bytes: 0, lines: 0, rows: 0, fingerprint: Fingerprint::default().0, target: None }
+        Self {
+            format: FORMAT,
+            offset_bytes: 0,
+            lines: 0,
+            rows: 0,
+            fingerprint: Fingerprint::default().0,
+            target: None,
+        }
     }
 
-    /// Binds the checkpoint to a cluster and namespace. Fails if its rows were written to a different one.
-    pub fn of_import_into(self, cluster: ClusterId, namespace: NamespaceId) -> Result<Self, Failure> {
+    /// Binds the checkpoint to a cluster and namespace. Fails if its rows were written to a
+    /// different one.
+    pub fn of_import_into(
+        self,
+        cluster: ClusterId,
+        namespace: NamespaceId,
+    ) -> Result<Self, Failure> {
         match self.target {
-            Some((was_cluster, was_namespace)) if self.rows > 0 && (was_cluster, was_namespace) != (cluster, namespace) => {
+            Some((was_cluster, was_namespace))
+                if self.rows > 0 && (was_cluster, was_namespace) != (cluster, namespace) =>
+            {
                 Err(Failure::bad_file(format!(
-                    "the checkpoint is from an import into the namespace {was_namespace} of the cluster {was_cluster}, and \
-                     this is {namespace} of {cluster}, which may lack the first rows; add --restart to import from the start"
+                    "the checkpoint is from an import into the namespace {was_namespace} of the \
+                     cluster {was_cluster}, and this is {namespace} of {cluster}, which may lack \
+                     the first rows; add --restart to import from the start"
                 )))
             }
             _ => Ok(Self { format: FORMAT, target: Some((cluster, namespace)), ..self }),
@@ -60,31 +76,43 @@ impl Checkpoint {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => {
-                let failure = Failure::file(format!("reading the checkpoint {}", path.display()), &error);
-                return Err(failure.with_advice("use --restart to import from the start, or --state FILE for another checkpoint"));
+                let failure =
+                    Failure::file(format!("reading the checkpoint {}", path.display()), &error);
+                return Err(failure.with_advice(
+                    "use --restart to import from the start, or --state FILE for another \
+                     checkpoint",
+                ));
             }
         };
         let broken = |why: String| {
             let path = path.display();
             Failure::bad_file(format!(
-                "the checkpoint {path} {why}; delete it to import from the start (puts that are repeated do no harm)"
+                "the checkpoint {path} {why}; delete it to import from the start (puts that are \
+                 repeated do no harm)"
             ))
         };
-        let checkpoint: Self = serde_json::from_slice(&text).map_err(|error| broken(format!("does not parse ({error})")))?;
+        let checkpoint: Self = serde_json::from_slice(&text)
+            .map_err(|error| broken(format!("does not parse ({error})")))?;
         if !(1..=FORMAT).contains(&checkpoint.format) {
-            return Err(broken(format!("has format {}, this program knows {FORMAT}", checkpoint.format)));
+            return Err(broken(format!(
+                "has format {}, this program knows {FORMAT}",
+                checkpoint.format
+            )));
         }
         Ok(Some(checkpoint))
     }
 
-    /// Writes the checkpoint, replacing the previous one. It is not synced, because an older checkpoint after a power
-    /// failure only causes some puts to be repeated.
+    /// Writes the checkpoint, replacing the previous one. It is not synced, because an older
+    /// checkpoint after a power failure only causes some puts to be repeated.
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
-        let fail = |error: std::io::Error| Failure::file(format!("writing the checkpoint {}", path.display()), &error);
+        let fail = |error: std::io::Error| {
+            Failure::file(format!("writing the checkpoint {}", path.display()), &error)
+        };
         let mut beside = path.as_os_str().to_owned();
         beside.push(".new");
         let beside = PathBuf::from(beside);
-        let text = serde_json::to_string(self).map_err(|error| Failure::internal(error.to_string()))?;
+        let text =
+            serde_json::to_string(self).map_err(|error| Failure::internal(error.to_string()))?;
         std::fs::write(&beside, text + "\n").map_err(fail)?;
         std::fs::rename(&beside, path).map_err(fail)
     }
@@ -92,8 +120,11 @@ impl Checkpoint {
     /// Removes the checkpoint once the import is complete.
     pub fn remove(path: &Path) -> Result<(), Failure> {
         match std::fs::remove_file(path) {
-            // Ignore the error if the file does not exist. On a read-only file system, even removing a missing file fails.
-            Err(error) if path.exists() => Err(Failure::file(format!("removing the checkpoint {}", path.display()), &error)),
+            // Ignore the error if the file does not exist. On a read-only file system, even
+            // removing a missing file fails.
+            Err(error) if path.exists() => {
+                Err(Failure::file(format!("removing the checkpoint {}", path.display()), &error))
+            }
             _ => Ok(()),
         }
     }
@@ -131,7 +162,11 @@ mod tests {
         checkpoint.save(&path).expect("saves");
         checkpoint.save(&path).expect("replaces");
         assert_eq!(Checkpoint::load(&path).expect("loads"), Some(checkpoint));
-        assert_eq!(std::fs::read_dir(folder.path()).expect("lists").count(), 1, "nothing is left beside it");
+        assert_eq!(
+            std::fs::read_dir(folder.path()).expect("lists").count(),
+            1,
+            "nothing is left beside it"
+        );
         Checkpoint::remove(&path).expect("removes");
         Checkpoint::remove(&path).expect("is gone already");
         assert_eq!(Checkpoint::load(&path).expect("none"), None);
@@ -143,16 +178,29 @@ mod tests {
         let path = folder.path().join("state");
         let cluster = ClusterId([7; 16]);
         let namespace = NamespaceId(2);
-        std::fs::write(&path, r#"{"format":1,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5}"#).expect("writes");
+        std::fs::write(
+            &path,
+            r#"{"format":1,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5}"#,
+        )
+        .expect("writes");
         let older = Checkpoint::load(&path).expect("loads").expect("is there");
-        older.of_import_into(cluster, namespace).expect("names no target").save(&path).expect("saves");
-        let golden =
-            r#"{"format":2,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5,"target":[[7,7,7,7,7,7,7,7,7,7,7,7,7,7,7,7],2]}"#;
+        older
+            .of_import_into(cluster, namespace)
+            .expect("names no target")
+            .save(&path)
+            .expect("saves");
+        let golden = r#"{"format":2,"offset_bytes":9,"lines":1,"rows":1,"fingerprint":5,"target":[[7,7,7,7,7,7,7,7,7,7,7,7,7,7,7,7],2]}"#;
         assert_eq!(std::fs::read_to_string(&path).expect("reads").trim(), golden);
         let bound = Checkpoint::load(&path).expect("loads").expect("is there");
         assert_eq!(bound.of_import_into(cluster, namespace).expect("its own"), bound);
         for (cluster, namespace) in [(ClusterId([8; 16]), namespace), (cluster, NamespaceId(3))] {
-            assert!(bound.of_import_into(cluster, namespace).expect_err("another one").message.contains("--restart"));
+            assert!(
+                bound
+                    .of_import_into(cluster, namespace)
+                    .expect_err("another one")
+                    .message
+                    .contains("--restart")
+            );
         }
     }
 
@@ -160,9 +208,10 @@ mod tests {
     fn a_damaged_or_newer_checkpoint_says_what_to_do() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("state");
-        for (text, word) in
-            [("{", "does not parse"), (r#"{"format":9,"offset_bytes":0,"lines":0,"rows":0,"fingerprint":0}"#, "format 9")]
-        {
+        for (text, word) in [
+            ("{", "does not parse"),
+            (r#"{"format":9,"offset_bytes":0,"lines":0,"rows":0,"fingerprint":0}"#, "format 9"),
+        ] {
             std::fs::write(&path, text).expect("writes");
             let error = Checkpoint::load(&path).expect_err("refused");
             assert!(error.message.contains(word) && error.message.contains("delete it"), "{error}");

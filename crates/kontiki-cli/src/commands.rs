@@ -59,46 +59,78 @@ use crate::settings::{CredentialSources, Credentials};
 
 /// Runs the requested command.
 pub async fn run(args: HighArgs) -> Result<(), Stop> {
-    let HighArgs { endpoints, credentials, namespace, output, encoding, timeout, explain, task, .. } = args;
+    let HighArgs {
+        endpoints,
+        credentials,
+        namespace,
+        output,
+        encoding,
+        timeout,
+        explain,
+        task,
+        ..
+    } = args;
     let explain = Explain(explain.then_some(output));
     let output = Output { format: output, encoding };
     let asks_for_tls = credentials.needs_tls;
     let credentials = || CredentialSources::of_client(&credentials)?.load();
     let connect = async || connect(&endpoints, timeout, credentials()?).await;
     let namespace = namespace.as_deref();
-    let with_keys = async || Ok::<_, Stop>(connect().await?.namespace(namespace.unwrap_or(DEFAULT_NAME)).await?);
+    let with_keys = async || {
+        Ok::<_, Stop>(connect().await?.namespace(namespace.unwrap_or(DEFAULT_NAME)).await?)
+    };
 
     match task {
         Task::Server(settings) => server::run(*settings).await,
         Task::Local(asked) => local::run(asked, timeout, output).await,
         Task::Secret => cert::secret(output),
         Task::Cert(CertCommand::Ca) => cert::authority(output, credentials()?.secret),
-        Task::Cert(CertCommand::Node { files, host }) => cert::node(output, credentials()?.secret, &files, &host),
+        Task::Cert(CertCommand::Node { files, host }) => {
+            cert::node(output, credentials()?.secret, &files, &host)
+        }
         Task::Cert(CertCommand::User(files)) => {
             let credentials = credentials()?;
-            cert::user(credentials.secret.clone(), &self::connect(&endpoints, timeout, credentials).await?, output, &files).await
+            cert::user(
+                credentials.secret.clone(),
+                &self::connect(&endpoints, timeout, credentials).await?,
+                output,
+                &files,
+            )
+            .await
         }
         Task::User(command) => user::run(&connect().await?, namespace, output, command).await,
         Task::Access(command) => access::run(&connect().await?, output, command).await,
         Task::Namespace(change) => namespace::run(&connect().await?, output, change).await,
-        Task::Etcd(EtcdCommand::Import(asked)) => etcd::import(&connect().await?, namespace, output, asked).await,
+        Task::Etcd(EtcdCommand::Import(asked)) => {
+            etcd::import(&connect().await?, namespace, output, asked).await
+        }
         Task::Completions(shell) => completions(shell),
         Task::ManPages(dir) => man_pages::write(&dir),
-        Task::Get { key, raw, level } => explain.run(keys::get(&with_keys().await?, output, key, raw, level)).await,
+        Task::Get { key, raw, level } => {
+            explain.run(keys::get(&with_keys().await?, output, key, raw, level)).await
+        }
         Task::Put { key, value, expiry, conditions, force } => {
-            explain.run(keys::put(&with_keys().await?, output, key, value, expiry, conditions, force)).await
+            explain
+                .run(keys::put(&with_keys().await?, output, key, value, expiry, conditions, force))
+                .await
         }
         Task::Add { key, increment, conditions, force } => {
-            explain.run(keys::add(&with_keys().await?, output, key, increment, conditions, force)).await
+            explain
+                .run(keys::add(&with_keys().await?, output, key, increment, conditions, force))
+                .await
         }
         Task::Ttl(key) => keys::ttl(&with_keys().await?, output, key).await,
         Task::Touch(key, ttl) => keys::touch(&with_keys().await?, output, key, ttl).await,
         Task::Delete { key, conditions, force } => {
             explain.run(keys::delete(&with_keys().await?, output, key, conditions, force)).await
         }
-        Task::DeleteRange { span, force } => explain.run(keys::delete_range(&with_keys().await?, output, span, force)).await,
+        Task::DeleteRange { span, force } => {
+            explain.run(keys::delete_range(&with_keys().await?, output, span, force)).await
+        }
         Task::Scan(scan) => explain.run(keys::scan(&with_keys().await?, output, scan)).await,
-        Task::Watch { options, keys_only } => watch::run(&with_keys().await?, output, options, keys_only).await,
+        Task::Watch { options, keys_only } => {
+            watch::run(&with_keys().await?, output, options, keys_only).await
+        }
         Task::Lock(name, asked) => match lock::parent() {
             None => lock::relay::run().await,
             Some(relay) => lock::run(&with_keys().await?, output, name, asked, relay).await,
@@ -108,7 +140,8 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::Queue(command) => queue::run(&with_keys().await?, output, command).await,
         Task::Lease(command) => lease::run(&with_keys().await?, output, command).await,
         Task::Import(import) => {
-            // Open the file before connecting, so that a problem with it is reported at once, even if no node responds.
+            // Open the file before connecting, so that a problem with it is reported at once, even
+            // if no node responds.
             let opened = import::open(import, encoding).await?;
             import::run(&with_keys().await?, output, opened).await
         }
@@ -118,46 +151,74 @@ pub async fn run(args: HighArgs) -> Result<(), Stop> {
         Task::CompareBackup(from) => backup::compare(&connect().await?, output, from).await,
         Task::ListBackups(location) => backup::list(output, location).await,
         Task::Restore(asked) => restore::run(output, asked, !credentials()?.is_empty()).await,
-        Task::RestoreInto(asked) => restore::into(&connect().await?, namespace, output, asked).await,
-        Task::RestorePrefix(asked) => restore::prefix(&connect().await?, namespace.unwrap_or(DEFAULT_NAME), output, asked).await,
+        Task::RestoreInto(asked) => {
+            restore::into(&connect().await?, namespace, output, asked).await
+        }
+        Task::RestorePrefix(asked) => {
+            restore::prefix(&connect().await?, namespace.unwrap_or(DEFAULT_NAME), output, asked)
+                .await
+        }
         Task::Recover(asked) => recover::run(output, asked, !credentials()?.is_empty()).await,
         Task::Status => cluster::status(&connect().await?, output).await,
         Task::LocalStatus { has_endpoints } => {
-            let asked = local_status::Asked { endpoints: &endpoints, has_endpoints, asks_for_tls, timeout };
+            let asked =
+                local_status::Asked { endpoints: &endpoints, has_endpoints, asks_for_tls, timeout };
             local_status::run(asked, credentials, output).await
         }
         Task::Doctor => doctor::run(&connect().await?, output).await,
         Task::Slow => slow::list(&connect().await?, output).await,
-        Task::Check { partition, discard_diverged } => check::run(&connect().await?, output, partition, discard_diverged).await,
+        Task::Check { partition, discard_diverged } => {
+            check::run(&connect().await?, output, partition, discard_diverged).await
+        }
         Task::Console(listen) => console::run(with_keys().await?, output, listen).await,
         Task::Partition(task) => partition::run(&with_keys().await?, output, task).await,
         Task::Transactions => txn::list(&connect().await?, output).await,
         Task::Nodes => node::list(&connect().await?, output).await,
-        Task::CanStop { nodes, wait } => node::can_stop(&connect().await?, output, &nodes, wait).await,
-        Task::Decommission { node, wait } => node::decommission(&connect().await?, output, &node, wait).await,
-        Task::RemoveNode { node, force } => node::remove(&connect().await?, output, &node, force).await,
+        Task::CanStop { nodes, wait } => {
+            node::can_stop(&connect().await?, output, &nodes, wait).await
+        }
+        Task::Decommission { node, wait } => {
+            node::decommission(&connect().await?, output, &node, wait).await
+        }
+        Task::RemoveNode { node, force } => {
+            node::remove(&connect().await?, output, &node, force).await
+        }
         Task::Readmit(node) => node::readmit(&connect().await?, output, &node).await,
         Task::Replicas(change) => replicas::run(&connect().await?, namespace, output, change).await,
-        Task::TransferLeader { partition, node } => cluster::transfer_leader(&connect().await?, output, partition, &node).await,
+        Task::TransferLeader { partition, node } => {
+            cluster::transfer_leader(&connect().await?, output, partition, &node).await
+        }
     }
 }
 
-async fn connect(endpoints: &[String], timeout: Duration, credentials: Credentials) -> Result<Client, Stop> {
+async fn connect(
+    endpoints: &[String],
+    timeout: Duration,
+    credentials: Credentials,
+) -> Result<Client, Stop> {
     let Credentials { secret, token, certificates, node_names } = credentials;
-    let options = ClientOptions { timeout, secret, token, certificates, node_names, ..ClientOptions::default() };
+    let options = ClientOptions {
+        timeout,
+        secret,
+        token,
+        certificates,
+        node_names,
+        ..ClientOptions::default()
+    };
     let connected = Client::connect_with(endpoints.iter().cloned(), options).await;
     connected.map_err(|error| match error.kind() {
         ErrorKind::Unavailable if error.message().contains("it is being created") => {
             let message = format!(
-                "a node answers at {}, but its cluster is still being created: start the other nodes of its --members; its /readyz \
-                 says what it waits for",
+                "a node answers at {}, but its cluster is still being created: start the other \
+                 nodes of its --members; its /readyz says what it waits for",
                 endpoints.join(" or ")
             );
             Failure { message, ..Failure::from(error) }.into()
         }
         ErrorKind::Unavailable => {
             let message = format!(
-                "no node answers at {}: is one running there? --endpoints names other addresses ({error})",
+                "no node answers at {}: is one running there? --endpoints names other addresses \
+                 ({error})",
                 endpoints.join(", ")
             );
             Failure { message, ..Failure::from(error) }.into()

@@ -22,7 +22,8 @@ pub enum Exit {
     Ambiguous = 4,
     /// An operation on a file or the data directory failed, or an address is in use.
     Storage = 5,
-    /// The caller is not authenticated or lacks a permission, or the client trusts none of the nodes.
+    /// The caller is not authenticated or lacks a permission, or the client trusts none of the
+    /// nodes.
     Denied = 6,
     /// The namespace has reached its storage quota, or the disks are full.
     Quota = 7,
@@ -34,7 +35,8 @@ pub enum Exit {
     CannotRun = 126,
     /// The command given to `lock` was not found. Shells use the same code.
     NoCommand = 127,
-    /// Stopped by a signal. This is the code for SIGINT, and [`Failure::code`] returns the codes for other signals.
+    /// Stopped by a signal. This is the code for SIGINT, and [`Failure::code`] returns the codes
+    /// for other signals.
     Interrupted = 130,
 }
 
@@ -108,7 +110,11 @@ impl Failure {
 
     /// Formats the failure as one line of JSON.
     pub fn to_json(&self) -> String {
-        let error = serde_json::json!({ "kind": self.kind, "message": self.message, "exit_code": self.code() });
+        let error = serde_json::json!({
+            "kind": self.kind,
+            "message": self.message,
+            "exit_code": self.code(),
+        });
         serde_json::json!({ "error": error }).to_string()
     }
 }
@@ -123,7 +129,9 @@ impl fmt::Display for Failure {
 pub fn exit_of(kind: ErrorKind) -> Exit {
     match kind {
         ErrorKind::ConditionFailed => Exit::NotFound,
-        ErrorKind::Invalid | ErrorKind::Version | ErrorKind::HistoryChanged | ErrorKind::Config => Exit::Usage,
+        ErrorKind::Invalid | ErrorKind::Version | ErrorKind::HistoryChanged | ErrorKind::Config => {
+            Exit::Usage
+        }
         ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Stopped => Exit::Unavailable,
         // Once a session has expired, it is no longer known whether the request was applied.
         ErrorKind::Ambiguous | ErrorKind::Session => Exit::Ambiguous,
@@ -132,7 +140,8 @@ pub fn exit_of(kind: ErrorKind) -> Exit {
         ErrorKind::NoNamespace => Exit::Usage,
         ErrorKind::QuotaExceeded => Exit::Quota,
         ErrorKind::LeaseEnded => Exit::Lost,
-        // `ErrorKind` may gain variants. An unknown kind is reported unchanged, with the exit code of a bug.
+        // `ErrorKind` may gain variants. An unknown kind is reported unchanged, with the exit code
+        // of a bug.
         _ => Exit::Internal,
     }
 }
@@ -140,15 +149,22 @@ pub fn exit_of(kind: ErrorKind) -> Exit {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match Cause::of(&error) {
-            Some(Cause::Io) => return Self { exit: Exit::Storage, kind: "io", message: error.to_string() },
+            Some(Cause::Io) => {
+                return Self { exit: Exit::Storage, kind: "io", message: error.to_string() };
+            }
             Some(Cause::Contents) => return Self::bad_file(error.message()),
             Some(Cause::Usage) => return Self::usage(error.message()),
             Some(Cause::Cancelled) => return Self::interrupted(error.message()),
             _ => {}
         }
         let exit = match error.kind() {
-            // The settings are valid but cannot be applied on this machine, because the address is in use.
-            ErrorKind::Config if error.source().is_some_and(|source| source.is::<std::io::Error>()) => Exit::Storage,
+            // The settings are valid but cannot be applied on this machine, because the address is
+            // in use.
+            ErrorKind::Config
+                if error.source().is_some_and(|source| source.is::<std::io::Error>()) =>
+            {
+                Exit::Storage
+            }
             kind => exit_of(kind),
         };
         Self { exit, kind: error.kind().name(), message: error.to_string() }
@@ -187,14 +203,20 @@ mod tests {
     #[test]
     fn a_taken_address_is_no_mistake_in_the_settings() {
         let taken = std::io::Error::from(std::io::ErrorKind::AddrInUse);
-        assert_eq!(Failure::from(Error::with_source(ErrorKind::Config, "taken", taken)).exit, Exit::Storage);
+        assert_eq!(
+            Failure::from(Error::with_source(ErrorKind::Config, "taken", taken)).exit,
+            Exit::Storage
+        );
         assert_eq!(Failure::from(Error::new(ErrorKind::Config, "wrong")).exit, Exit::Usage);
     }
 
     #[test]
     fn a_failure_in_json_says_kind_message_and_code() {
         let failure = Failure::from(Error::new(ErrorKind::Unavailable, "no node answers"));
-        assert_eq!(failure.to_json(), r#"{"error":{"exit_code":3,"kind":"unavailable","message":"no node answers"}}"#);
+        assert_eq!(
+            failure.to_json(),
+            r#"{"error":{"exit_code":3,"kind":"unavailable","message":"no node answers"}}"#
+        );
         assert_eq!(failure.with_advice("wait").message, "no node answers; wait");
     }
 }

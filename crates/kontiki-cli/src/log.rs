@@ -1,5 +1,5 @@
-//! Writes to standard error: the filtered log, as text or JSON, and notes to the user. A line that cannot be written is
-//! dropped, and the command continues. A server can also export traces.
+//! Writes to standard error: the filtered log, as text or JSON, and notes to the user. A line that
+//! cannot be written is dropped, and the command continues. A server can also export traces.
 //!
 //! ```text
 //!   events, and all other spans ── log filter ──> queue ──> standard error
@@ -34,10 +34,16 @@ static QUEUE: OnceLock<Queue> = OnceLock::new();
 /// How long the program waits at exit for the queue to drain.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With `never_blocks`, lines go
-/// through a queue, so that a stalled reader of standard error cannot block a server or a lock holder. Also starts the export
-/// of traces, if the settings of a `server` name a collector.
-pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option<&ServerSettings>) -> Result<(), Failure> {
+/// Starts logging. The filter is a level, or targets with levels: `info,kontiki_raft=debug`. With
+/// `never_blocks`, lines go through a queue, so that a stalled reader of standard error cannot
+/// block a server or a lock holder. Also starts the export of traces, if the settings of a `server`
+/// name a collector.
+pub fn start(
+    filter: &str,
+    format: LogFormat,
+    never_blocks: bool,
+    server: Option<&ServerSettings>,
+) -> Result<(), Failure> {
     let filter = parse(filter)?;
     let (traces, untraced) = match server.map_or(Ok(None), otlp::start) {
         Ok(traces) => (traces, None),
@@ -49,7 +55,8 @@ pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option
         Some(queue) => BoxMakeWriter::new(move || queue.clone()),
         None => BoxMakeWriter::new(io::stderr),
     };
-    let started = subscriber(lines(format, writer, io::stderr().is_terminal()), filter, traces).try_init();
+    let started =
+        subscriber(lines(format, writer, io::stderr().is_terminal()), filter, traces).try_init();
     started.map_err(|error| Failure::internal(format!("logging could not be started: {error}")))?;
 
     if let Some(why) = untraced {
@@ -58,19 +65,25 @@ pub fn start(filter: &str, format: LogFormat, never_blocks: bool, server: Option
     Ok(())
 }
 
-/// Parses a log filter. The filter always excludes the spans used for tracing, which would otherwise appear as the context of log
-/// lines.
+/// Parses a log filter. The filter always excludes the spans used for tracing, which would
+/// otherwise appear as the context of log lines.
 fn parse(filter: &str) -> Result<EnvFilter, Failure> {
-    EnvFilter::builder().parse(format!("{},{TRACE_TARGET}=off", quiet_openraft(directives(filter)))).map_err(|error| {
-        Failure::usage(format!("the log filter `{filter}` does not parse ({error}); give a level (error, warn, info, debug, trace) or info,kontiki_raft=debug"))
-    })
+    EnvFilter::builder()
+        .parse(format!("{},{TRACE_TARGET}=off", quiet_openraft(directives(filter))))
+        .map_err(|error| {
+            Failure::usage(format!(
+                "the log filter `{filter}` does not parse ({error}); give a level (error, warn, \
+                 info, debug, trace) or info,kontiki_raft=debug"
+            ))
+        })
 }
 
 /// The layer that writes log lines.
 type Lines = Box<dyn Layer<Registry> + Send + Sync>;
 
 fn lines(format: LogFormat, writer: BoxMakeWriter, has_colours: bool) -> Lines {
-    // By default, `tracing_subscriber` would report write errors on standard error too, and panic if that fails.
+    // By default, `tracing_subscriber` would report write errors on standard error too, and panic
+    // if that fails.
     let layer = tracing_subscriber::fmt::layer().log_internal_errors(false).with_writer(writer);
     match format {
         LogFormat::Text => layer.with_ansi(has_colours).boxed(),
@@ -78,7 +91,8 @@ fn lines(format: LogFormat, writer: BoxMakeWriter, has_colours: bool) -> Lines {
     }
 }
 
-/// Combines the log with the export of traces. The two layers have separate filters, so that neither affects the other.
+/// Combines the log with the export of traces. The two layers have separate filters, so that
+/// neither affects the other.
 fn subscriber(lines: Lines, filter: EnvFilter, traces: Option<Traces>) -> Dispatch {
     let registry = tracing_subscriber::registry();
     match traces {
@@ -87,27 +101,33 @@ fn subscriber(lines: Lines, filter: EnvFilter, traces: Option<Traces>) -> Dispat
     }
 }
 
-/// Translates log level names that other programs use into those of `tracing`. The foreign names would otherwise be parsed as
-/// target names, and nothing would be logged.
+/// Translates log level names that other programs use into those of `tracing`. The foreign names
+/// would otherwise be parsed as target names, and nothing would be logged.
 fn directives(filter: &str) -> String {
     let each =
-        bare(filter).split(',').map(str::trim).filter(|directive| !directive.is_empty()).map(|directive| match directive {
-            "warning" => "warn",
-            "err" | "fatal" | "panic" | "critical" => "error",
-            "none" => "off",
-            known => known,
-        });
+        bare(filter).split(',').map(str::trim).filter(|directive| !directive.is_empty()).map(
+            |directive| match directive {
+                "warning" => "warn",
+                "err" | "fatal" | "panic" | "critical" => "error",
+                "none" => "off",
+                known => known,
+            },
+        );
     each.collect::<Vec<_>>().join(",")
 }
 
-/// Keeps the levels `info` and `warn` from enabling openraft's messages, unless the filter names openraft. That library reports
-/// every vote and every unanswered message of each group.
+/// Keeps the levels `info` and `warn` from enabling openraft's messages, unless the filter names
+/// openraft. That library reports every vote and every unanswered message of each group.
 fn quiet_openraft(directives: String) -> String {
-    let general_level = directives.rsplit(',').find_map(|directive| directive.parse::<LevelFilter>().ok());
-    let names_openraft = directives.split(',').any(|directive| directive.split('=').next() == Some("openraft"));
+    let general_level =
+        directives.rsplit(',').find_map(|directive| directive.parse::<LevelFilter>().ok());
+    let names_openraft =
+        directives.split(',').any(|directive| directive.split('=').next() == Some("openraft"));
 
     match general_level {
-        Some(LevelFilter::INFO | LevelFilter::WARN) if !names_openraft => directives + ",openraft=error",
+        Some(LevelFilter::INFO | LevelFilter::WARN) if !names_openraft => {
+            directives + ",openraft=error"
+        }
         _ => directives,
     }
 }

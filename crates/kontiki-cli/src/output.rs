@@ -1,5 +1,5 @@
-//! Prints results on standard output: tables for people, JSON for programs. A closed pipe (`kontiki scan | head`) ends the
-//! program quietly.
+//! Prints results on standard output: tables for people, JSON for programs. A closed pipe
+//! (`kontiki scan | head`) ends the program quietly.
 
 mod listing;
 
@@ -21,8 +21,8 @@ use crate::failure::Failure;
 use crate::log::say;
 use crate::text::inert;
 
-/// The maximum width of a value in a table, in characters. Longer values are truncated and shown with their size. JSON is
-/// never truncated.
+/// The maximum width of a value in a table, in characters. Longer values are truncated and shown
+/// with their size. JSON is never truncated.
 const CELL_CHARS_MAX: usize = 120;
 
 /// Where and how results are printed.
@@ -85,20 +85,23 @@ pub fn bytes(bytes: &[u8]) -> Result<(), Stop> {
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| Stop::of_stdout(&error))
 }
 
-/// Waits until the reader of standard output has gone away, if that is a pipe or socket. `tail -f` does the same. The next write
-/// would detect it too, but there may never be another write.
+/// Waits until the reader of standard output has gone away, if that is a pipe or socket. `tail -f`
+/// does the same. The next write would detect it too, but there may never be another write.
 pub async fn reader_gone() {
     let wait = || {
         let stdout = io::stdout();
-        let kind = fstat(stdout.as_fd()).map(|stat| SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT);
+        let kind = fstat(stdout.as_fd())
+            .map(|stat| SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT);
         if kind != Ok(SFlag::S_IFIFO) && kind != Ok(SFlag::S_IFSOCK) {
             return false;
         }
-        // `poll` always reports errors and hangups, but on macOS only if some event is requested. So request `POLLRDBAND`, which
-        // never occurs on a pipe.
+        // `poll` always reports errors and hangups, but on macOS only if some event is requested.
+        // So request `POLLRDBAND`, which never occurs on a pipe.
         let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::POLLRDBAND)];
         while poll(&mut polled, PollTimeout::NONE) == Err(Errno::EINTR) {}
-        polled[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
+        polled[0]
+            .revents()
+            .is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
     };
     if !tokio::task::spawn_blocking(wait).await.unwrap_or(false) {
         std::future::pending::<()>().await;
@@ -112,8 +115,8 @@ pub fn table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>
     if let Some(header) = header {
         table.set_header(header);
     }
-    // Escape each cell now, so that the columns are as wide as what is printed, and no cell can pass
-    // for a further row or column.
+    // Escape each cell now, so that the columns are as wide as what is printed, and no cell can
+    // pass for a further row or column.
     let escaped = |cell: &String| inert(cell).replace('\n', r"\x0a").replace('\t', r"\x09");
     table.add_rows(rows.into_iter().map(|row| row.iter().map(escaped).collect::<Vec<_>>()));
     let lines: Vec<_> = table.lines().map(|line| line.trim_end().to_owned()).collect();
@@ -131,31 +134,41 @@ pub fn at_least(count: u64, is_partial: bool) -> String {
     if is_partial { format!("{count}+") } else { count.to_string() }
 }
 
-/// Formats a version as a JSON string, as proto3's JSON mapping does, because a version exceeds the 53-bit integer precision of
-/// many JSON readers.
+/// Formats a version as a JSON string, as proto3's JSON mapping does, because a version exceeds the
+/// 53-bit integer precision of many JSON readers.
 pub fn version(version: Version) -> Value {
     Value::String(version.to_string())
 }
 
 impl Output {
     /// Prints either the human-readable or the JSON form, depending on the output format.
-    pub fn print(self, human: impl FnOnce() -> String, json: impl FnOnce() -> Value) -> Result<(), Stop> {
+    pub fn print(
+        self,
+        human: impl FnOnce() -> String,
+        json: impl FnOnce() -> Value,
+    ) -> Result<(), Stop> {
         match self.format {
             OutputFormat::Table => line(&human()),
             OutputFormat::Json => line(&json().to_string()),
         }
     }
 
-    /// Prints the confirmation of a completed change. The change has been applied even if writing to standard output fails, so
-    /// human-readable text then goes to standard error instead. A failed write is an error only with JSON output.
-    pub fn confirm(self, human: impl Fn() -> String, json: impl FnOnce() -> Value) -> Result<(), Stop> {
+    /// Prints the confirmation of a completed change. The change has been applied even if writing
+    /// to standard output fails, so human-readable text then goes to standard error instead. A
+    /// failed write is an error only with JSON output.
+    pub fn confirm(
+        self,
+        human: impl Fn() -> String,
+        json: impl FnOnce() -> Value,
+    ) -> Result<(), Stop> {
         match (self.print(&human, json), self.format) {
             (Err(Stop::Failed(failure)), OutputFormat::Table) => {
                 say(&format!("{}\nkontiki: {failure}", human()));
                 Ok(())
             }
             (Err(Stop::Failed(failure)), OutputFormat::Json) => {
-                Err(Failure { message: format!("it is done, but {}", failure.message), ..failure }.into())
+                Err(Failure { message: format!("it is done, but {}", failure.message), ..failure }
+                    .into())
             }
             (told, _) => told,
         }
@@ -200,7 +213,10 @@ mod tests {
 
     #[test]
     fn a_table_has_no_frame_and_no_trailing_spaces() {
-        let text = table(Some(&["KEY", "VALUE"]), [vec!["a".to_owned(), "1".to_owned()], vec!["long".to_owned(), String::new()]]);
+        let text = table(
+            Some(&["KEY", "VALUE"]),
+            [vec!["a".to_owned(), "1".to_owned()], vec!["long".to_owned(), String::new()]],
+        );
         assert_eq!(text, "KEY   VALUE\na     1\nlong");
     }
 
@@ -213,10 +229,16 @@ mod tests {
     fn long_values_are_cut_in_tables_and_whole_in_json() {
         let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
         let value = "å".repeat(CELL_CHARS_MAX + 1);
-        assert_eq!(output.cell(value.as_bytes()), format!("{}... ({} bytes)", "å".repeat(CELL_CHARS_MAX), value.len()));
+        assert_eq!(
+            output.cell(value.as_bytes()),
+            format!("{}... ({} bytes)", "å".repeat(CELL_CHARS_MAX), value.len())
+        );
         assert_eq!(output.cell(b"short"), "short");
         let row = Row { key: "k".into(), value: value.clone().into(), version: Version(7) };
-        assert_eq!(output.row(&row, true), serde_json::json!({ "key": "k", "value": value, "version": "7" }));
+        assert_eq!(
+            output.row(&row, true),
+            serde_json::json!({ "key": "k", "value": value, "version": "7" })
+        );
         assert_eq!(output.row(&row, false), serde_json::json!({ "key": "k", "version": "7" }));
     }
 }

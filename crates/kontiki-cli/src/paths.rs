@@ -1,5 +1,6 @@
-//! Parses paths, which may not have been expanded by a shell. `~` means the home directory even in a settings file or after
-//! `--data=`. A URL is rejected, because `s3://bucket` would otherwise silently become a local folder.
+//! Parses paths, which may not have been expanded by a shell. `~` means the home directory even in
+//! a settings file or after `--data=`. A URL is rejected, because `s3://bucket` would otherwise
+//! silently become a local folder.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -23,7 +24,8 @@ pub fn argument(typed: &OsStr) -> Result<PathBuf, String> {
     from_folder(typed, Path::new(""))
 }
 
-/// Resolves the path in a setting relative to `folder`. Surrounding quotes that no shell has removed are stripped.
+/// Resolves the path in a setting relative to `folder`. Surrounding quotes that no shell has
+/// removed are stripped.
 pub fn setting(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
     match typed.to_str().and_then(unquoted) {
         Some(inner) if !folder.join(typed).exists() => from_folder(OsStr::new(inner), folder),
@@ -44,27 +46,36 @@ fn from_folder(typed: &OsStr, folder: &Path) -> Result<PathBuf, String> {
 /// Refuses `scheme://place` and `host:/path`.
 fn refuse_remote(typed: &OsStr) -> Result<(), String> {
     let typed = typed.to_string_lossy();
-    let Some(prefix) = typed.split_once('/').map(|(first, _)| first).filter(|first| first.ends_with(':')) else { return Ok(()) };
+    let Some(prefix) =
+        typed.split_once('/').map(|(first, _)| first).filter(|first| first.ends_with(':'))
+    else {
+        return Ok(());
+    };
     // The message shows only the prefix, because the rest of a URL may contain a password.
     Err(format!(
-        "`{prefix}/...` is a URL or a path on another host, and only local paths are supported; give a local or mounted path, \
-         and copy from or to there (for a local folder with this name, write `./{prefix}/...`)"
+        "`{prefix}/...` is a URL or a path on another host, and only local paths are supported; \
+         give a local or mounted path, and copy from or to there (for a local folder with this \
+         name, write `./{prefix}/...`)"
     ))
 }
 
-/// Refuses `s3:bucket` and `user@host:path`, as rclone and scp write them. Any other colon is part of a local name.
+/// Refuses `s3:bucket` and `user@host:path`, as rclone and scp write them. Any other colon is part
+/// of a local name.
 fn refuse_named_remote(typed: &str) -> Result<(), String> {
-    const USUAL_REMOTES: [&str; 12] = ["", "az", "azure", "b2", "gcs", "gdrive", "gs", "minio", "r2", "remote", "s3", "sftp"];
+    const USUAL_REMOTES: [&str; 12] =
+        ["", "az", "azure", "b2", "gcs", "gdrive", "gs", "minio", "r2", "remote", "s3", "sftp"];
     let first = typed.split_once('/').map_or(typed, |(first, _)| first);
     let Some((remote, rest)) = first.split_once(':') else { return Ok(()) };
-    // Do not mistake a name that ends in a time of day, such as `backup@12:30`, for `user@host:path`.
+    // Do not mistake a name that ends in a time of day, such as `backup@12:30`, for
+    // `user@host:path`.
     let is_login = remote.contains('@') && !rest.starts_with(|first: char| first.is_ascii_digit());
     if !is_login && !USUAL_REMOTES.contains(&remote) {
         return Ok(());
     }
     Err(format!(
-        "`{remote}:...` looks like a path on a remote, and only local paths are supported; give a local or mounted path, and \
-         copy from or to there (for a local name, write `./{remote}:...`)"
+        "`{remote}:...` looks like a path on a remote, and only local paths are supported; give a \
+         local or mounted path, and copy from or to there (for a local name, write \
+         `./{remote}:...`)"
     ))
 }
 
@@ -73,21 +84,24 @@ fn below_home(typed: &Path, folder: &Path, home: Option<&Path>) -> Result<PathBu
     let as_typed = folder.join(typed);
     match (typed.strip_prefix("~"), home) {
         (Ok(below), Some(home)) if !as_typed.exists() => Ok(home.join(below)),
-        (Ok(_), None) if !as_typed.exists() => {
-            Err(format!("`{}` begins with the home directory, and HOME is not set; write the path out", typed.display()))
-        }
+        (Ok(_), None) if !as_typed.exists() => Err(format!(
+            "`{}` begins with the home directory, and HOME is not set; write the path out",
+            typed.display()
+        )),
         _ => Ok(as_typed),
     }
 }
 
-/// Reads a file of settings, certificates or state. It stops one byte past the limit, because the path may be that of a device or of
-/// a huge file.
+/// Reads a file of settings, certificates or state. It stops one byte past the limit, because the
+/// path may be that of a device or of a huge file.
 pub fn read_small(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
     let mut bytes = Vec::new();
     if File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
-        let why = format!("it is larger than the limit of {BYTES_MAX} bytes; check that the path is right");
+        let why = format!(
+            "it is larger than the limit of {BYTES_MAX} bytes; check that the path is right"
+        );
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
     }
     Ok(bytes)
@@ -101,7 +115,9 @@ mod tests {
     fn a_tilde_is_the_home_directory_unless_something_has_that_name() {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::create_dir_all(folder.path().join("~/old")).expect("made");
-        let below = |typed: &str, home: Option<&str>| below_home(Path::new(typed), folder.path(), home.map(Path::new));
+        let below = |typed: &str, home: Option<&str>| {
+            below_home(Path::new(typed), folder.path(), home.map(Path::new))
+        };
         assert_eq!(below("~/new", Some("/home/a")), Ok("/home/a/new".into()));
         assert_eq!(
             below("~/old", Some("/home/a")),
@@ -117,11 +133,19 @@ mod tests {
     #[test]
     fn a_url_is_no_path() {
         let read = |typed: &str| setting(OsStr::new(typed), Path::new("/etc"));
-        for url in ["s3://bucket/monday", "S3:/bucket", "\"gs://bucket\"", "file:///backups", "s3:https://a/b", "me@nas:/backups"]
-        {
+        for url in [
+            "s3://bucket/monday",
+            "S3:/bucket",
+            "\"gs://bucket\"",
+            "file:///backups",
+            "s3:https://a/b",
+            "me@nas:/backups",
+        ] {
             assert!(read(url).expect_err(url).contains("only local paths"), "{url}");
         }
-        for path in ["./s3:/bucket", "/s3://bucket", "2026-01-05T02:00:00/full", "backups/02:00", "a:"] {
+        for path in
+            ["./s3:/bucket", "/s3://bucket", "2026-01-05T02:00:00/full", "backups/02:00", "a:"]
+        {
             assert_eq!(read(path), Ok(Path::new("/etc").join(path)));
         }
     }
@@ -131,10 +155,24 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         std::fs::create_dir_all(folder.path().join("s3:bucket/old")).expect("made");
         let read = |typed: &str| setting(OsStr::new(typed), folder.path());
-        for remote in ["s3:bucket/x", "s3:backups", "s3:", "s3:2026-backups/x", ":s3:bucket", "me@nas:backups/02:00"] {
+        for remote in [
+            "s3:bucket/x",
+            "s3:backups",
+            "s3:",
+            "s3:2026-backups/x",
+            ":s3:bucket",
+            "me@nas:backups/02:00",
+        ] {
             assert!(read(remote).expect_err(remote).contains("only local paths"), "{remote}");
         }
-        for path in ["backup-12:30", "backup@12:30", "10.0.0.1:7601/data", "backup:monday", "./s3:bucket/x", "s3:bucket/old"] {
+        for path in [
+            "backup-12:30",
+            "backup@12:30",
+            "10.0.0.1:7601/data",
+            "backup:monday",
+            "./s3:bucket/x",
+            "s3:bucket/old",
+        ] {
             assert_eq!(read(path), Ok(folder.path().join(path)));
         }
     }
@@ -144,6 +182,10 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         assert_eq!(setting(OsStr::new("\"data\""), folder.path()), Ok(folder.path().join("data")));
         std::fs::create_dir(folder.path().join("'data'")).expect("made");
-        assert_eq!(setting(OsStr::new("'data'"), folder.path()), Ok(folder.path().join("'data'")), "it is there");
+        assert_eq!(
+            setting(OsStr::new("'data'"), folder.path()),
+            Ok(folder.path().join("'data'")),
+            "it is there"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! The settings of `server`. Flags override the environment, which overrides the settings file, which overrides the
-//! defaults. Only this module reads a settings file. clap has already merged the environment with the flags.
+//! The settings of `server`. Flags override the environment, which overrides the settings file,
+//! which overrides the defaults. Only this module reads a settings file. clap has already merged
+//! the environment with the flags.
 //!
 //! ```text
 //!   flags, variables ─┐
@@ -51,10 +52,12 @@ use crate::values::{amounts, node};
 const DEAD_AFTER: Duration = Duration::from_secs(600);
 /// The default time for which old versions remain readable.
 const RETENTION: Duration = Duration::from_millis(limits::RETENTION_MS);
-/// The accepted heartbeat intervals. Two fixed timeouts rule out a longer interval. First, a node's copy of the access rules
-/// counts as current for 5 s, but always appears at least ten heartbeats old. Second, the etcd front end reports "no leader"
-/// after 2.5 s, while an idle follower can appear up to six heartbeats stale.
-const HEARTBEATS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_millis(300);
+/// The accepted heartbeat intervals. Two fixed timeouts rule out a longer interval. First, a node's
+/// copy of the access rules counts as current for 5 s, but always appears at least ten heartbeats
+/// old. Second, the etcd front end reports "no leader" after 2.5 s, while an idle follower can
+/// appear up to six heartbeats stale.
+const HEARTBEATS: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_millis(300);
 /// The minimum of the setting `rules_max_age`, in heartbeat intervals.
 const RULES_AGE_HEARTBEATS_MIN: u64 = 50;
 
@@ -73,7 +76,8 @@ pub struct ServerSettings {
     pub advertise: Option<String>,
     /// The address to serve HTTP on, if any.
     pub http: Option<String>,
-    /// Additional host names under which the web console is served. Each is stored with a port, which is ignored.
+    /// Additional host names under which the web console is served. Each is stored with a port,
+    /// which is ignored.
     pub console_hosts: Vec<String>,
     /// The settings of the etcd-compatible API.
     pub etcd: EtcdOptions,
@@ -109,7 +113,8 @@ pub struct ServerSettings {
     pub cache_size: Option<usize>,
     /// The number of the engine's background threads. `None` derives it from the number of cores.
     pub background_jobs: Option<u32>,
-    /// The highest cluster level (feature version) that the node agrees to. `None` means the newest.
+    /// The highest cluster level (feature version) that the node agrees to. `None` means the
+    /// newest.
     pub level_max: Option<Level>,
     /// The initial partitioning of a new cluster, if given.
     pub partitioning: Option<InitialPartitioning>,
@@ -123,7 +128,8 @@ pub struct ServerSettings {
     pub http_open: bool,
     /// The maximum age of the node's copy of the access rules.
     pub rules_max_age: Option<Duration>,
-    /// How long the node may take to leave its cluster after SIGTERM. With `None`, it stays a member.
+    /// How long the node may take to leave its cluster after SIGTERM. With `None`, it stays a
+    /// member.
     pub leave_timeout: Option<Duration>,
     /// The settings for slow calls and traces.
     pub diagnostics: Diagnostics,
@@ -164,37 +170,65 @@ impl InitialPartitioning {
             SettingList::Joined(line) => unquoted(line.trim()).unwrap_or(line).split(',').collect(),
             SettingList::Single(keys) => keys.iter().map(String::as_str).collect(),
         };
-        let typed = typed.into_iter().map(|key| if encoding == Encoding::Text { key } else { key.trim() });
+        let typed =
+            typed.into_iter().map(|key| if encoding == Encoding::Text { key } else { key.trim() });
         let typed: Vec<&str> = typed.filter(|key| !key.is_empty()).collect();
         let trimmed: Vec<&str> = typed.iter().map(|key| key.trim()).collect();
         if !typed.is_sorted() && trimmed.is_sorted() {
             return Err(Failure::usage(format!(
-                "the boundaries must be in ascending order, and a leading space is part of a key; give {}",
+                "the boundaries must be in ascending order, and a leading space is part of a key; \
+                 give {}",
                 trimmed.join(",")
             )));
         }
-        Ok(Self::At(typed.iter().map(|key| encoding.decode_key("boundary", key)).collect::<Result<_, _>>()?))
+        Ok(Self::At(
+            typed
+                .iter()
+                .map(|key| encoding.decode_key("boundary", key))
+                .collect::<Result<_, _>>()?,
+        ))
     }
 }
 
 impl ServerSettings {
-    /// Merges the flags with the settings file and the defaults. The node itself checks that the values are consistent.
+    /// Merges the flags with the settings file and the defaults. The node itself checks that the
+    /// values are consistent.
     pub fn load(args: ServerArgs, encoding: Encoding) -> Result<Self, Failure> {
         let config = args.config.as_ref().filter(|config| !config.is_empty());
-        let config = config.map(|config| paths::setting(config, Path::new(""))).transpose().map_err(Failure::config)?;
-        let file = config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
+        let config = config
+            .map(|config| paths::setting(config, Path::new("")))
+            .transpose()
+            .map_err(Failure::config)?;
+        let file =
+            config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
         let container = args.container.clone();
-        Ok(container.complete(Self::merge(args, container.with_defaults(file), &config.unwrap_or_default(), encoding)?))
+        Ok(container.complete(Self::merge(
+            args,
+            container.with_defaults(file),
+            &config.unwrap_or_default(),
+            encoding,
+        )?))
     }
 
-    /// Returns the address at which others reach this node, as far as it can be derived from the settings.
+    /// Returns the address at which others reach this node, as far as it can be derived from the
+    /// settings.
     pub fn address(&self) -> &str {
-        let goes_by_id = self.has_node_id || addresses::on_loopback(self.listen.trim_start_matches("https://")).is_some();
-        let as_member = self.members.iter().find(|(id, _)| goes_by_id && *id == self.node_id).map(|(_, address)| address);
+        let goes_by_id = self.has_node_id
+            || addresses::on_loopback(self.listen.trim_start_matches("https://")).is_some();
+        let as_member = self
+            .members
+            .iter()
+            .find(|(id, _)| goes_by_id && *id == self.node_id)
+            .map(|(_, address)| address);
         self.advertise.as_ref().or(as_member).unwrap_or(&self.listen).trim_start_matches("https://")
     }
 
-    fn merge(args: ServerArgs, file: SettingsFile, path: &Path, encoding: Encoding) -> Result<Self, Failure> {
+    fn merge(
+        args: ServerArgs,
+        file: SettingsFile,
+        path: &Path,
+        encoding: Encoding,
+    ) -> Result<Self, Failure> {
         let from = Sources { from_environment: &args.from_environment, file: path };
         let credentials = CredentialSources::of_server(&args, &file, path)?;
         let etcd_credentials = CredentialSources::of_etcd(&args, &file, path)?;
@@ -202,7 +236,10 @@ impl ServerSettings {
         let diagnostics = Diagnostics::merge(&args, &file, &from)?;
         let backups = Backups::merge(&args, &file, &from)?;
         let data = path_setting(args.data, file.data, path)?.ok_or_else(|| {
-            Failure::config("no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in the settings file")
+            Failure::config(
+                "no data directory is given: use --data DIR, KONTIKI_DATA, or data = \"DIR\" in \
+                 the settings file",
+            )
         })?;
 
         let node_id = from.one("node_id", args.node_id, file.node_id);
@@ -213,17 +250,22 @@ impl ServerSettings {
             && join.source > Source::File
         {
             return Err(Failure::config(format!(
-                "{node_id} is given with {join}: a node that joins is given its number; leave it out"
+                "{node_id} is given with {join}: a node that joins is given its number; leave it \
+                 out"
             )));
         }
 
         let partitions = from.one("partitions", args.partitions, file.partitions);
-        let (partitions, boundaries) = one_of(partitions, from.several("boundaries", args.boundaries, file.boundaries))?;
+        let (partitions, boundaries) =
+            one_of(partitions, from.several("boundaries", args.boundaries, file.boundaries))?;
         let partitioning = match (partitions, boundaries) {
             (_, Some(boundaries)) => Some(
-                InitialPartitioning::at(&boundaries.lines, encoding).map_err(|failure| boundaries.refused(&failure.message))?,
+                InitialPartitioning::at(&boundaries.lines, encoding)
+                    .map_err(|failure| boundaries.refused(&failure.message))?,
             ),
-            (Some(partitions), None) => Some(InitialPartitioning::Even(partitions.parse(amounts::count)?)),
+            (Some(partitions), None) => {
+                Some(InitialPartitioning::Even(partitions.parse(amounts::count)?))
+            }
             (None, None) => None,
         };
 
@@ -243,8 +285,11 @@ impl ServerSettings {
         let cluster_name = from.one("cluster_name", args.cluster_name, file.cluster_name);
         let log_format = from.one("log_format", None, file.log_format);
 
-        let word = |typed: &str| LogFormat::from_str(bare(typed), true).map_err(|_| "give text or json".to_owned());
-        let raft = read(from.one("heartbeat", args.heartbeat, file.heartbeat), raft_timers)?.unwrap_or_default();
+        let word = |typed: &str| {
+            LogFormat::from_str(bare(typed), true).map_err(|_| "give text or json".to_owned())
+        };
+        let raft = read(from.one("heartbeat", args.heartbeat, file.heartbeat), raft_timers)?
+            .unwrap_or_default();
         let rules_max_age = from.one("rules_max_age", args.rules_max_age, file.rules_max_age);
         let rules_max_age = read(rules_max_age, |typed| rules_age(typed, &raft))?;
         Ok(Self {
@@ -254,22 +299,49 @@ impl ServerSettings {
             node_id: read(node_id, node)?.unwrap_or(NodeId(1)),
             advertise: read(advertise, |typed| addresses::called(typed, port))?,
             listen: with_scheme(listen, is_tls_only),
-            http: read(http, |typed| addresses::listened(typed, None))?.map(|http| with_scheme(http, is_http_tls_only)),
-            console_hosts: read(from.several("console_hosts", args.console_hosts, file.console_hosts), addresses::list)?
-                .map_or_else(Vec::new, |Addresses(hosts)| hosts),
+            http: read(http, |typed| addresses::listened(typed, None))?
+                .map(|http| with_scheme(http, is_http_tls_only)),
+            console_hosts: read(
+                from.several("console_hosts", args.console_hosts, file.console_hosts),
+                addresses::list,
+            )?
+            .map_or_else(Vec::new, |Addresses(hosts)| hosts),
             etcd,
             etcd_credentials,
-            is_list_plain: members.as_ref().is_some_and(|members| addresses::is_plain_list(&members.line())),
-            members: read(members, addresses::members)?.map_or_else(Vec::new, |Members(members)| members),
+            is_list_plain: members
+                .as_ref()
+                .is_some_and(|members| addresses::is_plain_list(&members.line())),
+            members: read(members, addresses::members)?
+                .map_or_else(Vec::new, |Members(members)| members),
             join: read(join, addresses::list)?.map_or_else(Vec::new, |Addresses(join)| join),
             replicas: read(from.one("replicas", args.replicas, file.replicas), amounts::count)?,
-            dead_after: read(from.one("dead_after", args.dead_after, file.dead_after), amounts::duration)?.unwrap_or(DEAD_AFTER),
+            dead_after: read(
+                from.one("dead_after", args.dead_after, file.dead_after),
+                amounts::duration,
+            )?
+            .unwrap_or(DEAD_AFTER),
             raft,
-            retention: read(from.one("retention", args.retention, file.retention), amounts::period)?.unwrap_or(RETENTION),
-            snapshot_rate: read(from.one("snapshot_rate", args.snapshot_rate, file.snapshot_rate), amounts::rate)?,
-            disk_reserve: read(from.one("disk_reserve", args.disk_reserve, file.disk_reserve), amounts::bytes)?,
-            memory: from.one("memory", args.memory, file.memory).as_ref().map(budget).transpose()?,
-            cache_size: read(from.one("cache_size", args.cache_size, file.cache_size), |typed| at_least(1 << 20, typed))?,
+            retention: read(
+                from.one("retention", args.retention, file.retention),
+                amounts::period,
+            )?
+            .unwrap_or(RETENTION),
+            snapshot_rate: read(
+                from.one("snapshot_rate", args.snapshot_rate, file.snapshot_rate),
+                amounts::rate,
+            )?,
+            disk_reserve: read(
+                from.one("disk_reserve", args.disk_reserve, file.disk_reserve),
+                amounts::bytes,
+            )?,
+            memory: from
+                .one("memory", args.memory, file.memory)
+                .as_ref()
+                .map(budget)
+                .transpose()?,
+            cache_size: read(from.one("cache_size", args.cache_size, file.cache_size), |typed| {
+                at_least(1 << 20, typed)
+            })?,
             background_jobs: read(
                 from.one("background_jobs", args.background_jobs, file.background_jobs),
                 amounts::within::<2, 64>,
@@ -277,12 +349,24 @@ impl ServerSettings {
             level_max: read(from.one("level_max", args.level_max, file.level_max), level)?,
             partitioning,
             credentials,
-            insecure: read(from.one("insecure", args.insecure, file.insecure), amounts::switch)?.unwrap_or(false),
-            http_open: read(from.one("http_open", args.http_open, file.http_open), amounts::switch)?.unwrap_or(false),
+            insecure: read(from.one("insecure", args.insecure, file.insecure), amounts::switch)?
+                .unwrap_or(false),
+            http_open: read(
+                from.one("http_open", args.http_open, file.http_open),
+                amounts::switch,
+            )?
+            .unwrap_or(false),
             rules_max_age,
-            leave_timeout: read(from.one("leave_timeout", args.leave_timeout, file.leave_timeout), amounts::duration)?,
+            leave_timeout: read(
+                from.one("leave_timeout", args.leave_timeout, file.leave_timeout),
+                amounts::duration,
+            )?,
             diagnostics,
-            doubts: [&zone, &leader_zone, &cluster_name].into_iter().flatten().filter_map(quoted).collect(),
+            doubts: [&zone, &leader_zone, &cluster_name]
+                .into_iter()
+                .flatten()
+                .filter_map(quoted)
+                .collect(),
             problems: Vec::new(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
             leader_zone: leader_zone.map_or_else(String::new, |zone| zone.line()),
@@ -294,39 +378,58 @@ impl ServerSettings {
     }
 }
 
-fn etcd_options(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<EtcdOptions, Failure> {
-    let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
+fn etcd_options(
+    args: &ServerArgs,
+    file: &SettingsFile,
+    from: &Sources<'_>,
+) -> Result<EtcdOptions, Failure> {
+    let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
+        from.one(name, typed.clone(), in_file.clone())
+    };
     let mut etcd = etcd::limits(etcd::ports(args, file, from)?, args, file, from)?;
     let word = |typed: &str| Ok(bare(typed).to_owned());
-    etcd.namespace = read(one("etcd_namespace", &args.etcd_namespace, &file.etcd_namespace), word)?.unwrap_or(etcd.namespace);
-    etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?.unwrap_or(etcd.version);
-    let progress_every = one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
+    etcd.namespace = read(one("etcd_namespace", &args.etcd_namespace, &file.etcd_namespace), word)?
+        .unwrap_or(etcd.namespace);
+    etcd.version = read(one("etcd_version", &args.etcd_version, &file.etcd_version), word)?
+        .unwrap_or(etcd.version);
+    let progress_every =
+        one("etcd_progress_every", &args.etcd_progress_every, &file.etcd_progress_every);
     etcd.progress_every = read(progress_every, amounts::duration)?.unwrap_or(etcd.progress_every);
     // etcd takes a bare number as hours.
-    let compact_after = one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after);
+    let compact_after =
+        one("etcd_compact_after", &args.etcd_compact_after, &file.etcd_compact_after);
     etcd.compact_after = read(compact_after, amounts::duration_with_unit)?;
     let token_ttl = one("etcd_token_ttl", &args.etcd_token_ttl, &file.etcd_token_ttl);
     etcd.token_ttl = read(token_ttl, amounts::duration)?.unwrap_or(etcd.token_ttl);
     let any_password = one("etcd_any_password", &args.etcd_any_password, &file.etcd_any_password);
     etcd.any_password = read(any_password, amounts::switch)?.unwrap_or(false);
-    let any_certificate = one("etcd_any_certificate", &args.etcd_any_certificate, &file.etcd_any_certificate);
+    let any_certificate =
+        one("etcd_any_certificate", &args.etcd_any_certificate, &file.etcd_any_certificate);
     etcd.any_certificate = read(any_certificate, amounts::switch)?.unwrap_or(false);
     if read(one("etcd_open", &args.etcd_open, &file.etcd_open), amounts::switch)? == Some(true) {
         etcd = etcd.open();
     }
-    let by_name = one("etcd_client_cert_auth", &args.etcd_client_cert_auth, &file.etcd_client_cert_auth);
+    let by_name =
+        one("etcd_client_cert_auth", &args.etcd_client_cert_auth, &file.etcd_client_cert_auth);
     Ok(if read(by_name, amounts::switch)? == Some(true) { etcd.client_cert_auth() } else { etcd })
 }
 
 fn budget(given: &Given) -> Result<Budget, Failure> {
-    Ok(Budget { bytes: given.parse(|typed| at_least(limits::MEMORY_BYTES_MIN, typed))?, source: format!("set by {given}") })
+    Ok(Budget {
+        bytes: given.parse(|typed| at_least(limits::MEMORY_BYTES_MIN, typed))?,
+        source: format!("set by {given}"),
+    })
 }
 
 /// Parses a heartbeat interval, and scales all default Raft timers in proportion to it.
 fn raft_timers(typed: &str) -> Result<RaftOptions, String> {
     let heartbeat = amounts::duration(typed)?;
     if !HEARTBEATS.contains(&heartbeat) {
-        return Err(format!("give a time from {:?} to {:?}, with its unit", HEARTBEATS.start(), HEARTBEATS.end()));
+        return Err(format!(
+            "give a time from {:?} to {:?}, with its unit",
+            HEARTBEATS.start(),
+            HEARTBEATS.end()
+        ));
     }
     let heartbeat_ms = heartbeat.as_millis() as u64;
     let default = RaftOptions::default();
@@ -339,15 +442,16 @@ fn raft_timers(typed: &str) -> Result<RaftOptions, String> {
     })
 }
 
-/// Parses `rules_max_age`, which must be longer than a Raft election. With the default Raft timers, the node checks that minimum
-/// itself.
+/// Parses `rules_max_age`, which must be longer than a Raft election. With the default Raft timers,
+/// the node checks that minimum itself.
 fn rules_age(typed: &str, raft: &RaftOptions) -> Result<Duration, String> {
     let age = amounts::duration(typed)?;
     let heartbeat_ms = raft.heartbeat_ms;
     let least = Duration::from_millis(RULES_AGE_HEARTBEATS_MIN * heartbeat_ms);
     if age < least && *raft != RaftOptions::default() {
         return Err(format!(
-            "with a heartbeat of {heartbeat_ms} ms, give at least {least:?}: an election must not lock users out"
+            "with a heartbeat of {heartbeat_ms} ms, give at least {least:?}: an election must not \
+             lock users out"
         ));
     }
     Ok(age)
@@ -356,7 +460,11 @@ fn rules_age(typed: &str, raft: &RaftOptions) -> Result<Duration, String> {
 /// Parses a size of at least `least` bytes.
 fn at_least(least: usize, typed: &str) -> Result<usize, String> {
     let bytes = usize::try_from(amounts::bytes(typed)?).unwrap_or(usize::MAX);
-    if bytes < least { Err(format!("that is too little; give at least {}MiB", least >> 20)) } else { Ok(bytes) }
+    if bytes < least {
+        Err(format!("that is too little; give at least {}MiB", least >> 20))
+    } else {
+        Ok(bytes)
+    }
 }
 
 fn is_https(given: &Option<Given>) -> bool {
@@ -370,30 +478,50 @@ fn with_scheme(address: String, is_tls_only: bool) -> String {
 
 /// Parses a cluster level that this program supports.
 pub fn level(typed: &str) -> Result<Level, String> {
-    let level = amounts::count(typed).ok().map(Level).filter(|level| (Level::OLDEST..=Level::NEWEST).contains(level));
+    let level = amounts::count(typed)
+        .ok()
+        .map(Level)
+        .filter(|level| (Level::OLDEST..=Level::NEWEST).contains(level));
     level.ok_or_else(|| {
-        format!("give a level from {} to {}; `kontiki status` shows the present one", Level::OLDEST, Level::NEWEST)
+        format!(
+            "give a level from {} to {}; `kontiki status` shows the present one",
+            Level::OLDEST,
+            Level::NEWEST
+        )
     })
 }
 
-fn read<T>(given: Option<Given>, parser: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {
+fn read<T>(
+    given: Option<Given>,
+    parser: impl Fn(&str) -> Result<T, String>,
+) -> Result<Option<T>, Failure> {
     given.map(|given| given.parse(parser)).transpose()
 }
 
-/// Returns a warning if a name is enclosed in quotes. The quotes are not stripped, because they may have been part of the name
-/// since the cluster was created.
+/// Returns a warning if a name is enclosed in quotes. The quotes are not stripped, because they may
+/// have been part of the name since the cluster was created.
 fn quoted(name: &Given) -> Option<String> {
     unquoted(name.line().trim())?;
     Some(format!("{name} is {}, and the quotes are a part of the name", name.line()))
 }
 
 /// Returns the path from a flag or variable, or otherwise from the settings file at `path`.
-fn path_setting(typed: Option<OsString>, file: Option<SettingValue>, path: &Path) -> Result<Option<PathBuf>, Failure> {
+fn path_setting(
+    typed: Option<OsString>,
+    file: Option<SettingValue>,
+    path: &Path,
+) -> Result<Option<PathBuf>, Failure> {
     let typed = typed.filter(|typed| !typed.is_empty()).map(|typed| (typed, Path::new("")));
     // A path in the settings file is relative to that file, not to the working directory.
     let folder = path.parent().unwrap_or(Path::new(""));
-    let in_file = || file.filter(|SettingValue(line)| !line.is_empty()).map(|SettingValue(line)| (OsString::from(line), folder));
-    typed.or_else(in_file).map(|(given, folder)| paths::setting(&given, folder).map_err(Failure::config)).transpose()
+    let in_file = || {
+        file.filter(|SettingValue(line)| !line.is_empty())
+            .map(|SettingValue(line)| (OsString::from(line), folder))
+    };
+    typed
+        .or_else(in_file)
+        .map(|(given, folder)| paths::setting(&given, folder).map_err(Failure::config))
+        .transpose()
 }
 
 #[cfg(test)]

@@ -1,35 +1,41 @@
 //! Handles the signals by which users and supervisors control a command.
 //!
-//! A command that has something to clean up catches SIGINT, SIGTERM and SIGHUP, and then ends with the same signal, so that Ctrl-C
-//! also stops a shell's loop. A server exits with 0 after the first two, and outlives SIGHUP. `lock` forwards them to its command.
+//! A command that has something to clean up catches SIGINT, SIGTERM and SIGHUP, and then ends with
+//! the same signal, so that Ctrl-C also stops a shell's loop. A server exits with 0 after the first
+//! two, and outlives SIGHUP. `lock` forwards them to its command.
 //!
-//! No signal handler is installed. Every thread blocks the signals, and one thread receives them and passes them to the current
-//! listeners. A signal without a listener has its default effect. The process therefore keeps the signal dispositions that it
-//! started with. A signal can still terminate it, and under `nohup`, SIGHUP stays ignored in the command that `lock` runs.
+//! No signal handler is installed. Every thread blocks the signals, and one thread receives them
+//! and passes them to the current listeners. A signal without a listener has its default effect.
+//! The process therefore keeps the signal dispositions that it started with. A signal can still
+//! terminate it, and under `nohup`, SIGHUP stays ignored in the command that `lock` runs.
 
 use std::io;
 use std::mem::ManuallyDrop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM};
+use nix::sys::signal::Signal::{
+    SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGVTALRM,
+};
 use nix::sys::signal::{SigSet, Signal, raise};
 use tokio::sync::mpsc;
 
 /// All signals that a command can listen for.
-pub const HANDLED: [Signal; 8] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM];
-/// The signal with which `lock` tells its supervisor about Ctrl-C or Ctrl-\. The supervisor treats it as a SIGINT from the
-/// terminal.
+pub const HANDLED: [Signal; 8] =
+    [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM];
+/// The signal with which `lock` tells its supervisor about Ctrl-C or Ctrl-\. The supervisor treats
+/// it as a SIGINT from the terminal.
 pub const RELAYED_INTERRUPT: Signal = SIGVTALRM;
-/// The signals that stop a command. After cleaning up, the process re-raises the signal, because a shell aborts a running loop
-/// only if the command died from the signal.
+/// The signals that stop a command. After cleaning up, the process re-raises the signal, because a
+/// shell aborts a running loop only if the command died from the signal.
 pub const STOPPING: [Signal; 3] = [SIGHUP, SIGINT, SIGTERM];
-/// Repeats of a stopping signal within this time count as one, because the `timeout` command signals first its child and then the
-/// whole process group.
+/// Repeats of a stopping signal within this time count as one, because the `timeout` command
+/// signals first its child and then the whole process group.
 const REPEATED_WITHIN: Duration = Duration::from_millis(100);
 /// How long [`Signals::listen_with_deadline`] lets a command clean up.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
-/// The maximum number of signals queued for one listener. Further signals are dropped, just as the kernel merges pending signals.
+/// The maximum number of signals queued for one listener. Further signals are dropped, just as the
+/// kernel merges pending signals.
 const QUEUED_MAX: usize = 64;
 
 static STATE: Mutex<State> = Mutex::new(State { listeners: Vec::new(), last: None });
@@ -50,11 +56,13 @@ struct Listener {
 pub struct Received {
     /// The signal.
     pub signal: Signal,
-    /// Whether it is Ctrl-C or Ctrl-\, which the terminal has sent to the whole foreground process group.
+    /// Whether it is Ctrl-C or Ctrl-\, which the terminal has sent to the whole foreground process
+    /// group.
     pub is_typed: bool,
 }
 
-/// A signal listener. While it exists, the signals that it listens for do not terminate the process.
+/// A signal listener. While it exists, the signals that it listens for do not terminate the
+/// process.
 pub struct Signals(mpsc::Receiver<Received>);
 
 impl Signals {
@@ -63,8 +71,8 @@ impl Signals {
         Self::register(wanted, false)
     }
 
-    /// Listens for all of [`HANDLED`] until the process exits. A signal that arrives late therefore cannot replace the exit
-    /// status.
+    /// Listens for all of [`HANDLED`] until the process exits. A signal that arrives late therefore
+    /// cannot replace the exit status.
     pub fn listen_until_exit() -> ManuallyDrop<Self> {
         ManuallyDrop::new(Self::listen_for(&HANDLED))
     }
@@ -74,8 +82,8 @@ impl Signals {
         Self::register(&STOPPING, false)
     }
 
-    /// Listens for [`STOPPING`] in a command that may block while writing its output. If the process is still running
-    /// [`CLEANUP_TIME`] after a signal, that signal terminates it.
+    /// Listens for [`STOPPING`] in a command that may block while writing its output. If the
+    /// process is still running [`CLEANUP_TIME`] after a signal, that signal terminates it.
     pub fn listen_with_deadline() -> Self {
         Self::register(&STOPPING, true)
     }
@@ -113,14 +121,16 @@ pub fn exit_code(signal: Signal) -> u8 {
     128 + signal as u8
 }
 
-/// Raises a signal with its default effect. Returns only if the signal is ignored, as every signal is for PID 1 of a container.
+/// Raises a signal with its default effect. Returns only if the signal is ignored, as every signal
+/// is for PID 1 of a container.
 pub fn raise_default(signal: Signal) {
     let only = SigSet::from(signal);
     let _ = only.thread_unblock().and_then(|()| raise(signal));
     let _ = only.thread_block();
 }
 
-/// Starts receiving signals. It must be called before any other thread is started, because threads inherit the signal mask.
+/// Starts receiving signals. It must be called before any other thread is started, because threads
+/// inherit the signal mask.
 pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
     let handled = SigSet::from_iter(HANDLED);
     handled.thread_block()?;
@@ -138,10 +148,12 @@ pub fn start(is_lock_supervisor: bool) -> io::Result<()> {
                 None => continue,
             };
 
-            // A script starts its background commands with SIGINT ignored, to protect them from Ctrl-C. An explicit `kill -INT`
-            // must still work, so only a SIGINT from the terminal is ignored.
+            // A script starts its background commands with SIGINT ignored, to protect them from
+            // Ctrl-C. An explicit `kill -INT` must still work, so only a SIGINT from the terminal
+            // is ignored.
             let is_ignored = ignored.contains(signal) && (signal != SIGINT || is_typed);
-            let is_repeated = previous.is_some_and(|(last, at)| last == signal && at.elapsed() < REPEATED_WITHIN);
+            let is_repeated =
+                previous.is_some_and(|(last, at)| last == signal && at.elapsed() < REPEATED_WITHIN);
             if !is_ignored && !is_repeated {
                 previous = STOPPING.contains(&signal).then(|| (signal, Instant::now()));
                 deliver(received);
@@ -175,19 +187,24 @@ fn deliver(received: Received) {
     }
 }
 
-/// Ends the process without running static destructors. RocksDB's destructors abort the process if another thread still uses a
-/// database, and wait for threads that may be blocked on a hung disk. Skipping them is safe, because every acknowledged write is
-/// in the Raft log.
+/// Ends the process without running static destructors. RocksDB's destructors abort the process if
+/// another thread still uses a database, and wait for threads that may be blocked on a hung disk.
+/// Skipping them is safe, because every acknowledged write is in the Raft log.
 pub fn exit(code: u8) -> ! {
     signal_hook::low_level::exit(code.into())
 }
 
-/// Returns the signals that were ignored when the process started. They must be filtered out on Linux, which queues an ignored
-/// signal while it is blocked. Other systems discard such a signal.
+/// Returns the signals that were ignored when the process started. They must be filtered out on
+/// Linux, which queues an ignored signal while it is blocked. Other systems discard such a signal.
 fn ignored() -> SigSet {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    HANDLED.into_iter().filter(|signal| mask.is_some_and(|mask| mask & (1 << (*signal as u32 - 1)) != 0)).collect()
+    let mask = status
+        .lines()
+        .find_map(|line| u128::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    HANDLED
+        .into_iter()
+        .filter(|signal| mask.is_some_and(|mask| mask & (1 << (*signal as u32 - 1)) != 0))
+        .collect()
 }
 
 #[cfg(target_os = "linux")]
@@ -217,12 +234,15 @@ impl Source {
         Ok(Self(*signals))
     }
 
-    /// On this system the sender of a signal is unknown. The terminal is assumed to be the sender if this process is in the
-    /// foreground process group.
+    /// On this system the sender of a signal is unknown. The terminal is assumed to be the sender
+    /// if this process is in the foreground process group.
     fn next(&self) -> Option<Received> {
         use nix::unistd::{getpgrp, tcgetpgrp};
         let signal = self.0.wait().ok()?;
-        let is_foreground = || std::fs::File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()));
+        let is_foreground = || {
+            std::fs::File::open("/dev/tty")
+                .is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
+        };
         Some(Received { signal, is_typed: matches!(signal, SIGINT | SIGQUIT) && is_foreground() })
     }
 }

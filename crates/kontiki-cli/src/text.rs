@@ -1,5 +1,5 @@
-//! Normalises text from variables, settings files and other systems: quotes and spaces around it, byte-order marks,
-//! UTF-16.
+//! Normalises text from variables, settings files and other systems: quotes and spaces around it,
+//! byte-order marks, UTF-16.
 
 use std::borrow::Cow;
 use std::io::{self, Read};
@@ -9,16 +9,19 @@ use encoding_rs::{DecoderResult, UTF_8};
 /// The size of the read buffer for files and pipes.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// Strips surrounding whitespace and one pair of quotes from a setting. The quotes are still present if no shell has processed
-/// the value, as in the lists of Compose files.
+/// Strips surrounding whitespace and one pair of quotes from a setting. The quotes are still
+/// present if no shell has processed the value, as in the lists of Compose files.
 pub fn bare(text: &str) -> &str {
     let text = text.trim();
     unquoted(text).map_or(text, str::trim)
 }
 
-/// Returns the text inside a pair of quotes that encloses the whole string, or `None` if there is no such pair.
+/// Returns the text inside a pair of quotes that encloses the whole string, or `None` if there is
+/// no such pair.
 pub fn unquoted(text: &str) -> Option<&str> {
-    let between = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(quote));
+    let between = |quote: char| {
+        text.strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(quote))
+    };
     between('"').or_else(|| between('\''))
 }
 
@@ -37,12 +40,14 @@ pub fn read(mut from: impl Read, mut take: impl FnMut(String) -> io::Result<()>)
 
         let capacity = decoder.max_utf8_buffer_length_without_replacement(length);
         let mut piece = String::with_capacity(capacity.expect("invariant: the buffer is small"));
-        let (result, _) = decoder.decode_to_string_without_replacement(&buffer[..length], &mut piece, is_last);
+        let (result, _) =
+            decoder.decode_to_string_without_replacement(&buffer[..length], &mut piece, is_last);
         line += piece.bytes().filter(|byte| *byte == b'\n').count();
         take(piece)?;
 
         if result != DecoderResult::InputEmpty {
-            let why = format!("line {line} is not {} text; save it as UTF-8", decoder.encoding().name());
+            let why =
+                format!("line {line} is not {} text; save it as UTF-8", decoder.encoding().name());
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         if is_last {
@@ -62,8 +67,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     Ok(text)
 }
 
-/// Escapes the characters with which a text could control a terminal, and keeps line breaks and tabs. JSON keeps its meaning, because
-/// only the characters that it cannot contain become `\xNN`.
+/// Escapes the characters with which a text could control a terminal, and keeps line breaks and
+/// tabs. JSON keeps its meaning, because only the characters that it cannot contain become `\xNN`.
 pub fn inert(text: &str) -> Cow<'_, str> {
     let reorders = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_active = |c: char| (c.is_control() && c != '\n' && c != '\t') || reorders(c);
@@ -85,7 +90,11 @@ pub fn inert(text: &str) -> Cow<'_, str> {
 /// Quotes a word for the shell if necessary.
 pub fn for_shell(word: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-+:,@%=".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
 }
 
 #[cfg(test)]
@@ -112,23 +121,35 @@ mod tests {
     #[test]
     fn text_is_read_in_every_form_that_editors_save() {
         let text = "data = \"å 😀\"\r\nx = 1";
-        let utf16 = |bytes: fn(u16) -> [u8; 2], text: &str| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        let utf16 = |bytes: fn(u16) -> [u8; 2], text: &str| {
+            text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>()
+        };
         let marked = format!("\u{feff}{text}");
-        for bytes in
-            [text.into(), marked.clone().into_bytes(), utf16(u16::to_le_bytes, &marked), utf16(u16::to_be_bytes, &marked)]
-        {
+        for bytes in [
+            text.into(),
+            marked.clone().into_bytes(),
+            utf16(u16::to_le_bytes, &marked),
+            utf16(u16::to_be_bytes, &marked),
+        ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
-        assert!(decode(b"a = 1\nb = \"\xe5\"").expect_err("Latin-1").contains("line 2 is not UTF-8"));
+        assert!(
+            decode(b"a = 1\nb = \"\xe5\"").expect_err("Latin-1").contains("line 2 is not UTF-8")
+        );
     }
 
     #[test]
     fn broken_utf16_is_named_and_a_real_replacement_character_is_kept() {
         let saved = |unit: u16| [0xfeff, 0x0a, unit, 0x61].map(u16::to_le_bytes).concat();
         assert_eq!(decode(&saved(0xfffd)).as_deref(), Ok("\n\u{fffd}a"));
-        for broken in [saved(0xd800), saved(0xdc00), saved(0xd800)[..6].to_vec(), saved(0x61)[..7].to_vec()] {
-            assert_eq!(decode(&broken).expect_err("broken"), "line 2 is not UTF-16LE text; save it as UTF-8");
+        for broken in
+            [saved(0xd800), saved(0xdc00), saved(0xd800)[..6].to_vec(), saved(0x61)[..7].to_vec()]
+        {
+            assert_eq!(
+                decode(&broken).expect_err("broken"),
+                "line 2 is not UTF-16LE text; save it as UTF-8"
+            );
         }
     }
 
@@ -142,9 +163,12 @@ mod tests {
 
     #[test]
     fn a_shell_gets_the_same_word_back() {
-        for (word, typed) in
-            [("/var/lib/kontiki", "/var/lib/kontiki"), ("my data", "'my data'"), ("it's", r"'it'\''s'"), ("", "''")]
-        {
+        for (word, typed) in [
+            ("/var/lib/kontiki", "/var/lib/kontiki"),
+            ("my data", "'my data'"),
+            ("it's", r"'it'\''s'"),
+            ("", "''"),
+        ] {
             assert_eq!(for_shell(word), typed);
         }
     }

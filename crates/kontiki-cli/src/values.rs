@@ -1,4 +1,5 @@
-//! Parses small values such as ids, read levels and read tokens. The submodules parse amounts and addresses.
+//! Parses small values such as ids, read levels and read tokens. The submodules parse amounts and
+//! addresses.
 
 pub mod addresses;
 pub mod amounts;
@@ -13,7 +14,8 @@ use kontiki::{ClusterId, NodeId, PartitionId, ReadLevel, Token, Version};
 
 use crate::text::bare;
 
-/// A clap parser for one of a fixed set of words. It ignores case, and surrounding whitespace and quotes.
+/// A clap parser for one of a fixed set of words. It ignores case, and surrounding whitespace and
+/// quotes.
 #[derive(Clone)]
 pub struct OneOf<E: ValueEnum + Clone + Send + Sync + 'static>(EnumValueParser<E>);
 
@@ -27,7 +29,12 @@ impl<E: ValueEnum + Clone + Send + Sync + 'static> OneOf<E> {
 impl<E: ValueEnum + Clone + Send + Sync + 'static> TypedValueParser for OneOf<E> {
     type Value = E;
 
-    fn parse_ref(&self, command: &clap::Command, arg: Option<&clap::Arg>, value: &OsStr) -> Result<Self::Value, clap::Error> {
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<Self::Value, clap::Error> {
         let word = value.to_str().map(|value| bare(value).to_lowercase());
         self.0.parse_ref(command, arg, word.as_ref().map_or(value, OsStr::new))
     }
@@ -39,14 +46,17 @@ impl<E: ValueEnum + Clone + Send + Sync + 'static> TypedValueParser for OneOf<E>
 
 /// A partition: `p3` or `3`.
 pub fn partition(typed: &str) -> Result<PartitionId, String> {
-    id(typed, "p")
-        .map(PartitionId)
-        .ok_or_else(|| "a partition is a number from 1, such as 3 or p3; `kontiki partitions` lists them".to_owned())
+    id(typed, "p").map(PartitionId).ok_or_else(|| {
+        "a partition is a number from 1, such as 3 or p3; `kontiki partitions` lists them"
+            .to_owned()
+    })
 }
 
 /// A node: `n2` or `2`.
 pub fn node(typed: &str) -> Result<NodeId, String> {
-    id(typed, "n").map(NodeId).ok_or_else(|| "a node is a number from 1, such as 2 or n2; `kontiki nodes` lists them".to_owned())
+    id(typed, "n").map(NodeId).ok_or_else(|| {
+        "a node is a number from 1, such as 2 or n2; `kontiki nodes` lists them".to_owned()
+    })
 }
 
 /// How the user has named a node.
@@ -58,12 +68,14 @@ pub enum NodeName {
     Address(String),
 }
 
-/// Parses a node's name: `n2`, `2`, or an address. A host without a dot needs a port, because it could be a mistyped id.
+/// Parses a node's name: `n2`, `2`, or an address. A host without a dot needs a port, because it
+/// could be a mistyped id.
 pub fn node_name(typed: &str) -> Result<NodeName, String> {
     if typed.contains([':', '.']) {
         return addresses::called(typed, Some(addresses::PORT)).map(NodeName::Address);
     }
-    let advice = "a node is a number from 1, such as 2 or n2, or an address, such as db2:7601; `kontiki nodes` lists them";
+    let advice = "a node is a number from 1, such as 2 or n2, or an address, such as db2:7601; \
+                  `kontiki nodes` lists them";
     id(typed, "n").map(|id| NodeName::Id(NodeId(id))).ok_or_else(|| advice.to_owned())
 }
 
@@ -75,24 +87,34 @@ fn id(typed: &str, prefix: &str) -> Option<u64> {
 /// A read level: `linearizable`, `stale:MS` (or `stale:2s`), `at-least:TOKEN`, `snapshot:VERSION`.
 pub fn level(typed: &str) -> Result<ReadLevel, String> {
     let typed = bare(typed);
-    let (name, argument) = typed.split_once(':').map_or((typed, ""), |(name, argument)| (name.trim_end(), argument.trim_start()));
+    let (name, argument) = typed
+        .split_once(':')
+        .map_or((typed, ""), |(name, argument)| (name.trim_end(), argument.trim_start()));
     match name.to_lowercase().as_str() {
         "linearizable" if argument.is_empty() => Ok(ReadLevel::Linearizable),
         "stale" | "bounded-stale" => {
-            let ms = argument.parse().ok().or_else(|| amounts::duration(argument).ok()?.as_millis().try_into().ok());
-            let age_ms_max = ms.ok_or("give the maximum staleness, such as stale:500 (milliseconds) or stale:2s")?;
+            let ms = argument
+                .parse()
+                .ok()
+                .or_else(|| amounts::duration(argument).ok()?.as_millis().try_into().ok());
+            let age_ms_max = ms.ok_or(
+                "give the maximum staleness, such as stale:500 (milliseconds) or stale:2s",
+            )?;
             Ok(ReadLevel::BoundedStale { age_ms_max })
         }
         "at-least" => token(argument).map(ReadLevel::AtLeast),
         "snapshot" => match argument.parse() {
             Ok(version) => Ok(ReadLevel::Snapshot(Version(version))),
-            Err(_) => Err("give a version from an earlier reply, such as snapshot:115000000000000000".to_owned()),
+            Err(_) => Err("give a version from an earlier reply, such as \
+                           snapshot:115000000000000000"
+                .to_owned()),
         },
         _ => Err("give linearizable, stale:MS, at-least:TOKEN or snapshot:VERSION".to_owned()),
     }
 }
 
-/// Parses a read token: a comma-separated list of `PARTITION@VERSION`, optionally preceded by `CLUSTER/`.
+/// Parses a read token: a comma-separated list of `PARTITION@VERSION`, optionally preceded by
+/// `CLUSTER/`.
 pub fn token(typed: &str) -> Result<Token, String> {
     let mut token = Token::default();
     let seen = match typed.split_once('/') {
@@ -100,16 +122,22 @@ pub fn token(typed: &str) -> Result<Token, String> {
         Some((cluster, seen)) => {
             let id = ClusterId::parse(cluster);
             token.cluster = Some(id.ok_or_else(|| {
-                format!("`{cluster}` before the / is not a cluster id (a UUID); `status --output json` shows it")
+                format!(
+                    "`{cluster}` before the / is not a cluster id (a UUID); `status --output json` \
+                     shows it"
+                )
             })?);
             seen
         }
     };
     for part in seen.trim_end_matches(',').split(',').map(str::trim) {
-        let parsed = part.split_once('@').and_then(|(at, version)| Some((partition(at).ok()?, version.parse().ok()?)));
+        let parsed = part
+            .split_once('@')
+            .and_then(|(at, version)| Some((partition(at).ok()?, version.parse().ok()?)));
         let Some((partition, version)) = parsed else {
             return Err(format!(
-                "`{part}` is not of the form PARTITION@VERSION, such as 3@115000000000000000; `put --output json` prints the token of its write"
+                "`{part}` is not of the form PARTITION@VERSION, such as 3@115000000000000000; \
+                 `put --output json` prints the token of its write"
             ));
         };
         token.observe(partition, Version(version));
@@ -119,7 +147,11 @@ pub fn token(typed: &str) -> Result<Token, String> {
 
 /// Formats a read token in the syntax that `token` parses.
 pub fn show_token(token: &Token) -> String {
-    let parts: Vec<_> = token.seen.iter().map(|(partition, version)| format!("{}@{version}", partition.0)).collect();
+    let parts: Vec<_> = token
+        .seen
+        .iter()
+        .map(|(partition, version)| format!("{}@{version}", partition.0))
+        .collect();
     let cluster = token.cluster.map(|cluster| format!("{cluster}/")).unwrap_or_default();
     cluster + &parts.join(",")
 }
@@ -149,8 +181,8 @@ pub fn show_rows(rows: u64) -> String {
     if rows == 1 { "1 row".to_owned() } else { format!("{rows} rows") }
 }
 
-/// Converts a time in ms since the Unix epoch. The result is at most the end of the year 9999, because later times cannot be
-/// formatted.
+/// Converts a time in ms since the Unix epoch. The result is at most the end of the year 9999,
+/// because later times cannot be formatted.
 pub fn time_of(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999))
 }
@@ -176,7 +208,9 @@ mod tests {
     #[test]
     fn a_node_is_named_by_its_id_or_its_address() {
         assert_eq!(node_name("n2"), Ok(NodeName::Id(NodeId(2))));
-        for (typed, address) in [("n2:7601", "n2:7601"), ("10.0.0.2", "10.0.0.2:7601"), ("http://[::1]:2/", "[::1]:2")] {
+        for (typed, address) in
+            [("n2:7601", "n2:7601"), ("10.0.0.2", "10.0.0.2:7601"), ("http://[::1]:2/", "[::1]:2")]
+        {
             assert_eq!(node_name(typed), Ok(NodeName::Address(address.to_owned())));
         }
         for bad in ["", "0", "n0", "db2", ":7601", "a:0"] {
@@ -185,10 +219,16 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(44), failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(44),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
-        fn no_id_is_taken_for_an_address_nor_an_address_for_an_id(typed in "[nN]?[0-9]{0,3}[.:]?[0-9]{0,5}|\\PC{0,12}") {
+        fn no_id_is_taken_for_an_address_nor_an_address_for_an_id(
+            typed in "[nN]?[0-9]{0,3}[.:]?[0-9]{0,5}|\\PC{0,12}"
+        ) {
             let as_id = node_name(&typed).ok().filter(|name| matches!(name, NodeName::Id(_)));
             prop_assert_eq!(as_id, node(&typed).ok().map(NodeName::Id));
         }
@@ -197,7 +237,10 @@ mod tests {
     #[test]
     fn ids_with_and_without_their_letter() {
         assert_eq!(partition("p3"), Ok(PartitionId(3)));
-        assert_eq!((node("2"), node(" N2 "), node("\"2\"")), (Ok(NodeId(2)), Ok(NodeId(2)), Ok(NodeId(2))));
+        assert_eq!(
+            (node("2"), node(" N2 "), node("\"2\"")),
+            (Ok(NodeId(2)), Ok(NodeId(2)), Ok(NodeId(2)))
+        );
         for bad in ["", "p", "0", "p0", "n3", "3p", "-1"] {
             assert!(partition(bad).is_err(), "{bad}");
         }
@@ -207,7 +250,8 @@ mod tests {
     fn levels_and_tokens_read_back() {
         assert_eq!(level("linearizable"), Ok(ReadLevel::Linearizable));
 
-        for typed in ["stale:250", "stale:250ms", "stale:0.25s", "Stale: 250", "bounded-stale:250"] {
+        for typed in ["stale:250", "stale:250ms", "stale:0.25s", "Stale: 250", "bounded-stale:250"]
+        {
             assert_eq!(level(typed), Ok(ReadLevel::BoundedStale { age_ms_max: 250 }), "{typed}");
         }
         assert_eq!(level("stale:0"), Ok(ReadLevel::BoundedStale { age_ms_max: 0 }));

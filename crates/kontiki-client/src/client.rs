@@ -1,5 +1,5 @@
-//! The client API that applications call. It takes and returns user keys. The router below it works with internal keys, which are
-//! user keys with a namespace prefix.
+//! The client API that applications call. It takes and returns user keys. The router below it works
+//! with internal keys, which are user keys with a namespace prefix.
 //!
 //! ```text
 //!   transaction                             reads and one write, retried on a conflict
@@ -10,7 +10,8 @@
 //!   key tuple                               keys from tuples
 //! ```
 
-// The reference lists the methods of `Client` in the order of these modules. The blank lines keep rustfmt from sorting them.
+// The reference lists the methods of `Client` in the order of these modules. The blank lines keep
+// rustfmt from sorting them.
 mod connect;
 mod reads;
 pub(crate) mod writes;
@@ -49,7 +50,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::access::OnBehalf;
-use kontiki_types::{CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token, Version};
+use kontiki_types::{
+    CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token,
+    Version,
+};
 use parking_lot::Mutex;
 
 use self::lease::renewer::Renewer;
@@ -69,10 +73,11 @@ use crate::router::{Call, Recent, Router};
 pub struct Seen<T> {
     /// The result of the call.
     pub value: T,
-    /// A read token with the versions that the call observed. A read at `ReadLevel::AtLeast` with this token returns the same or
-    /// newer data, on any node.
+    /// A read token with the versions that the call observed. A read at `ReadLevel::AtLeast` with
+    /// this token returns the same or newer data, on any node.
     pub token: Token,
-    /// An upper bound on the staleness of the data, in ms. It is 0 for linearizable reads and for writes.
+    /// An upper bound on the staleness of the data, in ms. It is 0 for linearizable reads and for
+    /// writes.
     pub age_ms: u64,
 }
 
@@ -114,9 +119,10 @@ impl Shared {
 
 /// A client of one cluster. See the crate documentation for its guarantees.
 ///
-/// It is cheap to clone, and clones share their connections, partition map, sessions and read token. It can be used from any
-/// tokio runtime. Its connections run on the multi-threaded runtime in which it was created, or else on the runtime that first
-/// needs them, which must then keep running. If that runtime shuts down, the client reconnects.
+/// It is cheap to clone, and clones share their connections, partition map, sessions and read
+/// token. It can be used from any tokio runtime. Its connections run on the multi-threaded runtime
+/// in which it was created, or else on the runtime that first needs them, which must then keep
+/// running. If that runtime shuts down, the client reconnects.
 ///
 /// | to | call |
 /// |---|---|
@@ -133,15 +139,17 @@ impl Shared {
 pub struct Client {
     shared: Arc<Shared>,
     timeout: Duration,
-    /// An upper bound on the timeout of one attempt. It applies in addition to `ClientOptions::attempt_timeout`.
+    /// An upper bound on the timeout of one attempt. It applies in addition to
+    /// `ClientOptions::attempt_timeout`.
     attempt_max: Duration,
     /// The namespace of all keys passed to this client.
     namespace: NamespaceId,
-    /// Snapshot versions and sessions older than this version are rejected, because they may belong to an earlier namespace of
-    /// the same name. The value is `Namespace::named_at` if the namespace was looked up by name, otherwise zero.
+    /// Snapshot versions and sessions older than this version are rejected, because they may belong
+    /// to an earlier namespace of the same name. The value is `Namespace::named_at` if the
+    /// namespace was looked up by name, otherwise zero.
     named_at: Version,
-    /// The callers on whose behalf requests are made, and whose permissions apply. With `None`, the client's own permissions
-    /// apply.
+    /// The callers on whose behalf requests are made, and whose permissions apply. With `None`, the
+    /// client's own permissions apply.
     on_behalf: Option<Arc<OnBehalf>>,
 }
 
@@ -180,40 +188,60 @@ impl Client {
             let known = KnownCluster::default();
             let known = move || known.clone();
             let kept = options.clone();
-            let connect = with_map_updates(client.clone(), remotes(dial.clone(), options.clone(), known.clone()));
-            let reconnect =
-                move |addr: &str, first: usize| remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr);
-            Shared::new(Peers::new(None, seeds, connect).with_spares(Box::new(reconnect)), &options, label)
+            let connect = with_map_updates(
+                client.clone(),
+                remotes(dial.clone(), options.clone(), known.clone()),
+            );
+            let reconnect = move |addr: &str, first: usize| {
+                remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr)
+            };
+            Shared::new(
+                Peers::new(None, seeds, connect).with_spares(Box::new(reconnect)),
+                &options,
+                label,
+            )
         });
         let client = Self::over(shared, &options);
         client.refresh_map().await?;
         Ok(client)
     }
 
-    /// Creates the client that is embedded in a node. Requests for `node` are function calls on `local`, and requests for
-    /// other nodes go through `dial`. The first call fetches the partition map. Must be used inside a tokio runtime.
+    /// Creates the client that is embedded in a node. Requests for `node` are function calls on
+    /// `local`, and requests for other nodes go through `dial`. The first call fetches the
+    /// partition map. Must be used inside a tokio runtime.
     ///
-    /// After the node has stopped, the client continues with the other nodes. If none of them is available, its calls soon
-    /// fail with `ErrorKind::Stopped`.
+    /// After the node has stopped, the client continues with the other nodes. If none of them is
+    /// available, its calls soon fail with `ErrorKind::Stopped`.
     ///
-    /// Invalid options are replaced by the defaults. The credentials in the options are ignored, because `dial` is
-    /// responsible for securing the connections.
+    /// Invalid options are replaced by the defaults. The credentials in the options are ignored,
+    /// because `dial` is responsible for securing the connections.
     #[doc(hidden)]
-    pub fn embedded(node: NodeId, local: Arc<dyn Endpoint>, dial: Arc<dyn Dial>, options: ClientOptions) -> Self {
+    pub fn embedded(
+        node: NodeId,
+        local: Arc<dyn Endpoint>,
+        dial: Arc<dyn Dial>,
+        options: ClientOptions,
+    ) -> Self {
         let options = if options.check().is_ok() { options } else { ClientOptions::default() };
-        // The cluster id is looked up for each new connection. A node of a new cluster learns the id only after it starts, but
-        // before its partition map has the addresses of other nodes.
+        // The cluster id is looked up for each new connection. A node of a new cluster learns the
+        // id only after it starts, but before its partition map has the addresses of other nodes.
         let own = Arc::clone(&local);
         let known = move || KnownCluster::is(own.cluster());
         let label = dial.process_label().into();
-        let peers = Peers::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known));
+        let peers =
+            Peers::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known));
         Self::over(Arc::new(Shared::new(peers, &options, label)), &options)
     }
 
-    /// Returns another embedded client of the same node, whose requests pass through the interceptor. For the test kit.
+    /// Returns another embedded client of the same node, whose requests pass through the
+    /// interceptor. For the test kit.
     #[doc(hidden)]
     pub fn intercepted(&self, interceptor: Arc<dyn Interceptor>, options: &ClientOptions) -> Self {
-        let mut shared = Shared::new(Arc::clone(&self.router().peers).intercepted(interceptor), options, self.process_label());
+        let mut shared = Shared::new(
+            Arc::clone(&self.router().peers).intercepted(interceptor),
+            options,
+            self.process_label(),
+        );
         shared.router.learn_with(self.router());
         Self::over(Arc::new(shared), options)
     }
@@ -231,7 +259,10 @@ impl Client {
         connect: Connect,
         options: &ClientOptions,
     ) -> Self {
-        Self::over(Arc::new(Shared::new(Peers::new(local, seeds, connect), options, Bytes::new())), options)
+        Self::over(
+            Arc::new(Shared::new(Peers::new(local, seeds, connect), options, Bytes::new())),
+            options,
+        )
     }
 
     fn over(shared: Arc<Shared>, options: &ClientOptions) -> Self {
@@ -245,7 +276,8 @@ impl Client {
         }
     }
 
-    /// Returns a clone that waits at most `attempt_max` per attempt for an unresponsive node. Nodes use it for polling.
+    /// Returns a clone that waits at most `attempt_max` per attempt for an unresponsive node. Nodes
+    /// use it for polling.
     #[doc(hidden)]
     pub fn with_attempts_of(&self, attempt_max: Duration) -> Self {
         Self { attempt_max, ..self.clone() }
@@ -271,7 +303,8 @@ impl Client {
         }
     }
 
-    /// Returns the highest version that this client has observed, directly or in a read token passed to `merge_token`.
+    /// Returns the highest version that this client has observed, directly or in a read token
+    /// passed to `merge_token`.
     fn highest_seen(&self) -> Version {
         self.router().newest().max(Version(self.shared.merged.load(Ordering::Relaxed)))
     }
@@ -284,8 +317,10 @@ impl Client {
         }
         match &error {
             CallError::Retry(retry) if self.router().peers.is_over() => {
-                let message =
-                    format!("the node was stopped, and no other one serves ({retry}); use the client of a running node");
+                let message = format!(
+                    "the node was stopped, and no other one serves ({retry}); use the client of a \
+                     running node"
+                );
                 Error::with_source(ErrorKind::Stopped, message, error)
             }
             _ => public(error),
@@ -306,7 +341,11 @@ impl Client {
     }
 }
 
-fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: impl Fn() -> KnownCluster + Send + Sync + 'static) -> Connect {
+fn remotes(
+    dial: Arc<dyn Dial>,
+    options: ClientOptions,
+    known: impl Fn() -> KnownCluster + Send + Sync + 'static,
+) -> Connect {
     Box::new(move |addr| match Remote::over(addr, Arc::clone(&dial), &options) {
         Ok(remote) => Arc::new(remote.of(known())),
         Err(error) => Arc::new(Unusable(error)),
@@ -315,15 +354,17 @@ fn remotes(dial: Arc<dyn Dial>, options: ClientOptions, known: impl Fn() -> Know
 
 /// The cluster id and the partition map.
 impl Client {
-    /// Returns the id of the cluster that this client is connected to, or `None` before the first response.
+    /// Returns the id of the cluster that this client is connected to, or `None` before the first
+    /// response.
     ///
-    /// The id never changes. If another cluster replaces this one, for example after a restore, the new cluster rejects this
-    /// client with `ErrorKind::HistoryChanged`.
+    /// The id never changes. If another cluster replaces this one, for example after a restore, the
+    /// new cluster rejects this client with `ErrorKind::HistoryChanged`.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.router().peers.cluster()
     }
 
-    /// Returns the client's cached partition map. An embedded client's map is empty until its first call.
+    /// Returns the client's cached partition map. An embedded client's map is empty until its first
+    /// call.
     pub fn map(&self) -> Arc<PartitionMap> {
         Arc::clone(&self.router().view().map)
     }

@@ -1,5 +1,5 @@
-//! The client's network abstraction, which opens connections to nodes. Production uses TCP, and simulations supply their
-//! own network.
+//! The client's network abstraction, which opens connections to nodes. Production uses TCP, and
+//! simulations supply their own network.
 
 pub(crate) mod activity;
 pub(crate) mod connector;
@@ -23,39 +23,42 @@ use self::lookup::look_up;
 use self::names::Names;
 use crate::options::ClientOptions;
 
-/// The whole process shares the last known addresses, because a node opens many short connections whose timeouts are shorter than
-/// a slow lookup.
+/// The whole process shares the last known addresses, because a node opens many short connections
+/// whose timeouts are shorter than a slow lookup.
 static NAMES: LazyLock<Names> = LazyLock::new(Names::default);
 
 /// Opens connections to nodes. Implement it to run a client over a custom network.
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to `addr` (`host:port`). It needs no timeout, because the caller applies `ClientOptions::connect_timeout`.
+    /// Connects to `addr` (`host:port`). It needs no timeout, because the caller applies
+    /// `ClientOptions::connect_timeout`.
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
 
-    /// Like [`Dial::dial`], but if the host has several addresses, begins with the one at index `first`, modulo their number.
-    /// The client calls it to leave a node that accepts connections but does not serve. The default ignores `first`, so a
-    /// wrapper around [`TcpDial`] should forward this method too.
+    /// Like [`Dial::dial`], but if the host has several addresses, begins with the one at index
+    /// `first`, modulo their number. The client calls it to leave a node that accepts connections
+    /// but does not serve. The default ignores `first`, so a wrapper around [`TcpDial`] should
+    /// forward this method too.
     fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         let _ = first;
         self.dial(addr)
     }
 
-    /// Returns the addresses of a name, each of which [`Dial::dial`] accepts. The default knows none. A new node calls it to
-    /// learn whether a listed member is one machine.
+    /// Returns the addresses of a name, each of which [`Dial::dial`] accepts. The default knows
+    /// none. A new node calls it to learn whether a listed member is one machine.
     #[doc(hidden)]
     fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
         let _ = addr;
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    /// Returns the name of this process in its network, such as `web-3[4711]`. A simulated network returns a fixed one, so that a run
-    /// can be replayed.
+    /// Returns the name of this process in its network, such as `web-3[4711]`. A simulated network
+    /// returns a fixed one, so that a run can be replayed.
     #[doc(hidden)]
     fn process_label(&self) -> String {
         format!("{}[{}]", hostname::get().unwrap_or_default().to_string_lossy(), std::process::id())
     }
 
-    /// Returns the layer that secures connections with the given credentials. This is TLS, except in a simulated network.
+    /// Returns the layer that secures connections with the given credentials. This is TLS, except
+    /// in a simulated network.
     fn guard(&self, credentials: Credentials) -> Result<Arc<dyn Guard>, Error> {
         Ok(Arc::new(Tls::new(credentials)?))
     }
@@ -63,7 +66,8 @@ pub trait Dial: Send + Sync + 'static {
 
 /// Connects over TCP. Nagle's algorithm is disabled, because it would delay small requests.
 ///
-/// The addresses of a name are tried 250 ms apart. While a name server is slow or fails, the last known ones are used.
+/// The addresses of a name are tried 250 ms apart. While a name server is slow or fails, the last
+/// known ones are used.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpDial;
 
@@ -72,7 +76,11 @@ impl Dial for TcpDial {
         self.dial_from(addr, 0)
     }
 
-    #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "this is the network seam of the client")]
+    #[allow(
+        clippy::disallowed_types,
+        clippy::disallowed_methods,
+        reason = "this is the network seam of the client"
+    )]
     fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         Box::pin(async move {
             let open = tokio::net::TcpStream::connect::<SocketAddr>;
@@ -111,14 +119,18 @@ impl Dial for Rotated {
     }
 }
 
-/// Wraps `dial` so that it secures connections with the credentials in the options, if there are any. A client with
-/// credentials never falls back to plaintext.
-pub(crate) fn secured(dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Arc<dyn Dial>, Error> {
+/// Wraps `dial` so that it secures connections with the credentials in the options, if there are
+/// any. A client with credentials never falls back to plaintext.
+pub(crate) fn secured(
+    dial: Arc<dyn Dial>,
+    options: &ClientOptions,
+) -> Result<Arc<dyn Dial>, Error> {
     let credentials = options.credentials();
     if credentials.is_empty() {
         if !credentials.node_names.is_empty() {
             tracing::warn!(
-                "node names are given without an authority, token or secret, so no node is checked and no TLS is used"
+                "node names are given without an authority, token or secret, so no node is checked \
+                 and no TLS is used"
             );
         }
         return Ok(dial);

@@ -1,4 +1,5 @@
-//! The Kontiki client: the API that applications use to access a remote cluster or a node embedded in their own process.
+//! The Kontiki client: the API that applications use to access a remote cluster or a node embedded
+//! in their own process.
 //!
 //! ```no_run
 //! use kontiki_client::{Client, Error, ScanOptions, WriteBatch};
@@ -8,7 +9,10 @@
 //! client.put("user/7", "Anna").await?;
 //! if let Some(row) = client.get("user/7").await? {
 //!     // Only if the row has not changed since it was read: a compare-and-swap.
-//!     let rename = WriteBatch::new().if_version("user/7", row.version).put("user/7", "Anne").put("user/7/was", row.value);
+//!     let rename = WriteBatch::new()
+//!         .if_version("user/7", row.version)
+//!         .put("user/7", "Anne")
+//!         .put("user/7/was", row.value);
 //!     client.write(rename).await?;
 //! }
 //! for user in client.scan(ScanOptions::prefix("user/").limit(100)).fetch().await? {
@@ -20,18 +24,20 @@
 //!
 //! # Guarantees
 //!
-//! - **Writes are applied exactly once.** Each write carries a session and a sequence number, and a retry gets the reply of
-//!   the first attempt. The first write to a partition opens the session, which all clones of the client share.
-//! - **An error says whether the write may have been applied.** `ErrorKind::Ambiguous` means that the outcome is unknown. The
-//!   write may also have been applied if the kind is `Session`, `Storage` or `Internal`. With any other kind, it was not applied.
-//!   [`Error::may_have_applied`] makes this distinction.
-//! - **Reads are linearizable** unless the caller requests another [`ReadLevel`]. Scans read all partitions
-//!   at one version, except at the bounded-stale level.
-//! - **One reachable address is enough.** If a node cannot be reached at its own address, for example behind a tunnel or a
-//!   port mapping, another node forwards the calls.
-//! - **Every call completes** within [`ClientOptions::timeout`]. Until then the client discovers leaders, updates its
-//!   partition map and retries, using exponential backoff with jitter and a retry budget. A circuit breaker keeps it from
-//!   waiting for an unreachable node.
+//! - **Writes are applied exactly once.** Each write carries a session and a sequence number, and a
+//!   retry gets the reply of the first attempt. The first write to a partition opens the session,
+//!   which all clones of the client share.
+//! - **An error says whether the write may have been applied.** `ErrorKind::Ambiguous` means that
+//!   the outcome is unknown. The write may also have been applied if the kind is `Session`,
+//!   `Storage` or `Internal`. With any other kind, it was not applied. [`Error::may_have_applied`]
+//!   makes this distinction.
+//! - **Reads are linearizable** unless the caller requests another [`ReadLevel`]. Scans read all
+//!   partitions at one version, except at the bounded-stale level.
+//! - **One reachable address is enough.** If a node cannot be reached at its own address, for
+//!   example behind a tunnel or a port mapping, another node forwards the calls.
+//! - **Every call completes** within [`ClientOptions::timeout`]. Until then the client discovers
+//!   leaders, updates its partition map and retries, using exponential backoff with jitter and a
+//!   retry budget. A circuit breaker keeps it from waiting for an unreachable node.
 //!
 //! # Structure
 //!
@@ -46,8 +52,8 @@
 //!   options
 //! ```
 //!
-//! **Invariant:** the only clock is `tokio::time`, the only source of randomness is one seeded generator, and only
-//! [`TcpDial`] opens sockets.
+//! **Invariant:** the only clock is `tokio::time`, the only source of randomness is one seeded
+//! generator, and only [`TcpDial`] opens sockets.
 
 mod client;
 mod dial;
@@ -104,7 +110,8 @@ pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
 pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
-    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
+    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange,
+    SplitLimit,
 };
 pub use kontiki_types::problem::{Problem, Severity};
 pub use kontiki_types::replication::Replication;
@@ -113,9 +120,10 @@ pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
-    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, Fault, Incarnation,
-    KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica,
-    ReplicaId, RequestId, Retry, Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
+    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error,
+    ErrorKind, Fault, Incarnation, KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState,
+    OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Retry,
+    Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
 };
 pub use options::ClientOptions;
 #[doc(hidden)]

@@ -8,48 +8,52 @@ use kontiki_types::{Error, ErrorKind};
 /// Settings of a [`crate::Client`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientOptions {
-    /// The timeout of a whole call, including all retries. For a scan it applies to each page. `Client::with_timeout`
-    /// overrides it. Default 10 s.
+    /// The timeout of a whole call, including all retries. For a scan it applies to each page.
+    /// `Client::with_timeout` overrides it. Default 10 s.
     pub timeout: Duration,
-    /// How long one attempt may go without progress before the client tries another node. Time spent transferring data over
-    /// a slow network does not count, and large writes get extra time for replication. Default 2 s.
+    /// How long one attempt may go without progress before the client tries another node. Time
+    /// spent transferring data over a slow network does not count, and large writes get extra time
+    /// for replication. Default 2 s.
     pub attempt_timeout: Duration,
-    /// How long an attempt waits for a connection. A connection that takes longer is still established in the background,
-    /// and used by a later attempt. Default 1 s.
+    /// How long an attempt waits for a connection. A connection that takes longer is still
+    /// established in the background, and used by a later attempt. Default 1 s.
     pub connect_timeout: Duration,
-    /// The interval between HTTP/2 pings on every connection, including idle ones. Only pings can detect a connection that
-    /// has failed silently. Default 1 s.
+    /// The interval between HTTP/2 pings on every connection, including idle ones. Only pings can
+    /// detect a connection that has failed silently. Default 1 s.
     pub keep_alive_interval: Duration,
-    /// How long a ping may stay unanswered before the connection is closed, unless other data arrives. Default 1 s.
+    /// How long a ping may stay unanswered before the connection is closed, unless other data
+    /// arrives. Default 1 s.
     pub keep_alive_timeout: Duration,
-    /// The backoff before the first retry. The backoff doubles with each retry, and the actual delay is a random 50% to 100% of
-    /// the backoff. Default 10 ms.
+    /// The backoff before the first retry. The backoff doubles with each retry, and the actual
+    /// delay is a random 50% to 100% of the backoff. Default 10 ms.
     pub backoff_min: Duration,
-    /// The maximum backoff before any retry. Default 250 ms, so that the client finds a new leader soon after an election,
-    /// which takes about a second.
+    /// The maximum backoff before any retry. Default 250 ms, so that the client finds a new leader
+    /// soon after an election, which takes about a second.
     pub backoff_max: Duration,
-    /// The number of retries allowed in a burst. Each call that succeeds at its first attempt restores a fifth of a retry.
-    /// While the budget is exhausted, every retry uses `backoff_max` as its backoff, so that retries do not overload a
-    /// struggling cluster. Default 256.
+    /// The number of retries allowed in a burst. Each call that succeeds at its first attempt
+    /// restores a fifth of a retry. While the budget is exhausted, every retry uses `backoff_max`
+    /// as its backoff, so that retries do not overload a struggling cluster. Default 256.
     pub retry_budget: u32,
-    /// The number of consecutive failures to reach a node that opens its circuit breaker. Default 3.
+    /// The number of consecutive failures to reach a node that opens its circuit breaker.
+    /// Default 3.
     pub breaker_failures: u32,
     /// How long a circuit breaker stays open before it lets one attempt through. Default 1 s.
     pub breaker_open: Duration,
-    /// The seed for the jitter and for the choice among replicas, for reproducible runs. Default: random.
+    /// The seed for the jitter and for the choice among replicas, for reproducible runs. Default:
+    /// random.
     pub seed: Option<u64>,
     /// The authentication token of a user. Default: none.
     ///
-    /// If any of `token`, `certificates` and `secret` is set, the client uses only TLS. It authenticates with the first of these
-    /// three that it has.
+    /// If any of `token`, `certificates` and `secret` is set, the client uses only TLS. It
+    /// authenticates with the first of these three that it has.
     pub token: Option<UserToken>,
-    /// The certificate authorities with which the client verifies nodes, and optionally the client's own certificate.
-    /// Default: none.
+    /// The certificate authorities with which the client verifies nodes, and optionally the
+    /// client's own certificate. Default: none.
     pub certificates: Option<Certificates>,
     /// The cluster's secret, which authenticates the client as `root`. Default: none.
     pub secret: Option<Secret>,
-    /// The names that identify a certificate as belonging to a node, such as `*.kv.example`. Default: the host that the
-    /// client connects to.
+    /// The names that identify a certificate as belonging to a node, such as `*.kv.example`.
+    /// Default: the host that the client connects to.
     pub node_names: Vec<String>,
 }
 
@@ -76,7 +80,8 @@ impl Default for ClientOptions {
 }
 
 impl ClientOptions {
-    /// Validates the options. Fails with an `ErrorKind::Config` error that names the invalid option.
+    /// Validates the options. Fails with an `ErrorKind::Config` error that names the invalid
+    /// option.
     pub fn check(&self) -> Result<(), Error> {
         let positive = [
             ("timeout", self.timeout),
@@ -87,11 +92,15 @@ impl ClientOptions {
             ("backoff_min", self.backoff_min),
         ];
         if let Some((name, _)) = positive.iter().find(|(_, value)| value.is_zero()) {
-            return Err(Error::new(ErrorKind::Config, format!("client option {name} is 0; give it a duration above 0")));
+            return Err(Error::new(
+                ErrorKind::Config,
+                format!("client option {name} is 0; give it a duration above 0"),
+            ));
         }
         if self.backoff_max < self.backoff_min {
             let message = format!(
-                "client option backoff_max is {:?}, less than backoff_min, {:?}; make it at least that",
+                "client option backoff_max is {:?}, less than backoff_min, {:?}; make it at least \
+                 that",
                 self.backoff_max, self.backoff_min
             );
             return Err(Error::new(ErrorKind::Config, message));
@@ -105,9 +114,14 @@ impl ClientOptions {
     }
 
     /// Returns the configured seed, or a random one.
-    #[allow(clippy::disallowed_methods, reason = "the one place where a client that was given no seed draws one")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the one place where a client that was given no seed draws one"
+    )]
     pub(crate) fn seed_or_random(&self) -> u64 {
-        self.seed.unwrap_or_else(|| rand::Rng::random(&mut <rand::rngs::SmallRng as rand::SeedableRng>::from_os_rng()))
+        self.seed.unwrap_or_else(|| {
+            rand::Rng::random(&mut <rand::rngs::SmallRng as rand::SeedableRng>::from_os_rng())
+        })
     }
 }
 

@@ -1,5 +1,5 @@
-//! The endpoint for a remote node, using gRPC over one HTTP/2 connection. The first call opens the connection, pings keep
-//! it alive, and a later call reopens it if it was closed.
+//! The endpoint for a remote node, using gRPC over one HTTP/2 connection. The first call opens the
+//! connection, pings keep it alive, and a later call reopens it if it was closed.
 //!
 //! ```text
 //!   calls ──> breaker ──> pipeline   small calls share a stream           ──> connection
@@ -42,7 +42,9 @@ use kontiki_proto::v1::pinned_client::PinnedClient;
 use kontiki_proto::v1::stream_answer::Response as Answered;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::v1::{ScanRequest, ScanResponse};
-use kontiki_proto::{ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, ROWS_BYTES_METADATA, error};
+use kontiki_proto::{
+    ATTEMPT_METADATA, CALLER_METADATA, CLUSTER_METADATA, NODE_METADATA, ROWS_BYTES_METADATA, error,
+};
 use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, Reject, address};
 use parking_lot::Mutex;
@@ -70,8 +72,8 @@ use crate::endpoint::cluster_change::{ClusterChange, Joined};
 use crate::options::ClientOptions;
 use crate::places::{Place, Places};
 
-/// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's timeout fire first, because this
-/// client's error names the cause.
+/// How long after the caller's deadline gRPC's own timeout fires. The slack lets this client's
+/// timeout fire first, because this client's error names the cause.
 const GRPC_TIMEOUT_SLACK: Duration = Duration::from_millis(100);
 
 /// The number of a partition's reads that are in flight as separate gRPC calls. So many large
@@ -79,8 +81,9 @@ const GRPC_TIMEOUT_SLACK: Duration = Duration::from_millis(100);
 /// sent at once, all its reads would finish late, and most would time out.
 const SEPARATE_READS_MAX: usize = 128;
 
-/// The id of the cluster that a client is connected to. It arrives with the first partition map and is sent with every later
-/// call. If a node of another cluster, such as a restored one, takes over the address, that node rejects the call.
+/// The id of the cluster that a client is connected to. It arrives with the first partition map and
+/// is sent with every later call. If a node of another cluster, such as a restored one, takes over
+/// the address, that node rejects the call.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownCluster(Arc<OnceLock<ClusterId>>);
 
@@ -99,9 +102,11 @@ impl KnownCluster {
     }
 
     fn learn(&self, metadata: &MetadataMap) {
-        let said = metadata.get(CLUSTER_METADATA).and_then(|value| ClusterId::parse(value.to_str().ok()?));
+        let said =
+            metadata.get(CLUSTER_METADATA).and_then(|value| ClusterId::parse(value.to_str().ok()?));
         if let Some(cluster) = said {
-            // Keep the first cluster id that was received. Nodes of any other cluster reject this client's calls.
+            // Keep the first cluster id that was received. Nodes of any other cluster reject this
+            // client's calls.
             let _ = self.0.set(cluster);
         }
     }
@@ -114,7 +119,8 @@ pub struct Remote {
     known: KnownCluster,
     /// The encoded callers on whose behalf each call is made. Empty if there are none.
     on_behalf: Bytes,
-    /// The limit up to which data transfers may extend a call beyond its timeout. With `None`, calls are not extended.
+    /// The limit up to which data transfers may extend a call beyond its timeout. With `None`,
+    /// calls are not extended.
     deadline: Option<Instant>,
     /// Whether a follower may serve linearizable gets.
     allows_follower: bool,
@@ -192,9 +198,11 @@ impl Node {
             kv: KvClient::new(channel.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-            cluster: ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            cluster: ClusterClient::new(channel.clone())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX),
             access: AccessClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            partitioning: PartitioningClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            partitioning: PartitioningClient::new(channel.clone())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX),
             channel,
             pipeline: Pipeline::default(),
             bulk_pipeline: Pipeline::default(),
@@ -213,22 +221,37 @@ impl Node {
 }
 
 impl Remote {
-    /// Creates an endpoint for the node at `addr`, given as `host:port` or as a URL. It connects on the first call. Must be
-    /// called inside a tokio runtime.
-    pub fn new(addr: &str, dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Self, CallError> {
-        Self::over(addr, secured(dial, options).map_err(|error| Reject::invalid(error.message()))?, options)
+    /// Creates an endpoint for the node at `addr`, given as `host:port` or as a URL. It connects on
+    /// the first call. Must be called inside a tokio runtime.
+    pub fn new(
+        addr: &str,
+        dial: Arc<dyn Dial>,
+        options: &ClientOptions,
+    ) -> Result<Self, CallError> {
+        Self::over(
+            addr,
+            secured(dial, options).map_err(|error| Reject::invalid(error.message()))?,
+            options,
+        )
     }
 
     /// Like [`Remote::new`], but for a `dial` that already applies the credentials.
-    pub(crate) fn over(addr: &str, dial: Arc<dyn Dial>, options: &ClientOptions) -> Result<Self, CallError> {
+    pub(crate) fn over(
+        addr: &str,
+        dial: Arc<dyn Dial>,
+        options: &ClientOptions,
+    ) -> Result<Self, CallError> {
         let addr = host_and_port(addr, options)?;
-        let uri: Uri = format!("http://{addr}")
-            .parse()
-            .map_err(|error| Reject::invalid(format!("address `{addr}` is not host:port ({error}); give it as 10.0.0.7:7601")))?;
+        let uri: Uri = format!("http://{addr}").parse().map_err(|error| {
+            Reject::invalid(format!(
+                "address `{addr}` is not host:port ({error}); give it as 10.0.0.7:7601"
+            ))
+        })?;
         if uri.port().is_none() {
-            return Err(
-                Reject::invalid(format!("address `{addr}` has no port; give it as host:port, such as 10.0.0.7:7601")).into()
-            );
+            return Err(Reject::invalid(format!(
+                "address `{addr}` has no port; give it as host:port, such as 10.0.0.7:7601"
+            ))
+            .into());
         }
 
         let activity = Arc::<Activity>::default();
@@ -245,16 +268,23 @@ impl Remote {
                 let activity = activity.clone();
                 let observe = greeting.observe();
                 async move {
-                    let monitored = Monitored::client(connector.connect().await?, activity, keep_alive);
+                    let monitored =
+                        Monitored::client(connector.connect().await?, activity, keep_alive);
                     Ok::<_, io::Error>(TokioIo::new(InspectReader::new(monitored, observe)))
                 }
             }
         });
 
-        let channel = Http2::CLIENT.channel(Channel::builder(uri), keep_alive).connect_with_connector_lazy(connector);
-        let silence = Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
+        let channel = Http2::CLIENT
+            .channel(Channel::builder(uri), keep_alive)
+            .connect_with_connector_lazy(connector);
+        let silence =
+            Silence::new(activity, options.keep_alive_interval + options.keep_alive_timeout);
         let breaker = Breaker::new(options.breaker_failures, options.breaker_open);
-        let node = Node { greeting, ..Node::new(addr.into(), None, channel, breaker, silence, Arc::new(Home::here())) };
+        let node = Node {
+            greeting,
+            ..Node::new(addr.into(), None, channel, breaker, silence, Arc::new(Home::here()))
+        };
         let node = Arc::new(node);
         let known = KnownCluster::default();
         Ok(Self { node, known, on_behalf: Bytes::new(), deadline: None, allows_follower: false })
@@ -265,24 +295,27 @@ impl Remote {
         Self { known, ..self }
     }
 
-    /// Binds this endpoint to `cluster`. A node of another cluster at the same address then rejects every call.
+    /// Binds this endpoint to `cluster`. A node of another cluster at the same address then rejects
+    /// every call.
     #[must_use]
     pub fn in_cluster(self, cluster: ClusterId) -> Self {
         self.of(KnownCluster::is(Some(cluster)))
     }
 
-    /// Lets calls exceed their timeouts while data is being transferred, but never run past `deadline`.
+    /// Lets calls exceed their timeouts while data is being transferred, but never run past
+    /// `deadline`.
     #[must_use]
     pub fn yielding_until(self, deadline: Instant) -> Self {
         Self { deadline: Some(deadline), ..self }
     }
 
-    /// Builds a request with its timeout, the callers on whose behalf it is made, and the metadata of [`Remote::addressed`].
+    /// Builds a request with its timeout, the callers on whose behalf it is made, and the metadata
+    /// of [`Remote::addressed`].
     pub(crate) fn request<T>(&self, message: T, timeout: Duration) -> Request<T> {
         let mut request = self.addressed(message);
         if let Some(deadline) = self.deadline {
-            // gRPC's own timeout includes transfer time, on both client and server. Derive that timeout from the call's deadline,
-            // and send the attempt's timeout as metadata.
+            // gRPC's own timeout includes transfer time, on both client and server. Derive that
+            // timeout from the call's deadline, and send the attempt's timeout as metadata.
             let left = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if left > timeout { left + GRPC_TIMEOUT_SLACK } else { timeout });
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -291,13 +324,16 @@ impl Remote {
             request.set_timeout(timeout);
         }
         if !self.on_behalf.is_empty() {
-            request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&self.on_behalf));
+            request
+                .metadata_mut()
+                .insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&self.on_behalf));
         }
         observe::add_context(request.metadata_mut());
         request
     }
 
-    /// Builds a request with the cluster id and, if the request is to be forwarded, the destination node.
+    /// Builds a request with the cluster id and, if the request is to be forwarded, the destination
+    /// node.
     fn addressed<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(node) = self.node.behind {
@@ -310,43 +346,74 @@ impl Remote {
         request
     }
 
-    /// Like [`crate::Endpoint::change_cluster`], but the node forwards the request to the responsible leader.
-    pub async fn change_cluster_anywhere(&self, change: ClusterChange, timeout: Duration) -> Result<Option<Joined>, CallError> {
+    /// Like [`crate::Endpoint::change_cluster`], but the node forwards the request to the
+    /// responsible leader.
+    pub async fn change_cluster_anywhere(
+        &self,
+        change: ClusterChange,
+        timeout: Duration,
+    ) -> Result<Option<Joined>, CallError> {
         self.clone().change(change, false, timeout).await
     }
 
-    async fn change(self, change: ClusterChange, local_only: bool, timeout: Duration) -> Result<Option<Joined>, CallError> {
-        let call = cluster_change::send(self.clone(), self.node.cluster.clone(), change, local_only, timeout);
+    async fn change(
+        self,
+        change: ClusterChange,
+        local_only: bool,
+        timeout: Duration,
+    ) -> Result<Option<Joined>, CallError> {
+        let call = cluster_change::send(
+            self.clone(),
+            self.node.cluster.clone(),
+            change,
+            local_only,
+            timeout,
+        );
         self.call(timeout, false, call).await?.map(Joined::try_from).transpose()
     }
 
     /// Sends one request, either over the stream that all calls share or as a separate gRPC call.
-    async fn ask(&self, mut question: Question, timeout: Duration, applies: bool) -> Result<Answered, CallError> {
+    async fn ask(
+        &self,
+        mut question: Question,
+        timeout: Duration,
+        applies: bool,
+    ) -> Result<Answered, CallError> {
         // Pinned here, so that the enclosing future stores this future only once.
         let call = pin!(async {
             let until = self.deadline_for(timeout);
             let mut place = None;
             loop {
-                // A call that asks for an explanation (timing reports) must be unary. The explanation arrives in gRPC metadata,
-                // which a call on the stream does not have.
+                // A call that asks for an explanation (timing reports) must be unary. The
+                // explanation arrives in gRPC metadata, which a call on the stream does not have.
                 if !kontiki_observe::is_explaining() {
-                    let context = CallContext { on_behalf: self.on_behalf.clone(), traceparent: kontiki_observe::traceparent() };
+                    let context = CallContext {
+                        on_behalf: self.on_behalf.clone(),
+                        traceparent: kontiki_observe::traceparent(),
+                    };
                     let bytes = question.encoded_len() + context.size_bytes();
                     if let Some(call_stream) = self.call_stream(bytes) {
-                        match call_stream.submit(question, context, bytes, (timeout, until), || place = None).await {
+                        match call_stream
+                            .submit(question, context, bytes, (timeout, until), || place = None)
+                            .await
+                        {
                             Submitted::Sent(result) => return result,
                             Submitted::Unsent(kept) => question = kept,
                         }
                     }
                 }
 
-                // Sessions limit the writes. A read waits for a place, and the stream may take it by then.
+                // Sessions limit the writes. A read waits for a place, and the stream may take it
+                // by then.
                 if applies || place.is_some() {
                     break;
                 }
-                place = Box::pin(self.node.separate_reads.take(partition_of(&question), until)).await;
+                place =
+                    Box::pin(self.node.separate_reads.take(partition_of(&question), until)).await;
                 if place.is_none() {
-                    return Err(Status::deadline_exceeded("the earlier reads have not been answered yet"));
+                    return Err(Status::deadline_exceeded(
+                        "the earlier reads have not been answered yet",
+                    ));
                 }
             }
             // Boxed, to keep the futures of the many calls that use the stream small.
@@ -363,12 +430,17 @@ impl Remote {
     /// Waits for a place among the reads that are separate gRPC calls.
     async fn take_place(&self, partition: PartitionId, until: Instant) -> Result<Place, CallError> {
         let Node { addr, separate_reads, .. } = self.node.as_ref();
-        let too_late = || CallError::unavailable(format!("{addr} has not answered the earlier reads of {partition} yet"));
+        let too_late = || {
+            CallError::unavailable(format!(
+                "{addr} has not answered the earlier reads of {partition} yet"
+            ))
+        };
         separate_reads.take(partition, until).await.ok_or_else(too_late)
     }
 
-    /// Returns the shared stream for a request of this size, if it is open. Otherwise starts opening it, but only if the cluster id
-    /// is known, because the id is sent just once, when the stream is opened.
+    /// Returns the shared stream for a request of this size, if it is open. Otherwise starts
+    /// opening it, but only if the cluster id is known, because the id is sent just once, when the
+    /// stream is opened.
     fn call_stream(&self, bytes: usize) -> Option<Arc<CallStream>> {
         if !CallStream::takes(bytes) {
             return None;
@@ -388,34 +460,54 @@ impl Remote {
     async fn ask_unary(&self, question: Question, timeout: Duration) -> Result<Answered, Status> {
         let mut kv = self.node.kv.clone();
         Ok(match question {
-            Question::Get(message) => Answered::Get(observe::message(kv.get(self.request(message, timeout)).await?)),
-            Question::BatchGet(message) => {
-                Answered::BatchGet(observe::message(kv.batch_get(self.request(message, timeout)).await?))
+            Question::Get(message) => {
+                Answered::Get(observe::message(kv.get(self.request(message, timeout)).await?))
             }
-            Question::Put(message) => Answered::Put(observe::message(kv.put(self.request(message, timeout)).await?)),
-            Question::Delete(message) => Answered::Delete(observe::message(kv.delete(self.request(message, timeout)).await?)),
-            Question::Write(message) => Answered::Write(observe::message(kv.write(self.request(message, timeout)).await?)),
-            Question::Validate(message) => {
-                Answered::Validate(observe::message(kv.validate(self.request(message, timeout)).await?))
+            Question::BatchGet(message) => Answered::BatchGet(observe::message(
+                kv.batch_get(self.request(message, timeout)).await?,
+            )),
+            Question::Put(message) => {
+                Answered::Put(observe::message(kv.put(self.request(message, timeout)).await?))
             }
-            Question::Step(message) => Answered::Step(observe::message(kv.step(self.request(message, timeout)).await?)),
+            Question::Delete(message) => {
+                Answered::Delete(observe::message(kv.delete(self.request(message, timeout)).await?))
+            }
+            Question::Write(message) => {
+                Answered::Write(observe::message(kv.write(self.request(message, timeout)).await?))
+            }
+            Question::Validate(message) => Answered::Validate(observe::message(
+                kv.validate(self.request(message, timeout)).await?,
+            )),
+            Question::Step(message) => {
+                Answered::Step(observe::message(kv.step(self.request(message, timeout)).await?))
+            }
             Question::Pinned(message) => {
-                let mut node = PinnedClient::new(self.node.channel.clone()).max_decoding_message_size(usize::MAX);
+                let mut node = PinnedClient::new(self.node.channel.clone())
+                    .max_decoding_message_size(usize::MAX);
                 Answered::Pinned(observe::message(node.call(self.request(message, timeout)).await?))
             }
-            Question::Clock(message) => Answered::Clock(observe::message(kv.clock(self.request(message, timeout)).await?)),
-            Question::Scan(message) => Answered::Scan(Box::new(self.ask_for_page(*message, timeout).await?)),
+            Question::Clock(message) => {
+                Answered::Clock(observe::message(kv.clock(self.request(message, timeout)).await?))
+            }
+            Question::Scan(message) => {
+                Answered::Scan(Box::new(self.ask_for_page(*message, timeout).await?))
+            }
         })
     }
 
     /// Reads one page with a separate gRPC call.
-    async fn ask_for_page(&self, message: ScanRequest, timeout: Duration) -> Result<ScanResponse, Status> {
-        let mut pages = observe::message(self.node.kv.clone().scan(self.request(message, timeout)).await?);
+    async fn ask_for_page(
+        &self,
+        message: ScanRequest,
+        timeout: Duration,
+    ) -> Result<ScanResponse, Status> {
+        let mut pages =
+            observe::message(self.node.kv.clone().scan(self.request(message, timeout)).await?);
         pages.message().await?.ok_or_else(|| Status::unavailable("the stream ended without a page"))
     }
 
-    /// Replaces an error with an explanation if the error shows that the server is not a Kontiki node. Use it only for calls that
-    /// every node implements.
+    /// Replaces an error with an explanation if the error shows that the server is not a Kontiki
+    /// node. Use it only for calls that every node implements.
     fn or_wrong_server(&self, status: Status) -> Status {
         match self.node.greeting.explain(&self.node.addr, &status) {
             Some(why) => error::to_status(&Reject::invalid(why).into()),
@@ -423,8 +515,8 @@ impl Remote {
         }
     }
 
-    /// Runs one call, subject to the circuit breaker and the timeout. `applies` is true for a write, whose outcome is ambiguous
-    /// if no response arrives.
+    /// Runs one call, subject to the circuit breaker and the timeout. `applies` is true for a
+    /// write, whose outcome is ambiguous if no response arrives.
     async fn call<T>(
         &self,
         timeout: Duration,
@@ -437,13 +529,19 @@ impl Remote {
             return Err(match unreached.lock().clone() {
                 Some(lasting @ (CallError::Reject(_) | CallError::Denied(_))) => lasting,
                 why => CallError::unavailable(format!(
-                    "{addr} could not be reached just now ({}); it is tried again soon (its circuit breaker is open)",
+                    "{addr} could not be reached just now ({}); it is tried again soon (its \
+                     circuit breaker is open)",
                     why.map_or_else(String::new, |why| why.to_string())
                 )),
             });
         }
 
-        let mut probe = Probe { node: &self.node, since, heard: silence.activity.reads(), outcome: Outcome::Unknown };
+        let mut probe = Probe {
+            node: &self.node,
+            since,
+            heard: silence.activity.reads(),
+            outcome: Outcome::Unknown,
+        };
         let last_transfer = || self.deadline.and(silence.activity.last_transfer());
         match unless_stalled(timeout, self.deadline, last_transfer, call).await {
             Some(Ok(response)) => {
@@ -454,8 +552,11 @@ impl Remote {
                 observe::collect(status.metadata());
                 let error = error::from_status(&status, applies);
                 // The response came from another cluster, so the intended node was not reached.
-                let replaced =
-                    matches!(&error, CallError::Reject(Reject::OtherCluster { here, .. }) if self.known.get() != Some(*here));
+                let replaced = matches!(
+                    &error,
+                    CallError::Reject(Reject::OtherCluster { here, .. })
+                        if self.known.get() != Some(*here)
+                );
                 probe.outcome = if replaced { Outcome::Unreached } else { outcome(&status) };
                 if probe.outcome == Outcome::Unreached {
                     *unreached.lock() = Some(error.clone());
@@ -471,7 +572,10 @@ impl Remote {
     fn too_late(&self, timeout: Duration) -> String {
         let Node { addr, silence, .. } = self.node.as_ref();
         if silence.activity.last_transfer().is_some_and(|last| last.elapsed() < timeout / 2) {
-            return format!("data was still moving between here and {addr}; on a slow network, raise the timeout");
+            return format!(
+                "data was still moving between here and {addr}; on a slow network, raise the \
+                 timeout"
+            );
         }
         format!("{addr} did not answer within {timeout:?}")
     }
@@ -487,20 +591,23 @@ fn host_and_port<'a>(addr: &'a str, options: &ClientOptions) -> Result<&'a str, 
     let plain = match address::of_https(addr) {
         Some(_) if options.credentials().is_empty() => {
             return Err(Reject::invalid(format!(
-                "address `{addr}` asks for TLS, but the client has no credentials; give it a token, a secret or certificates"
+                "address `{addr}` asks for TLS, but the client has no credentials; give it a \
+                 token, a secret or certificates"
             )));
         }
         Some(plain) => plain,
         None => address::without_url(addr),
     };
     if plain.contains(['/', '@']) {
-        return Err(Reject::invalid(format!("address `{addr}` is not host:port; give it as 10.0.0.7:7601")));
+        return Err(Reject::invalid(format!(
+            "address `{addr}` is not host:port; give it as 10.0.0.7:7601"
+        )));
     }
     Ok(plain)
 }
 
-/// Derives the node's reachability from a gRPC status. An error sent by the node counts as a response, but a transport timeout
-/// does not.
+/// Derives the node's reachability from a gRPC status. An error sent by the node counts as a
+/// response, but a transport timeout does not.
 fn outcome(status: &Status) -> Outcome {
     match status.code() {
         _ if !status.details().is_empty() => Outcome::Reached,
@@ -514,7 +621,8 @@ fn outcome(status: &Status) -> Outcome {
 struct Probe<'a> {
     node: &'a Node,
     since: Instant,
-    /// The value of `Activity::reads` when the call started. It shows whether the node has sent any data since.
+    /// The value of `Activity::reads` when the call started. It shows whether the node has sent any
+    /// data since.
     heard: u64,
     outcome: Outcome,
 }
@@ -526,7 +634,8 @@ impl Drop for Probe<'_> {
             && let Some(lasted) = silence.note(self.since, self.heard)
         {
             self.outcome = Outcome::Unreached;
-            *unreached.lock() = Some(CallError::unavailable(format!("it has sent nothing for {lasted:?}")));
+            *unreached.lock() =
+                Some(CallError::unavailable(format!("it has sent nothing for {lasted:?}")));
         }
         breaker.lock().report(self.outcome, Instant::now());
         last.note(self.outcome);
@@ -537,8 +646,12 @@ impl Drop for Probe<'_> {
 fn with_addr(addr: &str, error: CallError) -> CallError {
     use kontiki_types::{Ambiguous, Retry};
     match error {
-        CallError::Retry(Retry::Unavailable { reason }) => CallError::unavailable(format!("{addr}: {reason}")),
-        CallError::Ambiguous(Ambiguous { reason }) => CallError::ambiguous(format!("{addr}: {reason}")),
+        CallError::Retry(Retry::Unavailable { reason }) => {
+            CallError::unavailable(format!("{addr}: {reason}"))
+        }
+        CallError::Ambiguous(Ambiguous { reason }) => {
+            CallError::ambiguous(format!("{addr}: {reason}"))
+        }
         other => other,
     }
 }

@@ -1,5 +1,6 @@
-//! The router finds the partition and node for a request, sends it, and decides how to handle errors. All calls go through
-//! one retry loop, [`Router::perform`]. Writes need a session, so they have a separate loop around the same attempt logic.
+//! The router finds the partition and node for a request, sends it, and decides how to handle
+//! errors. All calls go through one retry loop, [`Router::perform`]. Writes need a session, so they
+//! have a separate loop around the same attempt logic.
 //!
 //! ```text
 //!   locate (map) --> choose (leader or replica) --> send --> response
@@ -7,7 +8,8 @@
 //!      +-- update the map, redirect, back off <-- error: retry::decide
 //! ```
 //!
-//! The router works with internal keys and `CallError`s. The client converts both for the application.
+//! The router works with internal keys and `CallError`s. The client converts both for the
+//! application.
 
 mod access;
 mod burst;
@@ -50,7 +52,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Retry, SessionId, Version};
+use kontiki_types::{
+    CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Retry, SessionId, Version,
+};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -79,18 +83,19 @@ use crate::endpoint::{Answer, Endpoint};
 use crate::options::ClientOptions;
 use crate::places::Places;
 
-/// The number of consecutive redirects (a leader hint or a new partition map) that are followed immediately. After that, the
-/// router backs off as after a failure, because two nodes may point at each other.
+/// The number of consecutive redirects (a leader hint or a new partition map) that are followed
+/// immediately. After that, the router backs off as after a failure, because two nodes may point at
+/// each other.
 const REDIRECTS_MAX: u32 = 3;
-/// Each time this many attempts have found no node to serve a call, the call refreshes the partition map, because the nodes'
-/// addresses may have changed.
+/// Each time this many attempts have found no node to serve a call, the call refreshes the
+/// partition map, because the nodes' addresses may have changed.
 const FAILURES_PER_REFRESH: u32 = 3;
-/// How long the router waits beyond an attempt's timeout before it abandons the attempt itself. Each data transfer restarts that
-/// timeout.
+/// How long the router waits beyond an attempt's timeout before it abandons the attempt itself.
+/// Each data transfer restarts that timeout.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The time within which other nodes are expected to take over from a stopping node, which transfers its Raft leaderships to
-/// them.
+/// The time within which other nodes are expected to take over from a stopping node, which
+/// transfers its Raft leaderships to them.
 const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The state that all calls of a client share.
@@ -108,7 +113,8 @@ pub(crate) struct Router {
     elections: Elections,
     pace: Pace,
     attempt_timeout: Duration,
-    /// The highest version in any reply. A snapshot at this version or a lower one is known to exist.
+    /// The highest version in any reply. A snapshot at this version or a lower one is known to
+    /// exist.
     newest: AtomicU64,
     replaced: Replaced,
     /// When the map was last refreshed because a read token referred to an unknown partition.
@@ -120,11 +126,11 @@ pub(crate) struct Router {
 enum Aim {
     /// The leader.
     Leader,
-    /// The local replica if there is one, otherwise the leader. A remote follower is not preferred, because it may not have
-    /// reached a recent snapshot version yet.
+    /// The local replica if there is one, otherwise the leader. A remote follower is not preferred,
+    /// because it may not have reached a recent snapshot version yet.
     Near,
-    /// The leader, if it is known, but other replicas can serve the call too. Used for a read at a snapshot version that the
-    /// local replica has not reached.
+    /// The leader, if it is known, but other replicas can serve the call too. Used for a read at a
+    /// snapshot version that the local replica has not reached.
     LeaderFirst,
     /// The local replica if there is one, otherwise any replica.
     Any,
@@ -132,7 +138,8 @@ enum Aim {
 
 /// The result of looking up a request's keys in the partition map.
 enum Location<R> {
-    /// The request belongs to one partition. Contains the partition's index in the map, and the request to send there.
+    /// The request belongs to one partition. Contains the partition's index in the map, and the
+    /// request to send there.
     At(usize, R),
     /// The map has no partition for the request.
     Nowhere,
@@ -201,7 +208,12 @@ impl Router {
             readers: Readers::default(),
             searches: Searches::default(),
             elections: Elections::default(),
-            pace: Pace::new(options.backoff_min, options.backoff_max, options.retry_budget, options.seed_or_random()),
+            pace: Pace::new(
+                options.backoff_min,
+                options.backoff_max,
+                options.retry_budget,
+                options.seed_or_random(),
+            ),
             attempt_timeout: options.attempt_timeout,
             newest: AtomicU64::new(0),
             replaced: Replaced::new(),
@@ -225,7 +237,8 @@ impl Router {
 
     /// Records a version seen in a reply, which proves that the cluster has reached it.
     pub(crate) fn note_version(&self, version: Version) {
-        // All threads share this value, and even a write that changes nothing takes it out of their processors' caches.
+        // All threads share this value, and even a write that changes nothing takes it out of their
+        // processors' caches.
         if !self.has_seen(version) {
             self.newest.fetch_max(version.0, Relaxed);
         }
@@ -248,11 +261,16 @@ impl Router {
 
     fn attempt_time_at(&self, call: &Call, now: Instant) -> Result<Duration, CallError> {
         let left = call.deadline.saturating_duration_since(now);
-        let usual = if call.is_patient { left } else { left.min(self.attempt_timeout.saturating_add(call.allowance)) };
+        let usual = if call.is_patient {
+            left
+        } else {
+            left.min(self.attempt_timeout.saturating_add(call.allowance))
+        };
         if left.is_zero() { Err(call.expired()) } else { Ok(usual.min(call.attempt_max)) }
     }
 
-    /// Locates the partition and chooses a node. Refreshes the map if it has no partition for the request.
+    /// Locates the partition and chooses a node. Refreshes the map if it has no partition for the
+    /// request.
     async fn target<R>(
         &self,
         call: &mut Call,
@@ -265,7 +283,12 @@ impl Router {
                 Location::At(at, asked) => (at, asked),
                 Location::Across(reject) => return Err(Failure::Across(reject)),
                 Location::Nowhere => {
-                    Box::pin(self.refresh_and_pause(call, view.generation, "the map has no partition for the key yet")).await?;
+                    Box::pin(self.refresh_and_pause(
+                        call,
+                        view.generation,
+                        "the map has no partition for the key yet",
+                    ))
+                    .await?;
                     continue;
                 }
             };
@@ -276,7 +299,8 @@ impl Router {
             }
 
             let descriptor = &view.map.partitions[at];
-            let Some((node, endpoint, is_relayed)) = self.choose(&view.map, descriptor, aim, call) else {
+            let Some((node, endpoint, is_relayed)) = self.choose(&view.map, descriptor, aim, call)
+            else {
                 Box::pin(self.refresh_and_pause(
                     call,
                     view.generation,
@@ -288,12 +312,15 @@ impl Router {
 
             let endpoint = call.through(endpoint)?;
             let route = descriptor.route();
-            return Ok((Target { at, partition: descriptor.id, route, node, endpoint, is_relayed, view }, asked));
+            return Ok((
+                Target { at, partition: descriptor.id, route, node, endpoint, is_relayed, view },
+                asked,
+            ));
         }
     }
 
-    /// Sends a request to the partition selected by `place`, and retries until it responds or an error ends the call. The
-    /// request must be safe to repeat.
+    /// Sends a request to the partition selected by `place`, and retries until it responds or an
+    /// error ends the call. The request must be safe to repeat.
     async fn perform<R, T: 'static>(
         &self,
         call: &mut Call,
@@ -303,14 +330,16 @@ impl Router {
     ) -> Result<(PartitionId, T), Failure> {
         loop {
             let (target, asked) = self.target(call, aim, &place).await?;
-            if let Ok(answer) = self.attempt(call, &target, aim, false, |time| send(&target, asked, time)).await? {
+            if let Ok(answer) =
+                self.attempt(call, &target, aim, false, |time| send(&target, asked, time)).await?
+            {
                 return Ok((target.partition, answer));
             }
         }
     }
 
-    /// Makes one attempt and records its outcome. Returns the response, or an inner `Err` that says how to retry. The outer `Err`
-    /// ends the call. `applies` is true for a write.
+    /// Makes one attempt and records its outcome. Returns the response, or an inner `Err` that says
+    /// how to retry. The outer `Err` ends the call. `applies` is true for a write.
     async fn attempt<T: 'static>(
         &self,
         call: &mut Call,
@@ -327,30 +356,42 @@ impl Router {
         let since = Instant::now();
         let mut time = self.attempt_time_at(call, since)?;
         if call.attempts > 0 {
-            time = time.saturating_mul(call.escalation_at(target.node)).min(call.left()).min(call.attempt_max);
+            time = time
+                .saturating_mul(call.escalation_at(target.node))
+                .min(call.left())
+                .min(call.attempt_max);
         }
 
-        // Send the request. An attempt at another node need not wait for a deposed leader to time out.
+        // Send the request. An attempt at another node need not wait for a deposed leader to time
+        // out.
         call.attempts += 1;
         let answer = call.traced(self, target.partition, target.node, send(time));
         let follows_elections = aim != Aim::Any && self.peers.local() != Some(target.node);
         let result = match (follows_elections, target.is_relayed) {
             (true, false) => self.await_leader(call, target, since, time, answer, applies).await,
             (true, true) => {
-                Box::pin(self.supervised(target, self.await_leader(call, target, since, time, answer, applies))).await
+                Box::pin(self.supervised(
+                    target,
+                    self.await_leader(call, target, since, time, answer, applies),
+                ))
+                .await
             }
-            (false, false) => Ok(limited(call, target.endpoint.as_ref(), time, answer, applies).await),
-            (false, true) => {
-                Ok(Box::pin(self.supervised(target, limited(call, target.endpoint.as_ref(), time, answer, applies))).await)
+            (false, false) => {
+                Ok(limited(call, target.endpoint.as_ref(), time, answer, applies).await)
             }
+            (false, true) => Ok(Box::pin(self.supervised(
+                target,
+                limited(call, target.endpoint.as_ref(), time, answer, applies),
+            ))
+            .await),
         };
         call.may_be_applied |= applies && result.is_err();
         let result = result.flatten();
 
         match result {
             Ok(answer) => {
-                // Do not report the retries of a read that any replica may serve. Such a read may use up whole attempts on
-                // purpose, while it waits for a later write.
+                // Do not report the retries of a read that any replica may serve. Such a read may
+                // use up whole attempts on purpose, while it waits for a later write.
                 if call.last_error.is_some() && aim != Aim::Any {
                     self.report_retries(call, target, since);
                 }
@@ -358,13 +399,15 @@ impl Router {
                 Ok(Ok(answer))
             }
             Err(error) => {
-                // A node gives up before the attempt's timeout, so an error late in the attempt also counts as a timeout. A
-                // transaction coordinator, for example, gives up after three quarters of the time. A late redirect does not
-                // count: it shows only a slow upload, and recording it would reset the leader's timeout count.
+                // A node gives up before the attempt's timeout, so an error late in the attempt
+                // also counts as a timeout. A transaction coordinator, for example, gives up after
+                // three quarters of the time. A late redirect does not count: it shows only a slow
+                // upload, and recording it would reset the leader's timeout count.
                 let has_timed_out = match &error {
                     CallError::Retry(Retry::NotLeader { .. }) => false,
-                    // A leader keeps a write queued for half of the attempt's timeout. A retry starts at the back of the queue,
-                    // so it would be rejected again unless it gets a longer timeout.
+                    // A leader keeps a write queued for half of the attempt's timeout. A retry
+                    // starts at the back of the queue, so it would be rejected again unless it gets
+                    // a longer timeout.
                     CallError::Retry(Retry::Overloaded { .. }) => {
                         call.note_congestion(since.elapsed(), self.attempt_timeout);
                         since.elapsed() >= time / 3
@@ -379,19 +422,29 @@ impl Router {
         }
     }
 
-    /// Records a failed attempt, backs off if necessary, and returns how to retry. `Err` ends the call. `applies` is true for a
-    /// write.
-    async fn after(&self, call: &mut Call, target: &Target, error: CallError, applies: bool) -> Result<Next, CallError> {
+    /// Records a failed attempt, backs off if necessary, and returns how to retry. `Err` ends the
+    /// call. `applies` is true for a write.
+    async fn after(
+        &self,
+        call: &mut Call,
+        target: &Target,
+        error: CallError,
+        applies: bool,
+    ) -> Result<Next, CallError> {
         debug!(partition = %target.partition, node = %target.node, %error, "attempt failed");
         if applies && may_be_applied(&error) {
             call.may_be_applied = true;
         }
         call.last_target = Some((target.partition, target.node));
-        if matches!(&error, CallError::Reject(reject) if !matches!(reject, Reject::OtherCluster { .. })) {
+        if matches!(
+            &error,
+            CallError::Reject(reject) if !matches!(reject, Reject::OtherCluster { .. })
+        ) {
             self.replaced.refuted();
         }
 
-        if self.peers.interceptor.as_ref().is_some_and(|interceptor| interceptor.ends_call(&error)) {
+        if self.peers.interceptor.as_ref().is_some_and(|interceptor| interceptor.ends_call(&error))
+        {
             return Err(call.final_error(error));
         }
 
@@ -408,28 +461,37 @@ impl Router {
                 }
                 return Ok(Next::NewSession(session));
             }
-            // The node belongs to this client's cluster, so the caller's token must come from another cluster.
-            (_, CallError::Reject(Reject::OtherCluster { here, .. })) if self.peers.cluster() == Some(*here) => {
+            // The node belongs to this client's cluster, so the caller's token must come from
+            // another cluster.
+            (_, CallError::Reject(Reject::OtherCluster { here, .. }))
+                if self.peers.cluster() == Some(*here) =>
+            {
                 return Err(call.final_error(error));
             }
             _ => {}
         }
 
-        // The first few redirects need no backoff, because they usually lead straight to the leader.
+        // The first few redirects need no backoff, because they usually lead straight to the
+        // leader.
         let generation = target.view.generation;
         let free = call.redirects < REDIRECTS_MAX;
         call.redirects += 1;
 
         let learned = match &error {
-            // After a split, many calls are rejected at once. Only the first updates the map; the others find that the map
-            // already has the partition's new epoch.
+            // After a split, many calls are rejected at once. Only the first updates the map; the
+            // others find that the map already has the partition's new epoch.
             CallError::Reject(Reject::StaleEpoch { descriptors, .. }) => {
                 self.map.learn(descriptors)
-                    || self.map.view().map.get(target.partition).is_none_or(|now| now.route() != target.route)
+                    || self
+                        .map
+                        .view()
+                        .map
+                        .get(target.partition)
+                        .is_none_or(|now| now.route() != target.route)
             }
             CallError::Retry(Retry::UnknownPartition { .. }) => {
-                // The replica has moved, or another node has taken over the address. If the node stayed cached as the
-                // leader, every second attempt would go to it.
+                // The replica has moved, or another node has taken over the address. If the node
+                // stayed cached as the leader, every second attempt would go to it.
                 self.map.forget_leader(target.partition, target.node);
                 false
             }
@@ -450,12 +512,18 @@ impl Router {
                 self.map.set_leader(target.partition, leader);
                 call.turn = 0;
 
-                // If the leader's address is silent, the call returns to the nodes that redirect it. None of those attempts counts
-                // as a failure, so the call would never learn that the leader has another address.
+                // If the leader's address is silent, the call returns to the nodes that redirect
+                // it. None of those attempts counts as a failure, so the call would never learn
+                // that the leader has another address.
                 let is_circling = !free || leader == target.node;
                 let direct = self.peers.node(&target.view.map, leader);
                 if direct.is_none_or(|direct| is_circling && !self.peers.is_open(direct.as_ref())) {
-                    self.refresh_and_pause(call, generation, "the map does not know the leader's address").await?;
+                    self.refresh_and_pause(
+                        call,
+                        generation,
+                        "the map does not know the leader's address",
+                    )
+                    .await?;
                 } else if is_circling {
                     self.pause(call, Duration::ZERO).await?;
                 }
@@ -477,7 +545,8 @@ impl Router {
         Ok(Next::Again)
     }
 
-    /// Backs off after a node could not serve an attempt, and directs the next attempt to another node or gateway.
+    /// Backs off after a node could not serve an attempt, and directs the next attempt to another
+    /// node or gateway.
     async fn move_on(&self, call: &mut Call, target: &Target) -> Result<(), CallError> {
         self.map.forget_leader(target.partition, target.node);
         call.failures += 1;
@@ -494,8 +563,8 @@ impl Router {
         }
 
         call.turn += 1;
-        // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect, so refresh the map
-        // periodically.
+        // If the nodes have moved to new addresses, nothing at the old addresses sends a redirect,
+        // so refresh the map periodically.
         if call.failures.is_multiple_of(FAILURES_PER_REFRESH)
             && let Err(error) = self.refresh(call, target.view.generation).await
         {
@@ -523,21 +592,27 @@ impl Router {
             return Err(call.expired());
         }
         tokio::time::sleep(pause).await;
-        // Give up only after the sleep, so that a caller that retries failed calls immediately cannot starve other tasks.
+        // Give up only after the sleep, so that a caller that retries failed calls immediately
+        // cannot starve other tasks.
         if self.peers.is_over() && self.is_left_alone(call) { Err(call.given_up()) } else { Ok(()) }
     }
 
-    /// Returns whether a call should give up after the client's embedded node has stopped: either there are no other nodes, or
-    /// they have had enough time to take over.
+    /// Returns whether a call should give up after the client's embedded node has stopped: either
+    /// there are no other nodes, or they have had enough time to take over.
     fn is_left_alone(&self, call: &Call) -> bool {
         call.elapsed() >= TAKEN_OVER_WITHIN || self.peers.everyone(&self.map.view().map).len() <= 1
     }
 
-    /// Records that the map changed during a multi-partition call, and backs off if it keeps changing.
+    /// Records that the map changed during a multi-partition call, and backs off if it keeps
+    /// changing.
     pub(crate) async fn regrouped(&self, call: &mut Call, reject: Reject) -> Result<(), CallError> {
         call.redirects += 1;
         call.note_error(reject.into());
-        if call.redirects <= REDIRECTS_MAX { Ok(()) } else { self.pause(call, Duration::ZERO).await }
+        if call.redirects <= REDIRECTS_MAX {
+            Ok(())
+        } else {
+            self.pause(call, Duration::ZERO).await
+        }
     }
 }
 
@@ -550,8 +625,8 @@ enum Next {
     NewSession(SessionId),
 }
 
-/// Awaits an endpoint's response. Gives up shortly after `time` has passed without any data transfer, or shortly after the call's
-/// deadline.
+/// Awaits an endpoint's response. Gives up shortly after `time` has passed without any data
+/// transfer, or shortly after the call's deadline.
 async fn limited<T>(
     call: &Call,
     endpoint: &dyn Endpoint,
@@ -559,9 +634,18 @@ async fn limited<T>(
     answer: Answer<T>,
     applies: bool,
 ) -> Result<T, CallError> {
-    match unless_stalled(time + GRACE, Some(call.deadline + GRACE), || endpoint.last_transfer(), answer).await {
+    match unless_stalled(
+        time + GRACE,
+        Some(call.deadline + GRACE),
+        || endpoint.last_transfer(),
+        answer,
+    )
+    .await
+    {
         Some(result) => result,
-        None if applies => Err(CallError::ambiguous(format!("the node did not answer within {time:?}"))),
+        None if applies => {
+            Err(CallError::ambiguous(format!("the node did not answer within {time:?}")))
+        }
         None => Err(CallError::unavailable(format!("the node did not answer within {time:?}"))),
     }
 }

@@ -1,4 +1,5 @@
-//! The console's wall clock. It gives ages, and tells the past from the future. No stored data depends on it.
+//! The console's wall clock. It gives ages, and tells the past from the future. No stored data
+//! depends on it.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,5 +10,6 @@ pub(crate) fn now_ms() -> u64 {
 
 /// Returns the ms since the Unix epoch.
 pub(crate) fn ms_of(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    time.duration_since(UNIX_EPOCH)
+        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

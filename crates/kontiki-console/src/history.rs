@@ -10,7 +10,8 @@ const ANY_AGE: ReadLevel = ReadLevel::BoundedStale { age_ms_max: u64::MAX };
 /// How often a search starts at the oldest retained version, which can advance meanwhile.
 const SEARCHES_MAX: usize = 4;
 
-/// Reads at a version, or else the newest data. Also returns whether only a stale read has succeeded.
+/// Reads at a version, or else the newest data. Also returns whether only a stale read has
+/// succeeded.
 pub(crate) async fn read_as_of<T, F: Future<Output = Result<T, Error>>>(
     client: &Client,
     at: Option<Version>,
@@ -23,11 +24,15 @@ pub(crate) async fn read_as_of<T, F: Future<Output = Result<T, Error>>>(
     let is_unreached = matches!(error.reject(), Some(Reject::VersionInFuture { .. }));
 
     match at {
-        None if error.kind() == ErrorKind::Unavailable => Ok((read(ANY_AGE).await.map_err(|_| error)?, true)),
-        Some(at) if is_unreached && text::is_time(at) && is_pinned(client) => {
-            Err(Error::new(ErrorKind::Invalid, "an etcd-compatible namespace records no times; give a revision"))
+        None if error.kind() == ErrorKind::Unavailable => {
+            Ok((read(ANY_AGE).await.map_err(|_| error)?, true))
         }
-        // Versions advance only with writes, so the newest one also holds the state of every time since.
+        Some(at) if is_unreached && text::is_time(at) && is_pinned(client) => Err(Error::new(
+            ErrorKind::Invalid,
+            "an etcd-compatible namespace records no times; give a revision",
+        )),
+        // Versions advance only with writes, so the newest one also holds the state of every time
+        // since.
         Some(at) if is_unreached && text::is_time(at) && at.ms() <= clock::now_ms() => {
             let reached = client.snapshot_version().await?.min(at);
             Ok((read(ReadLevel::Snapshot(reached)).await?, false))
@@ -38,17 +43,26 @@ pub(crate) async fn read_as_of<T, F: Future<Output = Result<T, Error>>>(
 
 fn is_pinned(client: &Client) -> bool {
     let map = client.map();
-    map.partitions.iter().any(|one| one.is_pinned() && key::namespace_of(&one.range.start) == client.namespace_id())
+    map.partitions
+        .iter()
+        .any(|one| one.is_pinned() && key::namespace_of(&one.range.start) == client.namespace_id())
 }
 
-/// Returns the version that has deleted a key, if that is its last write up to `at`, and is still retained.
+/// Returns the version that has deleted a key, if that is its last write up to `at`, and is still
+/// retained.
 pub(crate) async fn deletion(client: &Client, key: &[u8], at: Option<Version>) -> Option<Version> {
     let mut after = Version::ZERO;
     for _ in 0..SEARCHES_MAX {
         let options = ChangesOptions::after(after).range(key, key::successor(key));
         let options = at.into_iter().fold(options, ChangesOptions::at);
         let error = match client.changes(options).try_next().await {
-            Ok(page) => return page?.changes.pop().filter(|change| change.value.is_none()).map(|change| change.version),
+            Ok(page) => {
+                return page?
+                    .changes
+                    .pop()
+                    .filter(|change| change.value.is_none())
+                    .map(|change| change.version);
+            }
             Err(error) => error,
         };
         let Some(Reject::VersionTooOld { oldest, .. }) = error.reject() else { break };

@@ -42,7 +42,10 @@ impl Tone {
 }
 
 pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Markup) -> Markup {
-    let title = SECTIONS.iter().find(|(page, ..)| *page == section).map_or("Console", |(_, title, _)| title);
+    let title = SECTIONS
+        .iter()
+        .find(|(page, ..)| *page == section)
+        .map_or("Console", |(_, title, _)| title);
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -60,7 +63,8 @@ pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Ma
                     nav {
                         @for (page, title, has_keys) in SECTIONS {
                             @if shows_keys || !has_keys {
-                                a href=(query.link(page)) aria-current=[(page == section).then_some("page")] { (title) }
+                                a href=(query.link(page))
+                                    aria-current=[(page == section).then_some("page")] { (title) }
                             }
                         }
                     }
@@ -68,14 +72,17 @@ pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Ma
                 main { (content) }
                 footer {
                     "Read-only. Times are in UTC."
-                    @if !shows_keys { " This address shows no keys; " code { "kontiki console" } " does." }
+                    @if !shows_keys {
+                        " This address shows no keys; " code { "kontiki console" } " does."
+                    }
                 }
             }
         }
     }
 }
 
-/// A table with the given rows. A heading that starts with `>` is aligned to the right, like the cells of class `number`.
+/// A table with the given rows. A heading that starts with `>` is aligned to the right, like the
+/// cells of class `number`.
 pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
     html! {
         div.card.scroll { table {
@@ -94,7 +101,11 @@ pub(crate) fn pill(tone: Tone, word: &str) -> Markup {
 }
 
 pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Markup {
-    html! { div class={ "notice " (tone.class()) } { strong { (title) } @if !detail.is_empty() { p { (detail) } } } }
+    html! {
+        div class={ "notice " (tone.class()) } {
+            strong { (title) } @if !detail.is_empty() { p { (detail) } }
+        }
+    }
 }
 
 /// Renders a placeholder for a table that has no rows.

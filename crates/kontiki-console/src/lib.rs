@@ -1,8 +1,10 @@
-//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, slow calls, keys, tables, queues, locks, leases,
-//! transactions, namespaces and the audit log. It is rendered on the server, and has no JavaScript.
+//! A read-only web console for a Kontiki cluster: problems, nodes, partitions, slow calls, keys,
+//! tables, queues, locks, leases, transactions, namespaces and the audit log. It is rendered on the
+//! server, and has no JavaScript.
 //!
-//! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on the version of a web framework.
-//! It has no login, so it shows stored data only with [`Console::with_keys`].
+//! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on
+//! the version of a web framework. It has no login, so it shows stored data only with
+//! [`Console::with_keys`].
 //!
 //! ```
 //! # fn example(client: kontiki_client::Client) {
@@ -29,8 +31,9 @@
 //!   clock      the wall clock
 //! ```
 //!
-//! **Invariants:** the query string alone selects a page, and all links are relative, so the console works at any path. Only
-//! `maud` writes markup, and it escapes every key, value and message.
+//! **Invariants:** the query string alone selects a page, and all links are relative, so the
+//! console works at any path. Only `maud` writes markup, and it escapes every key, value and
+//! message.
 
 mod clock;
 mod console;

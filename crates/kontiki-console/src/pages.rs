@@ -36,7 +36,11 @@ const PAGE_MAX: Duration = Duration::from_secs(4);
 /// The seconds after which a browser loads the overview, or a page about an outage, again.
 const REFRESH_S: &str = "5";
 
-pub(crate) fn response(status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {
+pub(crate) fn response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: Bytes,
+) -> Response<Bytes> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -46,8 +50,16 @@ pub(crate) fn response(status: StatusCode, content_type: &'static str, body: Byt
 pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> Response<Bytes> {
     let (query, refused) = Query::parse(query);
     let section = match query.page.as_str() {
-        "style" => return response(StatusCode::OK, "text/css; charset=utf-8", include_str!("style.css").into()),
-        "icon" => return response(StatusCode::OK, "image/svg+xml", include_str!("icon.svg").into()),
+        "style" => {
+            return response(
+                StatusCode::OK,
+                "text/css; charset=utf-8",
+                include_str!("style.css").into(),
+            );
+        }
+        "icon" => {
+            return response(StatusCode::OK, "image/svg+xml", include_str!("icon.svg").into());
+        }
         "" => "overview",
         "value" | "download" => "keys",
         "table" => "tables",
@@ -62,10 +74,18 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         response(status, "text/html; charset=utf-8", page.into_string().into())
     };
     if !SECTIONS.iter().any(|(page, _, has_keys)| *page == section && (shows_keys || !has_keys)) {
-        return framed(StatusCode::NOT_FOUND, layout::notice(Tone::Note, "There is no such page at this address", ""));
+        return framed(
+            StatusCode::NOT_FOUND,
+            layout::notice(Tone::Note, "There is no such page at this address", ""),
+        );
     }
 
-    let late = |_| Err(Error::new(ErrorKind::Unavailable, format!("no answer within {} s", PAGE_MAX.as_secs())));
+    let late = |_| {
+        Err(Error::new(
+            ErrorKind::Unavailable,
+            format!("no answer within {} s", PAGE_MAX.as_secs()),
+        ))
+    };
     let answer = match refused {
         Some(why) => Err(Error::new(ErrorKind::Invalid, why)),
         None => timeout(PAGE_MAX, answer(client, shows_keys, &query)).await.unwrap_or_else(late),
@@ -77,25 +97,40 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, content),
         Ok(PageContent::File(value)) => {
             let mut file = response(StatusCode::OK, "application/octet-stream", value);
-            // The header needs no escaping, because the file name has only letters, digits, dots, dashes and underscores.
-            let header = HeaderValue::try_from(format!("attachment; filename=\"{}\"", value::file_name(&query.key)));
-            file.headers_mut().insert(CONTENT_DISPOSITION, header.unwrap_or(HeaderValue::from_static("attachment")));
+            // The header needs no escaping, because the file name has only letters, digits, dots,
+            // dashes and underscores.
+            let header = HeaderValue::try_from(format!(
+                "attachment; filename=\"{}\"",
+                value::file_name(&query.key)
+            ));
+            file.headers_mut().insert(
+                CONTENT_DISPOSITION,
+                header.unwrap_or(HeaderValue::from_static("attachment")),
+            );
             file
         }
-        Err(error) if error.kind() == ErrorKind::Unavailable => {
-            refreshing(framed(StatusCode::SERVICE_UNAVAILABLE, outage(client, shows_keys, &error).await))
-        }
+        Err(error) if error.kind() == ErrorKind::Unavailable => refreshing(framed(
+            StatusCode::SERVICE_UNAVAILABLE,
+            outage(client, shows_keys, &error).await,
+        )),
         Err(error) => {
             let form = match query.page.as_str() {
                 "keys" | "value" | "download" => keys::form(&query),
                 "tables" | "queues" | "locks" => names::form(&query),
                 _ => html! {},
             };
-            let readable = if shows_keys && error.kind() == ErrorKind::Denied { keys::readable(client).await } else { None };
-            let has_chosen = !query.key.is_empty() || !matches!(query.page.as_str(), "" | "keys" | "tables" | "queues");
+            let readable = if shows_keys && error.kind() == ErrorKind::Denied {
+                keys::readable(client).await
+            } else {
+                None
+            };
+            let has_chosen = !query.key.is_empty()
+                || !matches!(query.page.as_str(), "" | "keys" | "tables" | "queues");
             match readable {
                 // A user who has asked for nothing in particular is shown the way, and no refusal.
-                Some(readable) if !has_chosen => framed(StatusCode::OK, html! { (form) (readable) }),
+                Some(readable) if !has_chosen => {
+                    framed(StatusCode::OK, html! { (form) (readable) })
+                }
                 readable => {
                     let (status, notice) = explained(&error);
                     framed(status, html! { (form) (notice) (readable.unwrap_or_default()) })
@@ -147,7 +182,9 @@ async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<Page
             let has_problems = !Problems::of(&health).are_harmless();
             return Ok(match page {
                 "nodes" => PageContent::refreshing_if(has_problems, nodes::page(&health)),
-                "partitions" => PageContent::refreshing_if(has_problems, partitions::page(&health, shows_keys)),
+                "partitions" => {
+                    PageContent::refreshing_if(has_problems, partitions::page(&health, shows_keys))
+                }
                 _ => PageContent::Refreshing(overview::page(&health)),
             });
         }
@@ -165,16 +202,26 @@ fn explained(error: &Error) -> (StatusCode, Markup) {
     let (status, tone, title) = match error.kind() {
         ErrorKind::Denied => (StatusCode::FORBIDDEN, Tone::Warning, "You may not see this page"),
         ErrorKind::Invalid => (StatusCode::BAD_REQUEST, Tone::Warning, "The request is invalid"),
-        ErrorKind::NoNamespace => (StatusCode::NOT_FOUND, Tone::Warning, "There is no such namespace"),
-        ErrorKind::Version => (StatusCode::NOT_FOUND, Tone::Note, "This version is outside the retained history"),
-        _ => (StatusCode::SERVICE_UNAVAILABLE, Tone::Critical, "The cluster cannot serve this page now"),
+        ErrorKind::NoNamespace => {
+            (StatusCode::NOT_FOUND, Tone::Warning, "There is no such namespace")
+        }
+        ErrorKind::Version => {
+            (StatusCode::NOT_FOUND, Tone::Note, "This version is outside the retained history")
+        }
+        _ => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            Tone::Critical,
+            "The cluster cannot serve this page now",
+        ),
     };
     (status, layout::notice(tone, title, &error.to_string()))
 }
 
-/// Explains why the cluster has not answered. The error of the call is shown only if no problem of the cluster does that.
+/// Explains why the cluster has not answered. The error of the call is shown only if no problem of
+/// the cluster does that.
 async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Markup {
-    let problems = Health::survey(client, shows_keys).await.ok().map(|health| Problems::of(&health));
+    let problems =
+        Health::survey(client, shows_keys).await.ok().map(|health| Problems::of(&health));
     let problems = problems.filter(|problems| !problems.are_harmless());
     let is_explained = problems.as_ref().is_some_and(Problems::are_critical);
     let detail = if is_explained { String::new() } else { error.to_string() };
@@ -186,6 +233,9 @@ async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Markup {
 }
 
 fn stale_notice(age_ms: u64) -> Markup {
-    let detail = format!("No leader has answered, so this is one replica's data. It is at most {} old.", text::duration(age_ms));
+    let detail = format!(
+        "No leader has answered, so this is one replica's data. It is at most {} old.",
+        text::duration(age_ms)
+    );
     layout::notice(Tone::Warning, "This may be out of date", &detail)
 }

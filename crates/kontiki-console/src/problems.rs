@@ -28,10 +28,11 @@ impl Problems {
         html! { @for problem in &self.0 { (notice(problem, &problem.summary)) } }
     }
 
-    /// Renders the critical problems, and only names the others, most of which follow from those. Without a critical problem, it
-    /// renders all in full.
+    /// Renders the critical problems, and only names the others, most of which follow from those.
+    /// Without a critical problem, it renders all in full.
     pub(crate) fn render_briefly(&self) -> Markup {
-        let (critical, others): (Vec<_>, Vec<_>) = self.0.iter().partition(|problem| problem.severity == Severity::Critical);
+        let (critical, others): (Vec<_>, Vec<_>) =
+            self.0.iter().partition(|problem| problem.severity == Severity::Critical);
         if critical.is_empty() {
             return self.render();
         }
@@ -71,10 +72,14 @@ mod tests {
     use super::*;
     use crate::health::Partition;
 
-    /// Renders the problems of a cluster with a finding in each of its five partitions. Only p5 has no agreeing majority.
+    /// Renders the problems of a cluster with a finding in each of its five partitions. Only p5 has
+    /// no agreeing majority.
     fn rendered(shows_keys: bool) -> String {
         let partition = |id| {
-            let mut report = ReplicaReport::new(NodeId(3), Descriptor::new(PartitionId(id), KeyRange::default(), &[NodeId(3)]));
+            let mut report = ReplicaReport::new(
+                NodeId(3),
+                Descriptor::new(PartitionId(id), KeyRange::default(), &[NodeId(3)]),
+            );
             let mut finding = Finding::default();
             finding.detail = "<b>differs".into();
             finding.span = "from key `<script>secret`".into();
@@ -92,9 +97,20 @@ mod tests {
     #[test]
     fn findings_stay_text_and_the_most_serious_comes_first() {
         let page = rendered(true);
-        assert!(page.contains("`&lt;script&gt;secret`: &lt;b&gt;differs") && !page.contains("<script") && !page.contains("<b>"));
-        let parts = ["check of p5", "no majority agrees", "check of p1", "data on n3", "also failed in p3, p4"];
-        let places = parts.map(|part| page.find(part).unwrap_or_else(|| panic!("{part} is missing: {page}")));
+        assert!(
+            page.contains("`&lt;script&gt;secret`: &lt;b&gt;differs")
+                && !page.contains("<script")
+                && !page.contains("<b>")
+        );
+        let parts = [
+            "check of p5",
+            "no majority agrees",
+            "check of p1",
+            "data on n3",
+            "also failed in p3, p4",
+        ];
+        let places = parts
+            .map(|part| page.find(part).unwrap_or_else(|| panic!("{part} is missing: {page}")));
         assert!(places.is_sorted(), "{page}");
     }
 
@@ -102,7 +118,8 @@ mod tests {
     fn the_span_of_a_finding_is_hidden_with_the_keys() {
         let page = rendered(false);
         assert!(
-            page.contains("check of p5") && ["secret", "differs", "in the span"].iter().all(|part| !page.contains(part)),
+            page.contains("check of p5")
+                && ["secret", "differs", "in the span"].iter().all(|part| !page.contains(part)),
             "{page}"
         );
     }

@@ -1,4 +1,5 @@
-//! Parses the query string, which selects a page and its contents, and builds the query strings of links.
+//! Parses the query string, which selects a page and its contents, and builds the query strings of
+//! links.
 
 use std::fmt;
 use std::time::UNIX_EPOCH;
@@ -11,15 +12,18 @@ use crate::text;
 
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
-/// The parameters of a request. Unknown ones are ignored, because a host application may add its own.
+/// The parameters of a request. Unknown ones are ignored, because a host application may add its
+/// own.
 #[derive(Debug, Default)]
 pub(crate) struct Query {
     pub(crate) page: String,
     /// The name of a namespace. `None` means the namespace of the console's client.
     pub(crate) namespace: Option<String>,
-    /// A key, a prefix or a name. Links pass its bytes in the parameter `key`, and forms pass its escaped text in `typed`.
+    /// A key, a prefix or a name. Links pass its bytes in the parameter `key`, and forms pass its
+    /// escaped text in `typed`.
     pub(crate) key: Bytes,
-    /// Where a list continues. For keys, it is the next key without the listed prefix. Otherwise it is the last one shown.
+    /// Where a list continues. For keys, it is the next key without the listed prefix. Otherwise it
+    /// is the last one shown.
     pub(crate) from: Bytes,
     /// The version at which keys are read. `None` means the newest.
     pub(crate) at: Option<Version>,
@@ -63,11 +67,18 @@ impl Query {
             "page" => self.page = word,
             "namespace" => self.namespace = Some(word),
             "at" => {
-                let what = "a version or a time; give a number, or a time in UTC such as 2030-01-31 14:05:00";
+                let what = "a version or a time; give a number, or a time in UTC such as \
+                            2030-01-31 14:05:00";
                 self.at = Some(version(&word).ok_or_else(|| wrong(what))?);
             }
-            "lease" => self.lease = word.parse().map_err(|_| wrong("a lease id; give up to 16 hexadecimal digits"))?,
-            "before" => self.before = Some(word.parse().map_err(|_| wrong("the number of an audit row"))?),
+            "lease" => {
+                self.lease = word
+                    .parse()
+                    .map_err(|_| wrong("a lease id; give up to 16 hexadecimal digits"))?
+            }
+            "before" => {
+                self.before = Some(word.parse().map_err(|_| wrong("the number of an audit row"))?)
+            }
             _ => {}
         }
         Ok(())
@@ -81,7 +92,8 @@ impl Query {
         }
     }
 
-    /// Returns a link to a page about a key or a prefix, in the same namespace and at the same version.
+    /// Returns a link to a page about a key or a prefix, in the same namespace and at the same
+    /// version.
     pub(crate) fn link_to_key(&self, page: &str, key: &[u8]) -> Link {
         let link = self.link(page).with("key", key);
         match self.at {
@@ -93,9 +105,12 @@ impl Query {
     /// Returns a link to the first page of the same rows of a table.
     pub(crate) fn link_to_rows(&self) -> Link {
         let order = self.is_descending.then_some("descending");
-        let parameters = [("index", self.index.as_deref()), ("find", self.find.as_deref()), ("order", order)];
+        let parameters =
+            [("index", self.index.as_deref()), ("find", self.find.as_deref()), ("order", order)];
         let table = self.link("table").with("key", &self.key);
-        parameters.into_iter().fold(table, |link, (name, value)| link.with(name, value.unwrap_or_default().as_bytes()))
+        parameters.into_iter().fold(table, |link, (name, value)| {
+            link.with(name, value.unwrap_or_default().as_bytes())
+        })
     }
 }
 
@@ -116,7 +131,11 @@ impl Link {
     }
 
     pub(crate) fn with(self, name: &str, value: &[u8]) -> Self {
-        if value.is_empty() { self } else { Self(format!("{self}&{name}={}", percent_encode(value, ENCODED))) }
+        if value.is_empty() {
+            self
+        } else {
+            Self(format!("{self}&{name}={}", percent_encode(value, ENCODED)))
+        }
     }
 
     pub(crate) fn at(self, version: Version) -> Self {

@@ -8,11 +8,13 @@ use kontiki_client::{Version, key};
 use kontiki_recipes::inspect::TableKey;
 use serde::de::IgnoredAny;
 
-/// A version whose time is earlier than this is not a timestamp, but a revision of an etcd-compatible namespace.
+/// A version whose time is earlier than this is not a timestamp, but a revision of an
+/// etcd-compatible namespace.
 const YEAR_2001_MS: u64 = 978_307_200_000;
 /// The first time that RFC 3339 cannot express.
 const YEAR_10000_MS: u64 = 253_402_300_800_000;
-/// The depth beyond which JSON is indented no further, so that the text grows in proportion to the value.
+/// The depth beyond which JSON is indented no further, so that the text grows in proportion to the
+/// value.
 const INDENTS_MAX: usize = 16;
 
 /// Formats a key, and shortens it as [`shorten`] does.
@@ -30,7 +32,8 @@ pub(crate) fn shorten(text: &str, characters_max: usize) -> String {
     text.chars().take(half).chain(['…']).chain(text.chars().skip(count - half)).collect()
 }
 
-/// Returns the length of the part of a key that can have folders. A `/` in a tuple or in other binary data is no separator.
+/// Returns the length of the part of a key that can have folders. A `/` in a tuple or in other
+/// binary data is no separator.
 pub(crate) fn path_bytes(key: &[u8]) -> usize {
     let before_tuple = key.len() - TableKey::parse(key).map_or(0, |parsed| parsed.tuple.len());
     key[..before_tuple].iter().position(u8::is_ascii_control).unwrap_or(before_tuple)
@@ -38,7 +41,9 @@ pub(crate) fn path_bytes(key: &[u8]) -> usize {
 
 /// Returns the start of a text, with at most `bytes_max` bytes.
 pub(crate) fn start_of(text: &str, bytes_max: usize) -> &str {
-    &text[..(0..=text.len().min(bytes_max)).rfind(|end| text.is_char_boundary(*end)).unwrap_or_default()]
+    &text[..(0..=text.len().min(bytes_max))
+        .rfind(|end| text.is_char_boundary(*end))
+        .unwrap_or_default()]
 }
 
 /// Formats the start of a value: as it is if it is text, and otherwise like a key.
@@ -54,7 +59,8 @@ pub(crate) fn is_json(text: &str) -> bool {
     serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Indents JSON, or its start. Only the space between tokens changes. A parser would round numbers and reorder fields.
+/// Indents JSON, or its start. Only the space between tokens changes. A parser would round numbers
+/// and reorder fields.
 pub(crate) fn indent_json(json: &str) -> String {
     let mut text = String::with_capacity(2 * json.len());
     let mut depth = 0_usize;
@@ -96,7 +102,8 @@ fn copy_string(characters: &mut Chars<'_>, text: &mut String) {
     }
 }
 
-/// Returns a value as text, unless it is binary or has characters that make a browser reorder the text.
+/// Returns a value as text, unless it is binary or has characters that make a browser reorder the
+/// text.
 pub(crate) fn as_text(value: &[u8]) -> Option<&str> {
     let is_binary = |character: char| match character {
         '\n' | '\r' | '\t' => false,
@@ -111,7 +118,10 @@ pub(crate) fn hex_dump(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (number, line) in bytes.chunks(16).enumerate() {
         let hex: Vec<String> = line.iter().map(|byte| format!("{byte:02x}")).collect();
-        let ascii: String = line.iter().map(|byte| if matches!(byte, 0x20..=0x7e) { char::from(*byte) } else { '.' }).collect();
+        let ascii: String = line
+            .iter()
+            .map(|byte| if matches!(byte, 0x20..=0x7e) { char::from(*byte) } else { '.' })
+            .collect();
         let _ = writeln!(text, "{:06x}  {:<47}  {ascii}", number * 16, hex.join(" "));
     }
     text
@@ -186,13 +196,19 @@ mod tests {
     #[test]
     fn indenting_keeps_numbers_and_the_order_of_fields() {
         let indented = indent_json(r#"{"z":1.50,"a":[340282366920938463463374607431768211455]}"#);
-        assert_eq!(indented, "{\n  \"z\": 1.50,\n  \"a\": [\n    340282366920938463463374607431768211455\n  ]\n}");
+        assert_eq!(
+            indented,
+            "{\n  \"z\": 1.50,\n  \"a\": [\n    340282366920938463463374607431768211455\n  ]\n}"
+        );
         assert!(indent_json(&"[".repeat(10_000)).len() < 400_000);
     }
 
     fn any_json() -> impl Strategy<Value = Value> {
         let text = r#"[a \\"\[\]{}:,é]{0,6}"#;
-        let leaves = prop_oneof![any::<i64>().prop_map(|number| json!(number)), text.prop_map(|text| json!(text))];
+        let leaves = prop_oneof![
+            any::<i64>().prop_map(|number| json!(number)),
+            text.prop_map(|text| json!(text))
+        ];
         leaves.prop_recursive(4, 24, 3, move |inner| {
             prop_oneof![
                 prop::collection::vec(inner.clone(), 0..3).prop_map(|items| json!(items)),

@@ -1,12 +1,13 @@
-//! Converts etcd requests to transactions on the namespace's partition, and converts the replies back. Requests are validated in
-//! the same order as in etcd, so that they fail with the same error.
+//! Converts etcd requests to transactions on the namespace's partition, and converts the replies
+//! back. Requests are validated in the same order as in etcd, so that they fail with the same
+//! error.
 
 use bytes::Bytes;
 use kontiki_types::KeyRange;
 use kontiki_types::logins::Permission;
 use kontiki_types::pinned::{
-    Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal, Relation, Revision, Target,
-    Txn, TxnReply,
+    Block, Compare, Delete, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal,
+    Relation, Revision, Target, Txn, TxnReply,
 };
 use tonic::Status;
 
@@ -30,7 +31,9 @@ pub(crate) fn keys(key: Bytes, end: Bytes) -> KeyRange {
 }
 
 /// Converts a role's permission. A permission of an unknown type allows nothing.
-pub(crate) fn permission(pb::Permission { perm_type, key, range_end }: &pb::Permission) -> Permission {
+pub(crate) fn permission(
+    pb::Permission { perm_type, key, range_end }: &pb::Permission,
+) -> Permission {
     let allows = |one: Type| [i32::from(one), i32::from(Type::Readwrite)].contains(perm_type);
     Permission::new(key, range_end, allows(Type::Read), allows(Type::Write))
 }
@@ -41,7 +44,9 @@ fn named_keys(key: Bytes, end: Bytes) -> Result<KeyRange, Status> {
 
 pub(crate) fn range(wire: pb::RangeRequest) -> Result<Range, Status> {
     let range = named_keys(wire.key, wire.range_end)?;
-    let (Ok(order), Ok(target)) = (SortOrder::try_from(wire.sort_order), SortTarget::try_from(wire.sort_target)) else {
+    let (Ok(order), Ok(target)) =
+        (SortOrder::try_from(wire.sort_order), SortTarget::try_from(wire.sort_target))
+    else {
         return Err(invalid("invalid sort option"));
     };
     let order = match order {
@@ -87,15 +92,23 @@ pub(crate) fn put(wire: pb::PutRequest) -> Result<Op, Status> {
 }
 
 pub(crate) fn delete(wire: pb::DeleteRangeRequest) -> Result<Op, Status> {
-    Ok(Op::Delete(Delete { range: named_keys(wire.key, wire.range_end)?, with_previous: wire.prev_kv }))
+    Ok(Op::Delete(Delete {
+        range: named_keys(wire.key, wire.range_end)?,
+        with_previous: wire.prev_kv,
+    }))
 }
 
-/// Converts a comparison. If the operand's type does not match the comparison's target field, the operand is treated as unset.
+/// Converts a comparison. If the operand's type does not match the comparison's target field, the
+/// operand is treated as unset.
 fn compare(wire: pb::Compare) -> Result<Compare, Status> {
     let range = named_keys(wire.key, wire.range_end)?;
-    let (Ok(result), Ok(target)) = (CompareResult::try_from(wire.result), CompareTarget::try_from(wire.target)) else {
-        let why =
-            format!("kontiki: a compare has the result {} and the target {}; give 0 to 3, and 0 to 4", wire.result, wire.target);
+    let (Ok(result), Ok(target)) =
+        (CompareResult::try_from(wire.result), CompareTarget::try_from(wire.target))
+    else {
+        let why = format!(
+            "kontiki: a compare has the result {} and the target {}; give 0 to 3, and 0 to 4",
+            wire.result, wire.target
+        );
         return Err(Status::invalid_argument(why));
     };
 
@@ -109,7 +122,9 @@ fn compare(wire: pb::Compare) -> Result<Compare, Status> {
     let target = match (target, wire.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(number))) => Target::Version(number),
         (CompareTarget::Version, _) => Target::Version(0),
-        (CompareTarget::Create, Some(TargetUnion::CreateRevision(number))) => Target::Created(number),
+        (CompareTarget::Create, Some(TargetUnion::CreateRevision(number))) => {
+            Target::Created(number)
+        }
         (CompareTarget::Create, _) => Target::Created(0),
         (CompareTarget::Mod, Some(TargetUnion::ModRevision(number))) => Target::Modified(number),
         (CompareTarget::Mod, _) => Target::Modified(0),
@@ -121,7 +136,8 @@ fn compare(wire: pb::Compare) -> Result<Compare, Status> {
     Ok(Compare { range, relation, target })
 }
 
-/// Converts a transaction. Also returns whether all its range reads are serializable, so that any replica can serve them.
+/// Converts a transaction. Also returns whether all its range reads are serializable, so that any
+/// replica can serve them.
 pub(crate) fn txn(wire: pb::TxnRequest, ops_max: usize) -> Result<(Txn, bool), Status> {
     let mut flat = Flat { blocks: Vec::new(), ranges: 0, serializable: 0 };
     flat.add(wire, ops_max)?;
@@ -135,8 +151,8 @@ struct Flat {
 }
 
 impl Flat {
-    /// Appends a transaction and its nested transactions to `blocks`, one block each. Returns the index of the outer
-    /// transaction's block.
+    /// Appends a transaction and its nested transactions to `blocks`, one block each. Returns the
+    /// index of the outer transaction's block.
     fn add(
         &mut self,
         pb::TxnRequest { compare: compares, success, failure }: pb::TxnRequest,
@@ -147,7 +163,9 @@ impl Flat {
         let at = self.blocks.len();
         let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
         self.blocks.push(Block::default());
-        let mut branch = |ops: Vec<pb::RequestOp>| ops.into_iter().map(|op| self.op(op, room)).collect::<Result<_, _>>();
+        let mut branch = |ops: Vec<pb::RequestOp>| {
+            ops.into_iter().map(|op| self.op(op, room)).collect::<Result<_, _>>()
+        };
         let block = Block { compares, success: branch(success)?, failure: branch(failure)? };
         self.blocks[at] = block;
         Ok(at)
@@ -174,7 +192,9 @@ impl From<Pair> for KeyValue {
 }
 
 impl From<KeyValue> for Pair {
-    fn from(KeyValue { key, create_revision, mod_revision, version, value, lease }: KeyValue) -> Self {
+    fn from(
+        KeyValue { key, create_revision, mod_revision, version, value, lease }: KeyValue,
+    ) -> Self {
         Self { key, value, created: create_revision, modified: mod_revision, version, lease }
     }
 }
@@ -184,27 +204,49 @@ fn pairs(pairs: Vec<Pair>) -> Vec<KeyValue> {
 }
 
 pub(crate) fn range_response(header: Option<ResponseHeader>, page: Page) -> pb::RangeResponse {
-    pb::RangeResponse { header, kvs: pairs(page.pairs), more: page.has_more, count: page.count.cast_signed() }
-}
-
-/// Converts the reply of one operation. `header` builds the response header from the reply's revision.
-pub(crate) fn response(reply: OpReply, header: impl FnOnce(Revision) -> Option<ResponseHeader>) -> Response {
-    match reply {
-        OpReply::Range(revision, page) => Response::ResponseRange(range_response(header(revision), page)),
-        OpReply::Put(revision, previous) => {
-            Response::ResponsePut(pb::PutResponse { header: header(revision), prev_kv: previous.map(Into::into) })
-        }
-        OpReply::Delete(revision, count, previous) => Response::ResponseDeleteRange(pb::DeleteRangeResponse {
-            header: header(revision),
-            deleted: count.cast_signed(),
-            prev_kvs: pairs(previous),
-        }),
-        OpReply::Block(inner) => Response::ResponseTxn(txn_response(Some(ResponseHeader::default()), inner)),
+    pb::RangeResponse {
+        header,
+        kvs: pairs(page.pairs),
+        more: page.has_more,
+        count: page.count.cast_signed(),
     }
 }
 
-pub(crate) fn txn_response(header: Option<ResponseHeader>, TxnReply { succeeded, replies }: TxnReply) -> pb::TxnResponse {
+/// Converts the reply of one operation. `header` builds the response header from the reply's
+/// revision.
+pub(crate) fn response(
+    reply: OpReply,
+    header: impl FnOnce(Revision) -> Option<ResponseHeader>,
+) -> Response {
+    match reply {
+        OpReply::Range(revision, page) => {
+            Response::ResponseRange(range_response(header(revision), page))
+        }
+        OpReply::Put(revision, previous) => Response::ResponsePut(pb::PutResponse {
+            header: header(revision),
+            prev_kv: previous.map(Into::into),
+        }),
+        OpReply::Delete(revision, count, previous) => {
+            Response::ResponseDeleteRange(pb::DeleteRangeResponse {
+                header: header(revision),
+                deleted: count.cast_signed(),
+                prev_kvs: pairs(previous),
+            })
+        }
+        OpReply::Block(inner) => {
+            Response::ResponseTxn(txn_response(Some(ResponseHeader::default()), inner))
+        }
+    }
+}
+
+pub(crate) fn txn_response(
+    header: Option<ResponseHeader>,
+    TxnReply { succeeded, replies }: TxnReply,
+) -> pb::TxnResponse {
     let inner = |revision| Some(ResponseHeader { revision, ..ResponseHeader::default() });
-    let responses = replies.into_iter().map(|reply| pb::ResponseOp { response: Some(response(reply, inner)) }).collect();
+    let responses = replies
+        .into_iter()
+        .map(|reply| pb::ResponseOp { response: Some(response(reply, inner)) })
+        .collect();
     pb::TxnResponse { header, succeeded, responses }
 }

@@ -1,4 +1,5 @@
-//! etcd's errors. The Go client looks up each message in a table, so the messages must match etcd's exactly.
+//! etcd's errors. The Go client looks up each message in a table, so the messages must match etcd's
+//! exactly.
 
 use kontiki_types::limits::PINNED_ANSWER_BYTES_MAX;
 use kontiki_types::pinned::Refusal;
@@ -46,7 +47,9 @@ pub(crate) fn mixed_up() -> Status {
 pub(crate) fn refused(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Compacted => Status::out_of_range(COMPACTED),
-        Refusal::FutureRevision => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),
+        Refusal::FutureRevision => {
+            etcd(Code::OutOfRange, "mvcc: required revision is a future revision")
+        }
         Refusal::KeyNotFound => invalid("key not found"),
         Refusal::LeaseNotFound => etcd(Code::NotFound, "requested lease not found"),
         Refusal::LeaseExists => etcd(Code::FailedPrecondition, "lease already exists"),
@@ -56,11 +59,12 @@ pub(crate) fn refused(refusal: Refusal) -> Status {
         Refusal::RequestTooLarge => invalid("request is too large"),
         Refusal::TableFull => etcd(Code::ResourceExhausted, NO_SPACE),
         Refusal::AnswerTooLarge => Status::resource_exhausted(format!(
-            "kontiki: the answer would have more than {PINNED_ANSWER_BYTES_MAX} bytes; read the range in pages, with a limit"
+            "kontiki: the answer would have more than {PINNED_ANSWER_BYTES_MAX} bytes; read the \
+             range in pages, with a limit"
         )),
         Refusal::Importing | Refusal::NotEmpty | Refusal::OutOfStep => Status::unavailable(
-            "kontiki: an import is under way, and nothing else is written; finish `kontiki etcd import`, or run it again if it \
-             was interrupted",
+            "kontiki: an import is under way, and nothing else is written; finish \
+             `kontiki etcd import`, or run it again if it was interrupted",
         ),
     }
 }
@@ -82,12 +86,14 @@ pub(crate) fn failed(error: CallError) -> Status {
     }
 }
 
-/// Like [`failed`], for an error that ends a stream. etcd clients reopen a stream only after `Unavailable`.
+/// Like [`failed`], for an error that ends a stream. etcd clients reopen a stream only after
+/// `Unavailable`.
 pub(crate) fn stream_failed(error: CallError) -> Status {
     Status::unavailable(failed(error).message())
 }
 
-/// Converts the error of a membership change, a leader transfer or a snapshot, for which etcd has no matching message.
+/// Converts the error of a membership change, a leader transfer or a snapshot, for which etcd has
+/// no matching message.
 pub(crate) fn not_changed(error: Error) -> Status {
     match error.kind() {
         ErrorKind::Denied => permission_denied(),

@@ -1,5 +1,5 @@
-//! The etcd front end of one node. It looks up the Kontiki namespace that holds the etcd data, creates it on first use, and
-//! serves client connections.
+//! The etcd front end of one node. It looks up the Kontiki namespace that holds the etcd data,
+//! creates it on first use, and serves client connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use crate::store::Store;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The longer delay after an error that only an operator can resolve.
 const REFUSED_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// A new cluster normally creates the namespace for etcd within this time. If the namespace is still missing, a warning is
-/// logged, and repeated at ten times this interval.
+/// A new cluster normally creates the namespace for etcd within this time. If the namespace is
+/// still missing, a warning is logged, and repeated at ten times this interval.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// The etcd front end of one node. Cheap to clone.
@@ -32,28 +32,41 @@ pub struct Front {
 }
 
 impl Front {
-    /// Creates a front end that sends its requests through the node's embedded `client`, until `stopping` is cancelled.
-    pub fn new(host: Arc<dyn Host>, client: Client, settings: Settings, stopping: CancellationToken) -> Self {
+    /// Creates a front end that sends its requests through the node's embedded `client`, until
+    /// `stopping` is cancelled.
+    pub fn new(
+        host: Arc<dyn Host>,
+        client: Client,
+        settings: Settings,
+        stopping: CancellationToken,
+    ) -> Self {
         Self { client, current: Arc::new(Current::new(host, settings, stopping)) }
     }
 
-    /// Serves the configured namespace until the node stops. While no namespace has the configured name, requests are rejected,
-    /// because clients would mistake an empty store for the loss of all keys.
+    /// Serves the configured namespace until the node stops. While no namespace has the configured
+    /// name, requests are rejected, because clients would mistake an empty store for the loss of
+    /// all keys.
     pub async fn run(self) {
         let Current { host, settings, stopping, opened, .. } = &*self.current;
         let run = async {
             for served in 0_u64.. {
                 let client = self.find(served > 0).await;
-                // Use a new seed for each namespace served. Otherwise new leases would get the ids that clients of the previous
-                // namespace are still renewing.
+                // Use a new seed for each namespace served. Otherwise new leases would get the ids
+                // that clients of the previous namespace are still renewing.
                 let own = Settings { seed: settings.seed.wrapping_add(served), ..settings.clone() };
                 let store = Arc::new(Store::new(host.clone(), own, client, stopping.child_token()));
-                let denied = store.run_background_tasks(|| drop(opened.send_replace(Opened::Yes(store.clone())))).await;
+                let denied = store
+                    .run_background_tasks(|| drop(opened.send_replace(Opened::Yes(store.clone()))))
+                    .await;
                 tracing::warn!("the etcd namespace is no longer served: {denied}");
                 opened.send_replace(Opened::Refused(denied.to_string()));
                 store.ended.cancel();
-                // If another namespace has replaced this one, serve the new namespace without delay.
-                if host.pinned(&settings.namespace).is_none_or(|id| id == store.client.namespace_id()) {
+                // If another namespace has replaced this one, serve the new namespace without
+                // delay.
+                if host
+                    .pinned(&settings.namespace)
+                    .is_none_or(|id| id == store.client.namespace_id())
+                {
                     sleep(REFUSED_RETRY_AFTER).await;
                 }
             }
@@ -79,7 +92,11 @@ impl Front {
                 tracing::warn!(namespace, "etcd clients are not served yet: {why}");
                 warn_at = Instant::now() + 10 * WARN_AFTER;
             }
-            opened.send_replace(if is_refused { Opened::Refused(why) } else { Opened::NotYet(why) });
+            opened.send_replace(if is_refused {
+                Opened::Refused(why)
+            } else {
+                Opened::NotYet(why)
+            });
             sleep(if is_refused { REFUSED_RETRY_AFTER } else { RETRY_AFTER }).await;
         }
     }

@@ -30,7 +30,8 @@ pub struct Settings {
     pub seed: u64,
 }
 
-/// The settings of one node's front end that have defaults. The node's `EtcdOptions` documents them in detail.
+/// The settings of one node's front end that have defaults. The node's `EtcdOptions` documents them
+/// in detail.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Tuning {
@@ -44,7 +45,8 @@ pub struct Tuning {
     pub more_urls: Vec<String>,
     /// The origins of the web pages that may call this front end. `*` stands for all.
     pub origins: Vec<String>,
-    /// Whether each method requires what it requires in etcd, where that differs from the cluster's own rights.
+    /// Whether each method requires what it requires in etcd, where that differs from the cluster's
+    /// own rights.
     pub follows_etcd: bool,
     /// Whether the node uses TLS on its port for peers.
     pub has_peer_tls: bool,
@@ -68,14 +70,15 @@ impl Default for Tuning {
 }
 
 impl Tuning {
-    /// Returns the maximum size of a call's protobuf request. As in etcd, it is 512 KiB above the limit on write requests. The
-    /// requests of a streaming call contain no values, so their maximum is based on the default limit even if the limit is
-    /// raised.
+    /// Returns the maximum size of a call's protobuf request. As in etcd, it is 512 KiB above the
+    /// limit on write requests. The requests of a streaming call contain no values, so their
+    /// maximum is based on the default limit even if the limit is raised.
     pub(crate) fn message_bytes_max(&self, is_stream: bool) -> usize {
         512 * 1024 + if is_stream { USUAL.request_bytes_max } else { self.request_bytes_max }
     }
 
-    /// Returns the maximum number of items in the repeated fields of a request. A transaction has three such fields.
+    /// Returns the maximum number of items in the repeated fields of a request. A transaction has
+    /// three such fields.
     pub(crate) fn items_max(&self) -> usize {
         PINNED_ITEMS_MAX.max(3 * self.txn_ops_max)
     }
@@ -94,8 +97,8 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the node's copy of the partition map.
     fn map(&self) -> Arc<PartitionMap>;
 
-    /// Looks up a pinned (etcd-compatible) namespace by name, in the node's local copies of the access rules and the partition
-    /// map. This needs no quorum.
+    /// Looks up a pinned (etcd-compatible) namespace by name, in the node's local copies of the
+    /// access rules and the partition map. This needs no quorum.
     fn pinned(&self, name: &str) -> Option<NamespaceId>;
 
     /// Returns whether etcd's authentication is enabled.
@@ -126,12 +129,14 @@ pub trait Host: Send + Sync + 'static {
     /// Records a call in the node's metrics.
     fn count(&self, method: &'static str, result: &Result<(), Status>);
 
-    /// Returns whether the node is working, for liveness probes. An orchestrator need not restart a node that is working.
+    /// Returns whether the node is working, for liveness probes. An orchestrator need not restart a
+    /// node that is working.
     fn is_live(&self) -> bool {
         true
     }
 
-    /// Returns whether the node is ready, which requires that its replicas have caught up since it started.
+    /// Returns whether the node is ready, which requires that its replicas have caught up since it
+    /// started.
     fn is_ready(&self) -> bool {
         true
     }
@@ -146,14 +151,19 @@ pub trait Host: Send + Sync + 'static {
         false
     }
 
-    /// Returns etcd-compatible metrics for the node's disk, peers and process, and for the namespace's quota, in the Prometheus
-    /// format.
+    /// Returns etcd-compatible metrics for the node's disk, peers and process, and for the
+    /// namespace's quota, in the Prometheus format.
     fn metrics(&self, _namespace: &str) -> String {
         String::new()
     }
 
-    /// Streams a backup of the namespace as one file, read through `client`. Returns `None` if the node cannot write backups.
-    fn snapshot(&self, _client: Client, _namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
+    /// Streams a backup of the namespace as one file, read through `client`. Returns `None` if the
+    /// node cannot write backups.
+    fn snapshot(
+        &self,
+        _client: Client,
+        _namespace: &str,
+    ) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
         None
     }
 }
@@ -171,8 +181,9 @@ pub trait Caller: Send + Sync + 'static {
         self.judge("", need).is_ok()
     }
 
-    /// Checks that the connection has a client certificate, if its address requires one. `is_api` is false for a request for the
-    /// health, version or metrics. The error is the reason for the refusal.
+    /// Checks that the connection has a client certificate, if its address requires one. `is_api`
+    /// is false for a request for the health, version or metrics. The error is the reason for the
+    /// refusal.
     fn check_certificate(&self, _is_api: bool) -> Result<(), String> {
         Ok(())
     }
@@ -182,34 +193,39 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether the gateway refuses this connection while authentication is enabled, as etcd's does with
-    /// `--client-cert-auth` if the certificate has a common name.
+    /// Returns whether the gateway refuses this connection while authentication is enabled, as
+    /// etcd's does with `--client-cert-auth` if the certificate has a common name.
     fn is_barred_from_gateway(&self) -> bool {
         false
     }
 
-    /// Returns the user that the connection's certificate names while authentication is enabled. That user may not exist.
+    /// Returns the user that the connection's certificate names while authentication is enabled.
+    /// That user may not exist.
     fn certified_user(&self) -> Option<Arc<dyn Caller>> {
         None
     }
 
-    /// Returns the scheme that this caller needs in the members' client URLs, or `None` if they apply as advertised.
+    /// Returns the scheme that this caller needs in the members' client URLs, or `None` if they
+    /// apply as advertised.
     fn url_scheme(&self) -> Option<&'static str> {
         None
     }
 
-    /// Like [`Caller::client`], but the client's requests always carry the caller's identity, for the audit log.
+    /// Like [`Caller::client`], but the client's requests always carry the caller's identity, for
+    /// the audit log.
     fn administrator(&self, own: &Client) -> Client {
         self.client(own)
     }
 
-    /// Returns the caller that a token on this connection identifies, or `None` if the token is not valid.
+    /// Returns the caller that a token on this connection identifies, or `None` if the token is not
+    /// valid.
     fn with_token(&self, _token: &str, _may_be_expired: bool) -> Option<Arc<dyn Caller>> {
         None
     }
 
-    /// Returns a caller that has all permissions until authentication is enabled, if the node admits this connection without
-    /// asking for a user: because of its certificate, or because the port is open.
+    /// Returns a caller that has all permissions until authentication is enabled, if the node
+    /// admits this connection without asking for a user: because of its certificate, or because the
+    /// port is open.
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
         None
     }
@@ -229,7 +245,8 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Queues the hashing of a password, and runs it outside the runtime's threads. Dropping the future leaves the queue.
+    /// Queues the hashing of a password, and runs it outside the runtime's threads. Dropping the
+    /// future leaves the queue.
     fn run_hashing(&self, _work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -245,7 +262,8 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Returns a `Meter` that charges one unary call to the node's memory budget, or `None` if the node has no budget.
+    /// Returns a `Meter` that charges one unary call to the node's memory budget, or `None` if the
+    /// node has no budget.
     fn meter(&self) -> Option<Arc<dyn Meter>> {
         None
     }
@@ -256,13 +274,15 @@ pub trait Caller: Send + Sync + 'static {
     }
 }
 
-/// Charges the bytes of one call to the node's memory budget. The request is charged until the meter is dropped.
+/// Charges the bytes of one call to the node's memory budget. The request is charged until the
+/// meter is dropped.
 pub trait Meter: Send + Sync + 'static {
-    /// Wraps a request body. If the memory budget has no room for it, the body ends with an error, converted by `status`.
+    /// Wraps a request body. If the memory budget has no room for it, the body ends with an error,
+    /// converted by `status`.
     fn request(&self, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body;
 
-    /// Raises the memory charged for the request to at least `bytes`. Use this for sizes that the body's length does not reveal,
-    /// such as a decoded request or one request in a JSON stream.
+    /// Raises the memory charged for the request to at least `bytes`. Use this for sizes that the
+    /// body's length does not reveal, such as a decoded request or one request in a JSON stream.
     fn charge(&self, _bytes: usize) -> Result<(), CallError> {
         Ok(())
     }
@@ -270,6 +290,7 @@ pub trait Meter: Send + Sync + 'static {
     /// Waits until the memory budget has room for a potentially large response.
     fn reserve_list(&self) -> BoxFuture<'_, ()>;
 
-    /// Wraps a response body, so that its bytes count against the memory budget until they have been sent.
+    /// Wraps a response body, so that its bytes count against the memory budget until they have
+    /// been sent.
     fn response(&self, body: Body) -> Body;
 }

@@ -30,8 +30,8 @@ use self::connection::{Connection, Target};
 use crate::host::Caller;
 use crate::services::Current;
 
-/// The keep-alive ping interval and timeout. If a client disappears without closing its connection, its watchers and its places
-/// in lock queues remain for the interval plus the timeout.
+/// The keep-alive ping interval and timeout. If a client disappears without closing its connection,
+/// its watchers and its places in lock queues remain for the interval plus the timeout.
 const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_secs(60), Duration::from_secs(60));
 
 async fn answer(
@@ -39,7 +39,10 @@ async fn answer(
     request: Request<Incoming>,
     accepted: websocket::Accepted,
 ) -> Result<Response<Body>, Infallible> {
-    let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    let is_grpc = request
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     let target = if is_grpc && request.version() == Version::HTTP_2 {
         Target::Grpc
     } else if gateway::path_of(request.uri().path()).is_some() {
@@ -59,7 +62,9 @@ async fn answer(
         Target::Grpc => return Ok(grpc::answer(connection, request).await),
         _ if request.method() == Method::OPTIONS => Response::new(Body::empty()),
         Target::Page => Box::pin(pages::answer(connection, request)).await,
-        Target::Gateway if websocket::is_requested(&request) => websocket::accept(request, &accepted),
+        Target::Gateway if websocket::is_requested(&request) => {
+            websocket::accept(request, &accepted)
+        }
         Target::Gateway => Box::pin(gateway::answer(connection, request.map(Body::new))).await,
     }))
 }
@@ -77,7 +82,9 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
     let service = service_fn(move |request| answer(own.clone(), request, slot.clone()));
     let io = Monitored::server_without_reports(Box::new(io), KEEP_ALIVE);
     let mut ended = {
-        let mut serving = pin!(builder.serve_connection_with_upgrades(TokioIo::new(AnyAuthority::new(io)), service));
+        let mut serving = pin!(
+            builder.serve_connection_with_upgrades(TokioIo::new(AnyAuthority::new(io)), service)
+        );
         match stopping.run_until_cancelled(serving.as_mut()).await {
             Some(ended) => ended,
             None => {

@@ -1,12 +1,13 @@
-//! Imports the keys and leases of a running etcd. Revisions are preserved, so that clients can continue where they left
-//! off.
+//! Imports the keys and leases of a running etcd. Revisions are preserved, so that clients can
+//! continue where they left off.
 //!
 //! ```text
 //!   copy all keys at one revision ── replay each later revision ── on finish: catch up, start the leases
 //!      ^── etcd has compacted a needed revision ──┘
 //! ```
 //!
-//! The copy phase writes only the keys that differ, so an interrupted import can simply be run again.
+//! The copy phase writes only the keys that differ, so an interrupted import can simply be run
+//! again.
 
 mod source;
 mod target;
@@ -35,16 +36,18 @@ use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{self as pb, RangeRequest, RangeResponse, WatchResponse};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
-/// The target size of one page read from etcd. The number of key-value pairs to request is estimated from the previous page.
+/// The target size of one page read from etcd. The number of key-value pairs to request is
+/// estimated from the previous page.
 const PAGE_BYTES: usize = 8 * 1024 * 1024;
-/// How many key-value pairs to request per page. The first page uses the lower bound, because the sizes of the pairs are still
-/// unknown. No page exceeds the upper bound.
+/// How many key-value pairs to request per page. The first page uses the lower bound, because the
+/// sizes of the pairs are still unknown. No page exceeds the upper bound.
 const PAGE_PAIRS: std::ops::RangeInclusive<usize> = 16..=16 * 1024;
 /// The interval at which etcd's revision and leases are polled.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The number of leases whose TTLs are queried concurrently.
 const LEASES_AT_ONCE: usize = 64;
-/// The TTL assumed for a lease if etcd has sent a key attached to it, but stops responding before it reports the lease's TTL.
+/// The TTL assumed for a lease if etcd has sent a key attached to it, but stops responding before
+/// it reports the lease's TTL.
 const UNKNOWN_TTL_MS: u64 = 60_000;
 /// The value for both `key` and `range_end` that selects all keys.
 const ALL: Bytes = Bytes::from_static(&[0]);
@@ -64,8 +67,8 @@ pub enum Progress {
     Following {
         /// The last revision that was replayed.
         revision: Revision,
-        /// Whether the import has reached the revision that etcd had at the previous poll. If so, clients can be switched
-        /// over.
+        /// Whether the import has reached the revision that etcd had at the previous poll. If so,
+        /// clients can be switched over.
         keeps_up: bool,
     },
     /// The import is waiting for etcd or starting a new copy, for the given reason.
@@ -111,8 +114,9 @@ struct Run<'a> {
     guessed: BTreeSet<i64>,
 }
 
-/// Imports an etcd into the namespace of `client`, and reports progress through `report`. It copies all keys, replays etcd's
-/// changes until `finish` is cancelled, and then catches up one last time. Cancelling does not interrupt a copy in progress.
+/// Imports an etcd into the namespace of `client`, and reports progress through `report`. It copies
+/// all keys, replays etcd's changes until `finish` is cancelled, and then catches up one last time.
+/// Cancelling does not interrupt a copy in progress.
 pub async fn import(
     source: &mut Source,
     client: &Client,
@@ -121,11 +125,20 @@ pub async fn import(
 ) -> Result<Imported, Error> {
     let mut leases = BTreeSet::new();
     loop {
-        let all = RangeRequest { key: ALL, range_end: ALL, count_only: true, ..RangeRequest::default() };
-        let RangeResponse { header, count, .. } = source.call(RANGE, all).await.map_err(|status| source.failed(&status))?;
+        let all =
+            RangeRequest { key: ALL, range_end: ALL, count_only: true, ..RangeRequest::default() };
+        let RangeResponse { header, count, .. } =
+            source.call(RANGE, all).await.map_err(|status| source.failed(&status))?;
         let pb::ResponseHeader { cluster_id, revision, .. } = header.unwrap_or_default();
         let target = Target::begin(client.clone(), cluster_id, revision).await?;
-        let mut run = Run { source: &mut *source, target, report: &mut *report, revision, leases, guessed: BTreeSet::new() };
+        let mut run = Run {
+            source: &mut *source,
+            target,
+            report: &mut *report,
+            revision,
+            leases,
+            guessed: BTreeSet::new(),
+        };
         let followed = async {
             run.take_leases().await?.map_err(|status| run.source.failed(&status))?;
             run.copy(count.cast_unsigned()).await?;
@@ -143,7 +156,9 @@ pub async fn import(
                     source_revision,
                 });
             }
-            Err(Break::Again(why)) => (run.report)(Progress::Delayed(format!("{why}; the keys are copied again"))),
+            Err(Break::Again(why)) => {
+                (run.report)(Progress::Delayed(format!("{why}; the keys are copied again")))
+            }
             Err(Break::Failed(error)) => return Err(error),
         }
         leases = run.leases;
@@ -153,7 +168,13 @@ pub async fn import(
 impl Run<'_> {
     async fn source_revision(&mut self) -> Result<Revision, Status> {
         let any = RangeRequest { key: ALL, count_only: true, ..RangeRequest::default() };
-        Ok(self.source.call::<_, RangeResponse>(RANGE, any).await?.header.unwrap_or_default().revision)
+        Ok(self
+            .source
+            .call::<_, RangeResponse>(RANGE, any)
+            .await?
+            .header
+            .unwrap_or_default()
+            .revision)
     }
 
     async fn copy(&mut self, total: u64) -> Result<(), Break> {
@@ -162,12 +183,21 @@ impl Run<'_> {
         let mut keys = 0;
         loop {
             (self.report)(Progress::Copying { keys, total });
-            let asked =
-                RangeRequest { key, range_end: ALL, revision: self.revision, limit: limit as i64, ..RangeRequest::default() };
-            let RangeResponse { kvs, more, .. } = self.source.call(RANGE, asked).await.map_err(|status| match status.code() {
-                Code::OutOfRange => Break::Again(format!("etcd has compacted revision {} during its copy", self.revision)),
-                _ => self.source.failed(&status).into(),
-            })?;
+            let asked = RangeRequest {
+                key,
+                range_end: ALL,
+                revision: self.revision,
+                limit: limit as i64,
+                ..RangeRequest::default()
+            };
+            let RangeResponse { kvs, more, .. } =
+                self.source.call(RANGE, asked).await.map_err(|status| match status.code() {
+                    Code::OutOfRange => Break::Again(format!(
+                        "etcd has compacted revision {} during its copy",
+                        self.revision
+                    )),
+                    _ => self.source.failed(&status).into(),
+                })?;
 
             let next = kvs.last().filter(|_| more).map(|last| key::successor(&last.key));
             let count = kvs.len();
@@ -187,7 +217,8 @@ impl Run<'_> {
         Ok(self.target.flush().await?)
     }
 
-    /// Replays etcd's revisions until `finish` is cancelled. Then reads etcd's current revision, and replays up to it.
+    /// Replays etcd's revisions until `finish` is cancelled. Then reads etcd's current revision,
+    /// and replays up to it.
     async fn follow(&mut self, finish: &CancellationToken) -> Result<(), Break> {
         let mut watch = None;
         let mut goal = self.revision;
@@ -197,17 +228,23 @@ impl Run<'_> {
             match self.look(&mut watch, is_last).await? {
                 Ok(_) if is_last => return Ok(()),
                 Ok(newest) => {
-                    (self.report)(Progress::Following { revision: self.revision, keeps_up: self.revision >= goal.min(newest) });
+                    (self.report)(Progress::Following {
+                        revision: self.revision,
+                        keeps_up: self.revision >= goal.min(newest),
+                    });
                     goal = newest;
                     is_silent = false;
                 }
-                // etcd appears to be shut down, so its last known revision is final, as far as can be determined.
+                // etcd appears to be shut down, so its last known revision is final, as far as can
+                // be determined.
                 Err(_) if is_last && is_silent && self.revision >= goal => return Ok(()),
                 Err(status) if !is_transient(&status) || (is_last && self.revision < goal) => {
                     return Err(self.source.failed(&status).into());
                 }
                 Err(status) => {
-                    (self.report)(Progress::Delayed(self.source.failed(&status).message().to_owned()));
+                    (self.report)(Progress::Delayed(
+                        self.source.failed(&status).message().to_owned(),
+                    ));
                     watch = None;
                     is_silent = true;
                 }
@@ -215,8 +252,8 @@ impl Run<'_> {
         }
     }
 
-    /// Replays revisions for one polling interval or, with `is_last`, up to etcd's newest revision. Then imports the leases.
-    /// Returns the revision that etcd had when this call began.
+    /// Replays revisions for one polling interval or, with `is_last`, up to etcd's newest revision.
+    /// Then imports the leases. Returns the revision that etcd had when this call began.
     async fn look(
         &mut self,
         watch: &mut Option<Streaming<WatchResponse>>,
@@ -229,10 +266,18 @@ impl Run<'_> {
         while if is_last { self.revision < newest } else { Instant::now() < until } {
             let next = match watch {
                 Some(open) => tokio::select! {
-                    next = open.message() => next.and_then(|next| next.ok_or_else(|| Status::unavailable("the watch has ended"))),
+                    next = open.message() => {
+                        next.and_then(|next| {
+                            next.ok_or_else(|| Status::unavailable("the watch has ended"))
+                        })
+                    }
                     () = sleep_until(until), if !is_last => break,
                 },
-                None => self.open_watch().await.map(|open| *watch = Some(open)).map(|()| WatchResponse::default()),
+                None => self
+                    .open_watch()
+                    .await
+                    .map(|open| *watch = Some(open))
+                    .map(|()| WatchResponse::default()),
             };
             match next {
                 Ok(response) => self.repeat(response, watch).await?,
@@ -243,26 +288,52 @@ impl Run<'_> {
     }
 
     async fn open_watch(&self) -> Result<Streaming<WatchResponse>, Status> {
-        let all = pb::WatchCreateRequest { key: ALL, range_end: ALL, start_revision: self.revision + 1, ..Default::default() };
+        let all = pb::WatchCreateRequest {
+            key: ALL,
+            range_end: ALL,
+            start_revision: self.revision + 1,
+            ..Default::default()
+        };
         self.source
-            .stream("/etcdserverpb.Watch/Watch", pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) })
+            .stream(
+                "/etcdserverpb.Watch/Watch",
+                pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(all)) },
+            )
             .await
     }
 
-    /// Replays the revisions of a response, together with any further responses that have already arrived.
-    async fn repeat(&mut self, first: WatchResponse, watch: &mut Option<Streaming<WatchResponse>>) -> Result<(), Break> {
+    /// Replays the revisions of a response, together with any further responses that have already
+    /// arrived.
+    async fn repeat(
+        &mut self,
+        first: WatchResponse,
+        watch: &mut Option<Streaming<WatchResponse>>,
+    ) -> Result<(), Break> {
         let mut changes = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);
-        while let Some(WatchResponse { canceled, compact_revision, cancel_reason, events, .. }) = next.take() {
+        while let Some(WatchResponse {
+            canceled, compact_revision, cancel_reason, events, ..
+        }) = next.take()
+        {
             if compact_revision > 0 {
-                return Err(Break::Again(format!("etcd has compacted up to revision {compact_revision}")));
+                return Err(Break::Again(format!(
+                    "etcd has compacted up to revision {compact_revision}"
+                )));
             } else if canceled {
-                return Err(Error::new(ErrorKind::Denied, format!("etcd refuses a watch on all keys: {cancel_reason}")).into());
+                return Err(Error::new(
+                    ErrorKind::Denied,
+                    format!("etcd refuses a watch on all keys: {cancel_reason}"),
+                )
+                .into());
             }
 
             changes.extend(
-                events.into_iter().filter_map(|event| event.kv).map(Pair::from).inspect(|pair| bytes += pair.size_bytes()),
+                events
+                    .into_iter()
+                    .filter_map(|event| event.kv)
+                    .map(Pair::from)
+                    .inspect(|pair| bytes += pair.size_bytes()),
             );
 
             match watch
@@ -280,7 +351,9 @@ impl Run<'_> {
         let mut bytes = 0;
         for of_one in changes.chunk_by(|one, next| one.modified == next.modified) {
             let size: usize = of_one.iter().map(Pair::size_bytes).sum();
-            if size > kontiki_types::limits::PINNED_CHANGE_BYTES_MAX || of_one.iter().any(|pair| Target::check(pair).is_err()) {
+            if size > kontiki_types::limits::PINNED_CHANGE_BYTES_MAX
+                || of_one.iter().any(|pair| Target::check(pair).is_err())
+            {
                 return Err(Break::Again(format!(
                     "revision {} changes {} keys with {size} bytes at once",
                     of_one[0].modified,
@@ -300,16 +373,21 @@ impl Run<'_> {
 
     async fn write(&mut self, changes: Vec<Pair>) -> Result<(), Error> {
         let Some(last) = changes.last().map(|pair| pair.modified) else { return Ok(()) };
-        // Import a lease's TTL before the first key attached to it, because etcd may be stopped before the next poll.
-        let new: BTreeSet<_> =
-            changes.iter().map(|pair| pair.lease).filter(|id| *id != NO_LEASE && !self.leases.contains(id)).collect();
+        // Import a lease's TTL before the first key attached to it, because etcd may be stopped
+        // before the next poll.
+        let new: BTreeSet<_> = changes
+            .iter()
+            .map(|pair| pair.lease)
+            .filter(|id| *id != NO_LEASE && !self.leases.contains(id))
+            .collect();
         match self.ttls_of(new.clone()).await {
             Ok(ttls) => {
                 self.set_leases(&ttls).await?;
                 self.leases.extend(new);
             }
             Err(_) => {
-                self.set_leases(&new.iter().map(|id| (*id, UNKNOWN_TTL_MS)).collect::<Vec<_>>()).await?;
+                self.set_leases(&new.iter().map(|id| (*id, UNKNOWN_TTL_MS)).collect::<Vec<_>>())
+                    .await?;
                 self.guessed.extend(new);
             }
         }
@@ -318,18 +396,24 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Imports the TTL of each new lease, and sets the TTL to 0 for each lease that no longer exists.
+    /// Imports the TTL of each new lease, and sets the TTL to 0 for each lease that no longer
+    /// exists.
     async fn take_leases(&mut self) -> Result<Result<(), Status>, Error> {
-        let listed = self.source.call("/etcdserverpb.Lease/LeaseLeases", pb::LeaseLeasesRequest {}).await;
+        let listed =
+            self.source.call("/etcdserverpb.Lease/LeaseLeases", pb::LeaseLeasesRequest {}).await;
         let all: BTreeSet<_> = match listed {
-            Ok(pb::LeaseLeasesResponse { leases, .. }) => leases.into_iter().map(|lease| lease.id).collect(),
+            Ok(pb::LeaseLeasesResponse { leases, .. }) => {
+                leases.into_iter().map(|lease| lease.id).collect()
+            }
             Err(status) => return Ok(Err(status)),
         };
         let mut ttls = match self.ttls_of(&all - &self.leases).await {
             Ok(ttls) => ttls,
             Err(status) => return Ok(Err(status)),
         };
-        ttls.extend(self.leases.union(&self.guessed).filter(|id| !all.contains(id)).map(|id| (*id, 0)));
+        ttls.extend(
+            self.leases.union(&self.guessed).filter(|id| !all.contains(id)).map(|id| (*id, 0)),
+        );
         self.set_leases(&ttls).await?;
         self.leases = all;
         self.guessed = BTreeSet::new();
@@ -341,8 +425,12 @@ impl Run<'_> {
         let source = &*self.source;
         let ttl_of = |id| async move {
             let asked = pb::LeaseTimeToLiveRequest { id, keys: false };
-            let ttl_response: pb::LeaseTimeToLiveResponse = source.attempt("/etcdserverpb.Lease/LeaseTimeToLive", asked).await?;
-            Ok::<_, Status>((id, ttl_response.granted_ttl.max(0).cast_unsigned().saturating_mul(1000)))
+            let ttl_response: pb::LeaseTimeToLiveResponse =
+                source.attempt("/etcdserverpb.Lease/LeaseTimeToLive", asked).await?;
+            Ok::<_, Status>((
+                id,
+                ttl_response.granted_ttl.max(0).cast_unsigned().saturating_mul(1000),
+            ))
         };
         stream::iter(leases).map(ttl_of).buffer_unordered(LEASES_AT_ONCE).try_collect().await
     }

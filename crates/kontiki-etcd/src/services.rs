@@ -1,4 +1,5 @@
-//! The table of etcd's methods, shared by gRPC and the gateway. The handlers accept and return encoded messages.
+//! The table of etcd's methods, shared by gRPC and the gateway. The handlers accept and return
+//! encoded messages.
 
 mod auth;
 mod call;
@@ -76,7 +77,9 @@ macro_rules! stream {
             paths: &$paths,
             handler: Handler::Stream(|call, requests| {
                 let decoding = call.clone();
-                let requests = requests.and_then(move |bytes| std::future::ready(decoding.decode(bytes))).boxed();
+                let requests = requests
+                    .and_then(move |bytes| std::future::ready(decoding.decode(bytes)))
+                    .boxed();
                 call.until_aborted($answer(call.clone(), requests))
             }),
         }
@@ -94,7 +97,11 @@ pub(crate) const METHODS: &[Method] = &[
     unary!("etcdserverpb.Lease/LeaseGrant", ["lease/grant"], lease::grant),
     unary!("etcdserverpb.Lease/LeaseRevoke", ["lease/revoke", "kv/lease/revoke"], lease::revoke),
     stream!("etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"], lease::keep_alive),
-    unary!("etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"], lease::time_to_live),
+    unary!(
+        "etcdserverpb.Lease/LeaseTimeToLive",
+        ["lease/timetolive", "kv/lease/timetolive"],
+        lease::time_to_live
+    ),
     unary!("etcdserverpb.Lease/LeaseLeases", ["lease/leases", "kv/lease/leases"], lease::leases),
     unary!("v3lockpb.Lock/Lock", ["lock/lock"], wait_queue::lock),
     unary!("v3lockpb.Lock/Unlock", ["lock/unlock"], wait_queue::unlock),
@@ -110,10 +117,18 @@ pub(crate) const METHODS: &[Method] = &[
     unary!("etcdserverpb.Cluster/MemberPromote", ["cluster/member/promote"], cluster::promote),
     unary!("etcdserverpb.Maintenance/Status", ["maintenance/status"], maintenance::status),
     unary!("etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"], maintenance::alarm),
-    unary!("etcdserverpb.Maintenance/Defragment", ["maintenance/defragment"], maintenance::defragment),
+    unary!(
+        "etcdserverpb.Maintenance/Defragment",
+        ["maintenance/defragment"],
+        maintenance::defragment
+    ),
     stream!("etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"], snapshot::snapshot),
     unary!("etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"], maintenance::hash_kv),
-    unary!("etcdserverpb.Maintenance/MoveLeader", ["maintenance/transfer-leadership"], maintenance::move_leader),
+    unary!(
+        "etcdserverpb.Maintenance/MoveLeader",
+        ["maintenance/transfer-leadership"],
+        maintenance::move_leader
+    ),
     unary!("etcdserverpb.Auth/AuthStatus", ["auth/status"], auth::status),
     unary!("etcdserverpb.Auth/Authenticate", ["auth/authenticate"], auth::authenticate),
     unary!("etcdserverpb.Auth/AuthEnable", ["auth/enable"], auth::enable),
@@ -122,15 +137,27 @@ pub(crate) const METHODS: &[Method] = &[
     unary!("etcdserverpb.Auth/UserGet", ["auth/user/get"], auth::user_get),
     unary!("etcdserverpb.Auth/UserList", ["auth/user/list"], auth::user_list),
     unary!("etcdserverpb.Auth/UserDelete", ["auth/user/delete"], auth::user_delete),
-    unary!("etcdserverpb.Auth/UserChangePassword", ["auth/user/changepw"], auth::user_change_password),
+    unary!(
+        "etcdserverpb.Auth/UserChangePassword",
+        ["auth/user/changepw"],
+        auth::user_change_password
+    ),
     unary!("etcdserverpb.Auth/UserGrantRole", ["auth/user/grant"], auth::user_grant_role),
     unary!("etcdserverpb.Auth/UserRevokeRole", ["auth/user/revoke"], auth::user_revoke_role),
     unary!("etcdserverpb.Auth/RoleAdd", ["auth/role/add"], auth::role_add),
     unary!("etcdserverpb.Auth/RoleGet", ["auth/role/get"], auth::role_get),
     unary!("etcdserverpb.Auth/RoleList", ["auth/role/list"], auth::role_list),
     unary!("etcdserverpb.Auth/RoleDelete", ["auth/role/delete"], auth::role_delete),
-    unary!("etcdserverpb.Auth/RoleGrantPermission", ["auth/role/grant"], auth::role_grant_permission),
-    unary!("etcdserverpb.Auth/RoleRevokePermission", ["auth/role/revoke"], auth::role_revoke_permission),
+    unary!(
+        "etcdserverpb.Auth/RoleGrantPermission",
+        ["auth/role/grant"],
+        auth::role_grant_permission
+    ),
+    unary!(
+        "etcdserverpb.Auth/RoleRevokePermission",
+        ["auth/role/revoke"],
+        auth::role_revoke_permission
+    ),
 ];
 
 #[cfg(test)]
@@ -149,8 +176,10 @@ mod tests {
             service.methods().map(named).collect::<Vec<_>>()
         };
         let mut methods: Vec<_> = pool.services().flat_map(of_service).collect();
-        let mut rows: Vec<_> =
-            METHODS.iter().map(|row| (row.name.to_owned(), matches!(row.handler, Handler::Stream(_)))).collect();
+        let mut rows: Vec<_> = METHODS
+            .iter()
+            .map(|row| (row.name.to_owned(), matches!(row.handler, Handler::Stream(_))))
+            .collect();
         methods.sort();
         rows.sort();
         assert_eq!(methods, rows);

@@ -1,5 +1,6 @@
-//! One node's view of the pinned (etcd-compatible) namespace. Every reply from the partition passes through here, so that the
-//! node can keep a response from showing an older revision than an earlier response did.
+//! One node's view of the pinned (etcd-compatible) namespace. Every reply from the partition passes
+//! through here, so that the node can keep a response from showing an older revision than an
+//! earlier response did.
 
 mod feed;
 mod figures;
@@ -34,7 +35,8 @@ pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a replica to reach the highest revision that this node has seen.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The namespace that this node is serving, with the highest revision and Raft term that the node has seen.
+/// The namespace that this node is serving, with the highest revision and Raft term that the node
+/// has seen.
 pub(crate) struct Store {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) settings: Settings,
@@ -46,7 +48,8 @@ pub(crate) struct Store {
     pub(crate) leader: watch::Sender<Option<NodeId>>,
     /// Cancelled when the node stops or the namespace is deleted.
     pub(crate) ended: CancellationToken,
-    /// Limits the number of concurrent `Snapshot` calls. Each call holds a page of keys, which the memory budget does not count.
+    /// Limits the number of concurrent `Snapshot` calls. Each call holds a page of keys, which the
+    /// memory budget does not count.
     pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
     cluster_id: u64,
     member_id: AtomicU64,
@@ -64,7 +67,12 @@ fn mixed(number: u64) -> u64 {
 }
 
 impl Store {
-    pub(crate) fn new(host: Arc<dyn Host>, settings: Settings, client: Client, ended: CancellationToken) -> Self {
+    pub(crate) fn new(
+        host: Arc<dyn Host>,
+        settings: Settings,
+        client: Client,
+        ended: CancellationToken,
+    ) -> Self {
         let (cluster, node) = host.identity();
         let of_cluster = cluster.0.iter().fold(0, |sum, byte| mixed(sum + u64::from(*byte)));
         let cluster_id = mixed(of_cluster + u64::from(client.namespace_id().0));
@@ -107,8 +115,14 @@ impl Store {
         Some(ResponseHeader { cluster_id: self.cluster_id, member_id, revision, raft_term })
     }
 
-    /// Makes a call with the permissions of `client`. The timeout is `within`, or the default for that kind of call.
-    pub(crate) async fn ask(&self, client: &Client, call: pinned::Call, within: Option<Duration>) -> Result<Answer, CallError> {
+    /// Makes a call with the permissions of `client`. The timeout is `within`, or the default for
+    /// that kind of call.
+    pub(crate) async fn ask(
+        &self,
+        client: &Client,
+        call: pinned::Call,
+        within: Option<Duration>,
+    ) -> Result<Answer, CallError> {
         let within = within.unwrap_or_else(|| default_timeout(&call));
         let proposal = self.figures.propose(&call);
         let result = client.with_timeout(within).pinned(call).await;
@@ -123,13 +137,17 @@ impl Store {
     }
 
     /// Like [`Store::ask`], but with etcd's errors. Also returns the revision of the reply.
-    pub(crate) async fn call(&self, client: &Client, call: pinned::Call) -> Result<(Revision, Body), Status> {
+    pub(crate) async fn call(
+        &self,
+        client: &Client,
+        call: pinned::Call,
+    ) -> Result<(Revision, Body), Status> {
         body_of(self.ask(client, call, None).await)
     }
 
-    /// Like [`Store::call`], but for a caller that may have specified a timeout. A timeout above the default is honoured while
-    /// there is a leader, so that large requests can cross slow links. Without a leader the default applies, because the caller
-    /// should try another node.
+    /// Like [`Store::call`], but for a caller that may have specified a timeout. A timeout above
+    /// the default is honoured while there is a leader, so that large requests can cross slow
+    /// links. Without a leader the default applies, because the caller should try another node.
     pub(crate) async fn call_within(
         &self,
         client: &Client,
@@ -150,43 +168,59 @@ impl Store {
         }
     }
 
-    pub(crate) async fn change(&self, client: &Client, change: Change) -> Result<(Revision, Body), Status> {
+    pub(crate) async fn change(
+        &self,
+        client: &Client,
+        change: Change,
+    ) -> Result<(Revision, Body), Status> {
         self.call(client, pinned::Call::Change(PinnedStep { request: None, change })).await
     }
 
-    /// Fails during an import, which adds keys without advancing the revision. Only the reply to a write reveals an import, so
-    /// this function proposes a write that is always rejected.
+    /// Fails during an import, which adds keys without advancing the revision. Only the reply to a
+    /// write reveals an import, so this function proposes a write that is always rejected.
     pub(crate) async fn check_not_importing(&self) -> Result<(), Status> {
         let probe = pinned::Call::Change(PinnedStep { request: None, change: Change::Compact(-1) });
         match self.ask(&self.client, probe, Some(CALL_TIMEOUT)).await {
-            Ok(Answer { body: Err(pinned::Refusal::Importing), .. }) => {
-                Err(Status::unavailable("kontiki: an import is under way or was interrupted, so keys may be missing"))
-            }
-            // Ignore other failures, because a cluster that accepts no writes may still be readable.
+            Ok(Answer { body: Err(pinned::Refusal::Importing), .. }) => Err(Status::unavailable(
+                "kontiki: an import is under way or was interrupted, so keys may be missing",
+            )),
+            // Ignore other failures, because a cluster that accepts no writes may still be
+            // readable.
             _ => Ok(()),
         }
     }
 
-    /// Asks the nearest replica for its status, and records the status for metrics and health checks. Returns the leader.
+    /// Asks the nearest replica for its status, and records the status for metrics and health
+    /// checks. Returns the leader.
     pub(crate) async fn poll_status(&self) -> Result<Option<NodeId>, CallError> {
         let call = pinned::Call::Query(Query::Status, Freshness::AtLeast(0));
-        let Answer { term, body, .. } = self.ask(&self.client, call, Some(CATCH_UP_TIMEOUT)).await?;
+        let Answer { term, body, .. } =
+            self.ask(&self.client, call, Some(CATCH_UP_TIMEOUT)).await?;
         let Ok(Body::Status(status)) = body else { return Ok(None) };
         self.figures.note(&status, term);
         Ok(status.leader)
     }
 
     /// Runs a linearizable query on the leader.
-    pub(crate) async fn query(&self, client: &Client, query: Query) -> Result<(Revision, Body), Status> {
+    pub(crate) async fn query(
+        &self,
+        client: &Client,
+        query: Query,
+    ) -> Result<(Revision, Body), Status> {
         self.call(client, pinned::Call::Query(query, Freshness::Linearizable)).await
     }
 
-    /// Runs a query on the nearest replica. Unless that replica is cut off from the leader, the result is at least as new as any
-    /// response that this node has sent.
-    pub(crate) async fn query_near(&self, client: &Client, query: Query) -> Result<(Revision, Body), Status> {
+    /// Runs a query on the nearest replica. Unless that replica is cut off from the leader, the
+    /// result is at least as new as any response that this node has sent.
+    pub(crate) async fn query_near(
+        &self,
+        client: &Client,
+        query: Query,
+    ) -> Result<(Revision, Body), Status> {
         let has_all = pinned::Call::Query(Query::Members, Freshness::AtLeast(self.revision()));
         if self.leader.borrow().is_some() {
-            // Wait for the replica to reach the highest revision that this node has seen. On a timeout, query it anyway.
+            // Wait for the replica to reach the highest revision that this node has seen. On a
+            // timeout, query it anyway.
             let _ = self.ask(&self.client, has_all, Some(CATCH_UP_TIMEOUT)).await;
         }
         self.call(client, pinned::Call::Query(query, Freshness::AtLeast(0))).await

@@ -1,5 +1,6 @@
-//! Builds an explanation: the timing reports of all calls that a future makes. While the future is polled, nodes in this process
-//! add their reports directly, and clients ask remote nodes for theirs.
+//! Builds an explanation: the timing reports of all calls that a future makes. While the future is
+//! polled, nodes in this process add their reports directly, and clients ask remote nodes for
+//! theirs.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -16,15 +17,16 @@ use tracing::Span;
 
 use crate::trace::may_trace;
 
-/// The maximum number of reports in one explanation. If there are more, those with the longest durations are kept.
+/// The maximum number of reports in one explanation. If there are more, those with the longest
+/// durations are kept.
 const REPORTS_MAX: usize = 32;
 
 type Collector = Arc<Mutex<Vec<CallReport>>>;
 
 thread_local! {
     static COLLECTOR: RefCell<Option<Collector>> = const { RefCell::new(None) };
-    /// Whether `COLLECTOR` is set. This is a separate flag because a thread-local variable without a destructor is quicker to
-    /// read.
+    /// Whether `COLLECTOR` is set. This is a separate flag because a thread-local variable without
+    /// a destructor is quicker to read.
     static IS_EXPLAINING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -34,8 +36,8 @@ thread_local! {
 pub struct Explanation {
     /// How long the whole future took.
     pub took: Duration,
-    /// The reports of the nodes that worked on the calls, in the order of their arrival. If there are more than 32, those with
-    /// the longest durations are kept.
+    /// The reports of the nodes that worked on the calls, in the order of their arrival. If there
+    /// are more than 32, those with the longest durations are kept.
     pub reports: Vec<CallReport>,
 }
 
@@ -49,9 +51,11 @@ impl fmt::Display for Explanation {
     }
 }
 
-/// Runs `work`, and also returns where its Kontiki calls spent their time. Tasks that `work` spawns are not included.
+/// Runs `work`, and also returns where its Kontiki calls spent their time. Tasks that `work` spawns
+/// are not included.
 ///
-/// The calls that `work` makes bypass the multiplexed gRPC stream, so use this for single calls, not for a whole workload.
+/// The calls that `work` makes bypass the multiplexed gRPC stream, so use this for single calls,
+/// not for a whole workload.
 pub async fn explained<F: Future>(work: F) -> (F::Output, Explanation) {
     let since = Instant::now();
     let collector = Collector::default();
@@ -79,10 +83,16 @@ pub fn collect(report: CallReport) {
     }
 }
 
-/// Lets a future that will run in another task contribute to the current explanation and the current trace.
+/// Lets a future that will run in another task contribute to the current explanation and the
+/// current trace.
 #[inline]
 pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    let inherited = || Box::new(Inherited { collector: COLLECTOR.with_borrow(Clone::clone), span: Span::current() });
+    let inherited = || {
+        Box::new(Inherited {
+            collector: COLLECTOR.with_borrow(Clone::clone),
+            span: Span::current(),
+        })
+    };
     Within { work, context: (is_explaining() || may_trace()).then(inherited) }
 }
 
@@ -104,7 +114,10 @@ impl<F: Future> Future for Within<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        let _entered = this.context.as_ref().map(|context| (context.span.enter(), Restore(swap(context.collector.clone()))));
+        let _entered = this
+            .context
+            .as_ref()
+            .map(|context| (context.span.enter(), Restore(swap(context.collector.clone()))));
         this.work.poll(cx)
     }
 }

@@ -1,8 +1,9 @@
 //! Divides the duration of a call among its stages.
 //!
-//! A call is slow because it waits, and a future that waits returns `Pending`. [`waiting`] then leaves the name of its stage in a
-//! thread-local variable, where the [`Stopwatch`] further up the call stack finds it. The clock is read only when the stage
-//! changes. The CPU time between two waits therefore counts towards the stage of the earlier wait.
+//! A call is slow because it waits, and a future that waits returns `Pending`. [`waiting`] then
+//! leaves the name of its stage in a thread-local variable, where the [`Stopwatch`] further up the
+//! call stack finds it. The clock is read only when the stage changes. The CPU time between two
+//! waits therefore counts towards the stage of the earlier wait.
 
 use std::cell::Cell;
 use std::fmt;
@@ -68,7 +69,8 @@ impl<F: Future, M: Fn()> Future for Marked<F, M> {
     }
 }
 
-/// Attributes the time that `work` spends waiting to `stage`. If stages are nested, the outermost one gets the time.
+/// Attributes the time that `work` spends waiting to `stage`. If stages are nested, the outermost
+/// one gets the time.
 #[inline]
 pub fn waiting<F: Future>(stage: Stage, work: F) -> impl Future<Output = F::Output> {
     Marked { work, mark: move || STAGE.set(stage) }
@@ -97,11 +99,13 @@ pub fn blocked<F: Future>(blocker: Option<Blocker>, work: F) -> impl Future<Outp
 
 /// Times the stages of one call.
 pub struct Stopwatch {
-    /// The stage in which the call is waiting, or `None` before its first wait. `since` is when that stage began.
+    /// The stage in which the call is waiting, or `None` before its first wait. `since` is when
+    /// that stage began.
     stage: Option<Stage>,
     since: Instant,
     queued_at: Option<Instant>,
-    /// State that is allocated on demand. Most calls do not need it, because they have one stage and are not traced.
+    /// State that is allocated on demand. Most calls do not need it, because they have one stage
+    /// and are not traced.
     rare: Option<Box<Rare>>,
 }
 
@@ -223,21 +227,29 @@ mod tests {
             waiting(Stage::Engine, waiting(Stage::Confirm, sleep(ms(4000)))).await;
         };
         let (stages, stopwatch) = timed(ms(60_000), work).await;
-        assert_eq!(stages, [(Stage::Engine, ms(4001)), (Stage::Lock, ms(20)), (Stage::Other, ms(300))]);
+        assert_eq!(
+            stages,
+            [(Stage::Engine, ms(4001)), (Stage::Lock, ms(20)), (Stage::Other, ms(300))]
+        );
         assert_eq!((stopwatch.blocker(), stopwatch.queued_at()), (Some(holder), None));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_call_that_times_out_shows_what_it_was_waiting_for() {
         let queued_at = Instant::now();
-        let (stages, stopwatch) = timed(ms(500), replicating(queued_at, std::future::pending::<()>())).await;
-        assert_eq!((stages, stopwatch.queued_at()), (vec![(Stage::Commit, ms(500))], Some(queued_at)));
+        let (stages, stopwatch) =
+            timed(ms(500), replicating(queued_at, std::future::pending::<()>())).await;
+        assert_eq!(
+            (stages, stopwatch.queued_at()),
+            (vec![(Stage::Commit, ms(500))], Some(queued_at))
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_commit_that_is_ready_at_once_is_still_a_stage() {
         let queued_at = Instant::now();
-        let (stages, stopwatch) = timed(ms(1), async { replicating(queued_at, async {}).await }).await;
+        let (stages, stopwatch) =
+            timed(ms(1), async { replicating(queued_at, async {}).await }).await;
         assert_eq!(stages, [(Stage::Commit, ms(0))]);
         assert_eq!(stopwatch.queued_at(), Some(queued_at));
 
@@ -247,7 +259,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn calls_in_one_task_do_not_see_each_others_stages() {
-        let (one, other) = tokio::join!(timed(ms(99), waiting(Stage::Confirm, sleep(ms(5)))), timed(ms(99), sleep(ms(7))));
+        let (one, other) = tokio::join!(
+            timed(ms(99), waiting(Stage::Confirm, sleep(ms(5)))),
+            timed(ms(99), sleep(ms(7)))
+        );
         assert_eq!((one.0, other.0), (vec![(Stage::Confirm, ms(5))], vec![(Stage::Other, ms(7))]));
     }
 }

@@ -1,5 +1,6 @@
-//! Plans the placement of replicas and leaders, and splits and merges, with pure functions. The placement driver
-//! (`cluster/placement/driver.rs` in the server) collects the cluster's state into a `View`, and executes the planned steps.
+//! Plans the placement of replicas and leaders, and splits and merges, with pure functions. The
+//! placement driver (`cluster/placement/driver.rs` in the server) collects the cluster's state into
+//! a `View`, and executes the planned steps.
 //!
 //! ```text
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do
@@ -13,11 +14,12 @@
 //!   descriptor, Raft membership ── members::next_step ──> one MemberStep, executed by the partition's leader
 //! ```
 //!
-//! There are two levels. The planner decides once *what* a partition should look like, and the partition's own descriptor
-//! records the decision. *How* the partition gets there is derived from the descriptor and the Raft membership alone, so
-//! any leader can resume after any interruption.
+//! There are two levels. The planner decides once *what* a partition should look like, and the
+//! partition's own descriptor records the decision. *How* the partition gets there is derived from
+//! the descriptor and the Raft membership alone, so any leader can resume after any interruption.
 //!
-//! **Invariant:** there is no I/O, clock, randomness or async here, so the same view gives the same step on every node.
+//! **Invariant:** there is no I/O, clock, randomness or async here, so the same view gives the same
+//! step on every node.
 //!
 //! **Invariant:** no step is undone by a later step, because each lowers a cost (see [`plan`]).
 
@@ -42,7 +44,9 @@ mod view;
 
 pub use change::{change, settled};
 pub use class::Classifier;
-pub use limits::{CHANGES_MAX, LEASE_PERCENT_MAX, RESHAPES_MAX, adaptive_settings, least_split_bytes};
+pub use limits::{
+    CHANGES_MAX, LEASE_PERCENT_MAX, RESHAPES_MAX, adaptive_settings, least_split_bytes,
+};
 pub use members::{MemberStep, Membership, Progress, next_step};
 pub use planner::{plan, plan_round};
 pub use policy::LeaderPolicy;

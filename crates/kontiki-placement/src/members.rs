@@ -1,5 +1,6 @@
-//! Reconciles a partition's Raft membership with its descriptor, by computing the leader's next step from the current
-//! state. There is no other state, so if a leader dies midway, the next leader continues the change.
+//! Reconciles a partition's Raft membership with its descriptor, by computing the leader's next
+//! step from the current state. There is no other state, so if a leader dies midway, the next
+//! leader continues the change.
 //!
 //! ```text
 //!   in joint consensus ── finish it              (a former leader began it)
@@ -71,24 +72,37 @@ pub enum MemberStep {
     SetDescriptor(Descriptor),
 }
 
-/// Returns the next step, or `None` if there is nothing to do or the leader must wait for a replica to catch up.
+/// Returns the next step, or `None` if there is nothing to do or the leader must wait for a replica
+/// to catch up.
 ///
-/// No step loses the quorum. The voters are changed only to a set in which a majority responds and has the log.
-pub fn next_step(descriptor: &Descriptor, membership: &Membership, progress: &Progress) -> Option<MemberStep> {
+/// No step loses the quorum. The voters are changed only to a set in which a majority responds and
+/// has the log.
+pub fn next_step(
+    descriptor: &Descriptor,
+    membership: &Membership,
+    progress: &Progress,
+) -> Option<MemberStep> {
     let [voters] = membership.configs.as_slice() else {
         return (membership.configs.len() > 1).then_some(MemberStep::Finish);
     };
-    let wanted: BTreeMap<ReplicaId, NodeId> =
-        descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).map(|r| (r.id, r.node)).collect();
-    if let Some((replica, node)) = wanted.iter().find(|(id, _)| !membership.nodes.contains_key(*id)) {
+    let wanted: BTreeMap<ReplicaId, NodeId> = descriptor
+        .replicas
+        .iter()
+        .filter(|replica| replica.role != Role::Leaving)
+        .map(|r| (r.id, r.node))
+        .collect();
+    if let Some((replica, node)) = wanted.iter().find(|(id, _)| !membership.nodes.contains_key(*id))
+    {
         return Some(MemberStep::AddLearner { replica: *replica, node: *node });
     }
     let add: BTreeSet<_> = wanted.keys().filter(|id| !voters.contains(*id)).copied().collect();
-    let remove: BTreeSet<_> = voters.iter().filter(|id| !wanted.contains_key(*id)).copied().collect();
+    let remove: BTreeSet<_> =
+        voters.iter().filter(|id| !wanted.contains_key(*id)).copied().collect();
     if !add.is_empty() || !remove.is_empty() {
         return change_voters(voters, &wanted, add, remove, progress);
     }
-    let unwanted: BTreeSet<_> = membership.nodes.keys().filter(|id| !wanted.contains_key(*id)).copied().collect();
+    let unwanted: BTreeSet<_> =
+        membership.nodes.keys().filter(|id| !wanted.contains_key(*id)).copied().collect();
     if !unwanted.is_empty() {
         return Some(MemberStep::RemoveNodes(unwanted));
     }
@@ -107,7 +121,9 @@ fn change_voters(
     }
 
     if remove.contains(&progress.leader) {
-        let stays = |(id, _): &(&ReplicaId, &NodeId)| voters.contains(*id) && progress.caught_up.contains(*id);
+        let stays = |(id, _): &(&ReplicaId, &NodeId)| {
+            voters.contains(*id) && progress.caught_up.contains(*id)
+        };
         if let Some((_, to)) = wanted.iter().find(stays) {
             return Some(MemberStep::TransferLeader { to: *to });
         }
@@ -115,12 +131,13 @@ fn change_voters(
             // A replica that stays must catch up before it can take over.
             return None;
         }
-        // None of the remaining replicas can take over yet, so the joining replicas become voters first, and one of them
-        // takes over.
+        // None of the remaining replicas can take over yet, so the joining replicas become voters
+        // first, and one of them takes over.
         remove.remove(&progress.leader);
     }
 
-    let next: BTreeSet<_> = voters.union(&add).filter(|id| !remove.contains(*id)).copied().collect();
+    let next: BTreeSet<_> =
+        voters.union(&add).filter(|id| !remove.contains(*id)).copied().collect();
     let complete = next.intersection(&progress.caught_up).count();
     (complete > next.len() / 2).then_some(MemberStep::ChangeVoters { add, remove })
 }

@@ -1,6 +1,7 @@
-//! The boundaries of namespaces in splits and merges. Only pinned (etcd-compatible) namespaces get their own partitions, and those
-//! whose replication factor differs from their neighbours' (see `splits`). All others are split and merged like any other keys,
-//! because quotas and fair sharing are enforced when a request is admitted, and need no separate Raft group.
+//! The boundaries of namespaces in splits and merges. Only pinned (etcd-compatible) namespaces get
+//! their own partitions, and those whose replication factor differs from their neighbours' (see
+//! `splits`). All others are split and merged like any other keys, because quotas and fair sharing
+//! are enforced when a request is admitted, and need no separate Raft group.
 
 use std::collections::BTreeSet;
 
@@ -8,15 +9,19 @@ use bytes::Bytes;
 use kontiki_types::namespace::Namespaces;
 use kontiki_types::{KeyRange, NamespaceId, key};
 
-/// Returns the boundaries that automatic merges keep unless their origin is known. These are the manual split keys (`split_keys`)
-/// in namespaces that still exist, and all namespace boundaries.
+/// Returns the boundaries that automatic merges keep unless their origin is known. These are the
+/// manual split keys (`split_keys`) in namespaces that still exist, and all namespace boundaries.
 pub fn kept_bounds(table: &Namespaces, split_keys: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
-    let own = table.all().filter(|_| table.is_used()).flat_map(|namespace| boundaries_of(namespace.id));
-    own.chain(split_keys.iter().filter(|split_key| !table.is_gone(key::namespace_of(split_key))).cloned()).collect()
+    let own =
+        table.all().filter(|_| table.is_used()).flat_map(|namespace| boundaries_of(namespace.id));
+    own.chain(
+        split_keys.iter().filter(|split_key| !table.is_gone(key::namespace_of(split_key))).cloned(),
+    )
+    .collect()
 }
 
-/// Moves the split key of an oversized partition to the start of the key's namespace, if the partition starts before that
-/// namespace.
+/// Moves the split key of an oversized partition to the start of the key's namespace, if the
+/// partition starts before that namespace.
 pub fn between_namespaces(at: Bytes, partition: &KeyRange) -> Bytes {
     let start = key::internal(key::namespace_of(&at), b"");
     if start > partition.start { start } else { at }
@@ -35,7 +40,8 @@ mod tests {
     #[test]
     fn a_cut_by_hand_goes_with_its_namespace() {
         let [kept, gone] = [1, 2].map(|id| key::internal(NamespaceId(id), b"m"));
-        let bounds = kept_bounds(&Namespaces::of(NamespaceId(3), []), &[kept.clone(), gone.clone()].into());
+        let bounds =
+            kept_bounds(&Namespaces::of(NamespaceId(3), []), &[kept.clone(), gone.clone()].into());
         assert!(bounds.contains(&kept) && !bounds.contains(&gone));
     }
 

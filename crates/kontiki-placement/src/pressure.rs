@@ -4,8 +4,9 @@
 //!   Low ── the load reaches the limit ──> Unsure ── for five ticks ──> High ── below half of it for the peak period ──> Low
 //! ```
 //!
-//! The load is the sum over all user partitions, not that of the busiest node. Spreading the leaders does not lower that sum, so
-//! it never becomes the reason to gather them again. The load includes the cost of log entries, which moves with a leader.
+//! The load is the sum over all user partitions, not that of the busiest node. Spreading the
+//! leaders does not lower that sum, so it never becomes the reason to gather them again. The load
+//! includes the cost of log entries, which moves with a leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,10 +61,16 @@ impl LoadHistory {
 
         let load_us = self.total_us(view, figures);
         // One task runs all Raft groups of a node, so further cores do not raise the limit.
-        let limit_us = view.classes.values().map(|class| class.limits.least_hot_us).filter(|us| *us > 0).fold(CORE_US, u64::min);
+        let limit_us = view
+            .classes
+            .values()
+            .map(|class| class.limits.least_hot_us)
+            .filter(|us| *us > 0)
+            .fold(CORE_US, u64::min);
         self.busy_since = (load_us >= limit_us).then(|| self.busy_since.unwrap_or(now));
 
-        let becomes_high = self.busy_since.is_some_and(|since| now >= since + periods.tick * TICKS_TO_SPREAD);
+        let becomes_high =
+            self.busy_since.is_some_and(|since| now >= since + periods.tick * TICKS_TO_SPREAD);
         let stays_high = now < self.high_until && load_us >= limit_us / 2;
         if becomes_high || stays_high {
             self.high_until = now.saturating_add(periods.peak);
@@ -85,7 +92,10 @@ impl LoadHistory {
             Some(figures) => Some(figures.load_us.max(figures.calls_us)),
             None => self.loads_us.get(&id).copied(),
         };
-        self.loads_us = view.user_partitions().filter_map(|descriptor| Some((descriptor.id, load_us(descriptor.id)?))).collect();
+        self.loads_us = view
+            .user_partitions()
+            .filter_map(|descriptor| Some((descriptor.id, load_us(descriptor.id)?)))
+            .collect();
         self.loads_us.values().copied().fold(0, u64::saturating_add)
     }
 }

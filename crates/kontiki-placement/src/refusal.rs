@@ -62,16 +62,17 @@ pub enum Refusal {
         /// The total number of the partition's voters.
         voters: usize,
     },
-    /// A partition has no leader. Its voters may have changed since the partition map was written, and only a leader knows the
-    /// current voters. This refusal is transient if the partition has a quorum.
+    /// A partition has no leader. Its voters may have changed since the partition map was written,
+    /// and only a leader knows the current voters. This refusal is transient if the partition has a
+    /// quorum.
     NoLeader {
         /// The node.
         node: NodeId,
         /// The first such partition.
         partition: PartitionId,
     },
-    /// A partition's replicas are being changed, and its current or upcoming voters need the node for a quorum. This is
-    /// transient.
+    /// A partition's replicas are being changed, and its current or upcoming voters need the node
+    /// for a quorum. This is transient.
     Changing {
         /// The node.
         node: NodeId,
@@ -87,44 +88,54 @@ impl fmt::Display for Refusal {
                 let known: Vec<_> = known.iter().map(NodeId::to_string).collect();
                 write!(f, "there is no node {node}; the cluster has {}", known.join(", "))
             }
-            Self::NoMember { node, state } => write!(f, "{node} is {state} already; nothing is left to move"),
-            Self::OnlyNode { node } => write!(f, "{node} cannot go: no other node could take what it holds; add a node first"),
+            Self::NoMember { node, state } => {
+                write!(f, "{node} is {state} already; nothing is left to move")
+            }
+            Self::OnlyNode { node } => write!(
+                f,
+                "{node} cannot go: no other node could take what it holds; add a node first"
+            ),
             Self::NowhereToGo { node, partition, replicas, left } => write!(
                 f,
-                "{node} cannot go: {partition} has {replicas} {}, and the {left} {} that would be left cannot hold {}; add a node first{}",
+                "{node} cannot go: {partition} has {replicas} {}, and the {left} {} that would be \
+                 left cannot hold {}; add a node first{}",
                 if *replicas == 1 { "replica" } else { "replicas" },
                 if *left == 1 { "node" } else { "nodes" },
                 if *replicas == 1 { "it" } else { "them" },
                 if *replicas == 1 {
                     ""
                 } else {
-                    ", or keep fewer replicas with `kontiki replicas set N`, and -n for a namespace that has its own number"
+                    ", or keep fewer replicas with `kontiki replicas set N`, and -n for a \
+                     namespace that has its own number"
                 },
             ),
             Self::Alive { node } => write!(
                 f,
-                "{node} answers; decommission it, so that what it holds is moved first; or use --force to remove it without \
-                 moving anything"
+                "{node} answers; decommission it, so that what it holds is moved first; or use \
+                 --force to remove it without moving anything"
             ),
             Self::OnlyReplica { node, partition } => write!(
                 f,
-                "{node} cannot be removed: it holds the only replica of {partition}, which would be lost; start it, or restore a backup"
+                "{node} cannot be removed: it holds the only replica of {partition}, which would \
+                 be lost; start it, or restore a backup"
             ),
             Self::NoMajority { node, partition, alive, voters } => write!(
                 f,
-                "{node} cannot be removed: {alive} of the {voters} voting replicas of {partition} work on other nodes, which is no \
-                 majority, and its own may be needed; start one of the nodes that do not answer, or restore a backup"
+                "{node} cannot be removed: {alive} of the {voters} voting replicas of {partition} \
+                 work on other nodes, which is no majority, and its own may be needed; start one \
+                 of the nodes that do not answer, or restore a backup"
             ),
             Self::NoLeader { node, partition } => write!(
                 f,
-                "{node} cannot be removed now: {partition} has no leader, so its majority cannot be counted; ask again in a \
-                 moment, and if that persists, start one of the nodes that do not answer; if its majority is lost for good, run \
-                 `kontiki recover`"
+                "{node} cannot be removed now: {partition} has no leader, so its majority cannot \
+                 be counted; ask again in a moment, and if that persists, start one of the nodes \
+                 that do not answer; if its majority is lost for good, run `kontiki recover`"
             ),
             Self::Changing { node, partition } => write!(
                 f,
-                "{node} cannot be removed now: the replicas of {partition} are being changed, and its own is needed until that \
-                 is done; ask again in a moment, or decommission {node}, which cancels the change"
+                "{node} cannot be removed now: the replicas of {partition} are being changed, and \
+                 its own is needed until that is done; ask again in a moment, or decommission \
+                 {node}, which cancels the change"
             ),
         }
     }
@@ -132,19 +143,31 @@ impl fmt::Display for Refusal {
 
 /// Returns the node's state, or `Unknown` if it is not in the map.
 fn known(view: &View, node: NodeId) -> Result<NodeState, Refusal> {
-    let all = || view.map.nodes.iter().filter(|info| info.state.is_member()).map(|info| info.id).collect();
-    view.map.node(node).map(|info| info.state).ok_or_else(|| Refusal::Unknown { node, known: all() })
+    let all = || {
+        view.map.nodes.iter().filter(|info| info.state.is_member()).map(|info| info.id).collect()
+    };
+    view.map
+        .node(node)
+        .map(|info| info.state)
+        .ok_or_else(|| Refusal::Unknown { node, known: all() })
 }
 
-/// Checks that the replicas of `node` can be moved elsewhere, in addition to those of nodes that are already leaving or
-/// lost. Repeating the request for a node that is already leaving is not an error.
+/// Checks that the replicas of `node` can be moved elsewhere, in addition to those of nodes that
+/// are already leaving or lost. Repeating the request for a node that is already leaving is not an
+/// error.
 pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
     let state = known(view, node)?;
     if !state.is_member() {
         return Err(Refusal::NoMember { node, state });
     }
 
-    let takers: Vec<_> = view.map.nodes.iter().map(|info| info.id).filter(|id| *id != node && view.may_take(*id)).collect();
+    let takers: Vec<_> = view
+        .map
+        .nodes
+        .iter()
+        .map(|info| info.id)
+        .filter(|id| *id != node && view.may_take(*id))
+        .collect();
     if takers.is_empty() {
         return Err(Refusal::OnlyNode { node });
     }
@@ -155,22 +178,35 @@ pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
             continue;
         }
 
-        let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving && replica.node != node);
+        let staying = || {
+            descriptor
+                .replicas
+                .iter()
+                .filter(|replica| replica.role != Role::Leaving && replica.node != node)
+        };
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
-        let free = takers.iter().filter(|taker| staying().all(|replica| replica.node != **taker)).count();
-        let moving = usize::from(holds) + staying().filter(|replica| view.state(replica.node) != NodeState::Active).count();
+        let free =
+            takers.iter().filter(|taker| staying().all(|replica| replica.node != **taker)).count();
+        let moving = usize::from(holds)
+            + staying().filter(|replica| view.state(replica.node) != NodeState::Active).count();
         let surplus = (1..=good + free).contains(&view.most(descriptor));
         if free < moving && !surplus {
-            let replicas = descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).count();
-            return Err(Refusal::NowhereToGo { node, partition: descriptor.id, replicas, left: takers.len() });
+            let replicas =
+                descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).count();
+            return Err(Refusal::NowhereToGo {
+                node,
+                partition: descriptor.id,
+                replicas,
+                left: takers.len(),
+            });
         }
     }
 
     Ok(())
 }
 
-/// Checks that `node` can be removed without losing data. With `force`, it may be removed even if it responds. Repeating
-/// the request for a node that is already lost or gone is not an error.
+/// Checks that `node` can be removed without losing data. With `force`, it may be removed even if
+/// it responds. Repeating the request for a node that is already lost or gone is not an error.
 pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal> {
     if !known(view, node)?.is_member() {
         return Ok(());
@@ -181,12 +217,18 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
     }
 
     for descriptor in view.by_id() {
-        let named: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
+        let named: Vec<_> = descriptor
+            .replicas
+            .iter()
+            .filter(|replica| replica.votes())
+            .map(|replica| replica.node)
+            .collect();
         do_without(view, descriptor.id, &named, node)?;
     }
 
-    // A replica change may be further along than the descriptor shows, and may involve a node that the descriptor does not list.
-    // Only the leader knows the current voters. The change may also advance while this check runs.
+    // A replica change may be further along than the descriptor shows, and may involve a node that
+    // the descriptor does not list. Only the leader knows the current voters. The change may also
+    // advance while this check runs.
     for descriptor in view.by_id() {
         let partition = descriptor.id;
         if !view.leaders.contains_key(&partition) {
@@ -197,31 +239,43 @@ pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal>
         }
 
         let now = view.voters.get(&partition).map_or(&[][..], Vec::as_slice);
-        let then: Vec<_> =
-            descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving).map(|replica| replica.node).collect();
+        let then: Vec<_> = descriptor
+            .replicas
+            .iter()
+            .filter(|replica| replica.role != Role::Leaving)
+            .map(|replica| replica.node)
+            .collect();
         for voters in [now, &then] {
-            do_without(view, partition, voters, node).map_err(|_| Refusal::Changing { node, partition })?;
+            do_without(view, partition, voters, node)
+                .map_err(|_| Refusal::Changing { node, partition })?;
         }
     }
 
     Ok(())
 }
 
-/// Returns whether a partition has permanently lost its quorum, in which case its membership cannot have changed since.
+/// Returns whether a partition has permanently lost its quorum, in which case its membership cannot
+/// have changed since.
 fn is_given_up(view: &View, descriptor: &Descriptor) -> bool {
     let voters = || descriptor.replicas.iter().filter(|replica| replica.votes());
     voters().filter(|replica| view.state(replica.node).is_member()).count() * 2 <= voters().count()
 }
 
 /// Checks that these voters of a partition keep a quorum without `node`.
-fn do_without(view: &View, partition: PartitionId, voters: &[NodeId], node: NodeId) -> Result<(), Refusal> {
+fn do_without(
+    view: &View,
+    partition: PartitionId,
+    voters: &[NodeId],
+    node: NodeId,
+) -> Result<(), Refusal> {
     if !voters.contains(&node) {
         return Ok(());
     }
     if voters.len() == 1 {
         return Err(Refusal::OnlyReplica { node, partition });
     }
-    let alive = voters.iter().filter(|voter| **voter != node && view.works(partition, **voter)).count();
+    let alive =
+        voters.iter().filter(|voter| **voter != node && view.works(partition, **voter)).count();
     if alive <= voters.len() / 2 {
         return Err(Refusal::NoMajority { node, partition, alive, voters: voters.len() });
     }
@@ -238,24 +292,39 @@ mod tests {
     fn a_replica_that_has_stopped_is_no_part_of_a_majority() {
         let nodes: Vec<_> = (1..=3).map(NodeId).collect();
         let partition = PartitionId(2);
-        let held = kontiki_types::Descriptor::new(partition, KeyRange::namespace(NamespaceId::DEFAULT), &nodes);
+        let held = kontiki_types::Descriptor::new(
+            partition,
+            KeyRange::namespace(NamespaceId::DEFAULT),
+            &nodes,
+        );
         let infos = nodes.iter().map(|id| NodeInfo { id: *id, ..NodeInfo::default() }).collect();
         let map = PartitionMap::new(vec![held], infos);
         let alive = [NodeId(1), NodeId(3)].into();
         let mut view = View { map, alive, ..View::default() };
-        assert_eq!(can_remove(&view, NodeId(2), false), Err(Refusal::NoLeader { node: NodeId(2), partition }));
+        assert_eq!(
+            can_remove(&view, NodeId(2), false),
+            Err(Refusal::NoLeader { node: NodeId(2), partition })
+        );
         view.leaders.insert(partition, NodeId(1));
         assert_eq!(can_remove(&view, NodeId(2), false), Ok(()));
         view.stopped.insert((partition, NodeId(3)));
         let refused = Refusal::NoMajority { node: NodeId(2), partition, alive: 1, voters: 3 };
-        assert_eq!(can_remove(&view, NodeId(2), false), Err(refused), "its node answers, but it does not vote");
+        assert_eq!(
+            can_remove(&view, NodeId(2), false),
+            Err(refused),
+            "its node answers, but it does not vote"
+        );
     }
 
     #[test]
     fn one_free_node_makes_room_for_one_that_leaves() {
         let ids = [1, 2, 3, 4].map(NodeId);
-        let held = Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId::DEFAULT), &ids[..3]);
-        let map = PartitionMap::new(vec![held], ids.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec());
+        let held =
+            Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId::DEFAULT), &ids[..3]);
+        let map = PartitionMap::new(
+            vec![held],
+            ids.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec(),
+        );
         let mut view = View { map, alive: ids.into(), factor: 3, ..View::default() };
         let may_go = |view: &View| ids.map(|id| can_decommission(view, id).is_ok());
         assert_eq!(may_go(&view), [true; 4]);
@@ -268,14 +337,27 @@ mod tests {
         let from = NodeId(1);
         let to = NodeId(2);
         let partition = PartitionId(2);
-        let mut held = kontiki_types::Descriptor::new(partition, KeyRange::namespace(NamespaceId::DEFAULT), &[from, to]);
+        let mut held = kontiki_types::Descriptor::new(
+            partition,
+            KeyRange::namespace(NamespaceId::DEFAULT),
+            &[from, to],
+        );
         held.replicas[0].role = Role::Leaving;
         held.replicas[1].role = Role::Joining;
         let nodes = [from, to].map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec();
         let map = PartitionMap::new(vec![held], nodes);
-        let mut view = View { map, alive: [from, to].into(), leaders: [(partition, from)].into(), ..View::default() };
+        let mut view = View {
+            map,
+            alive: [from, to].into(),
+            leaders: [(partition, from)].into(),
+            ..View::default()
+        };
         let refused = Err(Refusal::Changing { node: to, partition });
-        assert_eq!(can_remove(&view, to, true), refused, "it only learns, but may be the only voter in a moment");
+        assert_eq!(
+            can_remove(&view, to, true),
+            refused,
+            "it only learns, but may be the only voter in a moment"
+        );
         view.voters = [(partition, vec![from, to])].into();
         assert_eq!(can_remove(&view, to, true), refused, "both vote");
         view.leaders = [(partition, to)].into();

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use kontiki_types::command::Route;
 use kontiki_types::{Epoch, NodeId, PartitionId, ReplicaId};
 
-/// One placement action. Steps are deliberately small, and the cluster is observed again after each round of them.
+/// One placement action. Steps are deliberately small, and the cluster is observed again after each
+/// round of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Transfers the leadership of a partition.
@@ -20,7 +21,8 @@ pub enum Step {
     ChangeReplicas {
         /// The partition.
         partition: PartitionId,
-        /// The `epoch.conf` on which the plan was based. The step is rejected if the descriptor is newer.
+        /// The `epoch.conf` on which the plan was based. The step is rejected if the descriptor is
+        /// newer.
         conf: u64,
         /// Nodes that get a replica.
         add: Vec<NodeId>,
@@ -40,7 +42,8 @@ pub enum Step {
         epoch: Epoch,
         /// The first internal key of the right half.
         at: Bytes,
-        /// Whether the child gets the left half. The planner gives the child the half with less load.
+        /// Whether the child gets the left half. The planner gives the child the half with less
+        /// load.
         child_is_left: bool,
         /// The node that should lead the child.
         first: NodeId,
@@ -57,13 +60,15 @@ pub enum Step {
 }
 
 impl Step {
-    /// Returns whether two planning rounds reached the same decision. Splits are compared only by partition and epoch,
-    /// because the split key, and the fields derived from it, drift with the data and the load.
+    /// Returns whether two planning rounds reached the same decision. Splits are compared only by
+    /// partition and epoch, because the split key, and the fields derived from it, drift with the
+    /// data and the load.
     pub fn is_same_decision(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Split { partition, epoch, .. }, Self::Split { partition: other, epoch: other_epoch, .. }) => {
-                (partition, epoch) == (other, other_epoch)
-            }
+            (
+                Self::Split { partition, epoch, .. },
+                Self::Split { partition: other, epoch: other_epoch, .. },
+            ) => (partition, epoch) == (other, other_epoch),
             _ => self == other,
         }
     }

@@ -26,9 +26,14 @@ impl Watch {
         Self(Gauge::new(Periods::default()), 0)
     }
 
-    /// Feeds requests to the gauge. `request` takes the current second and a number from 0 to 1, and returns the keys of one
-    /// request.
-    fn run(&mut self, seconds: u64, load_ms: u64, request: impl Fn(u64, f64) -> Vec<u64>) -> Option<Hot> {
+    /// Feeds requests to the gauge. `request` takes the current second and a number from 0 to 1,
+    /// and returns the keys of one request.
+    fn run(
+        &mut self,
+        seconds: u64,
+        load_ms: u64,
+        request: impl Fn(u64, f64) -> Vec<u64>,
+    ) -> Option<Hot> {
         let settings = PartitionSettings::default();
         for second in self.1..self.1 + seconds {
             let sample = |at: u64| {
@@ -52,8 +57,13 @@ fn uniform(_: u64, dice: f64) -> Vec<u64> {
 fn a_uniform_load_is_cut_in_the_middle_after_two_windows() {
     let mut watch = Watch::new();
     assert_eq!(watch.run(TICKS_TO_FIND - 1, HOT_MS, uniform), None);
-    let Some(Hot::Cut { at, left_load_us }) = watch.run(1, HOT_MS, uniform) else { panic!("no cut") };
-    assert!((44_000..56_000).contains(&number(&at)) && (240_000..=260_000).contains(&left_load_us), "{at:?}, {left_load_us}");
+    let Some(Hot::Cut { at, left_load_us }) = watch.run(1, HOT_MS, uniform) else {
+        panic!("no cut")
+    };
+    assert!(
+        (44_000..56_000).contains(&number(&at)) && (240_000..=260_000).contains(&left_load_us),
+        "{at:?}, {left_load_us}"
+    );
     assert_eq!(watch.run(10, 50, uniform), None, "it has cooled down");
     assert!(!watch.0.wants_samples());
 }
@@ -61,22 +71,36 @@ fn a_uniform_load_is_cut_in_the_middle_after_two_windows() {
 #[test]
 fn a_zipfian_load_is_cut_near_its_head() {
     // Half of the requests go to the first 316 keys, 44 % to the first 158, 56 % to the first 631.
-    let hot = Watch::new().run(TICKS_TO_FIND, HOT_MS, |_, dice| vec![(KEYS as f64).powf(dice) as u64]);
-    assert!(matches!(&hot, Some(Hot::Cut { at, .. }) if (158..631).contains(&number(at))), "{hot:?}");
+    let hot =
+        Watch::new().run(TICKS_TO_FIND, HOT_MS, |_, dice| vec![(KEYS as f64).powf(dice) as u64]);
+    assert!(
+        matches!(&hot, Some(Hot::Cut { at, .. }) if (158..631).contains(&number(at))),
+        "{hot:?}"
+    );
 }
 
 #[test]
 fn one_hot_key_is_told_and_not_cut() {
-    let request = |second, dice: f64| if (dice * 10.0).fract() < 0.7 { vec![50_000] } else { uniform(second, dice) };
-    assert_eq!(Watch::new().run(TICKS_TO_FIND, HOT_MS, request), Some(Hot::Key(key(50_000).into())));
-    assert_eq!(Watch::new().run(TICKS_TO_FIND, 200, request), None, "under the limit it is not worth a word");
+    let request = |second, dice: f64| {
+        if (dice * 10.0).fract() < 0.7 { vec![50_000] } else { uniform(second, dice) }
+    };
+    assert_eq!(
+        Watch::new().run(TICKS_TO_FIND, HOT_MS, request),
+        Some(Hot::Key(key(50_000).into()))
+    );
+    assert_eq!(
+        Watch::new().run(TICKS_TO_FIND, 200, request),
+        None,
+        "under the limit it is not worth a word"
+    );
 }
 
 #[test]
 fn a_hot_spot_that_wanders_is_cut_only_when_it_has_stopped() {
     let mut watch = Watch::new();
     for seconds in [TICKS_TO_FIND, 30, 30] {
-        let hot = watch.run(seconds, HOT_MS, |second, dice| vec![second * 100 + (dice * 100.0) as u64]);
+        let hot =
+            watch.run(seconds, HOT_MS, |second, dice| vec![second * 100 + (dice * 100.0) as u64]);
         assert!(matches!(hot, Some(Hot::Key(_))), "{hot:?}");
     }
     assert!(matches!(watch.run(60, HOT_MS, uniform), Some(Hot::Cut { .. })));
@@ -84,7 +108,8 @@ fn a_hot_spot_that_wanders_is_cut_only_when_it_has_stopped() {
 
 #[test]
 fn requests_that_would_cross_the_cut_keep_it_from_being_made() {
-    let transfer = |second, dice: f64| [uniform(second, dice), uniform(second, (dice + 0.4).fract())].concat();
+    let transfer =
+        |second, dice: f64| [uniform(second, dice), uniform(second, (dice + 0.4).fract())].concat();
     assert!(matches!(Watch::new().run(TICKS_TO_FIND, HOT_MS, transfer), Some(Hot::Key(_))));
 }
 

@@ -1,9 +1,10 @@
-//! Scripted tests of replica changes. Each script sets the descriptor and the group's membership, and shows the leader's
-//! next step.
+//! Scripted tests of replica changes. Each script sets the descriptor and the group's membership,
+//! and shows the leader's next step.
 //!
 //! ```text
 //!   wants ID[=joining|leaving] ...   the descriptor's replicas; replica N is on node N
-//!   voters ID ...                    the voters; a second line `next ID ...` makes it a joint membership
+//!   voters ID ...                    the voters; a second line `next ID ...` makes it a joint
+//!                                    membership
 //!   learners ID ...                  members that do not vote
 //!   leader ID                        the leader
 //!   complete ID ...                  the replicas that respond and have the log
@@ -30,19 +31,27 @@ impl Story {
     fn step(&self) -> Option<MemberStep> {
         let sets = [&self.voters, &self.next].into_iter().filter(|set| !set.is_empty()).cloned();
         let members = self.voters.iter().chain(&self.next).chain(&self.learners);
-        let membership =
-            Membership { configs: sets.collect(), nodes: members.map(|replica| (*replica, NodeId(replica.0))).collect() };
+        let membership = Membership {
+            configs: sets.collect(),
+            nodes: members.map(|replica| (*replica, NodeId(replica.0))).collect(),
+        };
         next_step(&self.descriptor, &membership, &self.progress)
     }
 }
 
 fn show(step: MemberStep) -> String {
-    let list = |replicas: BTreeSet<ReplicaId>| replicas.iter().map(ReplicaId::to_string).collect::<Vec<_>>().join(" ");
+    let list = |replicas: BTreeSet<ReplicaId>| {
+        replicas.iter().map(ReplicaId::to_string).collect::<Vec<_>>().join(" ")
+    };
     match step {
         MemberStep::Finish => "finish the joint change".to_owned(),
-        MemberStep::AddLearner { replica, node } => format!("open {replica} on {node} and add it as a learner"),
+        MemberStep::AddLearner { replica, node } => {
+            format!("open {replica} on {node} and add it as a learner")
+        }
         MemberStep::TransferLeader { to } => format!("hand over to {to}"),
-        MemberStep::ChangeVoters { add, remove } => format!("voters: add [{}], remove [{}]", list(add), list(remove)),
+        MemberStep::ChangeVoters { add, remove } => {
+            format!("voters: add [{}], remove [{}]", list(add), list(remove))
+        }
         MemberStep::RemoveNodes(replicas) => format!("remove the learners [{}]", list(replicas)),
         MemberStep::SetDescriptor(descriptor) => {
             let replicas = descriptor.replicas.iter().map(|replica| replica.id).collect();
@@ -65,13 +74,21 @@ impl Runner for Story {
 
             while let Some((id, role)) = args.next_key() {
                 let roles = [("joining", Role::Joining), ("leaving", Role::Leaving)];
-                let role = roles.into_iter().find(|(name, _)| *name == role).ok_or("joining or leaving")?.1;
+                let role = roles
+                    .into_iter()
+                    .find(|(name, _)| *name == role)
+                    .ok_or("joining or leaving")?
+                    .1;
                 all.push((id.to_owned(), role));
             }
 
             for (id, role) in all {
                 let id: u64 = id.parse()?;
-                self.descriptor.replicas.push(Replica { id: ReplicaId(id), node: NodeId(id), role });
+                self.descriptor.replicas.push(Replica {
+                    id: ReplicaId(id),
+                    node: NodeId(id),
+                    role,
+                });
             }
             return Ok(String::new());
         }
@@ -90,7 +107,9 @@ impl Runner for Story {
             "learners" => self.learners = ids,
             "leader" => self.progress.leader = ids.pop_first().ok_or("which?")?,
             "complete" => self.progress.caught_up = ids,
-            "step" => return Ok(self.step().map_or_else(|| "wait, or nothing to do".to_owned(), show)),
+            "step" => {
+                return Ok(self.step().map_or_else(|| "wait, or nothing to do".to_owned(), show));
+            }
             other => return Err(format!("unknown command {other}").into()),
         }
 

@@ -1,8 +1,10 @@
-//! Scripted tests of placement. Each file in `tests/scripts` sets up a view, asks for steps, and shows their results.
+//! Scripted tests of placement. Each file in `tests/scripts` sets up a view, asks for steps, and
+//! shows their results.
 //!
 //! ```text
 //!   node ID ID=ZONE ...          the member nodes, and their zones
-//!   partition ID=NODE/NODE/...   a partition and its voters, the preferred leader first; `joining-NODE`, `leaving-NODE`
+//!   partition ID=NODE/NODE/...   a partition and its voters, the preferred leader first;
+//!                                `joining-NODE`, `leaving-NODE`
 //!   partition ID-ID=NODE/...     many partitions at once
 //!   lead ID=NODE ...             the leaders
 //!   alive NODE ...               the nodes that respond (replaces the former set)
@@ -12,16 +14,22 @@
 //!   factor N                     the replication factor
 //!   lag ID=NODE/...|none         replicas that lack part of the log (replaces the former set of that partition)
 //!   host NODE=HOST ...           where nodes run; by default, each on its own machine
-//!   size ID=MIB[@KEY][/end] ...  a partition's size, its middle key, and whether writes go to its end
+//!   size ID=MIB[@KEY][/end] ...  a partition's size, its middle key, and whether writes go to its
+//!                                end
 //!   load ID=MS[@KEY/LEFT_MS] ... its load, a good split key, and the load left of that key; `MS@one`: a single hot key
 //!   peak ID=MS|none ...          its peak load over ten minutes
-//!   silent ID ...                partitions whose leaders report no measurements (replaces the former set)
-//!   unsettled ID ...             partitions that must not be split or merged now (replaces the former set)
+//!   silent ID ...                partitions whose leaders report no measurements (replaces the
+//!                                former set)
+//!   unsettled ID ...             partitions that must not be split or merged now (replaces the
+//!                                former set)
 //!   tremble PERCENT              scales all sizes and loads
-//!   cut ID ...                   partitions that begin at a manual split key (replaces the former set)
+//!   cut ID ...                   partitions that begin at a manual split key (replaces the former
+//!                                set)
 //!   settings [size=MIB|off] [load=MS|off] [merge=on|off]   by default, size=512 load=400 merge=off
-//!   plan [looks=N]               the next step, after N rounds of measurements; by default, enough for smoothing to settle
-//!   settle                       executes steps until there is none, and prints each step and the outcome
+//!   plan [looks=N]               the next step, after N rounds of measurements; by default, enough
+//!                                for smoothing to settle
+//!   settle                       executes steps until there is none, and prints each step and the
+//!                                outcome
 //!   decommission | remove | remove-by-force NODE   whether that is allowed, and if not, why
 //! ```
 
@@ -78,7 +86,11 @@ impl Story {
         for id in &nodes {
             self.node(*id);
         }
-        let mut descriptor = Descriptor::new(id, KeyRange::new(format!("{:04}", id.0), format!("{:04}", id.0 + 1)), &nodes);
+        let mut descriptor = Descriptor::new(
+            id,
+            KeyRange::new(format!("{:04}", id.0), format!("{:04}", id.0 + 1)),
+            &nodes,
+        );
         for (replica, (role, _)) in descriptor.replicas.iter_mut().zip(replicas) {
             replica.role = role;
         }
@@ -99,7 +111,11 @@ impl Story {
         let nothing = BTreeSet::new();
         for descriptor in &self.view.map.partitions {
             let lagging = self.lagging.get(&descriptor.id).unwrap_or(&nothing);
-            let nodes = descriptor.replicas.iter().map(|replica| replica.node).filter(|node| !lagging.contains(node));
+            let nodes = descriptor
+                .replicas
+                .iter()
+                .map(|replica| replica.node)
+                .filter(|node| !lagging.contains(node));
             self.view.caught_up.insert(descriptor.id, nodes.collect());
         }
     }
@@ -123,7 +139,9 @@ impl Story {
             let child = world::next_id(&self.view);
             let leaders = self.view.leaders.clone();
             world::carry_out(&mut self.view, &step)?;
-            self.reports.follow(&step, child, |partition| leaders.get(&partition) != self.view.leaders.get(&partition));
+            self.reports.follow(&step, child, |partition| {
+                leaders.get(&partition) != self.view.leaders.get(&partition)
+            });
         }
         Err("not settled after 1000 steps".into())
     }
@@ -135,7 +153,8 @@ impl Story {
                 writeln!(out, "{}: {}", descriptor.id, nodes.join(" "))?;
             }
         }
-        let counts: Vec<_> = self.view.leads().iter().map(|(node, count)| format!("{node}={count}")).collect();
+        let counts: Vec<_> =
+            self.view.leads().iter().map(|(node, count)| format!("{node}={count}")).collect();
         writeln!(out, "settled: {}", counts.join(" "))?;
         Ok(())
     }
@@ -166,15 +185,20 @@ impl Runner for Story {
             }
             "state" => {
                 while let Some((id, state)) = args.next_key() {
-                    let states = [NodeState::Active, NodeState::Leaving, NodeState::Lost, NodeState::Gone];
-                    let state = states.into_iter().find(|known| known.to_string() == *state).ok_or("no such state")?;
+                    let states =
+                        [NodeState::Active, NodeState::Leaving, NodeState::Lost, NodeState::Gone];
+                    let state = states
+                        .into_iter()
+                        .find(|known| known.to_string() == *state)
+                        .ok_or("no such state")?;
                     self.node(node(id)?).state = state;
                 }
             }
             "partition" => {
                 while let Some((ids, voters)) = args.next_key() {
                     let (first, last) = ids.split_once('-').unwrap_or((ids, ids));
-                    (first.parse()?..=last.parse()?).try_for_each(|id| self.partition(PartitionId(id), voters))?;
+                    (first.parse()?..=last.parse()?)
+                        .try_for_each(|id| self.partition(PartitionId(id), voters))?;
                 }
             }
             "lead" => {
@@ -208,7 +232,10 @@ impl Runner for Story {
             "factor" => self.view.factor = args.next_pos().ok_or("how many?")?.parse()?,
             "plan" => {
                 let looks = args.next_key().map_or(Ok(LOOKS), |(_, looks)| looks.parse())?;
-                return Ok(self.plan(looks).map_or_else(|| "nothing to do".to_owned(), |step| display(&self.view, &step)));
+                return Ok(self.plan(looks).map_or_else(
+                    || "nothing to do".to_owned(),
+                    |step| display(&self.view, &step),
+                ));
             }
             "settle" => return self.settle(),
             "decommission" | "remove" | "remove-by-force" => {
@@ -229,10 +256,13 @@ impl Runner for Story {
 
 fn display(view: &View, step: &Step) -> String {
     match step {
-        Step::TransferLeader { partition, from, to } => format!("{partition}: {from} hands over to {to}"),
+        Step::TransferLeader { partition, from, to } => {
+            format!("{partition}: {from} hands over to {to}")
+        }
         Step::ChangeReplicas { partition, conf: _, add, remove } => {
             let add = add.iter().map(|node| format!(" add {node}"));
-            let parts: Vec<_> = add.chain(remove.iter().map(|replica| format!(" remove {replica}"))).collect();
+            let parts: Vec<_> =
+                add.chain(remove.iter().map(|replica| format!(" remove {replica}"))).collect();
             format!("{partition}:{}", parts.join(","))
         }
         Step::MarkGone { node } => format!("{node} is gone"),
@@ -240,7 +270,10 @@ fn display(view: &View, step: &Step) -> String {
             let at = figures::name(at);
             let child = world::next_id(view);
             let side = if *child_is_left { "left" } else { "right" };
-            format!("{partition}: split by {} at {at}, {first} leads {child} on the {side}", reason.name())
+            format!(
+                "{partition}: split by {} at {at}, {first} leads {child} on the {side}",
+                reason.name()
+            )
         }
         Step::Merge { left, right } => format!("{} absorbs {}", left.partition, right.partition),
     }

@@ -1,8 +1,8 @@
 //! The protobuf codec of all services. It differs from tonic's own in the size of its buffers.
 //!
-//! tonic allocates 8 KiB for each request and each response, and doubles the buffer while a large message is written.
-//! Most messages here have a few hundred bytes, and malloc returns 1 KiB much faster than 8 KiB. A large message gets a
-//! buffer of its own length at once.
+//! tonic allocates 8 KiB for each request and each response, and doubles the buffer while a large
+//! message is written. Most messages here have a few hundred bytes, and malloc returns 1 KiB much
+//! faster than 8 KiB. A large message gets a buffer of its own length at once.
 
 use std::marker::PhantomData;
 
@@ -11,8 +11,8 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, EncodeBuf};
 use tonic_prost::ProstDecoder;
 
-/// The initial buffer size of a call. It fits a typical put or response, and is the largest size that malloc caches per
-/// thread.
+/// The initial buffer size of a call. It fits a typical put or response, and is the largest size
+/// that malloc caches per thread.
 const BUFFER_BYTES: usize = 1024;
 /// The number of buffered bytes after which a message stream yields. This is tonic's default.
 const YIELD_BYTES: usize = 32 * 1024;
@@ -64,7 +64,9 @@ impl<T: Message> tonic::codec::Encoder for Encoder<T> {
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(message.encoded_len());
-        message.encode(buffer).map_err(|error| Status::internal(format!("a message could not be written: {error}")))
+        message
+            .encode(buffer)
+            .map_err(|error| Status::internal(format!("a message could not be written: {error}")))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

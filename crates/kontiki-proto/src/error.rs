@@ -7,8 +7,8 @@
 //!   Status <--> Failure         the same status, as the response to one call on a multiplexed stream
 //! ```
 //!
-//! A `CallError` holds internal keys. On the wire they are sent as user keys with their namespace, and the status message
-//! shows user keys.
+//! A `CallError` holds internal keys. On the wire they are sent as user keys with their namespace,
+//! and the status message shows user keys.
 
 mod detail;
 
@@ -31,17 +31,19 @@ const DETAIL_URL: &str = "type.googleapis.com/kontiki.v1.ErrorDetail";
 const STATUS_INFO_URL: &str = "type.googleapis.com/google.rpc.ErrorInfo";
 const RETRY_INFO_URL: &str = "type.googleapis.com/google.rpc.RetryInfo";
 
-/// The maximum size of the details in a status. Large keys and long lists of descriptors are dropped to fit. Details are
-/// sent base64-encoded in a header, and HTTP/2 libraries reject headers above 8 or 16 KiB in total, so the caller would see
-/// a broken connection instead of the error.
+/// The maximum size of the details in a status. Large keys and long lists of descriptors are
+/// dropped to fit. Details are sent base64-encoded in a header, and HTTP/2 libraries reject headers
+/// above 8 or 16 KiB in total, so the caller would see a broken connection instead of the error.
 const DETAIL_BYTES_MAX: usize = 3 * 1024;
-/// The maximum size of a status message in bytes. Like the details, it is sent in a header of limited size, where
-/// percent-encoding may treble its length.
+/// The maximum size of a status message in bytes. Like the details, it is sent in a header of
+/// limited size, where percent-encoding may treble its length.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// The number of bytes of a large key that are kept in the error details of a rejected atomic add. The key of a failed condition
-/// can be dropped, because the caller finds it by the condition's index. A rejected add has no such index.
+/// The number of bytes of a large key that are kept in the error details of a rejected atomic add.
+/// The key of a failed condition can be dropped, because the caller finds it by the condition's
+/// index. A rejected add has no such index.
 const ADD_KEY_BYTES_MAX: usize = 2 * 1024;
-/// The retry delay in ms for an overload error that carries no delay, such as one from a proxy or HTTP/2's ENHANCE_YOUR_CALM.
+/// The retry delay in ms for an overload error that carries no delay, such as one from a proxy or
+/// HTTP/2's ENHANCE_YOUR_CALM.
 const RETRY_AFTER_MS: u64 = 100;
 
 /// How keys appear in an error.
@@ -53,22 +55,22 @@ enum Keys {
     User,
 }
 
-/// Converts an error with internal (namespace-prefixed) keys to a status. Replicas and other layers below the client return such
-/// errors.
+/// Converts an error with internal (namespace-prefixed) keys to a status. Replicas and other layers
+/// below the client return such errors.
 pub fn to_status(error: &CallError) -> Status {
     status(error, Keys::Internal)
 }
 
-/// Converts an error from the public client, which holds user keys, to a status. A node uses this when it has forwarded a
-/// call through its own client.
+/// Converts an error from the public client, which holds user keys, to a status. A node uses this
+/// when it has forwarded a call through its own client.
 pub fn error_to_status(error: &Error) -> Status {
     if let Some(refused) = error.refused_add() {
         return status(&counter::reject(refused.key.clone(), refused.reason).into(), Keys::User);
     }
     let call = error.source().and_then(|source| source.downcast_ref::<CallError>());
     match call {
-        // Use the underlying `CallError` only if it has the same kind, because the client may have turned it into a less definite
-        // error, such as an ambiguous outcome.
+        // Use the underlying `CallError` only if it has the same kind, because the client may have
+        // turned it into a less definite error, such as an ambiguous outcome.
         Some(call) if Error::from(call.clone()).kind() == error.kind() => status(call, Keys::User),
         _ => status(&of_kind(error), Keys::User),
     }
@@ -85,7 +87,9 @@ fn of_kind(error: &Error) -> CallError {
         | ErrorKind::HistoryChanged
         | ErrorKind::Config => Reject::Invalid { reason }.into(),
         ErrorKind::Unavailable | ErrorKind::Stopped => CallError::unavailable(reason),
-        ErrorKind::Overloaded => Retry::Overloaded { what: reason, limit: 0, retry_after_ms: RETRY_AFTER_MS }.into(),
+        ErrorKind::Overloaded => {
+            Retry::Overloaded { what: reason, limit: 0, retry_after_ms: RETRY_AFTER_MS }.into()
+        }
         ErrorKind::Ambiguous => CallError::ambiguous(reason),
         ErrorKind::Denied => Denial::PermissionDenied.because(reason).into(),
         ErrorKind::NoNamespace => Denial::NoNamespace.because(reason).into(),
@@ -97,31 +101,39 @@ fn of_kind(error: &Error) -> CallError {
 
 fn status(error: &CallError, keys: Keys) -> Status {
     let shown = in_user_keys(error, keys);
-    let refused_add = if let CallError::Reject(reject) = &shown { counter::refused(reject) } else { None };
-    let message = clip(&refused_add.as_ref().map_or_else(|| shown.to_string(), ToString::to_string), MESSAGE_BYTES_MAX);
+    let refused_add =
+        if let CallError::Reject(reject) = &shown { counter::refused(reject) } else { None };
+    let message = clip(
+        &refused_add.as_ref().map_or_else(|| shown.to_string(), ToString::to_string),
+        MESSAGE_BYTES_MAX,
+    );
     let (code, reason) = code_and_reason(error);
     let mut detail = detail::encode(error, keys);
     if detail.encoded_len() > DETAIL_BYTES_MAX {
         match &mut detail.detail {
-            Some(v1::error_detail::Detail::ConditionFailed(v1::ConditionFailed { key: Some(named), .. }))
-                if refused_add.is_some() =>
-            {
-                named.key.truncate(ADD_KEY_BYTES_MAX)
-            }
+            Some(v1::error_detail::Detail::ConditionFailed(v1::ConditionFailed {
+                key: Some(named),
+                ..
+            })) if refused_add.is_some() => named.key.truncate(ADD_KEY_BYTES_MAX),
             _ => detail::shorten(&mut detail),
         }
     }
 
-    let mut info = pb::ErrorInfo { reason: reason.to_owned(), domain: DOMAIN.to_owned(), metadata: Default::default() };
+    let mut info = pb::ErrorInfo {
+        reason: reason.to_owned(),
+        domain: DOMAIN.to_owned(),
+        metadata: Default::default(),
+    };
     if let CallError::Reject(Reject::ConditionFailed { index: Reject::LEASE_INDEX, .. }) = error {
-        // Clients of earlier releases expect `reason` to be that of a failed condition, so use the metadata to say that a lease
-        // has expired or been revoked.
+        // Clients of earlier releases expect `reason` to be that of a failed condition, so use the
+        // metadata to say that a lease has expired or been revoked.
         info.metadata.insert("cause".to_owned(), "LEASE_ENDED".to_owned());
     }
 
     let mut details = vec![packed(STATUS_INFO_URL, &info), packed(DETAIL_URL, &detail)];
     if let CallError::Retry(Retry::Overloaded { retry_after_ms, .. }) = error {
-        let retry_delay = prost_types::Duration::try_from(Duration::from_millis(*retry_after_ms)).ok();
+        let retry_delay =
+            prost_types::Duration::try_from(Duration::from_millis(*retry_after_ms)).ok();
         details.push(packed(RETRY_INFO_URL, &pb::RetryInfo { retry_delay }));
     }
 
@@ -169,12 +181,14 @@ fn in_user_keys(error: &CallError, keys: Keys) -> CallError {
 fn code_and_reason(error: &CallError) -> (Code, &'static str) {
     match error {
         CallError::Reject(reject) => match reject {
-            Reject::ConditionFailed { .. } => match counter::refused(reject).map(|refused| refused.reason) {
-                Some(AddRefusal::NotANumber) => (Code::FailedPrecondition, "NOT_A_NUMBER"),
-                Some(AddRefusal::Overflow) => (Code::FailedPrecondition, "OVERFLOW"),
-                Some(AddRefusal::OutOfBounds) => (Code::FailedPrecondition, "OUT_OF_BOUNDS"),
-                _ => (Code::FailedPrecondition, "CONDITION_FAILED"),
-            },
+            Reject::ConditionFailed { .. } => {
+                match counter::refused(reject).map(|refused| refused.reason) {
+                    Some(AddRefusal::NotANumber) => (Code::FailedPrecondition, "NOT_A_NUMBER"),
+                    Some(AddRefusal::Overflow) => (Code::FailedPrecondition, "OVERFLOW"),
+                    Some(AddRefusal::OutOfBounds) => (Code::FailedPrecondition, "OUT_OF_BOUNDS"),
+                    _ => (Code::FailedPrecondition, "CONDITION_FAILED"),
+                }
+            }
             Reject::TooLarge { .. } => (Code::InvalidArgument, "TOO_LARGE"),
             Reject::Invalid { .. } => (Code::InvalidArgument, "INVALID"),
             Reject::CrossPartition { .. } => (Code::InvalidArgument, "CROSS_PARTITION"),
@@ -192,9 +206,15 @@ fn code_and_reason(error: &CallError) -> (Code, &'static str) {
             Retry::Overloaded { .. } => (Code::ResourceExhausted, "OVERLOADED"),
         },
         CallError::Ambiguous(_) => (Code::Unknown, "AMBIGUOUS"),
-        CallError::Denied(Denied { reason: Denial::PermissionDenied, .. }) => (Code::PermissionDenied, "PERMISSION_DENIED"),
-        CallError::Denied(Denied { reason: Denial::NoNamespace, .. }) => (Code::InvalidArgument, "NO_NAMESPACE"),
-        CallError::Denied(Denied { reason: Denial::QuotaExceeded, .. }) => (Code::ResourceExhausted, "QUOTA_EXCEEDED"),
+        CallError::Denied(Denied { reason: Denial::PermissionDenied, .. }) => {
+            (Code::PermissionDenied, "PERMISSION_DENIED")
+        }
+        CallError::Denied(Denied { reason: Denial::NoNamespace, .. }) => {
+            (Code::InvalidArgument, "NO_NAMESPACE")
+        }
+        CallError::Denied(Denied { reason: Denial::QuotaExceeded, .. }) => {
+            (Code::ResourceExhausted, "QUOTA_EXCEEDED")
+        }
         CallError::Denied(_) => (Code::Unauthenticated, "UNAUTHENTICATED"),
         CallError::Fault(fault) => match fault {
             Fault::Io { .. } => (Code::Internal, "FAULT_IO"),
@@ -207,9 +227,9 @@ fn code_and_reason(error: &CallError) -> (Code, &'static str) {
 
 /// Converts a status to an error.
 ///
-/// If the status has an `ErrorDetail`, the result is the error that the node sent, with internal keys. Otherwise, the
-/// status comes from the transport or a proxy, and the outcome of a write (`may_apply`) depends on whether the request may
-/// have left this process:
+/// If the status has an `ErrorDetail`, the result is the error that the node sent, with internal
+/// keys. Otherwise, the status comes from the transport or a proxy, and the outcome of a write
+/// (`may_apply`) depends on whether the request may have left this process:
 ///
 /// | status | read | write |
 /// |---|---|---|
@@ -226,7 +246,11 @@ pub fn from_status(status: &Status, may_apply: bool) -> CallError {
     let reason = told(status);
     let answered = status.source().is_none();
     match status.code() {
-        Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied
+        Code::InvalidArgument
+        | Code::OutOfRange
+        | Code::Unimplemented
+        | Code::Unauthenticated
+        | Code::PermissionDenied
             if answered =>
         {
             Reject::Invalid { reason }.into()
@@ -239,9 +263,11 @@ pub fn from_status(status: &Status, may_apply: bool) -> CallError {
     }
 }
 
-/// Converts a status to a `Failure`, the response to one failed call on a stream. Both carry a `google.rpc.Status`.
+/// Converts a status to a `Failure`, the response to one failed call on a stream. Both carry a
+/// `google.rpc.Status`.
 pub fn to_failure(status: &Status) -> v1::Failure {
-    let details = v1::Failure::decode(status.details()).map(|carried| carried.details).unwrap_or_default();
+    let details =
+        v1::Failure::decode(status.details()).map(|carried| carried.details).unwrap_or_default();
     v1::Failure { code: status.code().into(), message: status.message().to_owned(), details }
 }
 
@@ -251,7 +277,8 @@ pub fn from_failure(failure: v1::Failure) -> Status {
     Status::with_details(failure.code.into(), failure.message, details.into())
 }
 
-/// Formats a status with its root cause, such as the "Connection refused" behind "tcp connect error".
+/// Formats a status with its root cause, such as the "Connection refused" behind "tcp connect
+/// error".
 fn told(status: &Status) -> String {
     let mut said = format!("{:?}: {}", status.code(), status.message());
     let mut source = status.source();
@@ -274,10 +301,13 @@ fn from_details(status: &Status) -> Option<CallError> {
     detail::decode(v1::ErrorDetail::decode(packed.value.as_slice()).ok()?)
 }
 
-/// If this process aborted the handshake because it does not trust the node, returns the `Denied` error.
+/// If this process aborted the handshake because it does not trust the node, returns the `Denied`
+/// error.
 pub fn untrusted(status: &Status) -> Option<CallError> {
     let mut causes = std::iter::successors(status.source(), |error| (*error).source());
-    let denied = causes.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<Denied>())?;
+    let denied = causes.find_map(|error| {
+        error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<Denied>()
+    })?;
     Some(denied.clone().into())
 }
 

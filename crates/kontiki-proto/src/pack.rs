@@ -1,8 +1,10 @@
-//! Batches calls, or their responses, into one message of a multiplexed stream. Client and server use the same rule.
+//! Batches calls, or their responses, into one message of a multiplexed stream. Client and server
+//! use the same rule.
 
 use kontiki_types::limits::STREAM_PACK_BYTES_MAX;
 
-/// The maximum overhead in bytes of one call or response: its sequence number, its deadline and its framing.
+/// The maximum overhead in bytes of one call or response: its sequence number, its deadline and its
+/// framing.
 const FRAME_BYTES: usize = 32;
 
 /// The calls or responses batched into one message.
@@ -19,7 +21,8 @@ impl<T> Default for Pack<T> {
 }
 
 impl<T> Pack<T> {
-    /// Returns whether an item of size `bytes` fits. An item larger than the limit fits only into an empty batch.
+    /// Returns whether an item of size `bytes` fits. An item larger than the limit fits only into
+    /// an empty batch.
     pub fn has_room_for(&self, bytes: usize) -> bool {
         self.items.is_empty() || self.bytes + bytes + FRAME_BYTES <= STREAM_PACK_BYTES_MAX
     }
@@ -46,7 +49,8 @@ mod tests {
     use crate::v1;
 
     fn put(value: usize) -> v1::StreamCall {
-        let put = v1::PutRequest { key: "k".into(), value: vec![7; value].into(), ..Default::default() };
+        let put =
+            v1::PutRequest { key: "k".into(), value: vec![7; value].into(), ..Default::default() };
         v1::StreamCall {
             id: u64::MAX,
             timeout_ms: u32::MAX,
@@ -67,7 +71,11 @@ mod tests {
                 packed += 1;
             }
             let message = v1::StreamRequest { calls: pack.into_items() };
-            assert!(message.encoded_len() <= STREAM_PACK_BYTES_MAX, "{value}: {}", message.encoded_len());
+            assert!(
+                message.encoded_len() <= STREAM_PACK_BYTES_MAX,
+                "{value}: {}",
+                message.encoded_len()
+            );
             assert!(packed > 1 || value == STREAM_PACK_BYTES_MAX / 2, "{value}: {packed}");
         }
     }

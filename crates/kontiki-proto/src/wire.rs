@@ -1,9 +1,12 @@
-//! Reads the protobuf wire format without decoding it, to find out how much memory the decoded message would take.
+//! Reads the protobuf wire format without decoding it, to find out how much memory the decoded
+//! message would take.
 //!
-//! An empty list item takes two bytes on the wire and about a hundred once it is decoded. A server therefore counts the
-//! items of a large message first. The count allocates nothing, and skips every field that cannot contain a list.
+//! An empty list item takes two bytes on the wire and about a hundred once it is decoded. A server
+//! therefore counts the items of a large message first. The count allocates nothing, and skips
+//! every field that cannot contain a list.
 //!
-//! **Invariant:** if the count succeeds, the decoder creates no more items than were counted, even from a malformed message.
+//! **Invariant:** if the count succeeds, the decoder creates no more items than were counted, even
+//! from a malformed message.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,7 +22,8 @@ pub const ITEM_BYTES: usize = 128;
 const DEPTH_MAX: usize = 128;
 const VARINT_BYTES_MAX: usize = 10;
 
-/// The error for bytes that are not a proto3 message. This includes groups, which proto3 does not have.
+/// The error for bytes that are not a proto3 message. This includes groups, which proto3 does not
+/// have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Malformed;
@@ -36,7 +40,8 @@ impl From<Malformed> for Reject {
     }
 }
 
-/// Returns the value and the size of the varint at the start of `bytes`, or `None` if it is incomplete.
+/// Returns the value and the size of the varint at the start of `bytes`, or `None` if it is
+/// incomplete.
 #[inline]
 fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, Malformed> {
     let mut value = 0;
@@ -64,8 +69,8 @@ pub struct Field {
 }
 
 impl Field {
-    /// Parses the header at the start of `bytes`, or returns `None` if it has not arrived completely. The enclosing message
-    /// ends after `within` bytes.
+    /// Parses the header at the start of `bytes`, or returns `None` if it has not arrived
+    /// completely. The enclosing message ends after `within` bytes.
     #[inline]
     pub fn parse(bytes: &[u8], within: usize) -> Result<Option<Self>, Malformed> {
         match Self::parse_unbounded(bytes)? {
@@ -81,7 +86,11 @@ impl Field {
         let field = Self { number: key >> 3, size, varint: None, length: None };
         Ok(match key & 7 {
             _ if field.number == 0 => return Err(Malformed),
-            0 => varint(&bytes[size..])?.map(|(value, more)| Self { size: size + more, varint: Some(value), ..field }),
+            0 => varint(&bytes[size..])?.map(|(value, more)| Self {
+                size: size + more,
+                varint: Some(value),
+                ..field
+            }),
             1 => Some(Self { size: size + 8, ..field }),
             2 => varint(&bytes[size..])?.map(|(length, more)| {
                 let length = usize::try_from(length).unwrap_or(usize::MAX);
@@ -109,15 +118,21 @@ enum Content {
     Number,
 }
 
-/// Records which fields of each protobuf message type are lists (repeated fields or maps), or may contain one.
+/// Records which fields of each protobuf message type are lists (repeated fields or maps), or may
+/// contain one.
 #[derive(Debug)]
 pub struct Schema {
     types: Vec<Vec<Part>>,
-    /// Maps a message type's name to its index in `types`, and a method's name to the index of its request type.
+    /// Maps a message type's name to its index in `types`, and a method's name to the index of its
+    /// request type.
     names: BTreeMap<String, usize>,
 }
 
-fn collect<'a>(scope: &str, messages: &'a [DescriptorProto], all: &mut Vec<(String, &'a DescriptorProto)>) {
+fn collect<'a>(
+    scope: &str,
+    messages: &'a [DescriptorProto],
+    all: &mut Vec<(String, &'a DescriptorProto)>,
+) {
     for message in messages {
         let name = format!("{scope}.{}", message.name());
         collect(&name, &message.nested_type, all);
@@ -131,10 +146,15 @@ impl Schema {
     /// # Panics
     /// If the descriptors are invalid.
     pub fn new(descriptors: &[u8]) -> Self {
-        let files = FileDescriptorSet::decode(descriptors).expect("invariant: the generated descriptors parse").file;
+        let files = FileDescriptorSet::decode(descriptors)
+            .expect("invariant: the generated descriptors parse")
+            .file;
         let mut messages = Vec::new();
-        files.iter().for_each(|file| collect(&format!(".{}", file.package()), &file.message_type, &mut messages));
-        let mut names: BTreeMap<_, _> = messages.iter().enumerate().map(|(at, (name, _))| (name.clone(), at)).collect();
+        files.iter().for_each(|file| {
+            collect(&format!(".{}", file.package()), &file.message_type, &mut messages)
+        });
+        let mut names: BTreeMap<_, _> =
+            messages.iter().enumerate().map(|(at, (name, _))| (name.clone(), at)).collect();
         let part = |field: &FieldDescriptorProto| Part {
             number: field.number().unsigned_abs().into(),
             is_list: field.label() == Label::Repeated,
@@ -144,29 +164,36 @@ impl Schema {
                 _ => Content::Number,
             },
         };
-        let mut types: Vec<Vec<_>> = messages.iter().map(|(_, message)| message.field.iter().map(part).collect()).collect();
+        let mut types: Vec<Vec<_>> =
+            messages.iter().map(|(_, message)| message.field.iter().map(part).collect()).collect();
 
-        let leads_to_list =
-            |part: &Part, has_lists: &[bool]| part.is_list || matches!(part.content, Content::Message(at) if has_lists[at]);
+        let leads_to_list = |part: &Part, has_lists: &[bool]| {
+            part.is_list || matches!(part.content, Content::Message(at) if has_lists[at])
+        };
         let mut has_lists = vec![false; types.len()];
-        while let Some(at) =
-            (0..types.len()).find(|at| !has_lists[*at] && types[*at].iter().any(|part| leads_to_list(part, &has_lists)))
-        {
+        while let Some(at) = (0..types.len()).find(|at| {
+            !has_lists[*at] && types[*at].iter().any(|part| leads_to_list(part, &has_lists))
+        }) {
             has_lists[at] = true;
         }
         types.iter_mut().for_each(|parts| parts.retain(|part| leads_to_list(part, &has_lists)));
 
-        for (file, service) in files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service))) {
+        for (file, service) in
+            files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service)))
+        {
             for method in &service.method {
                 let request = names[method.input_type()];
-                names.insert(format!("{}.{}/{}", file.package(), service.name(), method.name()), request);
+                names.insert(
+                    format!("{}.{}/{}", file.package(), service.name(), method.name()),
+                    request,
+                );
             }
         }
         Self { types, names }
     }
 
-    /// Looks up a message type, such as `.kontiki.v1.StreamCall`, or the request of a method, such as `kontiki.v1.Kv/Write`.
-    /// Returns `None` if it is unknown or cannot contain a list.
+    /// Looks up a message type, such as `.kontiki.v1.StreamCall`, or the request of a method, such
+    /// as `kontiki.v1.Kv/Write`. Returns `None` if it is unknown or cannot contain a list.
     pub fn lists(&self, name: &str) -> Option<Lists<'_>> {
         let parts = &self.types[*self.names.get(name)?];
         (!parts.is_empty()).then_some(Lists { schema: self, parts })
@@ -192,19 +219,25 @@ impl Lists<'_> {
             let field = Field::parse(message, message.len())?.ok_or(Malformed)?;
             let payload = field.length.map(|length| &message[field.size - length..field.size]);
             message = &message[field.size..];
-            let Some(part) = self.parts.iter().find(|part| part.number == field.number) else { continue };
+            let Some(part) = self.parts.iter().find(|part| part.number == field.number) else {
+                continue;
+            };
             items += match (part.content, payload) {
                 (Content::Message(at), Some(payload)) => {
                     let inner = Self { parts: &self.schema.types[at], ..self };
-                    usize::from(part.is_list) + inner.count_within(payload, depth.checked_sub(1).ok_or(Malformed)?)?
+                    usize::from(part.is_list)
+                        + inner.count_within(payload, depth.checked_sub(1).ok_or(Malformed)?)?
                 }
-                // Reject a message field that is not length-delimited. The decoder parses a map entry whatever its wire type is,
-                // so it would see different fields than are counted here.
+                // Reject a message field that is not length-delimited. The decoder parses a map
+                // entry whatever its wire type is, so it would see different fields than are
+                // counted here.
                 (Content::Message(_), None) => return Err(Malformed),
-                // A packed list of varints. Each varint ends with a byte whose top bit is clear, so the list must end with one
-                // too.
+                // A packed list of varints. Each varint ends with a byte whose top bit is clear, so
+                // the list must end with one too.
                 (Content::Number, Some([.., 0x80..=0xff])) => return Err(Malformed),
-                (Content::Number, Some(packed)) => packed.iter().filter(|byte| **byte < 0x80).count(),
+                (Content::Number, Some(packed)) => {
+                    packed.iter().filter(|byte| **byte < 0x80).count()
+                }
                 (Content::Number | Content::Bytes, _) => 1,
             };
         }

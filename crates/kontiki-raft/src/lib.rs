@@ -1,5 +1,6 @@
-//! Runs many Raft groups in one process. This is the only crate that uses openraft. The layers above see groups that accept
-//! writes and reads. The log and the state machine below know nothing about Raft.
+//! Runs many Raft groups in one process. This is the only crate that uses openraft. The layers
+//! above see groups that accept writes and reads. The log and the state machine below know nothing
+//! about Raft.
 //!
 //! ```text
 //!                  Group::read  ── read index ─ one leadership check with the peers for the reads of all groups
@@ -16,7 +17,8 @@
 //!                                one frame, one fsync, all groups
 //! ```
 //!
-//! The tasks of all groups run on one worker, which batches their output per loop iteration (`base/worker.rs`).
+//! The tasks of all groups run on one worker, which batches their output per loop iteration
+//! (`base/worker.rs`).
 //!
 //! Each folder uses only the folders below it:
 //!
@@ -27,8 +29,9 @@
 //! - `snapshot`, `log`: snapshot transfers between replicas, and the node's Raft log.
 //! - `base`: types, encoding, identity, transport, options, the worker.
 //!
-//! **Invariant:** this crate contains no gRPC, network addresses or settings files. Messages leave as [`Envelope`]s through
-//! a [`Transport`] that the server implements, and the server resolves node ids to addresses.
+//! **Invariant:** this crate contains no gRPC, network addresses or settings files. Messages leave
+//! as [`Envelope`]s through a [`Transport`] that the server implements, and the server resolves
+//! node ids to addresses.
 //!
 //! **Invariant:** openraft's serde formats are never stored or sent. `codec` defines all encodings.
 

@@ -1,5 +1,5 @@
-//! Shared test support for this crate: an executor with real threads, and an in-process transport that can simulate network
-//! partitions.
+//! Shared test support for this crate: an executor with real threads, and an in-process transport
+//! that can simulate network partitions.
 
 pub(crate) mod cluster;
 pub(crate) mod full;
@@ -78,7 +78,8 @@ struct Inner {
     waited: HashMap<Way, u64>,
     /// Intercepts each snapshot message in transit, if set.
     tamper: Option<Tamper>,
-    /// All messages delivered so far by call or stream, except for snapshots. `None` until a test enables recording.
+    /// All messages delivered so far by call or stream, except for snapshots. `None` until a test
+    /// enables recording.
     kept: Option<Vec<(NodeId, Envelope)>>,
 }
 
@@ -138,7 +139,10 @@ impl Wires {
     }
 
     /// Passes all further snapshot messages through `tamper`.
-    pub(crate) fn tamper(&self, tamper: impl FnMut(Envelope) -> Vec<Option<Envelope>> + Send + 'static) {
+    pub(crate) fn tamper(
+        &self,
+        tamper: impl FnMut(Envelope) -> Vec<Option<Envelope>> + Send + 'static,
+    ) {
         self.inner.lock().tamper = Some(Box::new(tamper));
     }
 
@@ -177,7 +181,10 @@ impl Wires {
 
     fn reach(&self, from: NodeId, to: NodeId) -> Result<Arc<Groups>, TransportError> {
         let inner = self.inner.lock();
-        if inner.cut.contains(&from) || inner.cut.contains(&to) || inner.parted.contains(&(from.min(to), from.max(to))) {
+        if inner.cut.contains(&from)
+            || inner.cut.contains(&to)
+            || inner.parted.contains(&(from.min(to), from.max(to)))
+        {
             return Err(TransportError::Unreachable("the link is cut".into()));
         }
         let node = inner.nodes.get(&to).and_then(Weak::upgrade);
@@ -193,7 +200,8 @@ struct OpenStream {
 }
 
 impl Wires {
-    /// Opens a stream. The first message identifies the sender. Returns `None` if there is no message.
+    /// Opens a stream. The first message identifies the sender. Returns `None` if there is no
+    /// message.
     async fn open_stream(
         &self,
         to: NodeId,
@@ -232,7 +240,12 @@ impl Wires {
 }
 
 impl Transport for Wires {
-    fn call(&self, to: NodeId, message: Envelope, timeout: Duration) -> BoxFuture<'static, Result<Envelope, TransportError>> {
+    fn call(
+        &self,
+        to: NodeId,
+        message: Envelope,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Envelope, TransportError>> {
         let wires = self.clone();
         Box::pin(async move {
             let from = message.from_node;
@@ -263,7 +276,8 @@ impl Transport for Wires {
         let wires = self.clone();
         Box::pin(async move {
             wires.dial(to)?;
-            let Some(OpenStream { from, peer, sent }) = wires.open_stream(to, messages).await? else {
+            let Some(OpenStream { from, peer, sent }) = wires.open_stream(to, messages).await?
+            else {
                 return Ok(stream::empty().boxed());
             };
             let up = wires.clone();
@@ -280,7 +294,8 @@ impl Transport for Wires {
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let wires = self.clone();
         Box::pin(async move {
-            let Some(OpenStream { from, peer, sent }) = wires.open_stream(to, messages).await? else {
+            let Some(OpenStream { from, peer, sent }) = wires.open_stream(to, messages).await?
+            else {
                 return Ok(stream::empty().boxed());
             };
             let up = wires.clone();

@@ -1,4 +1,5 @@
-//! Leader election. It uses the same wait queue as a lock, and each candidate stores a value in its entry.
+//! Leader election. It uses the same wait queue as a lock, and each candidate stores a value in its
+//! entry.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::calls::retry_transient;
 use crate::live::Live;
 use crate::wait_queue::{Candidate, LABEL_MARKER, WaitQueue};
 
-/// A leader election among all candidates that use the same name. A [`crate::Lock`] of that name shares the same wait
-/// queue.
+/// A leader election among all candidates that use the same name. A [`crate::Lock`] of that name
+/// shares the same wait queue.
 ///
 /// ```no_run
 /// # async fn schedule(_: &kontiki_recipes::Term) -> Result<(), kontiki_types::Error> { Ok(()) }
@@ -37,7 +38,8 @@ pub struct Election(WaitQueue);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// The value that the leader passed to `campaign`. It is empty while a lock of that name is held.
+    /// The value that the leader passed to `campaign`. It is empty while a lock of that name is
+    /// held.
     pub value: Bytes,
     /// The fencing token of its term.
     #[doc(alias = "fencing_token")]
@@ -45,12 +47,14 @@ pub struct Leader {
 }
 
 impl Election {
-    /// Creates a handle for the named election. The rules for names are those of [`crate::Lock::new`].
+    /// Creates a handle for the named election. The rules for names are those of
+    /// [`crate::Lock::new`].
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
         Self(WaitQueue::new(client, name.as_ref()))
     }
 
-    /// Sets how long an unresponsive leader or candidate keeps its position in the wait queue. See [`crate::Lock::ttl`].
+    /// Sets how long an unresponsive leader or candidate keeps its position in the wait queue. See
+    /// [`crate::Lock::ttl`].
     pub fn ttl(self, ttl: Duration) -> Self {
         Self(WaitQueue { ttl, ..self.0 })
     }
@@ -60,19 +64,21 @@ impl Election {
         Self(WaitQueue { delay, ..self.0 })
     }
 
-    /// Waits until this candidate is the leader. Tools show `value` as its label. Dropping the future withdraws the candidate.
-    /// The errors are those of [`crate::Lock::acquire`].
+    /// Waits until this candidate is the leader. Tools show `value` as its label. Dropping the
+    /// future withdraws the candidate. The errors are those of [`crate::Lock::acquire`].
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Term, Error> {
         let candidate = self.0.join(value.into()).await?;
         let waited = candidate.wait_until_first().await;
         Ok(Term(candidate.keep_if(waited).await?.0))
     }
 
-    /// Campaigns, and runs `task` while this candidate leads. If the leadership may be lost, the task is dropped at its next
-    /// `await`, and a clone of it starts in the next term. Guard its writes with the term.
+    /// Campaigns, and runs `task` while this candidate leads. If the leadership may be lost, the
+    /// task is dropped at its next `await`, and a clone of it starts in the next term. Guard its
+    /// writes with the term.
     ///
-    /// When the task returns, this resigns and returns its result. If it fails after the term has ended, as a guarded write then
-    /// does, the candidate campaigns again instead. A campaign outlasts outages, and fails only for a permanent reason.
+    /// When the task returns, this resigns and returns its result. If it fails after the term has
+    /// ended, as a guarded write then does, the candidate campaigns again instead. A campaign
+    /// outlasts outages, and fails only for a permanent reason.
     pub async fn while_leading<T, E: From<Error>>(
         &self,
         value: impl Into<Bytes>,
@@ -106,8 +112,8 @@ impl Election {
         })
     }
 
-    /// Tracks the current leader, which is `None` while there is no candidate. A leader that has crashed is still reported
-    /// until its TTL has passed.
+    /// Tracks the current leader, which is `None` while there is no candidate. A leader that has
+    /// crashed is still reported until its TTL has passed.
     #[doc(alias = "observe")]
     pub async fn follow(&self) -> Result<Live<Option<Leader>>, Error> {
         Live::begin(&self.0.client, WatchOptions::prefix(self.0.prefix()?), |places, _| {
@@ -119,8 +125,8 @@ impl Election {
     }
 }
 
-/// A leader's term of office. Pass it to `WriteBatch::guard` to make a write conditional on still being the leader.
-/// Dropping it resigns in the background, as long as the runtime keeps running.
+/// A leader's term of office. Pass it to `WriteBatch::guard` to make a write conditional on still
+/// being the leader. Dropping it resigns in the background, as long as the runtime keeps running.
 #[derive(Debug)]
 #[must_use = "dropping a term resigns"]
 pub struct Term(Candidate);
@@ -137,7 +143,8 @@ impl Term {
         self.0.lost().await;
     }
 
-    /// Resigns, so that the next candidate becomes the leader. If this fails, the term ends when its TTL expires.
+    /// Resigns, so that the next candidate becomes the leader. If this fails, the term ends when
+    /// its TTL expires.
     pub async fn resign(self) -> Result<(), Error> {
         self.0.guard.end().await
     }

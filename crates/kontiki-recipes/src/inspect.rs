@@ -1,5 +1,5 @@
-//! Reads tables, queues and locks without the application's types, for the program, the console and the chaos report. It is not
-//! part of the API for applications.
+//! Reads tables, queues and locks without the application's types, for the program, the console and
+//! the chaos report. It is not part of the API for applications.
 //!
 //! ```text
 //!   search   finds the tables and queues among other keys

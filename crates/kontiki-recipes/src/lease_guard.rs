@@ -11,15 +11,20 @@ type Granting = Shared<BoxFuture<'static, Result<Seen<WriteReply>, Error>>>;
 /// A guard that revokes its lease on drop.
 pub(crate) struct LeaseGuard {
     pub(crate) lease: Lease,
-    /// The write that grants the lease, while it is in progress. Revocation waits for this write: if the revocation arrived
-    /// first, the write's keys would remain for a TTL.
+    /// The write that grants the lease, while it is in progress. Revocation waits for this write:
+    /// if the revocation arrived first, the write's keys would remain for a TTL.
     granting: Option<Granting>,
     is_over: bool,
 }
 
 impl LeaseGuard {
-    /// Sends the first write of a new lease. If the caller is cancelled in the meantime, the lease is still revoked.
-    pub(crate) async fn begin(client: &Client, lease: Lease, first: WriteBatch) -> Result<(Self, Seen<WriteReply>), Error> {
+    /// Sends the first write of a new lease. If the caller is cancelled in the meantime, the lease
+    /// is still revoked.
+    pub(crate) async fn begin(
+        client: &Client,
+        lease: Lease,
+        first: WriteBatch,
+    ) -> Result<(Self, Seen<WriteReply>), Error> {
         let client = client.clone();
         let granting = async move { client.write_with(first, None).await }.boxed().shared();
         let mut guard = Self { lease, granting: Some(granting.clone()), is_over: false };
@@ -47,7 +52,11 @@ impl Drop for LeaseGuard {
                 drop(granting.await);
             }
             if let Err(error) = lease.end().await {
-                tracing::debug!(%error, ?lease, "a dropped lease could not be revoked, and expires after its TTL");
+                tracing::debug!(
+                    %error,
+                    ?lease,
+                    "a dropped lease could not be revoked, and expires after its TTL"
+                );
             }
         });
     }

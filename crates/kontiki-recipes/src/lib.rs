@@ -1,5 +1,6 @@
-//! Typed tables, locks, leader election, a service registry, configuration and a job queue, built on the public API of the
-//! Kontiki client. `docs/develop/recipes.md` lists their keys, and `examples/shop` uses four of them together.
+//! Typed tables, locks, leader election, a service registry, configuration and a job queue, built
+//! on the public API of the Kontiki client. `docs/develop/recipes.md` lists their keys, and
+//! `examples/shop` uses four of them together.
 //!
 //! | Recipe | Provides |
 //! |---|---|
@@ -25,8 +26,8 @@
 //!   calls            name validation, and retries through outages
 //! ```
 //!
-//! **Invariant:** the recipes use no clock except `tokio::time`, no randomness of their own, and no sockets except through
-//! a `Dial`. They can therefore all run in `kontiki::testing`.
+//! **Invariant:** the recipes use no clock except `tokio::time`, no randomness of their own, and no
+//! sockets except through a `Dial`. They can therefore all run in `kontiki::testing`.
 
 mod calls;
 mod election;
@@ -48,11 +49,14 @@ mod watched;
 pub use election::{Election, Leader, Term};
 pub use live::Live;
 pub use lock::{Held, Lock};
-pub use queue::{DeadLetter, Job, JobError, JobFailure, JobState, ListedJob, Queue, QueueStats, WorkerReport};
+pub use queue::{
+    DeadLetter, Job, JobError, JobFailure, JobState, ListedJob, Queue, QueueStats, WorkerReport,
+};
 pub use registry::{Channel, Instance, Registration, Registry};
 pub use schema_error::SchemaError;
 pub use table::{
-    ByIndex, ByKey, Codec, CodecError, Cursor, Index, KeyLike, Mismatch, MismatchKind, OrderedByKey, Page, Query, RangeLike,
-    Table, TableEvent, TableMirror, TableNeedsVersion, TableStream, TableUpdate, UndecodableRow, UniqueIndex, UniqueViolation,
+    ByIndex, ByKey, Codec, CodecError, Cursor, Index, KeyLike, Mismatch, MismatchKind,
+    OrderedByKey, Page, Query, RangeLike, Table, TableEvent, TableMirror, TableNeedsVersion,
+    TableStream, TableUpdate, UndecodableRow, UniqueIndex, UniqueViolation,
 };
 pub use watched::Watched;

@@ -13,8 +13,8 @@ use crate::wait_queue::{Candidate, LABEL_MARKER, WaitQueue};
 const LABEL_BYTES_MAX: usize = 1000;
 const _: () = assert!(LABEL_MARKER.len() + LABEL_BYTES_MAX <= limits::FULL_LEASED_VALUE_BYTES_MAX);
 
-/// A distributed lock that is granted to its waiters in FIFO order. It is not reentrant: each call to `acquire` joins the
-/// wait queue separately.
+/// A distributed lock that is granted to its waiters in FIFO order. It is not reentrant: each call
+/// to `acquire` joins the wait queue separately.
 ///
 /// ```no_run
 /// # async fn upload(_: u64) {}
@@ -26,8 +26,9 @@ const _: () = assert!(LABEL_MARKER.len() + LABEL_BYTES_MAX <= limits::FULL_LEASE
 /// // Fails with `ConditionFailed` if the lock has been lost in the meantime.
 /// client.write(WriteBatch::new().guard(&lock).put("reports/latest", "done")).await?;
 /// tokio::select! {
-///     () = upload(lock.number()) => {} // A fencing token: other systems reject any below the highest they have seen.
-///     () = lock.lost() => {}           // Completes before anyone else can acquire the lock.
+///     // A fencing token: other systems reject any below the highest they have seen.
+///     () = upload(lock.number()) => {}
+///     () = lock.lost() => {} // Completes before anyone else can acquire the lock.
 /// }
 /// lock.release().await
 /// # }
@@ -41,14 +42,14 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Creates a handle for the named lock, whose keys are stored under `NAME/.lock/`. The name must be 1 to 1024 bytes
-    /// long and must not contain `/.lock`.
+    /// Creates a handle for the named lock, whose keys are stored under `NAME/.lock/`. The name
+    /// must be 1 to 1024 bytes long and must not contain `/.lock`.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
         Self { queue: WaitQueue::new(client, name.as_ref()), label: client.process_label() }
     }
 
-    /// Sets the text by which `kontiki locks` and the console name this holder or waiter. It may be up to 1000 bytes long. The default
-    /// is the host and the process id, such as `web-3[4711]`.
+    /// Sets the text by which `kontiki locks` and the console name this holder or waiter. It may be
+    /// up to 1000 bytes long. The default is the host and the process id, such as `web-3[4711]`.
     pub fn label(self, label: impl Into<String>) -> Self {
         Self { label: label.into().into(), ..self }
     }
@@ -58,29 +59,33 @@ impl Lock {
         self.queue.join([LABEL_MARKER, &self.label[..]].concat().into()).await
     }
 
-    /// Sets how long an unresponsive holder or waiter keeps its position in the wait queue. The minimum is 500 ms, and the
-    /// default is 10 s.
+    /// Sets how long an unresponsive holder or waiter keeps its position in the wait queue. The
+    /// minimum is 500 ms, and the default is 10 s.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { queue: WaitQueue { ttl, ..self.queue }, ..self }
     }
 
-    /// Sets a grace period for a holder that cannot renew its lease. After [`Held::lost`] has returned for that holder, the
-    /// next waiter is kept waiting for this long. An explicit release is not delayed.
+    /// Sets a grace period for a holder that cannot renew its lease. After [`Held::lost`] has
+    /// returned for that holder, the next waiter is kept waiting for this long. An explicit release
+    /// is not delayed.
     pub fn delay(self, delay: Duration) -> Self {
         Self { queue: WaitQueue { delay, ..self.queue }, ..self }
     }
 
-    /// Waits until the lock is acquired. Dropping the future removes this waiter from the wait queue.
+    /// Waits until the lock is acquired. Dropping the future removes this waiter from the wait
+    /// queue.
     ///
-    /// Joining the queue can fail like any write. After that, the wait survives outages of the store. It fails with
-    /// `ErrorKind::LeaseEnded` if this waiter's lease expires because it was not renewed for a TTL.
+    /// Joining the queue can fail like any write. After that, the wait survives outages of the
+    /// store. It fails with `ErrorKind::LeaseEnded` if this waiter's lease expires because it was
+    /// not renewed for a TTL.
     pub async fn acquire(&self) -> Result<Held, Error> {
         let candidate = self.join().await?;
         let waited = candidate.wait_until_first().await;
         Ok(Held(candidate.keep_if(waited).await?.0))
     }
 
-    /// Like [`Lock::acquire`], but returns `None` if another candidate holds the lock or is waiting for it.
+    /// Like [`Lock::acquire`], but returns `None` if another candidate holds the lock or is waiting
+    /// for it.
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(&self) -> Result<Option<Held>, Error> {
         self.acquire_within(Duration::ZERO).await
@@ -89,7 +94,11 @@ impl Lock {
     /// Like [`Lock::acquire`], but returns `None` after waiting in the queue for `wait_max`.
     pub async fn acquire_within(&self, wait_max: Duration) -> Result<Option<Held>, Error> {
         let candidate = self.join().await?;
-        let waited = if wait_max.is_zero() { None } else { timeout(wait_max, candidate.wait_until_first()).await.ok() };
+        let waited = if wait_max.is_zero() {
+            None
+        } else {
+            timeout(wait_max, candidate.wait_until_first()).await.ok()
+        };
         let is_first = match waited {
             Some(waited) => waited.map(|()| true),
             None => candidate.is_first().await,
@@ -102,8 +111,8 @@ impl Lock {
     }
 }
 
-/// A held lock. Pass it to `WriteBatch::guard` to make a write conditional on still holding the lock. Dropping it releases
-/// the lock in the background, as long as the runtime keeps running.
+/// A held lock. Pass it to `WriteBatch::guard` to make a write conditional on still holding the
+/// lock. Dropping it releases the lock in the background, as long as the runtime keeps running.
 #[derive(Debug)]
 #[must_use = "dropping a held lock releases it"]
 #[doc(alias = "LockGuard")]
@@ -116,15 +125,17 @@ impl Held {
         self.0.version.0
     }
 
-    /// Waits until the lock may have been lost: either no lease renewal has succeeded for a TTL, or someone has removed the
-    /// holder's entry from the wait queue. Except after such a removal, this returns before another holder can acquire the lock.
+    /// Waits until the lock may have been lost: either no lease renewal has succeeded for a TTL, or
+    /// someone has removed the holder's entry from the wait queue. Except after such a removal,
+    /// this returns before another holder can acquire the lock.
     ///
     /// If the cluster rejects the renewals, [`Held::release`] returns the reason.
     pub async fn lost(&self) {
         self.0.lost().await;
     }
 
-    /// Releases the lock, so that the next waiter can acquire it. If this fails, the lock is released when its TTL expires.
+    /// Releases the lock, so that the next waiter can acquire it. If this fails, the lock is
+    /// released when its TTL expires.
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
         self.0.guard.end().await

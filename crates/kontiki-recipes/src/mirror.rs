@@ -20,16 +20,24 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     pub(crate) fn new(client: &Client, keys: WatchOptions) -> Self {
-        Self { watch: client.watch(keys.rows_first().newest_only()), rows: Rows::new(), has_changed: true }
+        Self {
+            watch: client.watch(keys.rows_first().newest_only()),
+            rows: Rows::new(),
+            has_changed: true,
+        }
     }
 
     /// Like [`Mirror::new`], but loads the rows again instead of reading a large backlog.
     pub(crate) fn in_order(client: &Client, keys: WatchOptions) -> Self {
-        Self { watch: client.watch(keys.in_order_or_reload()), rows: Rows::new(), has_changed: true }
+        Self {
+            watch: client.watch(keys.in_order_or_reload()),
+            rows: Rows::new(),
+            has_changed: true,
+        }
     }
 
-    /// Waits for a watch update after which the copy has all rows. Returns the staleness of the copy, and whether it has changed.
-    /// This is cancel safe.
+    /// Waits for a watch update after which the copy has all rows. Returns the staleness of the
+    /// copy, and whether it has changed. This is cancel safe.
     pub(crate) async fn next(&mut self) -> Result<(Duration, bool), Error> {
         loop {
             let update = next_update(&mut self.watch).await?;
@@ -50,7 +58,9 @@ pub(crate) fn apply(rows: &mut Rows, update: &Update) {
     for event in &update.events {
         // Copy the bytes, because an event would keep the buffer of its whole message alive.
         match &event.value {
-            Some(value) => rows.insert(event.key.to_vec().into(), (value.to_vec().into(), event.version)),
+            Some(value) => {
+                rows.insert(event.key.to_vec().into(), (value.to_vec().into(), event.version))
+            }
             None => rows.remove(&event.key),
         };
     }
@@ -58,5 +68,7 @@ pub(crate) fn apply(rows: &mut Rows, update: &Update) {
 
 /// Waits for the next update of a watch that has not failed yet.
 pub(crate) async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
-    watch.next().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "a watch has ended without an error")))
+    watch.next().await.unwrap_or_else(|| {
+        Err(Error::new(ErrorKind::Internal, "a watch has ended without an error"))
+    })
 }

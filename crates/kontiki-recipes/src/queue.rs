@@ -1,6 +1,7 @@
-//! A durable job queue, built on one rule: **a job's row is its whole state, and a worker records the attempt before it runs the
-//! job.** The first row of an order key may run once its time has come. The order keys are hashed into shards, called lanes, which
-//! the workers divide among themselves.
+//! A durable job queue, built on one rule: **a job's row is its whole state, and a worker records
+//! the attempt before it runs the job.** The first row of an order key may run once its time has
+//! come. The order keys are hashed into shards, called lanes, which the workers divide among
+//! themselves.
 //!
 //! ```text
 //!   push --> inbox --- if nothing is ahead of it ---> running --> deleted with the job's batch
@@ -67,8 +68,9 @@ pub use self::report::WorkerReport;
 use self::stored::{Keys, PUSHED, SCHEDULED, Schedule, lane_of, number_of};
 use crate::calls::RETRY_AFTER;
 
-/// A durable job queue. Each job ends exactly once: completed, dead or cancelled. Jobs that were pushed with the same order key (a
-/// message group id) run one at a time, in the order of their due times.
+/// A durable job queue. Each job ends exactly once: completed, dead or cancelled. Jobs that were
+/// pushed with the same order key (a message group id) run one at a time, in the order of their due
+/// times.
 ///
 /// ```no_run
 /// # async fn send(_: &[u8], _: u128) -> std::io::Result<String> { Ok(String::new()) }
@@ -80,7 +82,8 @@ use crate::calls::RETRY_AFTER;
 /// mail.push("customer-7", "Welcome").await?;
 /// mail.work(16, async |job| {
 ///     let receipt = send(&job.body, job.number).await?; // After an error the job runs again.
-///     Ok(WriteBatch::new().put(format!("sent/{}", job.number), receipt)) // Commits once, with the job's completion.
+///     // Commits once, with the job's completion.
+///     Ok(WriteBatch::new().put(format!("sent/{}", job.number), receipt))
 /// })
 /// .await
 /// # }
@@ -100,8 +103,9 @@ impl fmt::Debug for Queue {
 }
 
 impl Queue {
-    /// Creates a handle for the named queue, whose keys are stored under `NAME/.queue/`. The name must be 1 to 1024 bytes
-    /// long and must not contain `/.queue`. Concurrent pushes through a handle and its clones share writes.
+    /// Creates a handle for the named queue, whose keys are stored under `NAME/.queue/`. The name
+    /// must be 1 to 1024 bytes long and must not contain `/.queue`. Concurrent pushes through a
+    /// handle and its clones share writes.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
         Self {
             client: client.clone(),
@@ -118,30 +122,45 @@ impl Queue {
 
 /// Pushing jobs.
 impl Queue {
-    /// Adds a job that is due at once, and returns its number. The order key may be at most 1024 bytes long, and the body at most
-    /// 1020 KiB.
+    /// Adds a job that is due at once, and returns its number. The order key may be at most 1024
+    /// bytes long, and the body at most 1020 KiB.
     ///
     /// The call can fail like any write. After `ErrorKind::Ambiguous`, the job may have been added.
-    pub async fn push(&self, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
+    pub async fn push(
+        &self,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<u128, Error> {
         self.send(None, order_key.as_ref(), body.as_ref()).await
     }
 
-    /// Like [`Queue::push`], but the job is due once `delay` has passed on the cluster's clock. The delay may be up to 366 days.
+    /// Like [`Queue::push`], but the job is due once `delay` has passed on the cluster's clock. The
+    /// delay may be up to 366 days.
     ///
-    /// Below cluster level 18, the delay is at least 500 ms, and a worker of Kontiki 0.1.12 gives the
-    /// job another number when it is due.
+    /// Below cluster level 18, the delay is at least 500 ms, and a worker of Kontiki 0.1.12 gives
+    /// the job another number when it is due.
     #[doc(alias = "delay")]
-    pub async fn push_after(&self, delay: Duration, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
+    pub async fn push_after(
+        &self,
+        delay: Duration,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<u128, Error> {
         self.send(after(delay)?, order_key.as_ref(), body.as_ref()).await
     }
 
-    /// Returns the batch that [`Queue::push`] would write. Combine it with other writes using `WriteBatch::and`, or return
-    /// it from a job.
-    pub fn pushing(&self, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<WriteBatch, Error> {
+    /// Returns the batch that [`Queue::push`] would write. Combine it with other writes using
+    /// `WriteBatch::and`, or return it from a job.
+    pub fn pushing(
+        &self,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<WriteBatch, Error> {
         self.batch(None, order_key.as_ref(), body.as_ref())
     }
 
-    /// Returns the batch that [`Queue::push_after`] would write. The delay starts when the batch is written.
+    /// Returns the batch that [`Queue::push_after`] would write. The delay starts when the batch is
+    /// written.
     pub fn pushing_after(
         &self,
         delay: Duration,
@@ -152,17 +171,34 @@ impl Queue {
     }
 
     fn inbox(&self, schedule: Option<Schedule>, order_key: &[u8]) -> Result<Bytes, Error> {
-        Ok(self.keys()?.in_lane(lane_of(order_key), if schedule.is_some() { SCHEDULED } else { PUSHED }, &[]))
+        Ok(self.keys()?.in_lane(
+            lane_of(order_key),
+            if schedule.is_some() { SCHEDULED } else { PUSHED },
+            &[],
+        ))
     }
 
-    fn batch(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<WriteBatch, Error> {
+    fn batch(
+        &self,
+        schedule: Option<Schedule>,
+        order_key: &[u8],
+        body: &[u8],
+    ) -> Result<WriteBatch, Error> {
         if let Some(delay_ms) = adopter::old_delay_ms(&self.client, schedule) {
             return adopter::pushing(&self.keys()?, delay_ms, order_key, body);
         }
-        Ok(WriteBatch::new().append(self.inbox(schedule, order_key)?, stored::new_value(schedule, order_key, body)?))
+        Ok(WriteBatch::new().append(
+            self.inbox(schedule, order_key)?,
+            stored::new_value(schedule, order_key, body)?,
+        ))
     }
 
-    async fn send(&self, schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<u128, Error> {
+    async fn send(
+        &self,
+        schedule: Option<Schedule>,
+        order_key: &[u8],
+        body: &[u8],
+    ) -> Result<u128, Error> {
         if let Some(delay_ms) = adopter::old_delay_ms(&self.client, schedule) {
             let batch = adopter::pushing(&self.keys()?, delay_ms, order_key, body)?;
             let version = self.client.write(batch).boxed().await?.version;
@@ -171,7 +207,10 @@ impl Queue {
 
         let slot = append_slot(&self.inbox(schedule, order_key)?);
         let size_bytes = slot.len() + order_key.len() + body.len();
-        let (version, index) = self.pushes.write(&self.client, &slot, self.batch(schedule, order_key, body)?, size_bytes).await?;
+        let (version, index) = self
+            .pushes
+            .write(&self.client, &slot, self.batch(schedule, order_key, body)?, size_bytes)
+            .await?;
         Ok(number_of(lane_of(order_key), schedule.is_some(), version, index))
     }
 }
@@ -179,7 +218,10 @@ impl Queue {
 fn after(delay: Duration) -> Result<Option<Schedule>, Error> {
     let delay_ms = clock::ms(delay);
     if delay_ms > limits::TTL_MS_MAX {
-        return Err(Reject::invalid(format!("a job's delay is {delay:?}, and the limit is 366 days; use `push_at`")).into());
+        return Err(Reject::invalid(format!(
+            "a job's delay is {delay:?}, and the limit is 366 days; use `push_at`"
+        ))
+        .into());
     }
     // The time of the push is rounded down to a millisecond.
     Ok((delay_ms > 0).then_some(Schedule { delay_ms: delay_ms + 1, at_ms: 0 }))
@@ -189,16 +231,20 @@ fn after(delay: Duration) -> Result<Option<Schedule>, Error> {
 impl Queue {
     /// Runs this worker's share of the jobs in the caller's task, at most `concurrency` at a time.
     ///
-    /// The batch that `run` returns is written exactly once, atomically with the completion of the job. Any other side
-    /// effects of `run` may be repeated, with the same `Job::number`. To change a table exactly once, use [`Job::complete_in`].
+    /// The batch that `run` returns is written exactly once, atomically with the completion of the
+    /// job. Any other side effects of `run` may be repeated, with the same `Job::number`. To change
+    /// a table exactly once, use [`Job::complete_in`].
     ///
-    /// An attempt fails if `run` returns an error, panics or times out, if its batch is rejected, or if the worker crashes. Running
-    /// jobs are cancelled when the worker's lease may have expired, and fail too. See [`Queue::backoff`] and [`JobFailure`].
+    /// An attempt fails if `run` returns an error, panics or times out, if its batch is rejected,
+    /// or if the worker crashes. Running jobs are cancelled when the worker's lease may have
+    /// expired, and fail too. See [`Queue::backoff`] and [`JobFailure`].
     ///
-    /// Dropping the future cancels the running jobs, and a spawned task hands them to the other workers without counting their
-    /// attempts. A process that exits at once should use [`Queue::work_until`], which waits for that.
+    /// Dropping the future cancels the running jobs, and a spawned task hands them to the other
+    /// workers without counting their attempts. A process that exits at once should use
+    /// [`Queue::work_until`], which waits for that.
     ///
-    /// The worker survives outages of the store. It returns only with a permanent error, such as `ErrorKind::Denied`.
+    /// The worker survives outages of the store. It returns only with a permanent error, such as
+    /// `ErrorKind::Denied`.
     pub fn work(
         &self,
         concurrency: usize,
@@ -207,8 +253,9 @@ impl Queue {
         self.work_until(std::future::pending(), Duration::ZERO, concurrency, run)
     }
 
-    /// Like [`Queue::work`], but stops gracefully when `stop` resolves. The worker then starts nothing new, and waits up to `grace`
-    /// for its running jobs. It cancels the rest, and hands them to the other workers without counting their attempts.
+    /// Like [`Queue::work`], but stops gracefully when `stop` resolves. The worker then starts
+    /// nothing new, and waits up to `grace` for its running jobs. It cancels the rest, and hands
+    /// them to the other workers without counting their attempts.
     #[doc(alias = "shutdown", alias = "drain")]
     pub async fn work_until(
         &self,
@@ -218,11 +265,19 @@ impl Queue {
         run: impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
     ) -> Result<(), Error> {
         self.policy.check(concurrency)?;
-        let reporter = Reporter::new(key::display(&self.name), self.policy.late_after, self.policy.on_report.clone());
+        let reporter = Reporter::new(
+            key::display(&self.name),
+            self.policy.late_after,
+            self.policy.on_report.clone(),
+        );
 
         let mut stop = pin!(stop.fuse());
-        while let Err(error) = worker::serve(self, &reporter, concurrency, &run, stop.as_mut(), grace).await {
-            if !error.is_transient() && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version) {
+        while let Err(error) =
+            worker::serve(self, &reporter, concurrency, &run, stop.as_mut(), grace).await
+        {
+            if !error.is_transient()
+                && !matches!(error.kind(), ErrorKind::LeaseEnded | ErrorKind::Version)
+            {
                 return Err(error);
             }
             if stop.is_terminated() || timeout(RETRY_AFTER, stop.as_mut()).await.is_ok() {

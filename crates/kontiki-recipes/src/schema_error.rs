@@ -4,7 +4,8 @@ use std::fmt;
 
 use kontiki_types::{Error, ErrorKind};
 
-/// The cause of an `ErrorKind::Invalid` that a table or a watched value has raised because programs differ in their versions.
+/// The cause of an `ErrorKind::Invalid` that a table or a watched value has raised because programs
+/// differ in their versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SchemaError {
@@ -12,7 +13,8 @@ pub enum SchemaError {
     Outdated,
     /// The index may lack rows until [`Table::upgrade`](crate::Table::upgrade) has finished.
     UnfinishedIndex,
-    /// The stored value has content that this program's type does not know, and the write cannot keep it. The message has its path.
+    /// The stored value has content that this program's type does not know, and the write cannot
+    /// keep it. The message has its path.
     NewerRow,
 }
 
@@ -25,8 +27,8 @@ impl SchemaError {
     /// Returns the refusal to replace `value`, which has unknown content at `path`.
     pub(crate) fn newer_row(value: &str, path: &str, remedy: &str) -> Error {
         let why = format!(
-            "{value} has content at `{path}` that this program does not know, and the write would lose it; make the change with \
-             the program that knows it, or {remedy}"
+            "{value} has content at `{path}` that this program does not know, and the write would \
+             lose it; make the change with the program that knows it, or {remedy}"
         );
         Error::with_source(ErrorKind::Invalid, why, Self::NewerRow)
     }

@@ -1,6 +1,7 @@
 //! Typed tables with secondary indexes. `docs/internals/formats/tables.md` describes their keys.
 //!
-//! The generic types only encode and decode. All other code works on bytes, so it is compiled once, in this crate.
+//! The generic types only encode and decode. All other code works on bytes, so it is compiled once,
+//! in this crate.
 //!
 //! ```text
 //!   view     reads a table without its types
@@ -27,8 +28,8 @@
 //!   key_like the borrowed forms of keys
 //! ```
 //!
-//! **Invariant:** an index entry is used only if its row exists and has the indexed value. A stale entry therefore never returns
-//! a wrong row, and never causes a false uniqueness violation.
+//! **Invariant:** an index entry is used only if its row exists and has the indexed value. A stale
+//! entry therefore never returns a wrong row, and never causes a false uniqueness violation.
 
 mod blind;
 mod codec;
@@ -84,11 +85,12 @@ pub use self::watch::{TableEvent, TableUpdate};
 use crate::panics;
 use crate::unknown_fields::{Recode, recode};
 
-/// An ordered map from `K` to `V` in the store, with optional indexes. It is cheap to clone, and all clones share the
-/// same indexes.
+/// An ordered map from `K` to `V` in the store, with optional indexes. It is cheap to clone, and
+/// all clones share the same indexes.
 ///
-/// A stored row that does not decode is reported as `ErrorKind::Undecodable`, with its key ([`UndecodableRow`]). It can still
-/// be deleted. The methods that end in `_in` take a transaction, which must be in the namespace of the table's client.
+/// A stored row that does not decode is reported as `ErrorKind::Undecodable`, with its key
+/// ([`UndecodableRow`]). It can still be deleted. The methods that end in `_in` take a transaction,
+/// which must be in the namespace of the table's client.
 ///
 /// ```no_run
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {
@@ -120,8 +122,8 @@ impl<K, V> fmt::Debug for Table<K, V> {
     }
 }
 
-/// A table that lacks a call of [`version`](Self::version) or [`plain`](Self::plain). The compiler shows this name if a program
-/// forgets that call.
+/// A table that lacks a call of [`version`](Self::version) or [`plain`](Self::plain). The compiler
+/// shows this name if a program forgets that call.
 #[must_use = "call `.version(1)` to get the table"]
 pub struct TableNeedsVersion<K, V> {
     raw: RawTable,
@@ -136,18 +138,30 @@ impl<K, V> fmt::Debug for TableNeedsVersion<K, V> {
 }
 
 impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
-    fn new(client: &Client, name: &str, codec: Arc<dyn Codec<V>>, recode: Option<Recode>) -> Result<Self, Error> {
-        let raw = RawTable::new(client, name, |rows, key| rows.decode_suffix::<K>(key).map(|key| format!("{key:?}")), recode)?;
+    fn new(
+        client: &Client,
+        name: &str,
+        codec: Arc<dyn Codec<V>>,
+        recode: Option<Recode>,
+    ) -> Result<Self, Error> {
+        let raw = RawTable::new(
+            client,
+            name,
+            |rows, key| rows.decode_suffix::<K>(key).map(|key| format!("{key:?}")),
+            recode,
+        )?;
         Ok(Self { raw, codec, key: PhantomData })
     }
 
-    /// Returns the table, with this version of its row type and its indexes. Start at 1, and raise it whenever either changes.
-    /// Programs with different versions can then share the table during a rolling deploy:
+    /// Returns the table, with this version of its row type and its indexes. Start at 1, and raise
+    /// it whenever either changes. Programs with different versions can then share the table during
+    /// a rolling deploy:
     ///
-    /// - A put keeps the JSON content of the stored row that `V` does not know, or fails with [`SchemaError::NewerRow`]. A custom
-    ///   [`Codec`] must keep such content itself.
+    /// - A put keeps the JSON content of the stored row that `V` does not know, or fails with
+    ///   [`SchemaError::NewerRow`]. A custom [`Codec`] must keep such content itself.
     /// - A lookup in an index that may lack rows fails with [`SchemaError::UnfinishedIndex`].
-    /// - Once a higher version has called [`Table::upgrade`], writes fail with [`SchemaError::Outdated`].
+    /// - Once a higher version has called [`Table::upgrade`], writes fail with
+    ///   [`SchemaError::Outdated`].
     ///
     /// [`SchemaError::NewerRow`]: crate::SchemaError::NewerRow
     /// [`SchemaError::UnfinishedIndex`]: crate::SchemaError::UnfinishedIndex
@@ -157,8 +171,9 @@ impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
         self.build(Some(version))
     }
 
-    /// Returns a table for data that may be lost, such as a cache. A put is a single write that replaces the whole row, including
-    /// the fields of newer programs. The table can have neither indexes nor upgrades.
+    /// Returns a table for data that may be lost, such as a cache. A put is a single write that
+    /// replaces the whole row, including the fields of newer programs. The table can have neither
+    /// indexes nor upgrades.
     #[must_use]
     pub fn plain(self) -> Table<K, V> {
         self.build(None)
@@ -166,16 +181,20 @@ impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
 
     fn build(self, version: Option<u32>) -> Table<K, V> {
         let raw = Arc::new(self.raw.with_version(version));
-        Table(Arc::new(Typed { raw, codec: self.codec, decode_key: |rows, key| rows.decode_suffix(key) }))
+        Table(Arc::new(Typed {
+            raw,
+            codec: self.codec,
+            decode_key: |rows, key| rows.decode_suffix(key),
+        }))
     }
 }
 
 impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
-    /// Names a table whose values are stored as JSON. Call [`version`](TableNeedsVersion::version) on the result. The name must
-    /// be 1 to 1024 bytes long and must not contain `/.`.
+    /// Names a table whose values are stored as JSON. Call [`version`](TableNeedsVersion::version)
+    /// on the result. The name must be 1 to 1024 bytes long and must not contain `/.`.
     ///
-    /// The store cannot compute a table's indexes, so they must be declared on every new handle. Create the table and its indexes
-    /// in one function that all writers call.
+    /// The store cannot compute a table's indexes, so they must be declared on every new handle.
+    /// Create the table and its indexes in one function that all writers call.
     #[allow(clippy::new_ret_no_self, reason = "a table cannot be used before it has a version")]
     pub fn new(client: &Client, name: &str) -> Result<TableNeedsVersion<K, V>, Error>
     where
@@ -185,42 +204,59 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     }
 
     /// Like [`Table::new`], but with another encoding of values.
-    pub fn with_codec(client: &Client, name: &str, codec: impl Codec<V>) -> Result<TableNeedsVersion<K, V>, Error> {
+    pub fn with_codec(
+        client: &Client,
+        name: &str,
+        codec: impl Codec<V>,
+    ) -> Result<TableNeedsVersion<K, V>, Error> {
         TableNeedsVersion::new(client, name, Arc::new(codec), None)
     }
 
-    /// Shuts out the writers of lower versions, passes every row through `change`, and finishes the indexes. Call it after the
-    /// rollout, when no rollback is expected. Returns the number of rows that this call is known to have rewritten.
+    /// Shuts out the writers of lower versions, passes every row through `change`, and finishes the
+    /// indexes. Call it after the rollout, when no rollback is expected. Returns the number of rows
+    /// that this call is known to have rewritten.
     ///
-    /// It works page by page while writers continue. After an interruption, the next call resumes it in any process. Concurrent
-    /// calls wait for each other, and a call for a finished version returns at once. Rows keep their TTLs.
+    /// It works page by page while writers continue. After an interruption, the next call resumes
+    /// it in any process. Concurrent calls wait for each other, and a call for a finished version
+    /// returns at once. Rows keep their TTLs.
     ///
-    /// It stores exactly what `change` returns, and so **removes the fields that `V` does not know.** Finish it before a higher
-    /// version starts to write.
+    /// It stores exactly what `change` returns, and so **removes the fields that `V` does not
+    /// know.** Finish it before a higher version starts to write.
     ///
-    /// `change` may run several times for a row, but only one result is stored. It also receives rows that this version has
-    /// written, and must return those unchanged.
+    /// `change` may run several times for a row, but only one result is stored. It also receives
+    /// rows that this version has written, and must return those unchanged.
     ///
-    /// It stops at the first row that does not decode, that violates a unique index, or for which `change` fails or panics. The
-    /// error names that row. It also fails after a minute without progress.
+    /// It stops at the first row that does not decode, that violates a unique index, or for which
+    /// `change` fails or panics. The error names that row. It also fails after a minute without
+    /// progress.
     #[doc(alias = "migrate", alias = "backfill")]
-    pub async fn upgrade(&self, change: impl Fn(&K, V) -> Result<V, CodecError> + Sync) -> Result<u64, Error> {
+    pub async fn upgrade(
+        &self,
+        change: impl Fn(&K, V) -> Result<V, CodecError> + Sync,
+    ) -> Result<u64, Error> {
         let table = &self.0;
         let raw = &self.0.raw;
         let change = |row: &Row| {
             let (key, old) = table.row(&row.key, &row.value)?;
-            let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string())).unwrap_or_else(Err);
-            let failed = |why| raw.invalid(&row.key, &format!("cannot be upgraded: {why}; correct it, and upgrade again"));
+            let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string()))
+                .unwrap_or_else(Err);
+            let failed = |why| {
+                raw.invalid(
+                    &row.key,
+                    &format!("cannot be upgraded: {why}; correct it, and upgrade again"),
+                )
+            };
             table.encode(Key::new(&row.key), &new.map_err(failed)?).map(|(_, value)| value)
         };
         raw.upgrade(&change).await
     }
 
-    /// Declares an index on the result of `value`, which must depend only on its argument. To index the rows that already exist,
-    /// call [`Table::upgrade`].
+    /// Declares an index on the result of `value`, which must depend only on its argument. To index
+    /// the rows that already exist, call [`Table::upgrade`].
     ///
-    /// The name must be 1 to 1024 bytes long, must not contain `/`, and must differ from the table's other index names.
-    /// Fails with `ErrorKind::Invalid` if the table is plain, or if this handle or a clone has already been used for a write.
+    /// The name must be 1 to 1024 bytes long, must not contain `/`, and must differ from the
+    /// table's other index names. Fails with `ErrorKind::Invalid` if the table is plain, or if this
+    /// handle or a clone has already been used for a write.
     pub fn index<I: EncodeKey>(
         &self,
         name: &str,
@@ -229,8 +265,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.multi_index(name, move |row| [value(row)])
     }
 
-    /// Like [`Table::index`], but no two rows may have the same value. `None` is a value like any other, so use
-    /// [`Table::unique_multi_index`] for an optional field.
+    /// Like [`Table::index`], but no two rows may have the same value. `None` is a value like any
+    /// other, so use [`Table::unique_multi_index`] for an optional field.
     pub fn unique_index<I: EncodeKey>(
         &self,
         name: &str,
@@ -239,7 +275,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.unique_multi_index(name, move |row| [value(row)])
     }
 
-    /// Like [`Table::index`], but with any number of values for each row, such as a list of tags or an `Option`.
+    /// Like [`Table::index`], but with any number of values for each row, such as a list of tags or
+    /// an `Option`.
     pub fn multi_index<I: EncodeKey, Values: IntoIterator<Item = I>>(
         &self,
         name: &str,
@@ -257,8 +294,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         Index::declare(&self.0, name, true, values).map(UniqueIndex)
     }
 
-    /// Returns the key under which a row is stored, for conditions and for `Client::split_at`. A direct write to this
-    /// key bypasses the indexes.
+    /// Returns the key under which a row is stored, for conditions and for `Client::split_at`. A
+    /// direct write to this key bypasses the indexes.
     pub fn stored_key<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Key {
         self.0.raw.rows.with(key)
     }
@@ -269,21 +306,29 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
     }
 
-    /// Like [`Table::get`], but also returns the version of the row's last write, for [`Table::put_if`].
+    /// Like [`Table::get`], but also returns the version of the row's last write, for
+    /// [`Table::put_if`].
     #[doc(alias = "etag")]
-    pub async fn get_versioned<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Result<Option<(V, Version)>, Error> {
+    pub async fn get_versioned<Q: KeyLike<K> + ?Sized>(
+        &self,
+        key: &Q,
+    ) -> Result<Option<(V, Version)>, Error> {
         let row = self.0.raw.get(None, self.stored_key(key).into()).await?;
         row.map(|row| Ok((self.0.value(&row.key, &row.value)?, row.version))).transpose()
     }
 
     /// Reads a row inside a transaction.
-    pub async fn get_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<Option<V>, Error> {
+    pub async fn get_in<Q: KeyLike<K> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        key: &Q,
+    ) -> Result<Option<V>, Error> {
         let row = self.0.raw.get(Some(tx), self.stored_key(key).into()).await?;
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
     }
 
-    /// Reads several rows from one linearizable state, and returns them in the order of `keys`. This takes one round trip,
-    /// unless the rows exceed the limits of `Client::batch_get`.
+    /// Reads several rows from one linearizable state, and returns them in the order of `keys`.
+    /// This takes one round trip, unless the rows exceed the limits of `Client::batch_get`.
     #[doc(alias = "batch_get", alias = "multi_get")]
     pub fn get_many<'k, Q: KeyLike<K> + ?Sized + 'k>(
         &self,
@@ -292,8 +337,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.read_many(None, keys.into_iter().map(|key| self.stored_key(key).into()).collect())
     }
 
-    /// Like [`Table::get_many`], but inside a transaction, with a round trip for every 1,024 keys. Later calls in the same run
-    /// do not read these rows again.
+    /// Like [`Table::get_many`], but inside a transaction, with a round trip for every 1,024 keys.
+    /// Later calls in the same run do not read these rows again.
     pub fn get_many_in<'a, 'k, Q: KeyLike<K> + ?Sized + 'k>(
         &'a self,
         tx: &'a mut Transaction,
@@ -302,8 +347,8 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.read_many(Some(tx), keys.into_iter().map(|key| self.stored_key(key).into()).collect())
     }
 
-    /// The callers are no `async fn`, whose future would hold the iterator. An iterator with a borrowing closure would keep that
-    /// future from being `Send`.
+    /// The callers are no `async fn`, whose future would hold the iterator. An iterator with a
+    /// borrowing closure would keep that future from being `Send`.
     fn read_many<'a>(
         &'a self,
         tx: Option<&'a mut Transaction>,
@@ -311,62 +356,92 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     ) -> BoxFuture<'a, Result<Vec<Option<V>>, Error>> {
         Box::pin(async move {
             let rows = self.0.raw.get_many(tx, keys).await?;
-            rows.into_iter().map(|row| row.map(|row| self.0.value(&row.key, &row.value)).transpose()).collect()
+            rows.into_iter()
+                .map(|row| row.map(|row| self.0.value(&row.key, &row.value)).transpose())
+                .collect()
         })
     }
 
-    /// Inserts or replaces a row, which then has no TTL. In a plain table this is a single write. Otherwise it is
-    /// conditional on the old row, and runs again after a conflict. Puts of one row do not conflict if the table has no indexes, and the value is
-    /// a JSON scalar or has a custom codec. Scalars may conflict from a rollout until an upgrade to a higher version.
+    /// Inserts or replaces a row, which then has no TTL. In a plain table this is a single write.
+    /// Otherwise it is conditional on the old row, and runs again after a conflict. Puts of one row
+    /// do not conflict if the table has no indexes, and the value is a JSON scalar or has a custom
+    /// codec. Scalars may conflict from a rollout until an upgrade to a higher version.
     ///
-    /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index (see [`UniqueViolation`]), and
-    /// with `Invalid` if the encoded value cannot be decoded. JSON stores NaN and infinity as `null`, so they are rejected in a
-    /// plain float field, and read back as `None` in an optional one.
+    /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index
+    /// (see [`UniqueViolation`]), and with `Invalid` if the encoded value cannot be decoded. JSON
+    /// stores NaN and infinity as `null`, so they are rejected in a plain float field, and read
+    /// back as `None` in an optional one.
     pub async fn put<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
         self.0.raw.put(None, Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
     }
 
-    /// Like [`Table::put`], but inside a transaction. After an error, the transaction's writes are unchanged.
+    /// Like [`Table::put`], but inside a transaction. After an error, the transaction's writes are
+    /// unchanged.
     ///
-    /// Each call checks uniqueness. To swap the unique values of two rows, first delete one of them with
-    /// [`Table::delete_in`], then put the other, and then put the deleted one. A put inherits nothing from a deleted row, and is
-    /// refused if that row had content that `V` does not know.
-    pub async fn put_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error> {
+    /// Each call checks uniqueness. To swap the unique values of two rows, first delete one of them
+    /// with [`Table::delete_in`], then put the other, and then put the deleted one. A put inherits
+    /// nothing from a deleted row, and is refused if that row had content that `V` does not know.
+    pub async fn put_in<Q: KeyLike<K> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), Error> {
         self.0.raw.put(Some(tx), Expiry::Never, self.0.encode(self.stored_key(key), value)?).await
     }
 
     /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` if the row exists.
     #[doc(alias = "create", alias = "put_if_absent")]
     pub async fn insert<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
-        self.0.raw.put_if(Version::ZERO, self.0.encode(self.stored_key(key), value)?).await.map(drop)
+        self.0
+            .raw
+            .put_if(Version::ZERO, self.0.encode(self.stored_key(key), value)?)
+            .await
+            .map(drop)
     }
 
     /// Like [`Table::insert`], but inside a transaction.
-    pub async fn insert_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q, value: &V) -> Result<(), Error> {
+    pub async fn insert_in<Q: KeyLike<K> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), Error> {
         self.0.raw.put_if_in(tx, Version::ZERO, self.0.encode(self.stored_key(key), value)?).await
     }
 
-    /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` unless the row still has the version that
-    /// [`Table::get_versioned`] has returned. The row keeps its TTL. Returns its new version.
+    /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` unless the row still has
+    /// the version that [`Table::get_versioned`] has returned. The row keeps its TTL. Returns its
+    /// new version.
     #[doc(alias = "compare_and_swap", alias = "if_match")]
-    pub async fn put_if<Q: KeyLike<K> + ?Sized>(&self, key: &Q, version: Version, value: &V) -> Result<Version, Error> {
+    pub async fn put_if<Q: KeyLike<K> + ?Sized>(
+        &self,
+        key: &Q,
+        version: Version,
+        value: &V,
+    ) -> Result<Version, Error> {
         self.0.raw.put_if(version, self.0.encode(self.stored_key(key), value)?).await
     }
 
-    /// Reads a row, changes it and writes it back atomically. Returns the new value, or `None` if the row is absent. The row keeps
-    /// its TTL.
+    /// Reads a row, changes it and writes it back atomically. Returns the new value, or `None` if
+    /// the row is absent. The row keeps its TTL.
     ///
-    /// `change` may run several times, at first perhaps on an outdated row. Only the result for the current row is stored. The
-    /// errors are those of [`Table::put`].
+    /// `change` may run several times, at first perhaps on an outdated row. Only the result for the
+    /// current row is stored. The errors are those of [`Table::put`].
     #[doc(alias = "modify", alias = "read_modify_write")]
-    pub async fn update<Q: KeyLike<K> + ?Sized>(&self, key: &Q, change: impl FnOnce(&mut V) + Clone) -> Result<Option<V>, Error> {
+    pub async fn update<Q: KeyLike<K> + ?Sized>(
+        &self,
+        key: &Q,
+        change: impl FnOnce(&mut V) + Clone,
+    ) -> Result<Option<V>, Error> {
         let table = Arc::clone(&self.0);
         let key = self.stored_key(key);
         let began = Instant::now();
 
         // An error or a panic for an outdated row is not the outcome of this call.
         if let Some((attempt, row)) = table.raw.try_read(Bytes::from(&key), began).await?
-            && let Ok(Ok((value, (_, encoded)))) = panics::catch(|| table.changed(key.clone(), &row, change.clone()))
+            && let Ok(Ok((value, (_, encoded)))) =
+                panics::catch(|| table.changed(key.clone(), &row, change.clone()))
             && attempt.write_back(row, encoded).await?.is_some()
         {
             return Ok(Some(value));
@@ -374,7 +449,9 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
 
         let client = self.0.raw.client.since(began);
         let updated = client.transact(async move |tx| {
-            let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else { return Ok(None) };
+            let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else {
+                return Ok(None);
+            };
             let (value, encoded) = table.changed(key, &row, change)?;
             table.raw.write_back(tx, encoded).await?;
             Ok(Some(value))
@@ -382,17 +459,27 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         updated.await
     }
 
-    /// Lets a row expire `ttl` from now, without sending its value, and returns whether it exists. An expired row stays absent.
-    /// See `Client::touch`. Like [`Table::put_for`], this fails if the table has an index.
+    /// Lets a row expire `ttl` from now, without sending its value, and returns whether it exists.
+    /// An expired row stays absent. See `Client::touch`. Like [`Table::put_for`], this fails if the
+    /// table has an index.
     #[doc(alias = "expire", alias = "extend_ttl")]
-    pub async fn touch<Q: KeyLike<K> + ?Sized>(&self, key: &Q, ttl: Duration) -> Result<bool, Error> {
+    pub async fn touch<Q: KeyLike<K> + ?Sized>(
+        &self,
+        key: &Q,
+        ttl: Duration,
+    ) -> Result<bool, Error> {
         self.0.raw.touch(self.stored_key(key).into(), ttl).await
     }
 
-    /// Inserts or replaces a row that expires after `ttl`. Fails with `ErrorKind::Invalid` if the table has an index,
-    /// because a row and its index entries would not expire atomically.
+    /// Inserts or replaces a row that expires after `ttl`. Fails with `ErrorKind::Invalid` if the
+    /// table has an index, because a row and its index entries would not expire atomically.
     #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
-    pub async fn put_for<Q: KeyLike<K> + ?Sized>(&self, ttl: Duration, key: &Q, value: &V) -> Result<(), Error> {
+    pub async fn put_for<Q: KeyLike<K> + ?Sized>(
+        &self,
+        ttl: Duration,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), Error> {
         self.0.raw.put(None, Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
     }
 
@@ -404,12 +491,20 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0.raw.put(Some(tx), Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?).await
+        self.0
+            .raw
+            .put(Some(tx), Expiry::After(ttl), self.0.encode(self.stored_key(key), value)?)
+            .await
     }
 
-    /// Replaces a row without changing when it expires. Fails with `ErrorKind::ConditionFailed` if the row is absent or has
-    /// expired. Like [`Table::put_for`], this fails if the table has an index.
-    pub async fn put_keeping_ttl<Q: KeyLike<K> + ?Sized>(&self, key: &Q, value: &V) -> Result<(), Error> {
+    /// Replaces a row without changing when it expires. Fails with `ErrorKind::ConditionFailed` if
+    /// the row is absent or has expired. Like [`Table::put_for`], this fails if the table has an
+    /// index.
+    pub async fn put_keeping_ttl<Q: KeyLike<K> + ?Sized>(
+        &self,
+        key: &Q,
+        value: &V,
+    ) -> Result<(), Error> {
         self.0.raw.put(None, Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
     }
 
@@ -420,7 +515,10 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         key: &Q,
         value: &V,
     ) -> Result<(), Error> {
-        self.0.raw.put(Some(tx), Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?).await
+        self.0
+            .raw
+            .put(Some(tx), Expiry::Unchanged, self.0.encode(self.stored_key(key), value)?)
+            .await
     }
 
     /// Deletes a row and its index entries. Returns whether the row existed.
@@ -429,7 +527,11 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     }
 
     /// Like [`Table::delete`], but inside a transaction.
-    pub async fn delete_in<Q: KeyLike<K> + ?Sized>(&self, tx: &mut Transaction, key: &Q) -> Result<bool, Error> {
+    pub async fn delete_in<Q: KeyLike<K> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        key: &Q,
+    ) -> Result<bool, Error> {
         self.0.raw.delete(Some(tx), self.stored_key(key).into()).await
     }
 
@@ -438,21 +540,26 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         Query::new(&self.0, None, Span::range(&self.0.raw.rows, &keys))
     }
 
-    /// Selects the rows whose tuple keys start with the given elements. Only whole elements match: `"ann"` selects
-    /// `("ann", 1)`, but not `("anna", 1)`.
+    /// Selects the rows whose tuple keys start with the given elements. Only whole elements match:
+    /// `"ann"` selects `("ann", 1)`, but not `("anna", 1)`.
     pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V> {
         Query::new(&self.0, None, Span::prefix(&self.0.raw.rows.with(elements)))
     }
 
-    /// Watches the table: first all its rows, and then every change. See `Client::watch` for the guarantees and errors.
+    /// Watches the table: first all its rows, and then every change. See `Client::watch` for the
+    /// guarantees and errors.
     pub fn watch(&self) -> TableStream<TableUpdate<K, V>> {
         self.watch_with(WatchOptions::rows_first)
     }
 
-    /// Watches the table with custom options. The closure receives the options of a watch that delivers every change from now on,
-    /// and returns the options to use. For example, `|options| options.after(mark)` resumes a watch. With `keys_only`, put events
-    /// have no value and fail to decode.
-    pub fn watch_with(&self, options: impl FnOnce(WatchOptions) -> WatchOptions) -> TableStream<TableUpdate<K, V>> {
+    /// Watches the table with custom options. The closure receives the options of a watch that
+    /// delivers every change from now on, and returns the options to use. For example,
+    /// `|options| options.after(mark)` resumes a watch. With `keys_only`, put events have no value
+    /// and fail to decode.
+    pub fn watch_with(
+        &self,
+        options: impl FnOnce(WatchOptions) -> WatchOptions,
+    ) -> TableStream<TableUpdate<K, V>> {
         let table = Arc::clone(&self.0);
         let updates = table.raw.client.watch(options(table.raw.watch_options()));
         TableStream::new(updates.map_ok(move |update| TableUpdate::decode(&table, update)).boxed())

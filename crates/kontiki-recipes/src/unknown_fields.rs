@@ -1,6 +1,8 @@
-//! Replaces a stored JSON value without losing what the program's type does not know, or refuses to.
+//! Replaces a stored JSON value without losing what the program's type does not know, or refuses
+//! to.
 //!
-//! Three texts take part: the *stored* value, the *known* value that results from decoding and encoding it, and the *new* value.
+//! Three texts take part: the *stored* value, the *known* value that results from decoding and
+//! encoding it, and the *new* value.
 //!
 //! ```text
 //!   stored - known = unknown --- none ---> new
@@ -8,8 +10,8 @@
 //!                       +--> copy it into new --> verify with the type --> merged, or a refusal with the path
 //! ```
 //!
-//! **Invariant:** the result decodes to the same value as the new text, and unknown content stays with the value that had it.
-//! Each step is a fixed number of passes over each level of the texts.
+//! **Invariant:** the result decodes to the same value as the new text, and unknown content stays
+//! with the value that had it. Each step is a fixed number of passes over each level of the texts.
 
 mod merge;
 mod tally;
@@ -31,17 +33,22 @@ pub(crate) fn recode<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<Vec
     recoded.map_err(|_| 0_usize)?.map_err(|error| error.column())
 }
 
-/// Returns `new` with the unknown content of `stored`, or `None` if `new` can be stored as it is. The error is the path of the
-/// content that would be lost.
+/// Returns `new` with the unknown content of `stored`, or `None` if `new` can be stored as it is.
+/// The error is the path of the content that would be lost.
 pub(crate) fn keep(stored: &[u8], new: &[u8], recode: Recode) -> Result<Option<Vec<u8>>, String> {
-    let Ok(known) = recode(stored) else { return newer_content(stored, new, recode).map_or(Ok(None), Err) };
+    let Ok(known) = recode(stored) else {
+        return newer_content(stored, new, recode).map_or(Ok(None), Err);
+    };
 
-    // A null nearly always means the same as an absent field, so it is kept where possible, but is no reason to refuse.
-    merge(stored, &known, new, recode, Nulls::Counted).or_else(|_| merge(stored, &known, new, recode, Nulls::Ignored))
+    // A null nearly always means the same as an absent field, so it is kept where possible, but is
+    // no reason to refuse.
+    merge(stored, &known, new, recode, Nulls::Counted)
+        .or_else(|_| merge(stored, &known, new, recode, Nulls::Ignored))
 }
 
-/// Returns the path at which an undecodable value may be the work of a newer program, such as an unknown variant. Text that is no
-/// JSON is damage, and may be overwritten. So may a value of another kind than the new one, unless it has fields.
+/// Returns the path at which an undecodable value may be the work of a newer program, such as an
+/// unknown variant. Text that is no JSON is damage, and may be overwritten. So may a value of
+/// another kind than the new one, unless it has fields.
 fn newer_content(stored: &[u8], new: &[u8], recode: Recode) -> Option<String> {
     serde_json::from_slice::<serde::de::IgnoredAny>(stored).ok()?;
     let opening = |json: &[u8]| Some(text::kind(json)).filter(|kind| b"{[\"".contains(kind));
@@ -49,7 +56,8 @@ fn newer_content(stored: &[u8], new: &[u8], recode: Recode) -> Option<String> {
         return Tally::of(stored, new, Nulls::Ignored).missing_field();
     }
 
-    let line: Vec<u8> = stored.iter().map(|byte| if *byte == b'\n' { b' ' } else { *byte }).collect();
+    let line: Vec<u8> =
+        stored.iter().map(|byte| if *byte == b'\n' { b' ' } else { *byte }).collect();
     Some(text::path_at(&line, recode(&line).err()?))
 }
 
@@ -65,18 +73,28 @@ fn unknown(stored: &[u8], known: &[u8], recode: Recode, nulls: Nulls) -> Option<
     let lost = Tally::of(stored, known, nulls);
     let path = lost.surplus()?;
 
-    // A field that the type writes but never reads, as with `skip_deserializing`, is the program's own.
+    // A field that the type writes but never reads, as with `skip_deserializing`, is the program's
+    // own.
     let mut probe = Vec::new();
     lost.poison(known, &mut probe);
     recode(&probe).is_err().then_some(path)
 }
 
-fn merge(stored: &[u8], known: &[u8], new: &[u8], recode: Recode, nulls: Nulls) -> Result<Option<Vec<u8>>, String> {
+fn merge(
+    stored: &[u8],
+    known: &[u8],
+    new: &[u8],
+    recode: Recode,
+    nulls: Nulls,
+) -> Result<Option<Vec<u8>>, String> {
     let Some(path) = unknown(stored, known, recode, nulls) else { return Ok(None) };
     let merged = Merge::run(stored, known, new, nulls, false)?;
 
-    // A program may remove a value with its unknown content. If it also adds one, it may have moved that value.
-    if let Some(dropped) = merged.dropped.filter(|_| Tally::of(new, known, Nulls::Counted).has_more_values()) {
+    // A program may remove a value with its unknown content. If it also adds one, it may have moved
+    // that value.
+    if let Some(dropped) =
+        merged.dropped.filter(|_| Tally::of(new, known, Nulls::Counted).has_more_values())
+    {
         return Err(dropped);
     }
 
@@ -89,7 +107,11 @@ fn merge(stored: &[u8], known: &[u8], new: &[u8], recode: Recode, nulls: Nulls) 
     }
 
     match (recode(&merged.text), recode(new)) {
-        (Ok(read), Ok(given)) if read == given || text::unordered(&read) == text::unordered(&given) => Ok(Some(merged.text)),
+        (Ok(read), Ok(given))
+            if read == given || text::unordered(&read) == text::unordered(&given) =>
+        {
+            Ok(Some(merged.text))
+        }
         _ => Err(merged.shortened.unwrap_or(path)),
     }
 }

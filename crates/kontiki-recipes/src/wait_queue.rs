@@ -1,5 +1,5 @@
-//! The wait queue of a lock or an election. Each candidate appends one key, attached to its own lease. The candidate with
-//! the first key is the holder.
+//! The wait queue of a lock or an election. Each candidate appends one key, attached to its own
+//! lease. The candidate with the first key is the holder.
 //!
 //! ```text
 //!   NAME/.lock/<version>   holder  <- watched by --  NAME/.lock/<version>  <- watched by --  NAME/.lock/<version>
@@ -7,8 +7,8 @@
 //!
 //! Each waiter watches only its predecessor, so a release wakes only one waiter.
 //!
-//! **Invariant:** a new key never sorts before an existing entry. If an entry is first at any version since it was written, it
-//! therefore stays first, and even a stale read can prove that.
+//! **Invariant:** a new key never sorts before an existing entry. If an entry is first at any
+//! version since it was written, it therefore stays first, and even a stale read can prove that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -24,11 +24,11 @@ use crate::calls::{RETRY_AFTER, home};
 use crate::lease_guard::LeaseGuard;
 use crate::mirror::{Mirror, next_update};
 
-/// The default TTL. Leases are renewed at intervals of a third of the TTL, and one such interval is longer than a Raft election
-/// takes.
+/// The default TTL. Leases are renewed at intervals of a third of the TTL, and one such interval is
+/// longer than a Raft election takes.
 const TTL: Duration = Duration::from_secs(10);
-/// How long to wait for an entry to be removed before returning an error. After that, the removal continues in the
-/// background.
+/// How long to wait for an entry to be removed before returning an error. After that, the removal
+/// continues in the background.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Precedes the label in a lock's entry, which is thus not taken for the value of an election's
@@ -42,14 +42,21 @@ pub(crate) struct WaitQueue {
     pub(crate) name: Bytes,
     pub(crate) ttl: Duration,
     pub(crate) delay: Duration,
-    /// The version of the newest entry that was seen at the head of the queue. No live entry precedes it, so a scan can
-    /// start there and skip the tombstones, which the store keeps for its retention period.
+    /// The version of the newest entry that was seen at the head of the queue. No live entry
+    /// precedes it, so a scan can start there and skip the tombstones, which the store keeps for
+    /// its retention period.
     pub(crate) head: Arc<AtomicU64>,
 }
 
 impl WaitQueue {
     pub(crate) fn new(client: &Client, name: &[u8]) -> Self {
-        Self { client: client.clone(), name: Bytes::copy_from_slice(name), ttl: TTL, delay: Duration::ZERO, head: Arc::default() }
+        Self {
+            client: client.clone(),
+            name: Bytes::copy_from_slice(name),
+            ttl: TTL,
+            delay: Duration::ZERO,
+            head: Arc::default(),
+        }
     }
 
     /// Returns the key prefix of all entries.
@@ -67,7 +74,14 @@ impl WaitQueue {
         let (guard, written) = LeaseGuard::begin(&self.client, lease, append).await?;
         let client = self.client.clone();
         let version = written.value.version;
-        Ok(Candidate { client, key: WriteBatch::appended(&prefix, version, 0), prefix, version, guard, head: self.head.clone() })
+        Ok(Candidate {
+            client,
+            key: WriteBatch::appended(&prefix, version, 0),
+            prefix,
+            version,
+            guard,
+            head: self.head.clone(),
+        })
     }
 }
 
@@ -91,13 +105,16 @@ pub(crate) struct Candidate {
 
 impl std::fmt::Debug for Candidate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Candidate").field("number", &self.version.0).field("lease", &self.guard.lease).finish()
+        f.debug_struct("Candidate")
+            .field("number", &self.version.0)
+            .field("lease", &self.guard.lease)
+            .finish()
     }
 }
 
 impl Candidate {
-    /// Returns whether the entry was first in the queue when it was written, and its lease is known to be valid. This is a
-    /// snapshot read, which needs no quorum.
+    /// Returns whether the entry was first in the queue when it was written, and its lease is known
+    /// to be valid. This is a snapshot read, which needs no quorum.
     pub(crate) async fn is_first_at_once(&self) -> Result<bool, Error> {
         let position = self.read_position(ReadLevel::Snapshot(self.version)).await?;
         Ok(matches!(position, Position::First) && !self.guard.lease.is_in_doubt())
@@ -105,7 +122,8 @@ impl Candidate {
 
     /// Returns whether the entry is first now, and its lease is known to be valid.
     pub(crate) async fn is_first(&self) -> Result<bool, Error> {
-        Ok(matches!(self.read_position(ReadLevel::Linearizable).await?, Position::First) && !self.guard.lease.is_in_doubt())
+        Ok(matches!(self.read_position(ReadLevel::Linearizable).await?, Position::First)
+            && !self.guard.lease.is_in_doubt())
     }
 
     /// Waits until the entry is first, retrying through outages of the store.
@@ -118,14 +136,17 @@ impl Candidate {
             match self.advance().await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(error) if error.is_transient() || error.kind() == ErrorKind::Version => sleep(RETRY_AFTER).await,
+                Err(error) if error.is_transient() || error.kind() == ErrorKind::Version => {
+                    sleep(RETRY_AFTER).await
+                }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Returns the entry if `waited` is `Ok`. Otherwise removes the entry before returning the error. A removal in the background
-    /// might not finish before the program exits, and the entry would then block the other candidates for a TTL.
+    /// Returns the entry if `waited` is `Ok`. Otherwise removes the entry before returning the
+    /// error. A removal in the background might not finish before the program exits, and the entry
+    /// would then block the other candidates for a TTL.
     pub(crate) async fn keep_if<T>(self, waited: Result<T, Error>) -> Result<(Self, T), Error> {
         match waited {
             Ok(value) => Ok((self, value)),
@@ -136,18 +157,22 @@ impl Candidate {
         }
     }
 
-    /// Checks the position once, and returns `true` if the entry is first. Otherwise waits until another check is needed,
-    /// and returns `false`.
+    /// Checks the position once, and returns `true` if the entry is first. Otherwise waits until
+    /// another check is needed, and returns `false`.
     async fn advance(&self) -> Result<bool, Error> {
         match self.read_position(ReadLevel::Linearizable).await? {
-            // The read may be outdated if this process was paused. The next renewal shows whether the lease is still valid.
+            // The read may be outdated if this process was paused. The next renewal shows whether
+            // the lease is still valid.
             Position::First if self.guard.lease.is_in_doubt() => sleep(RETRY_AFTER).await,
             Position::First => return Ok(true),
             Position::Behind(before, version) => {
-                let mut watch = self.client.watch(WatchOptions::key(before).without_puts().after_version(version));
+                let mut watch = self
+                    .client
+                    .watch(WatchOptions::key(before).without_puts().after_version(version));
                 let mut is_gone = false;
                 while !is_gone {
-                    is_gone = !next_update(&mut watch).await?.events.is_empty() || self.guard.lease.has_ended();
+                    is_gone = !next_update(&mut watch).await?.events.is_empty()
+                        || self.guard.lease.has_ended();
                 }
             }
         }
@@ -156,10 +181,15 @@ impl Candidate {
 
     /// Reads this entry and its predecessor.
     async fn read_position(&self, level: ReadLevel) -> Result<Position, Error> {
-        // Start the scan no later than this entry's key. `head` can be past this entry only if the entry is gone, and the scan
-        // must detect that.
-        let head = WriteBatch::appended(&self.prefix, self.version.min(Version(self.head.load(Relaxed))), 0);
-        let ahead = ScanOptions::range(head, key::successor(&self.key)).reverse().keys_only().limit(2);
+        // Start the scan no later than this entry's key. `head` can be past this entry only if the
+        // entry is gone, and the scan must detect that.
+        let head = WriteBatch::appended(
+            &self.prefix,
+            self.version.min(Version(self.head.load(Relaxed))),
+            0,
+        );
+        let ahead =
+            ScanOptions::range(head, key::successor(&self.key)).reverse().keys_only().limit(2);
         let mut scan = self.client.scan(ahead.level(level));
         let rows: Vec<Row> = (&mut scan).try_collect().await?;
         let is_own = |row: &Row| row.key == self.key && row.version == self.version;
@@ -168,11 +198,15 @@ impl Candidate {
                 self.head.fetch_max(self.version.0, Relaxed);
                 Ok(Position::First)
             }
-            [own, before] if is_own(own) => Ok(Position::Behind(before.key.clone(), scan.version().unwrap_or(self.version))),
+            [own, before] if is_own(own) => {
+                Ok(Position::Behind(before.key.clone(), scan.version().unwrap_or(self.version)))
+            }
             _ => {
                 let line = key::display(&self.prefix);
-                let why =
-                    format!("the place in the wait queue `{line}` was lost, because its lease expired or was revoked; try again");
+                let why = format!(
+                    "the place in the wait queue `{line}` was lost, because its lease expired or \
+                     was revoked; try again"
+                );
                 Err(Error::new(ErrorKind::LeaseEnded, why))
             }
         }
@@ -182,17 +216,31 @@ impl Candidate {
     pub(crate) async fn lost(&self) {
         let removed = async {
             loop {
-                let mut own = Mirror::new(&self.client, WatchOptions::key(self.key.clone()).keys_only());
+                let mut own =
+                    Mirror::new(&self.client, WatchOptions::key(self.key.clone()).keys_only());
                 loop {
                     match own.next().await.map(drop) {
-                        Ok(()) if own.rows.get(&self.key).is_some_and(|(_, version)| *version == self.version) => {}
+                        Ok(())
+                            if own
+                                .rows
+                                .get(&self.key)
+                                .is_some_and(|(_, version)| *version == self.version) => {}
                         Ok(()) => return,
-                        // The namespace or the cluster is gone, and its successor can have another holder at once.
-                        Err(error) if matches!(error.kind(), ErrorKind::NoNamespace | ErrorKind::HistoryChanged) => return,
+                        // The namespace or the cluster is gone, and its successor can have another
+                        // holder at once.
+                        Err(error)
+                            if matches!(
+                                error.kind(),
+                                ErrorKind::NoNamespace | ErrorKind::HistoryChanged
+                            ) =>
+                        {
+                            return;
+                        }
                         Err(_) => break,
                     }
                 }
-                // The watch has failed. Retrying is not urgent, because `in_doubt` still reports a possible lease expiry in time.
+                // The watch has failed. Retrying is not urgent, because `in_doubt` still reports a
+                // possible lease expiry in time.
                 sleep(5 * RETRY_AFTER).await;
             }
         };

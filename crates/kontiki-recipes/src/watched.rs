@@ -44,8 +44,8 @@ impl<T> PartialEq for Known<T> {
     }
 }
 
-/// The JSON in one key, as a typed in-memory value that a watch keeps up to date. If the key is deleted or no longer
-/// parses, the last valid value is kept.
+/// The JSON in one key, as a typed in-memory value that a watch keeps up to date. If the key is
+/// deleted or no longer parses, the last valid value is kept.
 ///
 /// ```no_run
 /// # async fn example(client: kontiki_client::Client) -> Result<(), kontiki_types::Error> {
@@ -56,7 +56,8 @@ impl<T> PartialEq for Known<T> {
 ///     per_minute: u32,
 /// }
 ///
-/// let mut limits = Watched::or_insert(&client, "config/limits", &Limits { per_minute: 60 }).await?;
+/// let mut limits =
+///     Watched::or_insert(&client, "config/limits", &Limits { per_minute: 60 }).await?;
 /// println!("{} a minute", limits.get().per_minute); // Reads from memory, without a request.
 /// limits.update(|limits| limits.per_minute *= 2).await?;
 /// println!("{} a minute", limits.changed().await?.per_minute);
@@ -74,17 +75,25 @@ pub struct Watched<T> {
 
 impl<T> Clone for Watched<T> {
     fn clone(&self) -> Self {
-        Self { client: self.client.clone(), key: self.key.clone(), known: self.known.clone(), ..*self }
+        Self {
+            client: self.client.clone(),
+            key: self.key.clone(),
+            known: self.known.clone(),
+            ..*self
+        }
     }
 }
 
 impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
-    /// Reads the key and starts watching it. Fails with `ErrorKind::Invalid` if the key is absent, and with `Undecodable` if it
-    /// does not parse.
+    /// Reads the key and starts watching it. Fails with `ErrorKind::Invalid` if the key is absent,
+    /// and with `Undecodable` if it does not parse.
     pub async fn new(client: &Client, key: impl AsRef<[u8]>) -> Result<Self, Error> {
         let key = Bytes::copy_from_slice(key.as_ref());
         let watched = key.clone();
-        let known = Live::begin(client, WatchOptions::key(key.clone()), move |rows, old| know(&watched, rows, old)).await?;
+        let known = Live::begin(client, WatchOptions::key(key.clone()), move |rows, old| {
+            know(&watched, rows, old)
+        })
+        .await?;
         Ok(Self { client: client.clone(), key, last_returned: known.now().version, known })
     }
 
@@ -94,7 +103,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
         T: Serialize,
     {
         let key = Bytes::copy_from_slice(key.as_ref());
-        match client.write(WriteBatch::new().if_absent(key.clone()).put(key.clone(), print(&key, first)?)).await {
+        match client
+            .write(WriteBatch::new().if_absent(key.clone()).put(key.clone(), print(&key, first)?))
+            .await
+        {
             Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
             _ => Self::new(client, key).await,
         }
@@ -105,8 +117,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
         self.known.now().good
     }
 
-    /// Returns an error while the key is absent or does not parse, in which case [`Watched::get`] returns an older value.
-    /// The problem is also logged, without details, because they may quote the value.
+    /// Returns an error while the key is absent or does not parse, in which case [`Watched::get`]
+    /// returns an older value. The problem is also logged, without details, because they may quote
+    /// the value.
     pub fn problem(&self) -> Option<Error> {
         self.known.now().problem
     }
@@ -126,13 +139,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
         self.known.age()
     }
 
-    /// Updates the value with compare-and-swap: reads the key, applies `change`, and writes the result if the key is
-    /// unchanged. Otherwise it starts over, so `change` may run several times.
+    /// Updates the value with compare-and-swap: reads the key, applies `change`, and writes the
+    /// result if the key is unchanged. Otherwise it starts over, so `change` may run several times.
     ///
-    /// Returns the value that was written, which [`Watched::get`] reflects shortly afterwards. JSON content that `T` does
-    /// not know is kept, as in a table, or the call fails with [`SchemaError::NewerRow`].
+    /// Returns the value that was written, which [`Watched::get`] reflects shortly afterwards. JSON
+    /// content that `T` does not know is kept, as in a table, or the call fails with
+    /// [`SchemaError::NewerRow`].
     ///
-    /// It also fails like [`Watched::new`], and with `ErrorKind::Conflict` after losing to other writers 64 times.
+    /// It also fails like [`Watched::new`], and with `ErrorKind::Conflict` after losing to other
+    /// writers 64 times.
     pub async fn update(&self, mut change: impl FnMut(&mut T)) -> Result<T, Error>
     where
         T: Serialize,
@@ -142,48 +157,75 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
             let mut value = parse(&self.key, &row.value)?;
             change(&mut value);
             let json = print(&self.key, &value)?;
-            let kept = unknown_fields::keep(&row.value, &json, unknown_fields::recode::<T>).map_err(|path| {
-                SchemaError::newer_row(&format!("`{}`", key::display(&self.key)), &path, "put a value without that content")
-            });
+            let kept = unknown_fields::keep(&row.value, &json, unknown_fields::recode::<T>)
+                .map_err(|path| {
+                    SchemaError::newer_row(
+                        &format!("`{}`", key::display(&self.key)),
+                        &path,
+                        "put a value without that content",
+                    )
+                });
             let json = kept?.unwrap_or(json);
-            let batch = WriteBatch::new().if_version(row.key, row.version).put(self.key.clone(), json);
+            let batch =
+                WriteBatch::new().if_version(row.key, row.version).put(self.key.clone(), json);
             match self.client.write(batch).await {
-                Err(error) if error.kind() == ErrorKind::ConditionFailed => sleep(UPDATE_PAUSE * round).await,
+                Err(error) if error.kind() == ErrorKind::ConditionFailed => {
+                    sleep(UPDATE_PAUSE * round).await
+                }
                 written => return written.map(|_| value),
             }
         }
-        let why = format!("others have changed `{}` first, {UPDATE_ROUNDS_MAX} times; try again", key::display(&self.key));
+        let why = format!(
+            "others have changed `{}` first, {UPDATE_ROUNDS_MAX} times; try again",
+            key::display(&self.key)
+        );
         Err(Error::new(ErrorKind::Conflict, why))
     }
 }
 
-fn know<T: DeserializeOwned>(key: &[u8], rows: &Rows, old: Option<&Known<T>>) -> Result<Known<T>, Error> {
-    let (parsed, seen) = rows.get(key).map_or_else(|| (Err(absent(key)), Version::ZERO), |(json, at)| (parse(key, json), *at));
+fn know<T: DeserializeOwned>(
+    key: &[u8],
+    rows: &Rows,
+    old: Option<&Known<T>>,
+) -> Result<Known<T>, Error> {
+    let (parsed, seen) = rows
+        .get(key)
+        .map_or_else(|| (Err(absent(key)), Version::ZERO), |(json, at)| (parse(key, json), *at));
     match (parsed, old) {
         (Ok(value), _) => Ok(Known { good: Arc::new(value), version: seen, problem: None, seen }),
         (Err(error), None) => Err(error),
         (Err(error), Some(old)) => {
             // The error may quote the value, which must not reach the log.
-            tracing::error!(key = %key::display(key), "the value is missing or invalid; the last good one stays in use");
+            tracing::error!(
+                key = %key::display(key),
+                "the value is missing or invalid; the last good one stays in use"
+            );
             Ok(Known { problem: Some(error), seen, ..old.clone() })
         }
     }
 }
 
 fn parse<T: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<T, Error> {
-    let parsed = panics::catch(|| serde_json::from_slice(json)).unwrap_or_else(|panic| Err(serde::de::Error::custom(panic)));
+    let parsed = panics::catch(|| serde_json::from_slice(json))
+        .unwrap_or_else(|panic| Err(serde::de::Error::custom(panic)));
     parsed.map_err(|error| {
-        let why = format!("`{}` is not the JSON that is expected: {error}; put a correct value", key::display(key));
+        let why = format!(
+            "`{}` is not the JSON that is expected: {error}; put a correct value",
+            key::display(key)
+        );
         Error::with_source(ErrorKind::Undecodable, why, error)
     })
 }
 
-/// Serializes a value to JSON. Rejects a value that could not be parsed back, such as a float that is not finite.
+/// Serializes a value to JSON. Rejects a value that could not be parsed back, such as a float that
+/// is not finite.
 fn print<T: Serialize + DeserializeOwned>(key: &[u8], value: &T) -> Result<Vec<u8>, Error> {
-    let json = serde_json::to_vec(value).and_then(|json| serde_json::from_slice::<T>(&json).map(|_| json));
+    let json =
+        serde_json::to_vec(value).and_then(|json| serde_json::from_slice::<T>(&json).map(|_| json));
     json.map_err(|error| {
         let why = format!(
-            "the value for `{}` cannot be encoded as JSON that decodes again: {error}; nothing is written",
+            "the value for `{}` cannot be encoded as JSON that decodes again: {error}; nothing is \
+             written",
             key::display(key)
         );
         Error::with_source(ErrorKind::Invalid, why, error)
@@ -191,5 +233,9 @@ fn print<T: Serialize + DeserializeOwned>(key: &[u8], value: &T) -> Result<Vec<u
 }
 
 fn absent(key: &[u8]) -> Error {
-    Reject::invalid(format!("`{}` has no value; put its JSON there, or use `Watched::or_insert`", key::display(key))).into()
+    Reject::invalid(format!(
+        "`{}` has no value; put its JSON there, or use `Watched::or_insert`",
+        key::display(key)
+    ))
+    .into()
 }

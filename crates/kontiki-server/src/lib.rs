@@ -1,4 +1,5 @@
-//! One running node. This crate wires the lower layers together, and decides nothing that a lower layer could decide.
+//! One running node. This crate wires the lower layers together, and decides nothing that a lower
+//! layer could decide.
 //!
 //! ```text
 //!   start/       starts and stops a node, and owns its running parts
@@ -15,11 +16,14 @@
 //!   base/        interfaces to the outside world (env), options, small files
 //! ```
 //!
-//! **Invariant:** a module uses only the modules listed below it, and files have no cyclic dependencies.
+//! **Invariant:** a module uses only the modules listed below it, and files have no cyclic
+//! dependencies.
 //!
-//! **Invariant:** only `base::env` touches the standard library's clock, threads, files and network.
+//! **Invariant:** only `base::env` touches the standard library's clock, threads, files and
+//! network.
 //!
-//! **Invariant:** the host process is never terminated, and no error is swallowed that a caller could act on.
+//! **Invariant:** the host process is never terminated, and no error is swallowed that a caller
+//! could act on.
 
 mod base;
 mod cluster;

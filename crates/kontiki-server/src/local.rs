@@ -1,12 +1,14 @@
-//! This process as an [`Endpoint`], the same trait that a remote node implements, but without the network. It receives the calls
-//! of the embedded client, and all gRPC calls that have a route (that name their partition and its epoch).
+//! This process as an [`Endpoint`], the same trait that a remote node implements, but without the
+//! network. It receives the calls of the embedded client, and all gRPC calls that have a route
+//! (that name their partition and its epoch).
 //!
 //! ```text
 //!   client (embedded) ──┐                                    ┌──> group.write ──> proposer ... reply
 //!   Kv service (route) ─┴─> Local: limits, rights, admission ┴──> group.read
 //! ```
 //!
-//! Every request is validated before it has any effect, and every call returns a response or an error by its deadline.
+//! Every request is validated before it has any effect, and every call returns a response or an
+//! error by its deadline.
 
 mod access;
 mod check;
@@ -33,7 +35,8 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt as _};
 use kontiki_client::{
-    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeRequest, NodeResponse, NodeStatus,
+    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeRequest, NodeResponse,
+    NodeStatus,
 };
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
@@ -47,8 +50,8 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
-    Reject, Reply, SessionId, Version, Write, WriteReply, limits,
+    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap,
+    Read, ReadLevel, ReadReply, Reject, Reply, SessionId, Version, Write, WriteReply, limits,
 };
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep};
@@ -74,16 +77,18 @@ pub(crate) struct Local {
     this: ThisNode,
     /// The caller on whose behalf all calls are made.
     origin: Origin,
-    /// Whether this endpoint serves reads as a follower (`local/follower.rs`). If so, the endpoint receives no other calls.
+    /// Whether this endpoint serves reads as a follower (`local/follower.rs`). If so, the endpoint
+    /// receives no other calls.
     on_follower: bool,
     /// Whether the current call is a read that is not linearizable.
     is_unconfirmed: bool,
-    /// Whether only the node's own loops call this endpoint. They get the map before the node is verified, because they are what
-    /// verifies a node that has moved.
+    /// Whether only the node's own loops call this endpoint. They get the map before the node is
+    /// verified, because they are what verifies a node that has moved.
     is_internal: bool,
     /// Whether the current call is served although the cluster has not reached the floor.
     works_below_floor: bool,
-    /// The caller's limit on the response to a read. Rows beyond it are not delivered, and so are not charged to a quota.
+    /// The caller's limit on the response to a read. Rows beyond it are not delivered, and so are
+    /// not charged to a quota.
     pub(crate) rows_bytes_max: u32,
 }
 
@@ -118,7 +123,10 @@ impl Local {
     }
 
     fn authorize(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        if self.on_follower && !self.this.authorizer.is_exempt(&self.origin) && !self.this.authorizer.may(&self.origin, need) {
+        if self.on_follower
+            && !self.this.authorizer.is_exempt(&self.origin)
+            && !self.this.authorizer.may(&self.origin, need)
+        {
             return Err(CallError::unavailable("only the leader refuses a read; ask it"));
         }
         self.this.authorizer.authorize(&self.origin, method, need)
@@ -129,13 +137,20 @@ impl Local {
         &self.this
     }
 
-    /// Returns the version of the access rules that apply to the caller, or `None` if the caller is exempt from them.
+    /// Returns the version of the access rules that apply to the caller, or `None` if the caller is
+    /// exempt from them.
     fn rules_in_force(&self) -> Option<u64> {
         (!self.this.authorizer.is_exempt(&self.origin)).then(|| self.this.access.version())
     }
 
     /// Authorizes and admits a read, and serves it from this node's replica.
-    async fn read_now(&self, route: Route, level: &ReadLevel, read: &Read, wait: Duration) -> Result<ReadReply, CallError> {
+    async fn read_now(
+        &self,
+        route: Route,
+        level: &ReadLevel,
+        read: &Read,
+        wait: Duration,
+    ) -> Result<ReadReply, CallError> {
         // Validate and authorize first, so that a refused read uses no quota.
         limits::check_read(read)?;
         let follower_rules = self.follower_rules(route, *level == ReadLevel::Linearizable)?;
@@ -145,17 +160,22 @@ impl Local {
             self.this.own.check_cluster(token.cluster)?;
         }
 
-        // Admit the read to its namespace before it takes one of the node's slots, so that it holds none while it waits.
+        // Admit the read to its namespace before it takes one of the node's slots, so that it holds
+        // none while it waits.
         let tenants = self.this.access.tenants();
         let mut ticket = match namespace::namespace_of(read) {
-            Some(id) if tenants.is_used() => Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new),
+            Some(id) if tenants.is_used() => {
+                Box::pin(tenants.admit(id, Demand::of_read(read))).await?.map(Box::new)
+            }
             _ => None,
         };
         let room = self.this.admission.room_for(read)?;
-        let (reply, in_flight) = room.take_if_waiting(pin!(self.read_replica(route, level, read, follower_rules, wait))).await?;
+        let (reply, in_flight) = room
+            .take_if_waiting(pin!(self.read_replica(route, level, read, follower_rules, wait)))
+            .await?;
 
-        // Authorize again if the rules changed. A read may wait for minutes, and must not return data written after a
-        // revocation.
+        // Authorize again if the rules changed. A read may wait for minutes, and must not return
+        // data written after a revocation.
         if self.rules_in_force().is_some_and(|version| authorized_by != Some(version)) {
             self.authorize("read", Need::Read(route.partition, read))?;
         }
@@ -173,7 +193,8 @@ impl Local {
         Ok(reply)
     }
 
-    /// Serves an admitted read. It counts as in flight on its partition until the returned guard is dropped.
+    /// Serves an admitted read. It counts as in flight on its partition until the returned guard is
+    /// dropped.
     async fn read_replica(
         &self,
         route: Route,
@@ -183,14 +204,21 @@ impl Local {
         wait: Duration,
     ) -> Result<(ReadReply, Option<InFlight>), CallError> {
         let is_in_namespace = namespace::namespace_of(read).is_some();
-        let group = if is_in_namespace { self.group(route).await } else { Box::pin(self.group_in_reach("read", route)).await }?;
-        // A read that waits for a later write is not counted as in flight. Otherwise the load meter would see the calls of a
-        // single sequential writer as concurrent.
-        let waits = matches!(level, ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock());
+        let group = if is_in_namespace {
+            self.group(route).await
+        } else {
+            Box::pin(self.group_in_reach("read", route)).await
+        }?;
+        // A read that waits for a later write is not counted as in flight. Otherwise the load meter
+        // would see the calls of a single sequential writer as concurrent.
+        let waits = matches!(
+            level,
+            ReadLevel::AtLeast(token) if token.at(route.partition) > group.reader().clock()
+        );
         let in_flight = if waits { None } else { self.this.meters.begin_read(route.partition) };
 
-        // An idle partition's clock is old, and a scan at that version could lose its history before the last page. Only the
-        // leader can advance the clock.
+        // An idle partition's clock is old, and a scan at that version could lose its history
+        // before the last page. Only the leader can advance the clock.
         if let Some(version) = self.recent_version(&group, level, read) {
             if self.on_follower {
                 return Err(self.redirect(route.partition));
@@ -198,23 +226,30 @@ impl Local {
             Box::pin(idle::move_clock(&group, version, wait)).await;
         }
 
-        // Read. If the route is stale, the rejection tells the caller which partitions hold the keys now.
+        // Read. If the route is stale, the rejection tells the caller which partitions hold the
+        // keys now.
         let reply = match follower_rules {
-            Some(rules_version) => Box::pin(group.read_as_follower(read, rules_version, wait)).await,
+            Some(rules_version) => {
+                Box::pin(group.read_as_follower(read, rules_version, wait)).await
+            }
             None if self.on_follower => Box::pin(group.read_if_ready(level, read)).await,
             None => group.read(level, read, wait).await,
         };
-        let reply =
-            if *read == Read::Clock { self.of_whole(&group, route, reply) } else { self.with_successors(&group, route, reply) }?;
+        let reply = if *read == Read::Clock {
+            self.of_whole(&group, route, reply)
+        } else {
+            self.with_successors(&group, route, reply)
+        }?;
         Ok((reply, in_flight))
     }
 
-    /// Runs a call that occupies an admission slot. With a `share` of the budget for inline calls, the call runs in the caller's
-    /// task. Otherwise the call gets its own task, so that it finishes and releases its slot even if the caller stops polling.
-    /// `late` builds the error if that task is cancelled.
+    /// Runs a call that occupies an admission slot. With a `share` of the budget for inline calls,
+    /// the call runs in the caller's task. Otherwise the call gets its own task, so that it
+    /// finishes and releases its slot even if the caller stops polling. `late` builds the error if
+    /// that task is cancelled.
     ///
-    /// The future that `call` returns must hold the share until the future completes. This function does not wrap the future to
-    /// hold the share, because wrapping would copy kilobytes.
+    /// The future that `call` returns must hold the share until the future completes. This function
+    /// does not wrap the future to hold the share, because wrapping would copy kilobytes.
     fn admitted<T: Send + 'static>(
         &self,
         share: Option<InlineShare>,
@@ -230,22 +265,36 @@ impl Local {
         let runtime = self.this.feeds.runtime.clone();
         let node = self.this.node;
         let stopped = move |_| Err(late(format!("{node} has stopped")));
-        async move { AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call))).await.unwrap_or_else(stopped) }.boxed()
+        async move {
+            AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call)))
+                .await
+                .unwrap_or_else(stopped)
+        }
+        .boxed()
     }
 
-    /// Takes a share of the budget that lets a small read run in the caller's task. Scan pages get none, because a paused stream
-    /// usually stops polling in the middle of a page.
+    /// Takes a share of the budget that lets a small read run in the caller's task. Scan pages get
+    /// none, because a paused stream usually stops polling in the middle of a page.
     fn inline_read(&self) -> Option<InlineShare> {
-        if self.origin.link.is_some() { Some(InlineShare::FREE) } else { self.this.admission.inline_reads.take(1) }
+        if self.origin.link.is_some() {
+            Some(InlineShare::FREE)
+        } else {
+            self.this.admission.inline_reads.take(1)
+        }
     }
 
     /// Takes a share of the budget that lets a write run in the caller's task.
     fn inline_write(&self, size_bytes: impl FnOnce() -> usize) -> Option<InlineShare> {
         let budget = &self.this.admission.inline_write_bytes;
-        if self.origin.link.is_some() { Some(InlineShare::FREE) } else { budget.take(size_bytes().max(1)) }
+        if self.origin.link.is_some() {
+            Some(InlineShare::FREE)
+        } else {
+            budget.take(size_bytes().max(1))
+        }
     }
 
-    /// Like [`Local::serve`], for an administrative call. Such a call is never reported as slow, however long it takes.
+    /// Like [`Local::serve`], for an administrative call. Such a call is never reported as slow,
+    /// however long it takes.
     async fn bounded<T>(
         &self,
         operation: &'static str,
@@ -256,9 +305,9 @@ impl Local {
         self.serve(operation, None, within, pin!(work), late).await
     }
 
-    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the last two cases. If
-    /// `partition` is given, the call's stages are reported when the call is slow or traced, or its caller asked for an
-    /// explanation.
+    /// Runs `work` until it finishes, times out, or the node stops. `late` builds the error for the
+    /// last two cases. If `partition` is given, the call's stages are reported when the call is
+    /// slow or traced, or its caller asked for an explanation.
     async fn serve<T>(
         &self,
         operation: &'static str,
@@ -268,7 +317,10 @@ impl Local {
         late: fn(String) -> CallError,
     ) -> Result<T, CallError> {
         if self.this.admission.is_closed() {
-            return Err(CallError::unavailable(format!("{} is stopping; ask another node", self.this.node)));
+            return Err(CallError::unavailable(format!(
+                "{} is stopping; ask another node",
+                self.this.node
+            )));
         }
 
         let since = Instant::now();
@@ -279,12 +331,17 @@ impl Local {
             Box::pin(self.this.authorizer.catch_up(&self.origin)).await?;
         }
 
-        // This future is first polled when the call has to wait, so other calls need no timer and no registration.
+        // This future is first polled when the call has to wait, so other calls need no timer and
+        // no registration.
         let interrupted = async {
             tokio::select! {
                 biased;
-                () = sleep(within) => format!("{} did not finish within {} ms", self.this.node, within.as_millis()),
-                () = self.this.aborting.cancelled() => format!("{} was stopped meanwhile", self.this.node),
+                () = sleep(within) => {
+                    format!("{} did not finish within {} ms", self.this.node, within.as_millis())
+                }
+                () = self.this.aborting.cancelled() => {
+                    format!("{} was stopped meanwhile", self.this.node)
+                }
             }
         };
 
@@ -300,7 +357,8 @@ impl Local {
         if self.on_follower && !self.is_unconfirmed {
             self.this.metrics.follower_read(result.is_ok());
         }
-        // A read that fails on a follower is retried on the leader, and is counted in the metrics there.
+        // A read that fails on a follower is retried on the leader, and is counted in the metrics
+        // there.
         if result.is_ok() || !self.on_follower {
             self.this.metrics.operation(operation, took, &result);
         }
@@ -308,12 +366,13 @@ impl Local {
     }
 }
 
-/// Checks that the rows of a batch get fit in a message. The replica has limited their total size, but the message adds framing.
+/// Checks that the rows of a batch get fit in a message. The replica has limited their total size,
+/// but the message adds framing.
 fn check_reply_size(data: &ReadData) -> Result<(), Reject> {
     match data {
-        ReadData::Values(rows) if rows.len() > 1 => {
-            limits::check_batch_get_answer(rows.iter().map(|row| limits::batch_get_bytes(row.as_ref())).sum())
-        }
+        ReadData::Values(rows) if rows.len() > 1 => limits::check_batch_get_answer(
+            rows.iter().map(|row| limits::batch_get_bytes(row.as_ref())).sum(),
+        ),
         _ => Ok(()),
     }
 }
@@ -334,26 +393,45 @@ impl Endpoint for Local {
         others: Vec<PartitionId>,
         timeout: Duration,
     ) -> Answer<(Branch, WriteReply)> {
-        self.admitted(self.inline_write(|| txn.size_bytes()), CallError::ambiguous, |local, share| {
-            Box::pin(async move {
-                let _share = share;
-                let work = pin!(local.commit_now(route, &mut txn, others, timeout));
-                local.serve("write", Some(route.partition), timeout, work, CallError::ambiguous).await
-            })
-        })
+        self.admitted(
+            self.inline_write(|| txn.size_bytes()),
+            CallError::ambiguous,
+            |local, share| {
+                Box::pin(async move {
+                    let _share = share;
+                    let work = pin!(local.commit_now(route, &mut txn, others, timeout));
+                    local
+                        .serve("write", Some(route.partition), timeout, work, CallError::ambiguous)
+                        .await
+                })
+            },
+        )
     }
 
-    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+    fn validate(
+        &self,
+        route: Route,
+        reads: Vec<ReadRange>,
+        timeout: Duration,
+    ) -> Answer<Option<Version>> {
         self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
             Box::pin(async move {
                 let _share = share;
                 let work = pin!(local.validate_now(route, &reads, timeout));
-                local.serve("validate", Some(route.partition), timeout, work, CallError::unavailable).await
+                local
+                    .serve("validate", Some(route.partition), timeout, work, CallError::unavailable)
+                    .await
             })
         })
     }
 
-    fn step(&self, route: Route, step: TxnStep, waits: bool, timeout: Duration) -> Answer<StepReply> {
+    fn step(
+        &self,
+        route: Route,
+        step: TxnStep,
+        waits: bool,
+        timeout: Duration,
+    ) -> Answer<StepReply> {
         let local = self.clone();
         async move {
             local
@@ -370,7 +448,10 @@ impl Endpoint for Local {
     }
 
     fn transactions(&self, _: Duration) -> Answer<Vec<TxnStatus>> {
-        std::future::ready(self.authorize("Kv/Transactions", Need::Admin).map(|()| resolver::list(&self.this))).boxed()
+        std::future::ready(
+            self.authorize("Kv/Transactions", Need::Admin).map(|()| resolver::list(&self.this)),
+        )
+        .boxed()
     }
 
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
@@ -378,23 +459,52 @@ impl Endpoint for Local {
         let work = async move |local: &Self| {
             local.authorize("open_session", Need::Partition(route.partition))?;
             let group = local.group_in_reach("open_session", route).await?;
-            // A session that is opened after a split is unknown to the new partition, so check that the range has not changed.
+            // A session that is opened after a split is unknown to the new partition, so check that
+            // the range has not changed.
             local.of_whole(&group, route, group.open_session().await)
         };
-        async move { local.serve("open_session", Some(route.partition), timeout, pin!(work(&local)), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .serve(
+                    "open_session",
+                    Some(route.partition),
+                    timeout,
+                    pin!(work(&local)),
+                    CallError::unavailable,
+                )
+                .await
+        }
+        .boxed()
     }
 
-    fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
+    fn read(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        timeout: Duration,
+    ) -> Answer<ReadReply> {
         let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
         let is_small_page = matches!(&read, Read::Scan(scan) if scan.rows_max <= SMALL_ROWS_MAX);
         let operation = if is_page { "scan" } else { "read" };
-        let is_counted = !is_page && self.origin.link.is_none() && self.this.admission.inline_reads.has_room();
+        let is_counted =
+            !is_page && self.origin.link.is_none() && self.this.admission.inline_reads.has_room();
         let call = |mut local: Self, _| -> Answer<ReadReply> {
             local.is_unconfirmed = level != ReadLevel::Linearizable;
             Box::pin(async move {
                 let work = pin!(local.read_now(route, &level, &read, timeout));
-                let served = pin!(local.serve(operation, Some(route.partition), timeout, work, CallError::unavailable));
-                if is_counted { local.this.admission.inline_reads.count_if_waiting(served).await } else { served.await }
+                let served = pin!(local.serve(
+                    operation,
+                    Some(route.partition),
+                    timeout,
+                    work,
+                    CallError::unavailable
+                ));
+                if is_counted {
+                    local.this.admission.inline_reads.count_if_waiting(served).await
+                } else {
+                    served.await
+                }
             })
         };
 
@@ -424,10 +534,26 @@ impl Endpoint for Local {
             local.of_whole(&group, route, group.advance_clock(to).await)
         };
         // Advancing a clock is idempotent, so a timeout is not ambiguous.
-        async move { local.serve("advance_clock", Some(route.partition), timeout, pin!(work(&local)), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .serve(
+                    "advance_clock",
+                    Some(route.partition),
+                    timeout,
+                    pin!(work(&local)),
+                    CallError::unavailable,
+                )
+                .await
+        }
+        .boxed()
     }
 
-    fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+    fn watch(
+        &self,
+        route: Route,
+        asked: Subscription,
+        timeout: Duration,
+    ) -> Answer<Answers<Delivery>> {
         self.clone().watch_queued(route, asked, HistoryQueue::default(), timeout).boxed()
     }
 
@@ -435,27 +561,51 @@ impl Endpoint for Local {
         std::future::ready(Ok(self.maps_now())).boxed()
     }
 
-    fn renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
+    fn renew(
+        &self,
+        route: Route,
+        leases: Vec<LeaseRef>,
+        only_look: bool,
+        timeout: Duration,
+    ) -> Answer<Vec<u64>> {
         // A renewal is idempotent, so a timeout is not ambiguous.
         self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
             Box::pin(async move {
                 let _share = share;
                 let work = pin!(local.renew_now(route, &leases, only_look, timeout));
-                local.serve("renew", Some(route.partition), timeout, work, CallError::unavailable).await
+                local
+                    .serve("renew", Some(route.partition), timeout, work, CallError::unavailable)
+                    .await
             })
         })
     }
 
-    fn leases(&self, route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+    fn leases(
+        &self,
+        route: Route,
+        listing: Listing,
+        timeout: Duration,
+    ) -> Answer<Vec<LeaseStatus>> {
         self.leases_in(route, NamespaceId::DEFAULT, listing, timeout)
     }
 
-    fn leases_in(&self, route: Route, namespace: NamespaceId, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>> {
+    fn leases_in(
+        &self,
+        route: Route,
+        namespace: NamespaceId,
+        listing: Listing,
+        timeout: Duration,
+    ) -> Answer<Vec<LeaseStatus>> {
         self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
             Box::pin(async move {
                 let _share = share;
                 local
-                    .bounded("leases", timeout, local.leases_now(route, namespace, listing, timeout), CallError::unavailable)
+                    .bounded(
+                        "leases",
+                        timeout,
+                        local.leases_now(route, namespace, listing, timeout),
+                        CallError::unavailable,
+                    )
                     .await
             })
         })
@@ -463,18 +613,42 @@ impl Endpoint for Local {
 
     fn namespaces(&self, selection: Selection, timeout: Duration) -> Answer<NamespaceList> {
         let local = self.clone();
-        async move { local.bounded("namespaces", timeout, local.namespaces_now(selection), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .bounded(
+                    "namespaces",
+                    timeout,
+                    local.namespaces_now(selection),
+                    CallError::unavailable,
+                )
+                .await
+        }
+        .boxed()
     }
 
-    fn change_namespace(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
+    fn change_namespace(
+        &self,
+        change: NamespaceChange,
+        after: u64,
+        timeout: Duration,
+    ) -> Answer<u64> {
         let local = self.clone();
         let work = async move |local: &Self| match &change {
-            NamespaceChange::Pin { name } => pinning::pin(&local.this, &local.origin, name, false).await,
-            NamespaceChange::PinOnce { name } => pinning::pin(&local.this, &local.origin, name, true).await,
-            NamespaceChange::Open { .. } => Err(Reject::invalid("only the cluster itself opens a pinned namespace").into()),
+            NamespaceChange::Pin { name } => {
+                pinning::pin(&local.this, &local.origin, name, false).await
+            }
+            NamespaceChange::PinOnce { name } => {
+                pinning::pin(&local.this, &local.origin, name, true).await
+            }
+            NamespaceChange::Open { .. } => {
+                Err(Reject::invalid("only the cluster itself opens a pinned namespace").into())
+            }
             _ => access_change::change_namespace(&local.this, &local.origin, &change, after).await,
         };
-        async move { local.bounded("change_namespace", timeout, work(&local), CallError::ambiguous).await }.boxed()
+        async move {
+            local.bounded("change_namespace", timeout, work(&local), CallError::ambiguous).await
+        }
+        .boxed()
     }
 
     fn usages(&self, query: UsageQuery, timeout: Duration) -> Answer<Usages> {
@@ -483,7 +657,8 @@ impl Endpoint for Local {
             local.authorize("Namespaces/Usage", Need::Node)?;
             Ok(usage::own(&local.this, &query).await)
         };
-        async move { local.bounded("usages", timeout, work(&local), CallError::unavailable).await }.boxed()
+        async move { local.bounded("usages", timeout, work(&local), CallError::unavailable).await }
+            .boxed()
     }
 
     fn pinned(&self, route: Route, call: PinnedCall, timeout: Duration) -> Answer<PinnedAnswer> {
@@ -511,16 +686,26 @@ impl Endpoint for Local {
         self.admitted(None, CallError::unavailable, |local, _| {
             Box::pin(async move {
                 let work = pin!(local.ttl_now(route, key, timeout));
-                local.serve("read", Some(route.partition), timeout, work, CallError::unavailable).await
+                local
+                    .serve("read", Some(route.partition), timeout, work, CallError::unavailable)
+                    .await
             })
         })
     }
 
-    fn lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
+    fn lifetimes(
+        &self,
+        route: Route,
+        range: KeyRange,
+        at: Version,
+        timeout: Duration,
+    ) -> Answer<Lifetimes> {
         self.admitted(None, CallError::unavailable, |local, _| {
             Box::pin(async move {
                 let work = pin!(local.lifetimes_now(route, range, at, timeout));
-                local.serve("scan", Some(route.partition), timeout, work, CallError::unavailable).await
+                local
+                    .serve("scan", Some(route.partition), timeout, work, CallError::unavailable)
+                    .await
             })
         })
     }
@@ -529,14 +714,21 @@ impl Endpoint for Local {
         let local = self.clone();
         async move {
             let standing = &local.this.standing;
-            let map = if local.is_internal { standing.advertised_map() } else { standing.embedded_map(time).await? };
+            let map = if local.is_internal {
+                standing.advertised_map()
+            } else {
+                standing.embedded_map(time).await?
+            };
             Ok(Arc::unwrap_or_clone(map))
         }
         .boxed()
     }
 
     fn status(&self, _: Duration) -> Answer<NodeStatus> {
-        std::future::ready(self.authorize("Cluster/Status", Need::Observe).map(|()| status::now(&self.this))).boxed()
+        std::future::ready(
+            self.authorize("Cluster/Status", Need::Observe).map(|()| status::now(&self.this)),
+        )
+        .boxed()
     }
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
@@ -549,23 +741,40 @@ impl Endpoint for Local {
 
     fn users(&self, with_users: bool, timeout: Duration) -> Answer<Users> {
         let local = self.clone();
-        async move { local.bounded("users", timeout, local.users_now(with_users), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .bounded("users", timeout, local.users_now(with_users), CallError::unavailable)
+                .await
+        }
+        .boxed()
     }
 
     fn revoked_node_keys(&self, timeout: Duration) -> Answer<BTreeMap<Fingerprint, NodeId>> {
         let local = self.clone();
-        async move { local.bounded("revoked_keys", timeout, local.revoked_now(), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .bounded("revoked_keys", timeout, local.revoked_now(), CallError::unavailable)
+                .await
+        }
+        .boxed()
     }
 
     fn change_access(&self, change: AccessChange, after: u64, timeout: Duration) -> Answer<u64> {
         let local = self.clone();
-        let work = async move |local: &Self| access_change::change(&local.this, &local.origin, &change, after).await;
+        let work = async move |local: &Self| {
+            access_change::change(&local.this, &local.origin, &change, after).await
+        };
         async move { local.bounded("change_access", timeout, work(&local), CallError::ambiguous).await }.boxed()
     }
 
     fn await_rules(&self, version: u64, timeout: Duration) -> Answer<()> {
         let local = self.clone();
-        async move { local.bounded("await_rules", timeout, local.rules_kept(version), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .bounded("await_rules", timeout, local.rules_kept(version), CallError::unavailable)
+                .await
+        }
+        .boxed()
     }
 
     fn check_write(&self, range: KeyRange, _: Duration) -> Answer<()> {
@@ -579,44 +788,86 @@ impl Endpoint for Local {
 
     fn audit(&self, after: u64, follow: bool, timeout: Duration) -> Answer<Answers<AuditRow>> {
         let local = self.clone();
-        async move { local.bounded("audit", timeout, local.audit_rows(after, follow), CallError::unavailable).await }.boxed()
+        async move {
+            local
+                .bounded("audit", timeout, local.audit_rows(after, follow), CallError::unavailable)
+                .await
+        }
+        .boxed()
     }
 
     fn cluster(&self) -> Option<ClusterId> {
         (!self.this.own.is_id_provisional()).then(|| self.this.own.identity().cluster)
     }
 
-    #[deny(clippy::wildcard_enum_match_arm, reason = "every kind of request needs an arm, although the enum is non-exhaustive")]
+    #[deny(
+        clippy::wildcard_enum_match_arm,
+        reason = "every kind of request needs an arm, although the enum is non-exhaustive"
+    )]
     fn handle(&self, request: NodeRequest, timeout: Duration) -> Answer<NodeResponse> {
         match request {
             NodeRequest::Check(call) => {
                 let local = self.clone();
-                let reply =
-                    async move { local.bounded("check", timeout, local.check_now(call, timeout), CallError::unavailable).await };
+                let reply = async move {
+                    local
+                        .bounded(
+                            "check",
+                            timeout,
+                            local.check_now(call, timeout),
+                            CallError::unavailable,
+                        )
+                        .await
+                };
                 reply.map_ok(NodeResponse::Check).boxed()
             }
             NodeRequest::SlowCalls => {
                 let allowed = self.authorize("Diagnostics/SlowCalls", Need::Observe);
-                let calls = allowed.map(|()| NodeResponse::SlowCalls(self.this.node, self.this.slow_calls.recent()));
+                let calls = allowed.map(|()| {
+                    NodeResponse::SlowCalls(self.this.node, self.this.slow_calls.recent())
+                });
                 std::future::ready(calls).boxed()
             }
             NodeRequest::Problems => {
                 let allowed = self.authorize("Diagnostics/Problems", Need::Observe);
-                std::future::ready(allowed.map(|()| NodeResponse::Problems(status::own_problems(&self.this)))).boxed()
+                std::future::ready(
+                    allowed.map(|()| NodeResponse::Problems(status::own_problems(&self.this))),
+                )
+                .boxed()
             }
-            NodeRequest::Health => std::future::ready(Ok(NodeResponse::Health(self.this.standing.is_ready()))).boxed(),
-            NodeRequest::Readmit(_) | NodeRequest::Readmissions | NodeRequest::Replication | NodeRequest::SetReplicas { .. } => {
+            NodeRequest::Health => {
+                std::future::ready(Ok(NodeResponse::Health(self.this.standing.is_ready()))).boxed()
+            }
+            NodeRequest::Readmit(_)
+            | NodeRequest::Readmissions
+            | NodeRequest::Replication
+            | NodeRequest::SetReplicas { .. } => {
                 let local = self.clone();
-                async move { local.bounded("membership", timeout, local.membership_now(request), CallError::unavailable).await }
-                    .boxed()
+                async move {
+                    local
+                        .bounded(
+                            "membership",
+                            timeout,
+                            local.membership_now(request),
+                            CallError::unavailable,
+                        )
+                        .await
+                }
+                .boxed()
             }
-            NodeRequest::Logins | NodeRequest::ChangeLogins(..) => self.clone().answer_logins(request, timeout).boxed(),
+            NodeRequest::Logins | NodeRequest::ChangeLogins(..) => {
+                self.clone().answer_logins(request, timeout).boxed()
+            }
             _ => std::future::ready(Err(request.unsupported())).boxed(),
         }
     }
 
     fn report_retries(&self, report: CallReport) {
-        let lost = report.stages.iter().filter(|time| time.stage == Stage::Routing).map(|time| time.took).sum();
+        let lost = report
+            .stages
+            .iter()
+            .filter(|time| time.stage == Stage::Routing)
+            .map(|time| time.took)
+            .sum();
         self.publish(report, lost);
     }
 
@@ -636,48 +887,109 @@ impl Endpoint for Local {
         let local = self.clone();
         let work = async move |local: &Self| local.transfer_leader_now(partition, to).await;
         // A transfer is idempotent, so a timeout is not ambiguous.
-        async move { local.bounded("transfer_leader", timeout, work(&local), CallError::unavailable).await }.boxed()
+        async move {
+            local.bounded("transfer_leader", timeout, work(&local), CallError::unavailable).await
+        }
+        .boxed()
     }
 
     fn reshape(&self, bound: Bound, at: Bytes, timeout: Duration) -> Answer<Reshaped> {
         let local = self.clone();
         let work = async move |local: &Self| {
-            local.authorize(if bound == Bound::Add { "Partitioning/Split" } else { "Partitioning/Merge" }, Need::Admin)?;
-            crate::cluster::reshape::reshape(&local.this, local.this.authorizer.caller_name(&local.origin), bound, at).await
+            local.authorize(
+                if bound == Bound::Add { "Partitioning/Split" } else { "Partitioning/Merge" },
+                Need::Admin,
+            )?;
+            crate::cluster::reshape::reshape(
+                &local.this,
+                local.this.authorizer.caller_name(&local.origin),
+                bound,
+                at,
+            )
+            .await
         };
-        async move { local.bounded("reshape", timeout, work(&local), CallError::unavailable).await }.boxed()
-    }
-
-    fn partition_settings(&self, change: SettingsChange, timeout: Duration) -> Answer<PartitionSettings> {
-        let local = self.clone();
-        async move { local.bounded("partition_settings", timeout, local.settings_now(change), CallError::unavailable).await }
+        async move { local.bounded("reshape", timeout, work(&local), CallError::unavailable).await }
             .boxed()
     }
 
-    fn reports(&self, settings: Option<PartitionSettings>, _: Duration) -> Answer<Vec<ReplicaReport>> {
+    fn partition_settings(
+        &self,
+        change: SettingsChange,
+        timeout: Duration,
+    ) -> Answer<PartitionSettings> {
+        let local = self.clone();
+        async move {
+            local
+                .bounded(
+                    "partition_settings",
+                    timeout,
+                    local.settings_now(change),
+                    CallError::unavailable,
+                )
+                .await
+        }
+        .boxed()
+    }
+
+    fn reports(
+        &self,
+        settings: Option<PartitionSettings>,
+        _: Duration,
+    ) -> Answer<Vec<ReplicaReport>> {
         let local = self.clone();
         async move { local.reports_now(settings).await }.boxed()
     }
 
-    fn reshape_step(&self, partition: PartitionId, step: ReshapeStep, timeout: Duration) -> Answer<Reply> {
+    fn reshape_step(
+        &self,
+        partition: PartitionId,
+        step: ReshapeStep,
+        timeout: Duration,
+    ) -> Answer<Reply> {
         let local = self.clone();
-        async move { local.bounded("reshape_step", timeout, local.reshape_step_now(partition, step), CallError::ambiguous).await }
-            .boxed()
+        async move {
+            local
+                .bounded(
+                    "reshape_step",
+                    timeout,
+                    local.reshape_step_now(partition, step),
+                    CallError::ambiguous,
+                )
+                .await
+        }
+        .boxed()
     }
 
     fn change_cluster(&self, change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>> {
-        // A cluster rises to the floor only once its dead members are removed, and those that have moved are found.
+        // A cluster rises to the floor only once its dead members are removed, and those that have
+        // moved are found.
         let local = Self { works_below_floor: true, ..self.clone() };
         let work = async move |local: &Self| {
-            local.authorize("change_cluster", if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin })?;
-            let joined =
-                changes::change_cluster(&local.this, &local.this.authorizer.caller_name(&local.origin), change.clone()).await?;
+            local.authorize(
+                "change_cluster",
+                if matches!(change, ClusterChange::Join(_)) { Need::Node } else { Need::Admin },
+            )?;
+            let joined = changes::change_cluster(
+                &local.this,
+                &local.this.authorizer.caller_name(&local.origin),
+                change.clone(),
+            )
+            .await?;
             if let ClusterChange::Replicas { partition, add, remove, .. } = change {
-                let steps = add.iter().map(|node| format!(" +{node}")).chain(remove.iter().map(|replica| format!(" -{replica}")));
-                local.audit_later(format!("change the replicas of {partition}:{}", steps.collect::<String>()));
+                let steps = add
+                    .iter()
+                    .map(|node| format!(" +{node}"))
+                    .chain(remove.iter().map(|replica| format!(" -{replica}")));
+                local.audit_later(format!(
+                    "change the replicas of {partition}:{}",
+                    steps.collect::<String>()
+                ));
             }
             Ok(joined)
         };
-        async move { local.bounded("change_cluster", timeout, work(&local), CallError::unavailable).await }.boxed()
+        async move {
+            local.bounded("change_cluster", timeout, work(&local), CallError::unavailable).await
+        }
+        .boxed()
     }
 }

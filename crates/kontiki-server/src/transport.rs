@@ -1,6 +1,6 @@
-//! Sends Raft messages to other nodes. Each peer has a few HTTP/2 channels that all groups share, opened on first use and
-//! reopened when the peer's address changes. Groups use envelopes and node ids, which this module turns into gRPC calls to
-//! addresses.
+//! Sends Raft messages to other nodes. Each peer has a few HTTP/2 channels that all groups share,
+//! opened on first use and reopened when the peer's address changes. Groups use envelopes and node
+//! ids, which this module turns into gRPC calls to addresses.
 //!
 //! ```text
 //!   group ── Transport::call ────> Peer.Converse one message, one answer, one deadline; all groups share the stream
@@ -9,9 +9,10 @@
 //!   caller of another node ──────> Kv, Cluster   forwarded (services/relay.rs)
 //! ```
 //!
-//! Each of these four kinds of traffic has its own channel, because data that a peer does not read fills the flow control window
-//! of the whole connection. Heartbeats and votes must not wait behind entries, and nothing may wait behind snapshots. Keep-alive
-//! pings detect a peer that has vanished silently.
+//! Each of these four kinds of traffic has its own channel, because data that a peer does not read
+//! fills the flow control window of the whole connection. Heartbeats and votes must not wait behind
+//! entries, and nothing may wait behind snapshots. Keep-alive pings detect a peer that has vanished
+//! silently.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::pin::Pin;
@@ -57,19 +58,22 @@ use distance::Distance;
 use line::MultiplexedStream;
 use probe::{Disrupted, Probed};
 
-/// The maximum number of calls or responses batched into one message between nodes. Each is a few hundred bytes long. Larger
-/// batches are refused.
+/// The maximum number of calls or responses batched into one message between nodes. Each is a few
+/// hundred bytes long. Larger batches are refused.
 pub(crate) const PACKED_MAX: usize = 1024;
-/// An HTTP/2 ping is sent twice a second, even on an idle connection, because nothing else detects a peer that has
-/// vanished. The timeout is longer than the interval, so that a busy machine is not mistaken for a dead one.
-pub(crate) const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(500), Duration::from_millis(1500));
-/// The maximum number of forwarded calls whose callers have stopped reading. Together they fill at most half of a
-/// connection's window.
-const PAUSED_RELAYS_MAX: usize = (Http2::RELAY.connection_window_bytes / Http2::RELAY.stream_window_bytes / 2) as usize;
+/// An HTTP/2 ping is sent twice a second, even on an idle connection, because nothing else detects
+/// a peer that has vanished. The timeout is longer than the interval, so that a busy machine is not
+/// mistaken for a dead one.
+pub(crate) const KEEP_ALIVE: KeepAlive =
+    KeepAlive::new(Duration::from_millis(500), Duration::from_millis(1500));
+/// The maximum number of forwarded calls whose callers have stopped reading. Together they fill at
+/// most half of a connection's window.
+const PAUSED_RELAYS_MAX: usize =
+    (Http2::RELAY.connection_window_bytes / Http2::RELAY.stream_window_bytes / 2) as usize;
 /// A peer that does not accept a connection within this time is treated as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The hard time limit for fetching the access rules. It is needed because any traffic on the connection, even that of other
-/// calls, extends the ordinary timeout.
+/// The hard time limit for fetching the access rules. It is needed because any traffic on the
+/// connection, even that of other calls, extends the ordinary timeout.
 const RULES_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// A channel, with its target address and the tracker of its traffic.
@@ -84,7 +88,8 @@ pub(crate) struct Peers {
     snapshots_from: Mutex<HashMap<NodeId, Weak<Activity>>>,
     /// The multiplexed stream to each node, with the address that it goes to.
     lines: Mutex<HashMap<NodeId, (String, Arc<MultiplexedStream>)>>,
-    /// The node's own runtime. A caller may be on another runtime, and connections must outlive the caller's runtime.
+    /// The node's own runtime. A caller may be on another runtime, and connections must outlive the
+    /// caller's runtime.
     runtime: Handle,
     unreachable: Unreachable,
     /// The forwarded calls whose callers have stopped reading.
@@ -110,7 +115,8 @@ enum Lane {
     Calls,
 }
 
-/// The peers that were unreachable on the last call, so that an outage is logged once rather than for every call.
+/// The peers that were unreachable on the last call, so that an outage is logged once rather than
+/// for every call.
 #[derive(Clone, Default)]
 struct Unreachable(Arc<Mutex<HashSet<(NodeId, Lane)>>>);
 
@@ -152,14 +158,19 @@ impl Peers {
     }
 
     fn addr(&self, to: NodeId) -> Result<String, TransportError> {
-        self.map.addr(to).ok_or_else(|| TransportError::Unreachable(format!("{to}: its address is not known")))
+        self.map
+            .addr(to)
+            .ok_or_else(|| TransportError::Unreachable(format!("{to}: its address is not known")))
     }
 
-    /// Returns the multiplexed stream to a node. A stream that has ended, or goes to an outdated address, is replaced.
+    /// Returns the multiplexed stream to a node. A stream that has ended, or goes to an outdated
+    /// address, is replaced.
     fn line(&self, to: NodeId) -> Result<Arc<MultiplexedStream>, TransportError> {
         let addr = self.addr(to)?;
         let mut lines = self.lines.lock();
-        if let Some((_, line)) = lines.get(&to).filter(|(known, line)| *known == addr && !line.has_ended()) {
+        if let Some((_, line)) =
+            lines.get(&to).filter(|(known, line)| *known == addr && !line.has_ended())
+        {
             return Ok(line.clone());
         }
         let client = self.client(to, Lane::Messages)?;
@@ -170,7 +181,8 @@ impl Peers {
     }
 
     fn client(&self, to: NodeId, lane: Lane) -> Result<PeerClient<Channel>, TransportError> {
-        let client = PeerClient::new(self.channel(to, lane)?).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        let client = PeerClient::new(self.channel(to, lane)?)
+            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
         Ok(client.max_encoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
@@ -201,7 +213,11 @@ impl Peers {
 
     /// Returns the activity tracker of an existing channel.
     fn activity(&self, to: NodeId, lane: Lane) -> Arc<Activity> {
-        self.channels.lock().get(&(to, lane)).map(|(.., activity)| activity.clone()).unwrap_or_default()
+        self.channels
+            .lock()
+            .get(&(to, lane))
+            .map(|(.., activity)| activity.clone())
+            .unwrap_or_default()
     }
 
     /// Records the connection on which a node is sending a snapshot to this node.
@@ -233,8 +249,9 @@ impl Peers {
         answer(to, within, client.open_replica(request)).await.map(drop)
     }
 
-    /// Asks a node for its fsync latency and the version of its access rules. Calls `failed` with the status of a
-    /// failed call. `from_address` is this node's address, or empty if that node is known to be in the cluster.
+    /// Asks a node for its fsync latency and the version of its access rules. Calls `failed` with
+    /// the status of a failed call. `from_address` is this node's address, or empty if that node is
+    /// known to be in the cluster.
     pub(crate) async fn ping(
         &self,
         own: &Identity,
@@ -244,7 +261,9 @@ impl Peers {
         failed: impl FnOnce(&Status),
     ) -> Result<v1::PingResponse, TransportError> {
         let mut client = self.client(to, Lane::Messages)?;
-        let call = client.ping(v1::PingRequest { from_address, ..ping_request(own, to) }).inspect_err(failed);
+        let call = client
+            .ping(v1::PingRequest { from_address, ..ping_request(own, to) })
+            .inspect_err(failed);
 
         let sent_at = Instant::now();
         let answered = answer(to, within, call).await;
@@ -257,13 +276,15 @@ impl Peers {
         self.disrupted.take()
     }
 
-    /// Tests whether a new connection to a node works, and carries large packets. Each step may take `within`.
+    /// Tests whether a new connection to a node works, and carries large packets. Each step may
+    /// take `within`.
     pub(crate) async fn probe(&self, own: &Identity, to: NodeId, within: Duration) -> Probed {
         let Ok(addr) = self.addr(to) else { return Probed::Inconclusive };
         probe::run(self.dial.as_ref(), addr, ping_request(own, to), KEEP_ALIVE, within).await
     }
 
-    /// Fetches a node's encoded access rules. The result is empty unless they are newer than `known_version`.
+    /// Fetches a node's encoded access rules. The result is empty unless they are newer than
+    /// `known_version`.
     pub(crate) async fn rules(
         &self,
         own: &Identity,
@@ -271,12 +292,19 @@ impl Peers {
         known_version: u64,
         within: Duration,
     ) -> Result<Bytes, TransportError> {
-        let message = v1::RulesRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), known_version };
+        let message =
+            v1::RulesRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), known_version };
         let mut client = self.client(to, Lane::Calls)?;
         let activity = self.activity(to, Lane::Calls);
         let deadline = Some(Instant::now() + RULES_TIMEOUT_MAX);
-        let answer = unless_stalled(within, deadline, || activity.last_transfer(), client.rules(message)).await;
-        Ok(answer.ok_or_else(|| late(to, within))?.map_err(|status| refusal(to, &status))?.into_inner().rules)
+        let answer =
+            unless_stalled(within, deadline, || activity.last_transfer(), client.rules(message))
+                .await;
+        Ok(answer
+            .ok_or_else(|| late(to, within))?
+            .map_err(|status| refusal(to, &status))?
+            .into_inner()
+            .rules)
     }
 
     /// Asks the leader of the system partition to write an audit row.
@@ -287,14 +315,20 @@ impl Peers {
         (user, change): (String, String),
         within: Duration,
     ) -> Result<(), TransportError> {
-        let message = v1::RecordRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), user, change };
+        let message =
+            v1::RecordRequest { cluster_id: Bytes::copy_from_slice(&own.cluster.0), user, change };
         answer(to, within, self.client(to, Lane::Calls)?.record(message)).await.map(drop)
     }
 }
 
 fn ping_request(own: &Identity, to: NodeId) -> v1::PingRequest {
     let cluster_id = Bytes::copy_from_slice(&own.cluster.0);
-    v1::PingRequest { cluster_id, to_node_id: to.0, from_node_id: own.node.0, ..v1::PingRequest::default() }
+    v1::PingRequest {
+        cluster_id,
+        to_node_id: to.0,
+        from_node_id: own.node.0,
+        ..v1::PingRequest::default()
+    }
 }
 
 /// Waits for the answer to one call.
@@ -323,14 +357,14 @@ struct Connected {
 impl Drop for Connected {
     fn drop(&mut self) {
         self.disrupted.note(self.to);
-        // A failed send is harmless. If there is no receiver, this node is stopping. If the queue is full, the election timeout
-        // still detects a dead peer.
+        // A failed send is harmless. If there is no receiver, this node is stopping. If the queue
+        // is full, the election timeout still detects a dead peer.
         let _ = self.ended.try_send(self.to);
     }
 }
 
-/// Creates a channel that connects on first use and reconnects after a failure. Each closed connection is reported to
-/// `ended`, and each closed or failed one to `disrupted`.
+/// Creates a channel that connects on first use and reconnects after a failure. Each closed
+/// connection is reported to `ended`, and each closed or failed one to `disrupted`.
 fn channel(
     addr: &str,
     lane: Lane,
@@ -341,7 +375,8 @@ fn channel(
     let http2 = if lane == Lane::Calls { Http2::RELAY } else { Http2::NODE };
     let endpoint = http2.channel(Endpoint::from_shared(format!("http://{addr}"))?, KEEP_ALIVE);
     let connector = Connector::new(dial, addr, CONNECT_TIMEOUT);
-    // A relayed call can go to another node. Raft's messages cannot, so they may as well wait for the next attempt.
+    // A relayed call can go to another node. Raft's messages cannot, so they may as well wait for
+    // the next attempt.
     let shared = (lane == Lane::Calls).then(Arc::<shared_timeout::SharedTimeout>::default);
 
     let connector = tower::service_fn(move |_: http::Uri| {
@@ -362,12 +397,16 @@ fn channel(
 
             let connection = Monitored::client(io, activity, KEEP_ALIVE);
             let connected = Connected { to, ended, disrupted };
-            let connection = InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
-            Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(connection, move |bytes: &[u8]| {
-                received.note_received(bytes.len());
-                // Capturing `connected` keeps it alive as long as the connection.
-                let _ = &connected;
-            })))
+            let connection =
+                InspectWriter::new(connection, move |bytes: &[u8]| sent.note_sent(bytes.len()));
+            Ok::<_, std::io::Error>(TokioIo::new(InspectReader::new(
+                connection,
+                move |bytes: &[u8]| {
+                    received.note_received(bytes.len());
+                    // Capturing `connected` keeps it alive as long as the connection.
+                    let _ = &connected;
+                },
+            )))
         }
     });
     Ok(endpoint.connect_with_connector_lazy(connector))
@@ -376,7 +415,12 @@ fn channel(
 type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
 
 impl Transport for Peers {
-    fn call(&self, to: NodeId, message: Envelope, deadline: Duration) -> BoxFuture<'static, Result<Envelope, TransportError>> {
+    fn call(
+        &self,
+        to: NodeId,
+        message: Envelope,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<Envelope, TransportError>> {
         let answer = self.line(to).map(|line| line.ask(message, deadline));
         let unreachable = self.unreachable.clone();
         async move {
@@ -397,7 +441,9 @@ impl Transport for Peers {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let client = self.client(to, Lane::Entries);
-        let opening = async move { client?.append(Upward(messages)).await.map_err(|status| refusal(to, &status)) };
+        let opening = async move {
+            client?.append(Upward(messages)).await.map_err(|status| refusal(to, &status))
+        };
         opened(to, opening, deadline, self.activity(to, Lane::Entries)).boxed()
     }
 
@@ -408,7 +454,9 @@ impl Transport for Peers {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Answers, TransportError>> {
         let client = self.client(to, Lane::Snapshots);
-        let opening = async move { client?.snapshot(Upward(messages)).await.map_err(|status| refusal(to, &status)) };
+        let opening = async move {
+            client?.snapshot(Upward(messages)).await.map_err(|status| refusal(to, &status))
+        };
         let opened = opened(to, opening, deadline, self.activity(to, Lane::Snapshots));
         let unreachable = self.unreachable.clone();
         async move {
@@ -425,24 +473,37 @@ impl Transport for Peers {
 
     fn last_snapshot_transfer(&self, peer: NodeId) -> Option<Instant> {
         let incoming = self.snapshots_from.lock().get(&peer).and_then(Weak::upgrade);
-        incoming.and_then(|incoming| incoming.last_transfer()).max(self.activity(peer, Lane::Snapshots).last_transfer())
+        incoming
+            .and_then(|incoming| incoming.last_transfer())
+            .max(self.activity(peer, Lane::Snapshots).last_transfer())
     }
 }
 
-/// Waits for a stream to open, and returns its responses. The request may wait behind the data of other streams.
+/// Waits for a stream to open, and returns its responses. The request may wait behind the data of
+/// other streams.
 async fn opened(
     to: NodeId,
     opening: impl Future<Output = Result<Response<Streaming<v1::Envelope>>, TransportError>>,
     deadline: Duration,
     activity: Arc<Activity>,
 ) -> Result<Answers, TransportError> {
-    let late = || TransportError::Unreachable(format!("{to} opened no stream within {} ms", deadline.as_millis()));
-    let answers = unless_stalled(deadline, None, || activity.last_transfer(), opening).await.ok_or_else(late)??.into_inner();
-    Ok(answers.map(move |answer| answer.map_err(|status| refusal(to, &status)).and_then(from_wire)).boxed())
+    let late = || {
+        TransportError::Unreachable(format!(
+            "{to} opened no stream within {} ms",
+            deadline.as_millis()
+        ))
+    };
+    let answers = unless_stalled(deadline, None, || activity.last_transfer(), opening)
+        .await
+        .ok_or_else(late)??
+        .into_inner();
+    Ok(answers
+        .map(move |answer| answer.map_err(|status| refusal(to, &status)).and_then(from_wire))
+        .boxed())
 }
 
-/// The outgoing messages of a stream. This wrapper has no lifetime parameter, because the compiler cannot prove that a
-/// boxed stream lives long enough inside the generated call.
+/// The outgoing messages of a stream. This wrapper has no lifetime parameter, because the compiler
+/// cannot prove that a boxed stream lives long enough inside the generated call.
 struct Upward(BoxStream<'static, Envelope>);
 
 impl Stream for Upward {
@@ -456,12 +517,17 @@ impl Stream for Upward {
 /// The metadata key that carries a refusal's numeric code alongside its message.
 const REFUSED: &str = "kontiki-refused";
 
-/// Converts a peer's gRPC status into an error for Raft: a permanent refusal, a timeout, or an unreachable peer.
+/// Converts a peer's gRPC status into an error for Raft: a permanent refusal, a timeout, or an
+/// unreachable peer.
 fn refusal(to: NodeId, status: &Status) -> TransportError {
     let why = format!("{to}: {:?}: {}", status.code(), status.message());
     match status.code() {
-        Code::FailedPrecondition | Code::InvalidArgument | Code::Unimplemented | Code::OutOfRange => {
-            let number = status.metadata().get(REFUSED).and_then(|value| value.to_str().ok()?.parse().ok());
+        Code::FailedPrecondition
+        | Code::InvalidArgument
+        | Code::Unimplemented
+        | Code::OutOfRange => {
+            let number =
+                status.metadata().get(REFUSED).and_then(|value| value.to_str().ok()?.parse().ok());
             TransportError::refused(number.map_or(Refusal::Malformed, Refusal::from_number), why)
         }
         Code::DeadlineExceeded => TransportError::Timeout(why),
@@ -484,8 +550,11 @@ pub(crate) fn to_status(error: TransportError) -> Status {
 
 /// Converts an envelope to its wire form, without copying the payload or attachments.
 pub(crate) fn to_wire(envelope: Envelope) -> v1::Envelope {
-    // The ids share one buffer, because each buffer costs two allocations: prost clones it while encoding.
-    let ids = Bytes::copy_from_slice([envelope.cluster.0, envelope.from_store.0, envelope.to_store.0].as_flattened());
+    // The ids share one buffer, because each buffer costs two allocations: prost clones it while
+    // encoding.
+    let ids = Bytes::copy_from_slice(
+        [envelope.cluster.0, envelope.from_store.0, envelope.to_store.0].as_flattened(),
+    );
     let [cluster_id, from_store_id, to_store_id] = [0..16, 16..32, 32..48].map(|id| ids.slice(id));
 
     v1::Envelope {
@@ -529,7 +598,12 @@ pub(crate) fn from_wire(wire: v1::Envelope) -> Result<Envelope, TransportError> 
 }
 
 fn uuid(what: &str, bytes: &Bytes) -> Result<[u8; 16], TransportError> {
-    let why = |_| TransportError::refused(Refusal::Malformed, format!("{what} has {} bytes, it must have 16", bytes.len()));
+    let why = |_| {
+        TransportError::refused(
+            Refusal::Malformed,
+            format!("{what} has {} bytes, it must have 16", bytes.len()),
+        )
+    };
     bytes.as_ref().try_into().map_err(why)
 }
 
@@ -548,7 +622,10 @@ fn incarnation_to_wire(incarnation: Incarnation) -> Option<v1::Incarnation> {
 }
 
 fn incarnation_from_wire(wire: Option<v1::Incarnation>) -> Incarnation {
-    wire.map_or(Incarnation::UNKNOWN, |v1::Incarnation { starts, nonce }| Incarnation { starts, nonce })
+    wire.map_or(Incarnation::UNKNOWN, |v1::Incarnation { starts, nonce }| Incarnation {
+        starts,
+        nonce,
+    })
 }
 
 #[cfg(test)]

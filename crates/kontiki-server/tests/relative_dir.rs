@@ -1,5 +1,5 @@
-//! A host program that changes its working directory, as daemons do. This is a separate test binary because all threads of
-//! a process share that directory.
+//! A host program that changes its working directory, as daemons do. This is a separate test binary
+//! because all threads of a process share that directory.
 #![allow(clippy::disallowed_methods, reason = "a test that plays host: it changes its directory")]
 
 use std::time::Duration;
@@ -18,7 +18,11 @@ async fn a_relative_data_directory_stays_where_it_was_when_the_program_moves() {
     client.put("before", "1").await.expect("written");
     std::env::set_current_dir("/").expect("there is a root");
     // Wait longer than the node takes to notice a missing directory.
-    assert!(tokio::time::timeout(Duration::from_secs(3), node.lost()).await.is_err(), "{:?}", node.fault());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(3), node.lost()).await.is_err(),
+        "{:?}",
+        node.fault()
+    );
     client.put("after", "1").await.expect("written");
     node.stop().await;
     drop(node);

@@ -1,12 +1,13 @@
-//! Works out which keys are affected when records of the engine or entries of the log are lost, and makes the rest readable.
+//! Works out which keys are affected when records of the engine or entries of the log are lost, and
+//! makes the rest readable.
 //!
 //! ```text
 //!   only data records are lost ─► the replicas replay their logs as usual ─► `Divergence`: which writes may turn out otherwise?
 //!   other records are lost too ─► `Redo` repeats the unconditional writes ─► `adopt_records` gives the data new replicas
 //! ```
 //!
-//! **Invariant:** a key that is not reported as affected has its newest acknowledged value. The one exception is a transaction
-//! whose locks are lost with the replicas' records.
+//! **Invariant:** a key that is not reported as affected has its newest acknowledged value. The one
+//! exception is a transaction whose locks are lost with the replicas' records.
 
 mod adoption;
 mod divergence;
@@ -22,7 +23,8 @@ pub use self::divergence::Divergence;
 pub use self::redo::Redo;
 use crate::schema;
 
-/// The most ranges that are reported for single writes. Beyond that, neighbours are joined, so that the list stays readable.
+/// The most ranges that are reported for single writes. Beyond that, neighbours are joined, so that
+/// the list stays readable.
 const WRITTEN_RANGES_MAX: usize = 200;
 
 /// Returns whether a range of engine keys holds nothing but data records.
@@ -64,7 +66,8 @@ pub fn union(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
 fn summary(written: Vec<KeyRange>) -> Vec<KeyRange> {
     let written = union(written);
     let runs = written.chunks(written.len().div_ceil(WRITTEN_RANGES_MAX).max(1));
-    runs.filter_map(|run| Some(KeyRange::new(run.first()?.start.clone(), run.last()?.end.clone()))).collect()
+    runs.filter_map(|run| Some(KeyRange::new(run.first()?.start.clone(), run.last()?.end.clone())))
+        .collect()
 }
 
 #[cfg(test)]

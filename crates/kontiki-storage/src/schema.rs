@@ -1,4 +1,5 @@
-//! All kinds of engine keys, in one enum. Each kind has a fixed number, which also determines its sort order.
+//! All kinds of engine keys, in one enum. Each kind has a fixed number, which also determines its
+//! sort order.
 //!
 //! ```text
 //!   01 partition:8                                      Replica   the descriptor and this replica's id
@@ -21,14 +22,16 @@
 //!   12 internal key                                     Leased    the lease of a key
 //! ```
 //!
-//! Numbers are big endian, so they sort numerically. In a data key, the user key is escaped (`00` becomes `00 ff`) and
-//! terminated by `00 00`, so that no encoded key is a prefix of another and the order of user keys is preserved. The
-//! version is inverted, so that the newest sorts first. The namespace has a fixed length and needs no escaping, which saves
-//! three bytes on most keys. A data key without its version is called its *key prefix* (often `part` in the code).
+//! Numbers are big endian, so they sort numerically. In a data key, the user key is escaped (`00`
+//! becomes `00 ff`) and terminated by `00 00`, so that no encoded key is a prefix of another and
+//! the order of user keys is preserved. The version is inverted, so that the newest sorts first.
+//! The namespace has a fixed length and needs no escaping, which saves three bytes on most keys. A
+//! data key without its version is called its *key prefix* (often `part` in the code).
 //!
-//! The last three kinds are indexed by key, so a split moves none of them. All other kinds carry the id of the partition that
-//! *owns* them. Per-partition kinds that were added in later cluster levels sort directly after the partition's sessions, within
-//! the same key range, so that snapshots need no new range for them.
+//! The last three kinds are indexed by key, so a split moves none of them. All other kinds carry
+//! the id of the partition that *owns* them. Per-partition kinds that were added in later cluster
+//! levels sort directly after the partition's sessions, within the same key range, so that
+//! snapshots need no new range for them.
 
 use bytes::Bytes;
 use kontiki_types::key::{KeyRange, NAMESPACE_PREFIX_BYTES};
@@ -58,8 +61,8 @@ const DATA: u8 = 0x10;
 const DEADLINE: u8 = 0x11;
 const LEASED: u8 = 0x12;
 
-/// A placeholder for the partition id of a session. It is used in the keys of the metadata records that sort after a partition's
-/// sessions. No partition has this id.
+/// A placeholder for the partition id of a session. It is used in the keys of the metadata records
+/// that sort after a partition's sessions. No partition has this id.
 const NO_SESSION: [u8; 8] = [0xff; 8];
 
 /// Follows every `00` inside a user key.
@@ -87,14 +90,14 @@ pub enum Key<B> {
         /// The session.
         session: SessionId,
     },
-    /// The last index of the snapshot from which this replica started: `encode(index)`. The log may lack the entries up to
-    /// it.
+    /// The last index of the snapshot from which this replica started: `encode(index)`. The log may
+    /// lack the entries up to it.
     Floor {
         /// Its partition.
         partition: PartitionId,
     },
-    /// The newest replica of a partition that was removed from this node: `encode(replica id)`. Neither it nor an older
-    /// replica is ever created here again.
+    /// The newest replica of a partition that was removed from this node: `encode(replica id)`.
+    /// Neither it nor an older replica is ever created here again.
     Tombstone {
         /// The partition.
         partition: PartitionId,
@@ -130,8 +133,8 @@ pub enum Key<B> {
         /// The version.
         version: Version,
     },
-    /// A partition's lease clock. It is stored once the partition has had a lease or a key with a TTL. See `ends` for this kind
-    /// and the next four.
+    /// A partition's lease clock. It is stored once the partition has had a lease or a key with a
+    /// TTL. See `ends` for this kind and the next four.
     Led {
         /// The partition.
         partition: PartitionId,
@@ -158,7 +161,8 @@ pub enum Key<B> {
         /// The internal key.
         key: B,
     },
-    /// The metadata of a pinned (etcd-compatible) partition. See `pinned` for this kind and the next.
+    /// The metadata of a pinned (etcd-compatible) partition. See `pinned` for this kind and the
+    /// next.
     Pinned {
         /// The partition.
         partition: PartitionId,
@@ -169,7 +173,8 @@ pub enum Key<B> {
         partition: PartitionId,
         /// The revision.
         revision: Version,
-        /// The record's number within the revision, from 0. A revision with many keys has several records.
+        /// The record's number within the revision, from 0. A revision with many keys has several
+        /// records.
         part: u32,
     },
     /// The progress and the finding of a partition's replica checks: `encode(state)`.
@@ -229,14 +234,19 @@ impl<B: AsRef<[u8]>> Key<B> {
 impl Key<Bytes> {
     /// Decodes a key. If it is malformed, the fault shows its bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        Self::parse(bytes).ok_or_else(|| Fault::corrupt(place(bytes), "no kind of key has this shape"))
+        Self::parse(bytes)
+            .ok_or_else(|| Fault::corrupt(place(bytes), "no kind of key has this shape"))
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
         match *kind {
-            REPLICA => number(rest).map(|partition| Self::Replica { partition: PartitionId(partition) }),
-            APPLIED => number(rest).map(|partition| Self::Applied { partition: PartitionId(partition) }),
+            REPLICA => {
+                number(rest).map(|partition| Self::Replica { partition: PartitionId(partition) })
+            }
+            APPLIED => {
+                number(rest).map(|partition| Self::Applied { partition: PartitionId(partition) })
+            }
             SESSION => {
                 let (keeper, rest) = rest.split_at_checked(8)?;
                 let (opener, opened) = rest.split_at_checked(8)?;
@@ -246,29 +256,45 @@ impl Key<Bytes> {
                         [SEAL] => Some(Self::Seal { partition }),
                         [INHERITANCE] => Some(Self::Inheritance { partition }),
                         [LEASE_CLOCK] => Some(Self::Led { partition }),
-                        [LEASE, lease @ ..] => number(lease).map(|lease| Self::Lease { partition, lease: LeaseId(lease) }),
+                        [LEASE, lease @ ..] => number(lease)
+                            .map(|lease| Self::Lease { partition, lease: LeaseId(lease) }),
                         [SHIFTS] => Some(Self::Shifts { partition }),
                         [PINNED] => Some(Self::Pinned { partition }),
                         [CHECK] => Some(Self::Check { partition }),
                         [HISTORY, revision @ .., a, b, c, d] => {
                             let part = u32::from_be_bytes([*a, *b, *c, *d]);
-                            Some(Self::History { partition, revision: Version(number(revision)?), part })
+                            Some(Self::History {
+                                partition,
+                                revision: Version(number(revision)?),
+                                part,
+                            })
                         }
                         _ => parse_txn(partition, opened),
                     };
                 }
 
-                let session = SessionId { partition: PartitionId(number(opener)?), opened: Version(number(opened)?) };
+                let session = SessionId {
+                    partition: PartitionId(number(opener)?),
+                    opened: Version(number(opened)?),
+                };
                 Some(Self::Session { partition: PartitionId(number(keeper)?), session })
             }
-            FLOOR => number(rest).map(|partition| Self::Floor { partition: PartitionId(partition) }),
-            TOMBSTONE => number(rest).map(|partition| Self::Tombstone { partition: PartitionId(partition) }),
+            FLOOR => {
+                number(rest).map(|partition| Self::Floor { partition: PartitionId(partition) })
+            }
+            TOMBSTONE => {
+                number(rest).map(|partition| Self::Tombstone { partition: PartitionId(partition) })
+            }
             DATA => {
                 let (prefix, version) = split_data(bytes)?;
                 Some(Self::Data { key: data_key(prefix)?, version })
             }
-            DEADLINE if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Timed { key: Bytes::copy_from_slice(rest) }),
-            LEASED if rest.len() > NAMESPACE_PREFIX_BYTES => Some(Self::Leased { key: Bytes::copy_from_slice(rest) }),
+            DEADLINE if rest.len() > NAMESPACE_PREFIX_BYTES => {
+                Some(Self::Timed { key: Bytes::copy_from_slice(rest) })
+            }
+            LEASED if rest.len() > NAMESPACE_PREFIX_BYTES => {
+                Some(Self::Leased { key: Bytes::copy_from_slice(rest) })
+            }
             _ => None,
         }
     }
@@ -291,9 +317,12 @@ fn put_after_sessions(out: &mut Vec<u8>, kind: u8, partition: PartitionId) {
 
 fn put_txn(out: &mut Vec<u8>, kind: u8, partition: PartitionId, txn: &TxnId) {
     put_after_sessions(out, kind, partition);
-    for number in
-        [txn.session.partition.0, txn.session.opened.0, txn.sequence, u64::from(txn.fingerprint) << 32 | u64::from(txn.attempt)]
-    {
+    for number in [
+        txn.session.partition.0,
+        txn.session.opened.0,
+        txn.sequence,
+        u64::from(txn.fingerprint) << 32 | u64::from(txn.attempt),
+    ] {
         out.extend(number.to_be_bytes());
     }
 }
@@ -326,12 +355,14 @@ pub(crate) fn tombstones() -> (Vec<u8>, Vec<u8>) {
     (vec![TOMBSTONE], vec![TOMBSTONE + 1])
 }
 
-/// Returns the engine range `[from, to)` that holds a partition's sessions and the metadata records that sort after them.
+/// Returns the engine range `[from, to)` that holds a partition's sessions and the metadata records
+/// that sort after them.
 pub fn sessions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     let mut from = Vec::with_capacity(9);
     put_partition(&mut from, SESSION, partition);
     let mut to = from.clone();
-    // This bound is longer than any session key, so it sorts after all of them, but before the next partition's first key.
+    // This bound is longer than any session key, so it sorts after all of them, but before the next
+    // partition's first key.
     to.extend([0xff; 17]);
     (from, to)
 }
@@ -343,7 +374,8 @@ pub fn transactions(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     (from, Key::<&[u8]>::Seal { partition }.encode())
 }
 
-/// Returns the engine range `[from, to)` that holds a partition's lease clock, its leases and its deadline offsets from merges.
+/// Returns the engine range `[from, to)` that holds a partition's lease clock, its leases and its
+/// deadline offsets from merges.
 pub fn ends(partition: PartitionId) -> (Vec<u8>, Vec<u8>) {
     (Key::<&[u8]>::Led { partition }.encode(), Key::<&[u8]>::Pinned { partition }.encode())
 }
@@ -359,14 +391,18 @@ pub fn leased(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
 }
 
 fn by_key(kind: u8, range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
-    ([&[kind], &range.start[..]].concat(), if range.end.is_empty() { vec![kind + 1] } else { [&[kind], &range.end[..]].concat() })
+    (
+        [&[kind], &range.start[..]].concat(),
+        if range.end.is_empty() { vec![kind + 1] } else { [&[kind], &range.end[..]].concat() },
+    )
 }
 
 /// A function that returns the engine range holding one kind of record for the keys in a range.
 pub(crate) type ByKey = fn(&KeyRange) -> (Vec<u8>, Vec<u8>);
 
-/// Returns one range function for each kind of record that is indexed by key, in sort order. The only such kind is data records,
-/// unless `has_expiry` says that the partition has had leases or TTLs.
+/// Returns one range function for each kind of record that is indexed by key, in sort order. The
+/// only such kind is data records, unless `has_expiry` says that the partition has had leases or
+/// TTLs.
 pub(crate) fn kinds_by_key(has_expiry: bool) -> &'static [ByKey] {
     if has_expiry { &[data, timed, leased] } else { &[data] }
 }
@@ -377,7 +413,8 @@ pub fn data(range: &KeyRange) -> (Vec<u8>, Vec<u8>) {
     (data_bound(&range.start), to)
 }
 
-/// Appends the key prefix of an internal key: the bytes that the engine keys of all its versions share.
+/// Appends the key prefix of an internal key: the bytes that the engine keys of all its versions
+/// share.
 pub(crate) fn put_data_prefix(out: &mut Vec<u8>, key: &[u8]) {
     debug_assert!(key.len() >= NAMESPACE_PREFIX_BYTES, "an internal key starts with its namespace");
     out.push(DATA);
@@ -403,7 +440,8 @@ pub(crate) fn data_prefix_of(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns an engine key that sorts after every record with this key prefix, and before every record of the next key.
+/// Returns an engine key that sorts after every record with this key prefix, and before every
+/// record of the next key.
 pub(crate) fn past(part: &[u8]) -> Vec<u8> {
     [part, &[0xff; VERSION_BYTES + 1]].concat()
 }
@@ -414,8 +452,8 @@ pub(crate) fn past_into(part: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&[0xff; VERSION_BYTES + 1]);
 }
 
-/// Returns the engine key at which the data records of the keys at or after `key` begin. `key` may be shorter than a namespace
-/// prefix.
+/// Returns the engine key at which the data records of the keys at or after `key` begin. `key` may
+/// be shorter than a namespace prefix.
 fn data_bound(key: &[u8]) -> Vec<u8> {
     if key.len() < NAMESPACE_PREFIX_BYTES {
         let mut out = vec![DATA];
@@ -425,9 +463,9 @@ fn data_bound(key: &[u8]) -> Vec<u8> {
     data_prefix_of(key)
 }
 
-/// Returns the key prefix of a data key (the key without its version), or `None` for any other key. The prefix is found by its
-/// terminator, so applying this function to a prefix returns it unchanged, as RocksDB requires. This is called for every key that
-/// is written, and never panics.
+/// Returns the key prefix of a data key (the key without its version), or `None` for any other key.
+/// The prefix is found by its terminator, so applying this function to a prefix returns it
+/// unchanged, as RocksDB requires. This is called for every key that is written, and never panics.
 pub(crate) fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     if encoded.first() != Some(&DATA) {
         return None;
@@ -443,8 +481,9 @@ pub(crate) fn data_prefix(encoded: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns the position of the first zero byte, testing eight bytes at a time. RocksDB causes several calls of this function for
-/// each read. For keys of the usual length, `memchr` is no faster than a loop over the bytes.
+/// Returns the position of the first zero byte, testing eight bytes at a time. RocksDB causes
+/// several calls of this function for each read. For keys of the usual length, `memchr` is no
+/// faster than a loop over the bytes.
 fn first_zero(bytes: &[u8]) -> Option<usize> {
     let (words, rest) = bytes.as_chunks::<8>();
     for (at, word) in words.iter().map(|word| u64::from_le_bytes(*word)).enumerate() {
@@ -475,10 +514,11 @@ pub fn data_key(prefix: &[u8]) -> Option<Bytes> {
     Some(Bytes::from(key))
 }
 
-/// Decodes the internal key from a key prefix, and appends it to `out`. Returns `None` if the prefix is malformed, in which
-/// case part of a key may have been appended.
+/// Decodes the internal key from a key prefix, and appends it to `out`. Returns `None` if the
+/// prefix is malformed, in which case part of a key may have been appended.
 pub(crate) fn put_data_key(out: &mut Vec<u8>, prefix: &[u8]) -> Option<()> {
-    let (namespace, mut user) = prefix.strip_prefix(&[DATA])?.split_at_checked(NAMESPACE_PREFIX_BYTES)?;
+    let (namespace, mut user) =
+        prefix.strip_prefix(&[DATA])?.split_at_checked(NAMESPACE_PREFIX_BYTES)?;
     out.extend_from_slice(namespace);
     loop {
         let (piece, rest) = user.split_at(user.iter().position(|byte| *byte == 0)?);

@@ -1,8 +1,8 @@
-//! Lets the simulator count rare situations, and lower the thresholds that hide them from short runs. The idea is that of
-//! FoundationDB's code probes and randomised knobs.
+//! Lets the simulator count rare situations, and lower the thresholds that hide them from short
+//! runs. The idea is that of FoundationDB's code probes and randomised knobs.
 //!
-//! **Invariant:** without debug assertions, [`probe`] and [`threshold`] compile to nothing. With them, they have an effect
-//! only on a thread that has called [`install`].
+//! **Invariant:** without debug assertions, [`probe`] and [`threshold`] compile to nothing. With
+//! them, they have an effect only on a thread that has called [`install`].
 
 use std::cell::Cell;
 
@@ -11,8 +11,8 @@ use std::cell::Cell;
 pub struct Hooks {
     /// Counts one occurrence of a situation.
     pub count: fn(&'static str),
-    /// Returns the factor by which a threshold exceeds its smallest value, or `None` for the usual value. It must return the
-    /// same for a name throughout a run, because all replicas must agree.
+    /// Returns the factor by which a threshold exceeds its smallest value, or `None` for the usual
+    /// value. It must return the same for a name throughout a run, because all replicas must agree.
     pub factor: fn(&'static str) -> Option<usize>,
 }
 
@@ -30,8 +30,8 @@ fn hooks() -> Option<Hooks> {
     if cfg!(debug_assertions) { HOOKS.get() } else { None }
 }
 
-/// Reports a situation if `occurs` is true. Each name must be listed in `tests/sim/situations.txt`. Every build may evaluate
-/// the condition, so keep it trivial on a hot path.
+/// Reports a situation if `occurs` is true. Each name must be listed in `tests/sim/situations.txt`.
+/// Every build may evaluate the condition, so keep it trivial on a hot path.
 #[inline]
 pub fn probe(name: &'static str, occurs: bool) {
     if occurs && let Some(hooks) = hooks() {
@@ -39,7 +39,8 @@ pub fn probe(name: &'static str, occurs: bool) {
     }
 }
 
-/// Returns `usual`, or a small multiple of `smallest` in a simulated run that has lowered this threshold.
+/// Returns `usual`, or a small multiple of `smallest` in a simulated run that has lowered this
+/// threshold.
 #[inline]
 pub fn threshold(name: &'static str, usual: usize, smallest: usize) -> usize {
     let factor = hooks().and_then(|hooks| (hooks.factor)(name));

@@ -1,5 +1,6 @@
-//! Measures the live bytes of a key range, and finds a key that divides them in half. Live bytes are the uncompressed
-//! records of the newest versions, excluding tombstones. That is the size of a snapshot without history.
+//! Measures the live bytes of a key range, and finds a key that divides them in half. Live bytes
+//! are the uncompressed records of the newest versions, excluding tombstones. That is the size of a
+//! snapshot without history.
 //!
 //! ```text
 //!   little in table files   count the whole range
@@ -9,11 +10,13 @@
 //!                           └─ otherwise                       count the whole range
 //! ```
 //!
-//! A sample is conclusive if its standard error is small, and if what it may have missed altogether cannot matter. The fewer live
-//! bytes it finds for each stored byte, the more draws the second condition takes.
+//! A sample is conclusive if its standard error is small, and if what it may have missed altogether
+//! cannot matter. The fewer live bytes it finds for each stored byte, the more draws the second
+//! condition takes.
 //!
-//! A quick sample has too few draws to rule out missed data by itself. But a range cannot hold more than its last thorough size
-//! plus the bytes written since. A quick sample that comes close to this ceiling has missed nothing that matters.
+//! A quick sample has too few draws to rule out missed data by itself. But a range cannot hold more
+//! than its last thorough size plus the bytes written since. A quick sample that comes close to
+//! this ceiling has missed nothing that matters.
 
 mod tally;
 
@@ -25,22 +28,25 @@ use crate::engine::sampler::{self, PAGE_BYTES, SEEK_EFFORT_BYTES, Sampler, Unit}
 use crate::engine::{Cursor, Engine};
 use crate::schema;
 
-/// A range with at most this many bytes in table files is counted, unless that costs more than [`QUICK_EFFORT_BYTES`].
+/// A range with at most this many bytes in table files is counted, unless that costs more than
+/// [`QUICK_EFFORT_BYTES`].
 const WHOLE_TABLE_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// A quick measurement begins no further sample or count that would cost more than this.
 const QUICK_EFFORT_BYTES: u64 = 32 * 1024 * 1024;
 /// The draws of the first sample. This also bounds the error of the middle key.
 const FIRST_DRAWS: u64 = 40;
-/// The draws that a sample needs if it finds one live byte for each stored byte. LZ4 compresses up to 255 times, so a thousandth
-/// of the stored bytes can hold a fifth of the live bytes. A thorough sample expects at least four draws there.
+/// The draws that a sample needs if it finds one live byte for each stored byte. LZ4 compresses up
+/// to 255 times, so a thousandth of the stored bytes can hold a fifth of the live bytes. A thorough
+/// sample expects at least four draws there.
 const QUICK_DRAWS: f64 = 32.0;
 const THOROUGH_DRAWS: f64 = 4096.0;
 /// The largest standard error of a conclusive sample, as a fraction of the size.
 const ERROR_MAX: f64 = 0.04;
-/// The maximum number of attempts, if flushes move records from the memtables to the table files during a sample.
+/// The maximum number of attempts, if flushes move records from the memtables to the table files
+/// during a sample.
 const ATTEMPTS: usize = 3;
-/// A middle key longer than this many bytes is shortened as much as possible without changing which keys it separates. As a split
-/// key, it goes into every copy of the partition map.
+/// A middle key longer than this many bytes is shortened as much as possible without changing which
+/// keys it separates. As a split key, it goes into every copy of the partition map.
 const MIDDLE_BYTES: usize = 64;
 /// A range counts as growing at its end if this many of its last keys are new.
 const END_KEYS: usize = 8;
@@ -49,7 +55,8 @@ const END_KEYS: usize = 8;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Precision {
-    /// From a sample of bounded cost. It is too low if a small share of the stored bytes holds much of the live data.
+    /// From a sample of bounded cost. It is too low if a small share of the stored bytes holds much
+    /// of the live data.
     Quick,
     /// Within 20 % for data of any shape. It may cost as much as a count.
     Thorough,
@@ -62,17 +69,22 @@ pub enum Precision {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Size {
-    /// The bytes of the keys and values of the newest versions, with about 18 bytes of framing each.
+    /// The bytes of the keys and values of the newest versions, with about 18 bytes of framing
+    /// each.
     pub live_bytes: u64,
-    /// The larger of the live bytes and the bytes in table files. The latter include old versions, but are compressed.
+    /// The larger of the live bytes and the bytes in table files. The latter include old versions,
+    /// but are compressed.
     pub stored_bytes: u64,
-    /// An internal key with about half of the live bytes before it. `None` if the range has fewer than two keys.
+    /// An internal key with about half of the live bytes before it. `None` if the range has fewer
+    /// than two keys.
     pub middle: Option<Bytes>,
-    /// An internal key with about half of the stored bytes before it. `None` if no key leaves at least a fifth of those bytes on
-    /// each side, which can happen because a split cannot divide the versions of one key.
+    /// An internal key with about half of the stored bytes before it. `None` if no key leaves at
+    /// least a fifth of those bytes on each side, which can happen because a split cannot divide
+    /// the versions of one key.
     pub stored_middle: Option<Bytes>,
-    /// When keys were last appended at the end of the range. Of the range's last few keys, this is the version of the one that
-    /// was written least recently. `None` unless that version is newer than the version of the range's first key.
+    /// When keys were last appended at the end of the range. Of the range's last few keys, this is
+    /// the version of the one that was written least recently. `None` unless that version is newer
+    /// than the version of the range's first key.
     pub end_written: Option<Version>,
     /// The cost of computing the estimate, in bytes read. Each byte takes roughly a nanosecond.
     pub effort_bytes: u64,
@@ -80,7 +92,8 @@ pub struct Size {
     pub precision: Precision,
     /// The standard error, if the sample was not conclusive.
     doubt_bytes: Option<u64>,
-    /// The live bytes of the latest measurement that was better than quick, and whether a small sample misjudged the range then.
+    /// The live bytes of the latest measurement that was better than quick, and whether a small
+    /// sample misjudged the range then.
     verified_bytes: u64,
     is_misleading: bool,
     baseline: Option<Baseline>,
@@ -94,25 +107,36 @@ struct Baseline {
 }
 
 impl Size {
-    /// Raises a new, conclusive quick sample to [`Precision::Thorough`] if it is within an eighth of the most that the range can
-    /// hold. `written_bytes` is `MachineReader::written_bytes` from before the measurement, and `previous` is the last result.
+    /// Raises a new, conclusive quick sample to [`Precision::Thorough`] if it is within an eighth
+    /// of the most that the range can hold. `written_bytes` is `MachineReader::written_bytes` from
+    /// before the measurement, and `previous` is the last result.
     #[must_use]
     pub fn confirmed_by(mut self, written_bytes: u64, previous: Option<&Self>) -> Self {
         if self.precision > Precision::Quick {
             self.baseline = Some(Baseline { live_bytes: self.live_bytes, written_bytes });
             return self;
         }
-        let Some(&Self { baseline: Some(baseline), is_misleading, .. }) = previous else { return self };
+        let Some(&Self { baseline: Some(baseline), is_misleading, .. }) = previous else {
+            return self;
+        };
 
-        let ceiling = baseline.live_bytes.saturating_add(written_bytes.wrapping_sub(baseline.written_bytes));
+        let ceiling =
+            baseline.live_bytes.saturating_add(written_bytes.wrapping_sub(baseline.written_bytes));
         if self.doubt_bytes.is_some() || self.live_bytes.abs_diff(ceiling) > ceiling / 8 {
             return self;
         }
-        Self { precision: Precision::Thorough, verified_bytes: self.live_bytes, is_misleading, baseline: Some(baseline), ..self }
+        Self {
+            precision: Precision::Thorough,
+            verified_bytes: self.live_bytes,
+            is_misleading,
+            baseline: Some(baseline),
+            ..self
+        }
     }
 
-    /// Combines this size with the previous one of the same range. The last thorough size stays until a quick sample clearly
-    /// contradicts it. If the range is known to mislead small samples, they cannot lower its size at all.
+    /// Combines this size with the previous one of the same range. The last thorough size stays
+    /// until a quick sample clearly contradicts it. If the range is known to mislead small samples,
+    /// they cannot lower its size at all.
     #[must_use]
     pub fn after(mut self, previous: &Self) -> Self {
         if self.precision > Precision::Quick || previous.verified_bytes == 0 {
@@ -124,7 +148,8 @@ impl Size {
 
         let doubt_bytes = self.doubt_bytes.unwrap_or(0);
         let has_grown = self.live_bytes > self.verified_bytes + 2 * doubt_bytes;
-        let has_shrunk = self.doubt_bytes.is_none() || self.live_bytes + 4 * doubt_bytes < self.verified_bytes / 2;
+        let has_shrunk = self.doubt_bytes.is_none()
+            || self.live_bytes + 4 * doubt_bytes < self.verified_bytes / 2;
         if has_grown || (has_shrunk && !self.is_misleading) {
             return self;
         }
@@ -144,8 +169,8 @@ pub fn estimate(engine: &dyn Engine, range: &KeyRange) -> Result<Size, Fault> {
     measure(engine, range, Precision::Thorough, 0, &|| false)
 }
 
-/// Measures the data in `range`, bypassing the block cache. Each seed samples other positions. Blocks, but fails soon after
-/// `is_cancelled` returns `true`.
+/// Measures the data in `range`, bypassing the block cache. Each seed samples other positions.
+/// Blocks, but fails soon after `is_cancelled` returns `true`.
 pub fn measure(
     engine: &dyn Engine,
     range: &KeyRange,
@@ -160,16 +185,22 @@ pub fn measure(
     let Live { bytes: live_bytes, stretches, precision, doubt_bytes } = survey.live(precision)?;
 
     let Survey { sampler, first, .. } = survey;
-    let is_misleading =
-        first.as_ref().is_some_and(|first| first.live_bytes.abs_diff(live_bytes).max(first.error_bytes) > live_bytes / 10);
-    let stored = first.as_ref().filter(|_| table_bytes > live_bytes).map_or(&stretches, |first| &first.on_disk);
+    let is_misleading = first.as_ref().is_some_and(|first| {
+        first.live_bytes.abs_diff(live_bytes).max(first.error_bytes) > live_bytes / 10
+    });
+    let stored = first
+        .as_ref()
+        .filter(|_| table_bytes > live_bytes)
+        .map_or(&stretches, |first| &first.on_disk);
     let middle = middle_of(&stretches, stretches.iter().map(|stretch| stretch.bytes).sum());
     sampler.read(&from, &to, |cursor| {
         Ok(Size {
             live_bytes,
             stored_bytes: table_bytes.max(live_bytes),
             middle: middle.map(|middle| shortened(cursor, middle)).transpose()?,
-            stored_middle: even_middle_of(stored).map(|middle| shortened(cursor, middle)).transpose()?,
+            stored_middle: even_middle_of(stored)
+                .map(|middle| shortened(cursor, middle))
+                .transpose()?,
             end_written: end_written(cursor, &from, &to)?,
             effort_bytes: sampler.effort_bytes,
             precision,
@@ -214,7 +245,8 @@ struct Survey<'a> {
 impl Survey<'_> {
     fn live(&mut self, wanted: Precision) -> Result<Live, Fault> {
         if self.table_bytes <= WHOLE_TABLE_BYTES_MAX
-            && let Some(live) = self.count(if self.table_bytes == 0 { u64::MAX } else { QUICK_EFFORT_BYTES })?
+            && let Some(live) =
+                self.count(if self.table_bytes == 0 { u64::MAX } else { QUICK_EFFORT_BYTES })?
         {
             return Ok(live);
         }
@@ -226,7 +258,8 @@ impl Survey<'_> {
             let live = self.refine(&memory, wanted)?;
 
             // Records that were flushed meanwhile may have been counted twice.
-            let is_disturbed = memory.live_bytes > live.bytes / 16 && self.engine.stats().unflushed_bytes < unflushed_bytes;
+            let is_disturbed = memory.live_bytes > live.bytes / 16
+                && self.engine.stats().unflushed_bytes < unflushed_bytes;
             attempts += 1;
             if live.precision == Precision::Exact || !is_disturbed || attempts == ATTEMPTS {
                 return Ok(live);
@@ -250,7 +283,12 @@ impl Survey<'_> {
                 Precision::Exact => f64::INFINITY,
             });
             if draws >= needed {
-                return Ok(Live { bytes: sample.live_bytes, stretches: sample.live, precision: wanted, doubt_bytes: None });
+                return Ok(Live {
+                    bytes: sample.live_bytes,
+                    stretches: sample.live,
+                    precision: wanted,
+                    doubt_bytes: None,
+                });
             }
 
             let growth = (1.25 * needed / draws).max(2.0);
@@ -271,13 +309,19 @@ impl Survey<'_> {
 
         // One unlikely draw can multiply the estimate. It then makes up the error too.
         let bytes = sample.live_bytes.saturating_sub(sample.error_bytes).max(memory.live_bytes);
-        Ok(Live { bytes, stretches: sample.live, precision: Precision::Quick, doubt_bytes: Some(sample.error_bytes) })
+        Ok(Live {
+            bytes,
+            stretches: sample.live,
+            precision: Precision::Quick,
+            doubt_bytes: Some(sample.error_bytes),
+        })
     }
 
     fn sample(&mut self, memory: &Tally, count: u64) -> Result<Extrapolation, Fault> {
         let effort_before = self.sampler.effort_bytes;
         let draws = self.sampler.draw(self.from, self.to, count)?;
-        let mut sample = Extrapolation { count_effort_bytes: memory.effort_bytes(), ..Extrapolation::default() };
+        let mut sample =
+            Extrapolation { count_effort_bytes: memory.effort_bytes(), ..Extrapolation::default() };
         let mut scaled = Vec::new();
         for draw in &draws {
             let unflushed = self.in_memory(&draw.cell.from, &draw.cell.to)?;
@@ -286,9 +330,14 @@ impl Survey<'_> {
 
             let bytes = draw.scale(all.live_bytes.saturating_sub(unflushed.live_bytes));
             scaled.push(bytes);
-            sample.count_effort_bytes += draw.scale(all.effort_bytes().saturating_sub(unflushed.effort_bytes()));
-            sample.live.extend((bytes > 0).then(|| Stretch { from: draw.stratum.from.clone(), bytes }));
-            sample.on_disk.push(Stretch { from: draw.stratum.from.clone(), bytes: draw.stratum.table_bytes });
+            sample.count_effort_bytes +=
+                draw.scale(all.effort_bytes().saturating_sub(unflushed.effort_bytes()));
+            sample
+                .live
+                .extend((bytes > 0).then(|| Stretch { from: draw.stratum.from.clone(), bytes }));
+            sample
+                .on_disk
+                .push(Stretch { from: draw.stratum.from.clone(), bytes: draw.stratum.table_bytes });
         }
 
         sample.live.extend_from_slice(&memory.stretches);
@@ -314,7 +363,8 @@ impl Survey<'_> {
         let mut tally = Tally::default();
         let mut resume = Some(from.to_vec());
         while let Some(from) = resume.take_if(|_| tally.effort_bytes() < effort_max) {
-            resume = self.sampler.read(&from, to, |cursor| tally.walk(cursor, &from, PAGE_BYTES))?;
+            resume =
+                self.sampler.read(&from, to, |cursor| tally.walk(cursor, &from, PAGE_BYTES))?;
         }
         self.sampler.effort_bytes += tally.effort_bytes();
         Ok(resume.is_none().then_some(tally))
@@ -328,8 +378,8 @@ impl Survey<'_> {
     }
 }
 
-/// Decodes the internal key from a key prefix. A long key is truncated, but keeps enough bytes to sort after the
-/// preceding key.
+/// Decodes the internal key from a key prefix. A long key is truncated, but keeps enough bytes to
+/// sort after the preceding key.
 fn shortened(cursor: &mut dyn Cursor, part: &[u8]) -> Result<Bytes, Fault> {
     let internal = |part: &[u8]| schema::data_key(part).ok_or_else(|| no_data(part));
     let key = internal(part)?;
@@ -343,7 +393,8 @@ fn shortened(cursor: &mut dyn Cursor, part: &[u8]) -> Result<Bytes, Fault> {
 }
 
 fn end_written(cursor: &mut dyn Cursor, from: &[u8], to: &[u8]) -> Result<Option<Version>, Fault> {
-    let version = |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
+    let version =
+        |cursor: &dyn Cursor| schema::split_data(cursor.key()).map(|(_, version)| version);
     let mut before = to.to_vec();
     let mut oldest = Some(Version(u64::MAX));
     for _ in 0..END_KEYS {

@@ -1,5 +1,6 @@
-//! The keys of the system partition. The partition map and the nodes are ordinary keys in namespace 0, so they are
-//! replicated, versioned and read like any others. This file defines their names and encodings. The server writes them.
+//! The keys of the system partition. The partition map and the nodes are ordinary keys in namespace
+//! 0, so they are replicated, versioned and read like any others. This file defines their names and
+//! encodings. The server writes them.
 //!
 //! ```text
 //!   cluster        the cluster's identity; absent until the cluster is created
@@ -13,8 +14,10 @@
 //!   next-partition the id of the next split's child; if absent, one above the highest
 //!   partitioning   the settings for splits and merges; if absent, the defaults
 //!   cut/<key>      a split key that a user has requested, as an internal key; the value is empty
-//!   reason/<key>   why the cluster has split at this internal key, as the name of a `BoundaryReason`
-//!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither key
+//!   reason/<key>   why the cluster has split at this internal key, as the name of a
+//!                  `BoundaryReason`
+//!   merge-unknown  `true` once an operator has allowed merges across boundaries that have neither
+//!                  key
 //!   replicas/<id be>    the replication factor of a namespace that has its own
 //!   readmitted/<id be>  a former member at whose address a node may return; the value is empty
 //!   namespace           the id of the next namespace
@@ -35,8 +38,8 @@ use kontiki_types::key::{self, KeyRange};
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
-    CallError, Descriptor, Fault, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap, Read, ReadReply, Row, Version,
-    encoding,
+    CallError, Descriptor, Fault, Level, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionMap,
+    Read, ReadReply, Row, Version, encoding,
 };
 use serde::de::DeserializeOwned;
 
@@ -120,17 +123,26 @@ fn decode<T: DeserializeOwned>(row: &Row) -> Result<T, Fault> {
     encoding::decode(&row.value).map_err(|error| Fault::corrupt(place(), error.to_string()))
 }
 
-/// Reads the partition map, the nodes and the cluster level from a replica of the system partition, all at one version. The
-/// map is empty before the cluster is created.
+/// Reads the partition map, the nodes and the cluster level from a replica of the system partition,
+/// all at one version. The map is empty before the cluster is created.
 pub fn read_map(reader: &MachineReader) -> Result<PartitionMap, Fault> {
     let at = reader.clock();
-    let partitions = rows(reader, map_range(), at)?.iter().map(decode_descriptor).collect::<Result<_, _>>()?;
-    let nodes = rows(reader, node_range(), at)?.iter().map(decode_node).collect::<Result<_, _>>()?;
-    Ok(PartitionMap { level: value(reader, level_key(), at)?.unwrap_or(Level::FIRST), ..PartitionMap::new(partitions, nodes) })
+    let partitions =
+        rows(reader, map_range(), at)?.iter().map(decode_descriptor).collect::<Result<_, _>>()?;
+    let nodes =
+        rows(reader, node_range(), at)?.iter().map(decode_node).collect::<Result<_, _>>()?;
+    Ok(PartitionMap {
+        level: value(reader, level_key(), at)?.unwrap_or(Level::FIRST),
+        ..PartitionMap::new(partitions, nodes)
+    })
 }
 
 /// The value of one key at a version.
-fn value<T: DeserializeOwned>(reader: &MachineReader, key: Bytes, at: Version) -> Result<Option<T>, Fault> {
+fn value<T: DeserializeOwned>(
+    reader: &MachineReader,
+    key: Bytes,
+    at: Version,
+) -> Result<Option<T>, Fault> {
     let read = Read::Get { keys: vec![key] };
     let ReadData::Values(values) = reader.read(&read, Some(at)).map_err(fault)?.data else {
         return Err(Fault::Invariant("a get was not answered with values".to_owned()));
@@ -142,7 +154,13 @@ fn value<T: DeserializeOwned>(reader: &MachineReader, key: Bytes, at: Version) -
 fn rows(reader: &MachineReader, mut range: KeyRange, at: Version) -> Result<Vec<Row>, Fault> {
     let mut all = Vec::new();
     loop {
-        let scan = Scan { range, reverse: false, keys_only: false, rows_max: SCAN_ROWS_MAX, bytes_max: SCAN_PAGE_BYTES_MAX };
+        let scan = Scan {
+            range,
+            reverse: false,
+            keys_only: false,
+            rows_max: SCAN_ROWS_MAX,
+            bytes_max: SCAN_PAGE_BYTES_MAX,
+        };
         let end = scan.range.end.clone();
         let ReadReply { data, .. } = reader.read(&Read::Scan(scan), Some(at)).map_err(fault)?;
         let ReadData::Page { rows, resume } = data else {
@@ -156,12 +174,15 @@ fn rows(reader: &MachineReader, mut range: KeyRange, at: Version) -> Result<Vec<
     }
 }
 
-/// Converts a read error to a fault. A read of system keys at the replica's own clock is not expected to fail, so even a
-/// transient error, such as one during a snapshot installation, becomes `Fault::Invariant`.
+/// Converts a read error to a fault. A read of system keys at the replica's own clock is not
+/// expected to fail, so even a transient error, such as one during a snapshot installation, becomes
+/// `Fault::Invariant`.
 fn fault(error: CallError) -> Fault {
     match error {
         CallError::Fault(fault) => fault,
-        other => Fault::Invariant(format!("the system partition refused to read its own keys: {other}")),
+        other => {
+            Fault::Invariant(format!("the system partition refused to read its own keys: {other}"))
+        }
     }
 }
 
@@ -174,8 +195,17 @@ mod tests {
         assert_eq!(hex::encode(cluster_key()), "00000000636c7573746572");
         assert_eq!(hex::encode(map_key(PartitionId(2))), "000000006d61702f0000000000000002");
         assert_eq!(hex::encode(node_key(NodeId(3))), "000000006e6f64652f0000000000000003");
-        assert_eq!((hex::encode(level_key()), hex::encode(encode_level(Level(2)))), ("000000006c6576656c".into(), "0102".into()));
-        assert!(map_range().contains(&map_key(PartitionId(u64::MAX))) && !map_range().contains(&node_key(NodeId(0))));
-        assert!(node_range().contains(&node_key(NodeId(u64::MAX))) && !node_range().contains(&cluster_key()));
+        assert_eq!(
+            (hex::encode(level_key()), hex::encode(encode_level(Level(2)))),
+            ("000000006c6576656c".into(), "0102".into())
+        );
+        assert!(
+            map_range().contains(&map_key(PartitionId(u64::MAX)))
+                && !map_range().contains(&node_key(NodeId(0)))
+        );
+        assert!(
+            node_range().contains(&node_key(NodeId(u64::MAX)))
+                && !node_range().contains(&cluster_key())
+        );
     }
 }

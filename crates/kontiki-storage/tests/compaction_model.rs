@@ -1,5 +1,6 @@
-//! Runs the same writes, replacements, views, horizons, compactions and crashes on both engines, and compares them with a plain
-//! model that drops nothing. A replacement brings another history, whose versions have nothing to do with the replaced ones.
+//! Runs the same writes, replacements, views, horizons, compactions and crashes on both engines,
+//! and compares them with a plain model that drops nothing. A replacement brings another history,
+//! whose versions have nothing to do with the replaced ones.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,11 +46,14 @@ enum Step {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    let changes = |count| prop::collection::vec((0..KEYS_PER_RANGE, prop::bool::weighted(0.8)), count);
+    let changes =
+        |count| prop::collection::vec((0..KEYS_PER_RANGE, prop::bool::weighted(0.8)), count);
     prop_oneof![
         4 => (0..RANGES, changes(1..6)).prop_map(|(range, changes)| Step::Write { range, changes }),
         3 => (0..RANGES, 0..3u64).prop_map(|(range, lag)| Step::Horizon { range, lag }),
-        3 => (0..RANGES, changes(0..10), 0..3u64).prop_map(|(range, changes, lag)| Step::Replace { range, changes, lag }),
+        3 => (0..RANGES, changes(0..10), 0..3u64).prop_map(
+            |(range, changes, lag)| Step::Replace { range, changes, lag }
+        ),
         1 => Just(Step::OpenView),
         1 => Just(Step::CloseOldestView),
         2 => Just(Step::Compact(0..KEYS)),
@@ -111,13 +115,17 @@ struct History {
 }
 
 impl History {
-    /// Gives each change the next version, and returns their records. `step` makes the values unique.
+    /// Gives each change the next version, and returns their records. `step` makes the values
+    /// unique.
     fn extend(&mut self, range: u8, changes: &[Change], step: usize) -> Records {
         let mut added = Records::new();
         for (offset, is_put) in changes {
             self.clock += 1;
             let value = format!("step {step}, version {}", self.clock);
-            added.insert(record_key(keys_of(range).start + offset, self.clock), record(is_put.then_some(value.as_bytes())));
+            added.insert(
+                record_key(keys_of(range).start + offset, self.clock),
+                record(is_put.then_some(value.as_bytes())),
+            );
         }
         self.records.extend(added.clone());
         added
@@ -134,8 +142,11 @@ type Model = [History; RANGES as usize];
 /// Checks every read that the horizons allow.
 fn check_reads(model: &Model, found: &Records, place: &str) -> Result<(), TestCaseError> {
     for (range, history) in (0..).zip(model) {
-        for (number, version) in keys_of(range).flat_map(|number| (history.horizon..=history.clock).map(move |at| (number, at))) {
-            let [found, expected] = [found, &history.records].map(|records| read(records, number, version));
+        for (number, version) in keys_of(range)
+            .flat_map(|number| (history.horizon..=history.clock).map(move |at| (number, at)))
+        {
+            let [found, expected] =
+                [found, &history.records].map(|records| read(records, number, version));
             prop_assert_eq!(found, expected, "key {} at version {}, {}", number, version, place);
         }
     }
@@ -184,7 +195,10 @@ impl Run {
                 let (from, to) = bounds(&keys_of(*range));
                 let mut stage = engine.stage().expect("stages");
                 stage.replace(&from, &to).expect("begins");
-                history.extend(*range, changes, number).iter().for_each(|(key, record)| stage.put(key, record).expect("puts"));
+                history
+                    .extend(*range, changes, number)
+                    .iter()
+                    .for_each(|(key, record)| stage.put(key, record).expect("puts"));
 
                 engine.horizons().forget(&from, &to);
                 stage.install().expect("installs");
@@ -199,7 +213,8 @@ impl Run {
                 engine.compact(&from, &to).expect("compacts");
             }
             Step::Crash => {
-                // Lost writes are the subject of `crash`. This crash loses what the engine knows only in memory.
+                // Lost writes are the subject of `crash`. This crash loses what the engine knows
+                // only in memory.
                 engine.flush().expect("flushes");
                 drop(engine);
                 self.views.clear();
@@ -207,7 +222,9 @@ impl Run {
                     EngineFixture::Memory(engine) => *engine = engine.reopened(),
                     rocks => rocks.crash(),
                 }
-                (0..).zip(&self.model).for_each(|(range, history)| history.announce(&*self.fixture.engine(), range));
+                (0..)
+                    .zip(&self.model)
+                    .for_each(|(range, history)| history.announce(&*self.fixture.engine(), range));
             }
         }
     }
@@ -218,7 +235,8 @@ impl Run {
 }
 
 fn run(on: On, steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut run = Run { fixture: EngineFixture::new(on), model: Model::default(), views: Vec::new() };
+    let mut run =
+        Run { fixture: EngineFixture::new(on), model: Model::default(), views: Vec::new() };
     for (number, step) in steps.iter().enumerate() {
         run.step(number, step);
         check_reads(&run.model, &run.records(), &format!("on {on:?} after step {number}"))?;
@@ -230,15 +248,27 @@ fn run(on: On, steps: &[Step]) -> Result<(), TestCaseError> {
 
     run.views.clear();
     run.fixture.engine().compact(b"", b"").expect("compacts");
-    prop_assert_eq!(run.records(), needed(&run.model), "without views, one compaction on {:?} leaves no garbage", on);
+    prop_assert_eq!(
+        run.records(),
+        needed(&run.model),
+        "without views, one compaction on {:?} leaves no garbage",
+        on
+    );
     Ok(())
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 48,
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn compactions_drop_all_garbage_and_nothing_else(steps in prop::collection::vec(any_step(), 1..30)) {
+    fn compactions_drop_all_garbage_and_nothing_else(
+        steps in prop::collection::vec(any_step(), 1..30)
+    ) {
         for on in BOTH {
             run(on, &steps)?;
         }

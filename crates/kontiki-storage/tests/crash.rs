@@ -1,6 +1,6 @@
-//! Tests of power failures. Whatever is lost, the surviving state is the state after some log entry, and reapplying the
-//! remaining entries gives the same replies and the same final state. So data, sessions and the applied position can never
-//! disagree.
+//! Tests of power failures. Whatever is lost, the surviving state is the state after some log
+//! entry, and reapplying the remaining entries gives the same replies and the same final state. So
+//! data, sessions and the applied position can never disagree.
 
 use std::sync::Arc;
 
@@ -39,7 +39,12 @@ fn history(plans: &[Plan]) -> History {
 fn apply(machine: &mut Machine, history: &History, index: usize) {
     let command = history.commands[index - 1].as_ref().map(encoding::encode);
     let position = format!("at {index}");
-    let entry = Entry { index: index as u64, position: position.as_bytes(), membership: None, command: command.as_deref() };
+    let entry = Entry {
+        index: index as u64,
+        position: position.as_bytes(),
+        membership: None,
+        command: command.as_deref(),
+    };
     let replies = machine.apply(&[entry]).expect("applies").replies;
     assert_eq!(replies, [history.replies[index - 1].clone()], "entry {index}");
 }
@@ -62,20 +67,29 @@ fn rows_at(machine: &Machine, at: Version) -> Vec<Row> {
     }
 }
 
-/// Opens the state that a power failure left, checks that it is the state after some entry, and applies the rest of the
-/// log. Returns that entry's index.
+/// Opens the state that a power failure left, checks that it is the state after some entry, and
+/// applies the rest of the log. Returns that entry's index.
 fn recover(engine: Arc<dyn Engine>, history: &History, sessions: &[Sessions]) -> usize {
-    let mut machine = Machine::open(engine, descriptor().id).expect("opens").expect("the replica was flushed");
+    let mut machine =
+        Machine::open(engine, descriptor().id).expect("opens").expect("the replica was flushed");
     let index = machine.applied_index() as usize;
     let position = (index > 0).then(|| format!("at {index}"));
     assert_eq!(machine.position(), position.as_ref().map(String::as_bytes));
     assert_eq!(machine.reader().clock(), history.models[index].clock);
-    assert_eq!(rows(&machine), history.models[index].rows(history.models[index].clock), "after entry {index}");
+    assert_eq!(
+        rows(&machine),
+        history.models[index].rows(history.models[index].clock),
+        "after entry {index}"
+    );
     assert_eq!(machine.sessions(), &sessions[index], "after entry {index}");
     let horizon = history.models[index].horizon;
     assert_eq!(machine.reader().horizon(), horizon, "what was compacted relied on no later one");
     for at in history.models[..=index].iter().map(|model| model.clock).filter(|at| *at >= horizon) {
-        assert_eq!(rows_at(&machine, at), history.models[index].rows(at), "after entry {index}, at {at}");
+        assert_eq!(
+            rows_at(&machine, at),
+            history.models[index].rows(at),
+            "after entry {index}, at {at}"
+        );
     }
     for again in index + 1..=history.commands.len() {
         apply(&mut machine, history, again);
@@ -86,9 +100,11 @@ fn recover(engine: Arc<dyn Engine>, history: &History, sessions: &[Sessions]) ->
     index
 }
 
-/// Applies the whole log, with a flush after every entry in `flushed`. Returns the sessions after each entry.
+/// Applies the whole log, with a flush after every entry in `flushed`. Returns the sessions after
+/// each entry.
 fn run(engine: &Arc<dyn Engine>, history: &History, flushed: &[usize]) -> Vec<Sessions> {
-    let mut machine = Machine::create(Arc::clone(engine), descriptor(), ReplicaId(1)).expect("creates");
+    let mut machine =
+        Machine::create(Arc::clone(engine), descriptor(), ReplicaId(1)).expect("creates");
     engine.flush().expect("flushes");
     let mut sessions = vec![machine.sessions().clone()];
     for index in 1..=history.commands.len() {
@@ -96,7 +112,8 @@ fn run(engine: &Arc<dyn Engine>, history: &History, flushed: &[usize]) -> Vec<Se
         sessions.push(machine.sessions().clone());
         if flushed.contains(&index) {
             // A compaction begins with a flush, so either call makes the writes durable.
-            if index % 2 == 0 { engine.compact(b"", b"") } else { engine.flush() }.expect("flushes");
+            if index % 2 == 0 { engine.compact(b"", b"") } else { engine.flush() }
+                .expect("flushes");
         }
     }
     sessions
@@ -110,7 +127,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn memory_keeps_a_prefix(plans in any_plans(30), flushed in prop::collection::vec(1..30usize, 0..3), coin: u64) {
+    fn memory_keeps_a_prefix(
+        plans in any_plans(30),
+        flushed in prop::collection::vec(1..30usize, 0..3),
+        coin: u64
+    ) {
         let history = history(&plans);
         let memory = MemoryEngine::new();
         let engine: Arc<dyn Engine> = memory.clone();
@@ -119,10 +140,14 @@ proptest! {
         let lost = memory.crash(coin);
         let index = recover(engine, &history, &sessions);
         prop_assert!(lost <= unflushed);
-        // Not every lost batch is a log entry. Some may be the batches in which a compaction deleted tombstones.
+        // Not every lost batch is a log entry. Some may be the batches in which a compaction
+        // deleted tombstones.
         let lost_entries = history.commands.len() - index;
         let swept = flushed.iter().any(|index| index % 2 == 0);
-        prop_assert!(if swept { lost_entries <= lost } else { lost_entries == lost }, "{lost_entries} entries of {lost} batches");
+        prop_assert!(
+            if swept { lost_entries <= lost } else { lost_entries == lost },
+            "{lost_entries} entries of {lost} batches"
+        );
     }
 }
 
@@ -130,25 +155,41 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
 
     #[test]
-    fn rocks_loses_exactly_what_was_not_flushed(plans in any_plans(20), flushed in prop::collection::vec(1..20usize, 0..3)) {
+    fn rocks_loses_exactly_what_was_not_flushed(
+        plans in any_plans(20),
+        flushed in prop::collection::vec(1..20usize, 0..3)
+    ) {
         let history = history(&plans);
         let dir = tempfile::tempdir().expect("a directory");
         let engine: Arc<dyn Engine> = common::open(dir.path());
         let sessions = run(&engine, &history, &flushed);
         drop(engine);
         let index = recover(common::open(dir.path()), &history, &sessions);
-        prop_assert_eq!(index, flushed.into_iter().filter(|at| *at <= history.commands.len()).max().unwrap_or(0));
+        prop_assert_eq!(
+            index,
+            flushed.into_iter().filter(|at| *at <= history.commands.len()).max().unwrap_or(0)
+        );
     }
 }
 
-/// With tiny memtables, RocksDB flushes in the background at unpredictable times. More entries then survive a power failure, but
-/// never part of an entry.
+/// With tiny memtables, RocksDB flushes in the background at unpredictable times. More entries then
+/// survive a power failure, but never part of an entry.
 #[test]
 fn rocks_that_flushes_by_itself_keeps_whole_entries() {
     let value = Bytes::from(vec![b'v'; 4096]);
-    let key = |number: u64| kontiki_types::key::internal(kontiki_types::NamespaceId::DEFAULT, format!("k{number:02}").as_bytes());
+    let key = |number: u64| {
+        kontiki_types::key::internal(
+            kontiki_types::NamespaceId::DEFAULT,
+            format!("k{number:02}").as_bytes(),
+        )
+    };
     let write = |number: u64| {
-        let ops = (0..8).map(|part| kontiki_types::Op::Put { key: key((number + part) % 40), value: value.clone() }).collect();
+        let ops = (0..8)
+            .map(|part| kontiki_types::Op::Put {
+                key: key((number + part) % 40),
+                value: value.clone(),
+            })
+            .collect();
         let epoch = descriptor().epoch;
         let write = kontiki_types::Write { epoch, request: None, conditions: vec![], ops };
         encoding::encode(&Command::Writes { stamp_ms: number, writes: vec![write] })
@@ -158,12 +199,20 @@ fn rocks_that_flushes_by_itself_keeps_whole_entries() {
     for entries in [40u64, 70, 100] {
         let dir = tempfile::tempdir().expect("a directory");
         let engine = RocksEngine::open(dir.path(), options(256 * 1024)).expect("opens");
-        let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
+        let mut machine =
+            Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         engine.flush().expect("flushes");
 
         for index in 1..=entries {
             let command = write(index);
-            machine.apply(&[Entry { index, position: b"p", membership: None, command: Some(&command) }]).expect("applies");
+            machine
+                .apply(&[Entry {
+                    index,
+                    position: b"p",
+                    membership: None,
+                    command: Some(&command),
+                }])
+                .expect("applies");
         }
         drop((machine, engine));
 
@@ -172,23 +221,28 @@ fn rocks_that_flushes_by_itself_keeps_whole_entries() {
         let survived = machine.applied_index();
         let clock = machine.reader().clock();
 
-        // Entry n wrote 8 keys at millisecond n. So the newest 8 rows are those of the last entry that survived, and no row is
-        // newer.
+        // Entry n wrote 8 keys at millisecond n. So the newest 8 rows are those of the last entry
+        // that survived, and no row is newer.
         let newest = rows(&machine).iter().filter(|row| row.version == clock).count();
         assert_eq!((newest, clock.ms()), (if survived == 0 { 0 } else { 8 }, survived));
         assert!(rows(&machine).iter().all(|row| row.version <= clock));
         survivors.push(survived);
     }
-    assert!(survivors.iter().any(|survived| *survived > 0), "background flushes happened: {survivors:?}");
+    assert!(
+        survivors.iter().any(|survived| *survived > 0),
+        "background flushes happened: {survivors:?}"
+    );
 }
 
-/// An engine fault stops the state machine. None of the entries in the failed batch is visible, and the disk is unchanged.
+/// An engine fault stops the state machine. None of the entries in the failed batch is visible, and
+/// the disk is unchanged.
 #[test]
 fn a_failed_write_stops_the_machine_and_changes_nothing() {
     let history = history(&[Plan::Open { stamp_ms: 5 }, Plan::Open { stamp_ms: 6 }]);
     let memory = MemoryEngine::new();
     let engine: Arc<dyn Engine> = memory.clone();
-    let mut machine = Machine::create(Arc::clone(&engine), descriptor(), ReplicaId(1)).expect("creates");
+    let mut machine =
+        Machine::create(Arc::clone(&engine), descriptor(), ReplicaId(1)).expect("creates");
     apply(&mut machine, &history, 1);
     let reader = machine.reader();
     let clock = machine.reader().clock();
@@ -196,8 +250,15 @@ fn a_failed_write_stops_the_machine_and_changes_nothing() {
     memory.fail_next(std::io::ErrorKind::StorageFull);
     let command = encoding::encode(&history.commands[1]);
     let entry = Entry { index: 2, position: b"p", membership: None, command: Some(&command[..0]) };
-    assert!(machine.apply(&[Entry { command: None, ..entry }]).expect_err("the disk is full").is_disk_full());
-    assert!(machine.apply(&[Entry { command: None, ..entry }]).expect_err("for ever").is_disk_full());
+    assert!(
+        machine
+            .apply(&[Entry { command: None, ..entry }])
+            .expect_err("the disk is full")
+            .is_disk_full()
+    );
+    assert!(
+        machine.apply(&[Entry { command: None, ..entry }]).expect_err("for ever").is_disk_full()
+    );
     assert!(machine.fault().is_some_and(kontiki_types::Fault::is_disk_full));
     assert_eq!((reader.clock(), reader.applied_index()), (clock, 1));
 
@@ -206,7 +267,8 @@ fn a_failed_write_stops_the_machine_and_changes_nothing() {
     apply(&mut machine, &history, 2);
 }
 
-/// The memory engine bounds its unflushed data. As with a full memtable, its oldest batches become durable automatically.
+/// The memory engine bounds its unflushed data. As with a full memtable, its oldest batches become
+/// durable automatically.
 #[test]
 fn memory_settles_what_is_too_much() {
     let memory = MemoryEngine::new();

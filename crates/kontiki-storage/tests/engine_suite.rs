@@ -1,5 +1,6 @@
-//! One test suite for both engines, which must behave identically. It compares random sequences of operations with an ordered
-//! map, and tests engine snapshots and disk faults. Power failures are tested in `crash`, and simple cases in `scripts/engine`.
+//! One test suite for both engines, which must behave identically. It compares random sequences of
+//! operations with an ordered map, and tests engine snapshots and disk faults. Power failures are
+//! tested in `crash`, and simple cases in `scripts/engine`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -16,16 +17,19 @@ use crate::common::{self, BOTH, EngineFixture};
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
 fn record(user: &[u8], version: u64) -> Vec<u8> {
-    schema::Key::Data { key: key::internal(NamespaceId::DEFAULT, user), version: Version(version) }.encode()
+    schema::Key::Data { key: key::internal(NamespaceId::DEFAULT, user), version: Version(version) }
+        .encode()
 }
 
-/// Generates keys in the schema's format, to exercise the prefix bloom filter: several versions of a few user keys, and
-/// some records that are not data.
+/// Generates keys in the schema's format, to exercise the prefix bloom filter: several versions of
+/// a few user keys, and some records that are not data.
 fn any_key() -> impl Strategy<Value = Vec<u8>> {
     let user = prop::sample::select(vec![&b""[..], b"a", b"a\x00", b"ab", b"b", b"\xff"]);
     prop_oneof![
         8 => (user, 0..4u64).prop_map(|(user, version)| record(user, version)),
-        1 => (1..3u64).prop_map(|id| schema::Key::<&[u8]>::Applied { partition: PartitionId(id) }.encode()),
+        1 => (1..3u64).prop_map(
+            |id| schema::Key::<&[u8]>::Applied { partition: PartitionId(id) }.encode()
+        ),
         1 => prop::collection::vec(prop::sample::select(vec![0u8, 1, 0x10, b'a', 0xff]), 1..4),
     ]
 }
@@ -48,14 +52,20 @@ enum Move {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let change = (any_key(), prop::option::weighted(0.7, prop::collection::vec(any::<u8>(), 0..5)));
-    let step =
-        prop_oneof![any_key().prop_map(Move::Seek), any_key().prop_map(Move::SeekForPrev), Just(Move::Next), Just(Move::Prev)];
+    let step = prop_oneof![
+        any_key().prop_map(Move::Seek),
+        any_key().prop_map(Move::SeekForPrev),
+        Just(Move::Next),
+        Just(Move::Prev)
+    ];
     let end = prop_oneof![1 => Just(vec![]), 3 => any_key()];
     prop_oneof![
         4 => prop::collection::vec(change, 1..6).prop_map(Step::Write),
         1 => Just(Step::Flush),
         2 => any_key().prop_map(Step::Get),
-        3 => (any_key(), end, prop::collection::vec(step, 1..8)).prop_map(|(from, to, moves)| Step::Walk { from, to, moves }),
+        3 => (any_key(), end, prop::collection::vec(step, 1..8)).prop_map(
+            |(from, to, moves)| Step::Walk { from, to, moves }
+        ),
     ]
 }
 
@@ -70,10 +80,14 @@ fn walk(engine: &dyn Engine, view: &Map, from: &[u8], to: &[u8], moves: &[Move])
     let mut cursor = engine.cursor(from, to).expect("opens");
     let mut at: Option<Vec<u8>> = None;
     for step in moves {
-        let range = |bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>)| view.range(bounds).map(|(key, _)| key.clone());
+        let range = |bounds: (Bound<Vec<u8>>, Bound<Vec<u8>>)| {
+            view.range(bounds).map(|(key, _)| key.clone())
+        };
         at = match (step, at) {
             (Move::Seek(key), _) => range((Bound::Included(key.clone()), Bound::Unbounded)).next(),
-            (Move::SeekForPrev(key), _) => range((Bound::Unbounded, Bound::Included(key.clone()))).next_back(),
+            (Move::SeekForPrev(key), _) => {
+                range((Bound::Unbounded, Bound::Included(key.clone()))).next_back()
+            }
             (Move::Next, Some(at)) => range((Bound::Excluded(at), Bound::Unbounded)).next(),
             (Move::Prev, Some(at)) => range((Bound::Unbounded, Bound::Excluded(at))).next_back(),
             (_, None) => None,
@@ -89,7 +103,11 @@ fn walk(engine: &dyn Engine, view: &Map, from: &[u8], to: &[u8], moves: &[Move])
         assert_eq!(cursor.valid(), at.is_some(), "{step:?}");
 
         if let Some(key) = &at {
-            assert_eq!((cursor.key(), cursor.value()), (key.as_slice(), view[key].as_slice()), "{step:?}");
+            assert_eq!(
+                (cursor.key(), cursor.value()),
+                (key.as_slice(), view[key].as_slice()),
+                "{step:?}"
+            );
         } else {
             assert!(cursor.key().is_empty() && cursor.value().is_empty());
         }
@@ -115,7 +133,9 @@ fn run(engine: &dyn Engine, map: &mut Map, step: &Step) {
             }
             engine.write(&batch).expect("writes");
         }
-        Step::Get(key) => assert_eq!(engine.get(key).expect("reads").as_deref(), map.get(key).map(Vec::as_slice)),
+        Step::Get(key) => {
+            assert_eq!(engine.get(key).expect("reads").as_deref(), map.get(key).map(Vec::as_slice))
+        }
         Step::Walk { from, to, moves } => walk(engine, &in_range(map, from, to), from, to, moves),
     }
 }
@@ -132,12 +152,21 @@ proptest! {
             for step in &steps {
                 run(&*engine, &mut map, step);
             }
-            run(&*engine, &mut map, &Step::Walk { from: vec![0], to: vec![], moves: [vec![Move::Seek(vec![0])], vec![Move::Next; 50]].concat() });
+            run(
+                &*engine,
+                &mut map,
+                &Step::Walk {
+                    from: vec![0],
+                    to: vec![],
+                    moves: [vec![Move::Seek(vec![0])], vec![Move::Next; 50]].concat(),
+                },
+            );
         }
     }
 }
 
-/// An event that changes the stored versions of a few keys. As in production, each new version is higher than the earlier ones.
+/// An event that changes the stored versions of a few keys. As in production, each new version is
+/// higher than the earlier ones.
 #[derive(Clone, Debug)]
 enum Event {
     /// Writes a new version of each of these keys.
@@ -179,7 +208,10 @@ fn happen(engine: &dyn Engine, map: &mut Map, clock: &mut u64, event: &Event) {
             map.extend(rows);
         }
         Event::Sweep(number) => {
-            let there: Vec<_> = in_range(map, &record(&[*number], u64::MAX), &record(&[*number], 0)).into_keys().collect();
+            let there: Vec<_> =
+                in_range(map, &record(&[*number], u64::MAX), &record(&[*number], 0))
+                    .into_keys()
+                    .collect();
             let mut batch = Batch::new();
             for key in &there[there.len() / 2..] {
                 batch.delete(key);
@@ -207,7 +239,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_point_read_finds_the_newest_version_wherever_it_lies(events in prop::collection::vec(any_event(), 1..40)) {
+    fn a_point_read_finds_the_newest_version_wherever_it_lies(
+        events in prop::collection::vec(any_event(), 1..40)
+    ) {
         for on in BOTH {
             let fixture = EngineFixture::new(on);
             let engine = fixture.engine();
@@ -215,10 +249,24 @@ proptest! {
             let mut clock = 0;
             for event in &events {
                 happen(&*engine, &mut map, &mut clock, event);
-                for (number, at) in (0..KEYS).flat_map(|number| [clock, clock / 2, clock.saturating_sub(2)].map(|at| (number, at))) {
-                    let expected = in_range(&map, &record(&[number], at), &record(&[number], 0)).pop_first();
-                    let found = engine.newest(&record(&[number], at)).expect("reads").map(|(key, value)| (key.to_vec(), value.to_vec()));
-                    prop_assert_eq!(found, expected, "{} at {} on {:?} after {:?}", number, at, on, event);
+                for (number, at) in (0..KEYS).flat_map(|number| {
+                    [clock, clock / 2, clock.saturating_sub(2)].map(|at| (number, at))
+                }) {
+                    let expected =
+                        in_range(&map, &record(&[number], at), &record(&[number], 0)).pop_first();
+                    let found = engine
+                        .newest(&record(&[number], at))
+                        .expect("reads")
+                        .map(|(key, value)| (key.to_vec(), value.to_vec()));
+                    prop_assert_eq!(
+                        found,
+                        expected,
+                        "{} at {} on {:?} after {:?}",
+                        number,
+                        at,
+                        on,
+                        event
+                    );
                 }
             }
         }
@@ -265,7 +313,10 @@ fn stats_tell_what_was_written_and_what_was_flushed() {
         engine.flush().expect("flushes");
         let after = engine.stats();
         assert_eq!((before.records_estimate, after.records_estimate), (1000, 1000), "on {on:?}");
-        assert!(before.unflushed_bytes >= 1_000_000 && after.unflushed_bytes < 100_000, "on {on:?}: {before:?} {after:?}");
+        assert!(
+            before.unflushed_bytes >= 1_000_000 && after.unflushed_bytes < 100_000,
+            "on {on:?}: {before:?} {after:?}"
+        );
         assert!(after.data_bytes > 1000 && !after.stalled, "on {on:?}: {after:?}");
     }
 }
@@ -291,8 +342,11 @@ fn filled() -> tempfile::TempDir {
 
 #[allow(clippy::disallowed_methods, reason = "this test damages files")]
 fn files(dir: &Path, wanted: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).expect("lists").map(|entry| entry.expect("an entry").path());
-    entries.filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains(wanted))).collect()
+    let entries =
+        std::fs::read_dir(dir).expect("lists").map(|entry| entry.expect("an entry").path());
+    entries
+        .filter(|path| path.file_name().is_some_and(|name| name.to_string_lossy().contains(wanted)))
+        .collect()
 }
 
 fn refused(dir: &Path) -> Fault {
@@ -327,15 +381,25 @@ fn damaged_heads_are_refused() {
     type Damage = fn(&Path);
     let damages: [(&str, Damage); 6] = [
         ("CURRENT emptied", |dir| std::fs::write(dir.join("CURRENT"), "").expect("writes")),
-        ("CURRENT overwritten", |dir| std::fs::write(dir.join("CURRENT"), "nonsense\n").expect("writes")),
+        ("CURRENT overwritten", |dir| {
+            std::fs::write(dir.join("CURRENT"), "nonsense\n").expect("writes")
+        }),
         ("CURRENT removed", |dir| std::fs::remove_file(dir.join("CURRENT")).expect("removes")),
         ("all but the tables removed", |dir| {
-            let others = files(dir, "").into_iter().filter(|file| file.extension().is_none_or(|extension| extension != "sst"));
+            let others = files(dir, "")
+                .into_iter()
+                .filter(|file| file.extension().is_none_or(|extension| extension != "sst"));
             others.for_each(|file| std::fs::remove_file(file).expect("removes"));
         }),
-        ("MANIFEST removed", |dir| files(dir, "MANIFEST").iter().for_each(|file| std::fs::remove_file(file).expect("removes"))),
+        ("MANIFEST removed", |dir| {
+            files(dir, "MANIFEST")
+                .iter()
+                .for_each(|file| std::fs::remove_file(file).expect("removes"))
+        }),
         ("MANIFEST overwritten", |dir| {
-            files(dir, "MANIFEST").iter().for_each(|file| std::fs::write(file, vec![0x5a; 300]).expect("writes"))
+            files(dir, "MANIFEST")
+                .iter()
+                .for_each(|file| std::fs::write(file, vec![0x5a; 300]).expect("writes"))
         }),
     ];
     for (name, damage) in damages {

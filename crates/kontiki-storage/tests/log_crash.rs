@@ -1,6 +1,7 @@
-//! Tests a power failure at every disk call of a log, and other disk faults. After any crash, the log must hold exactly the
-//! result of a prefix of the writes, and that prefix must include everything that was synced. So a recovered vote implies
-//! the appends before it, no record is invented, and no write is recovered partially.
+//! Tests a power failure at every disk call of a log, and other disk faults. After any crash, the
+//! log must hold exactly the result of a prefix of the writes, and that prefix must include
+//! everything that was synced. So a recovered vote implies the appends before it, no record is
+//! invented, and no write is recovered partially.
 
 #[path = "log/restarts.rs"]
 mod restarts;
@@ -17,8 +18,8 @@ struct Run {
     disk: SimulatedDisk,
     options: LogOptions,
     random: Random,
-    /// The states that the log may hold after a crash: one after each write that was started, or after each record if a write
-    /// spans several frames.
+    /// The states that the log may hold after a crash: one after each write that was started, or
+    /// after each record if a write spans several frames.
     prefixes: Vec<Model>,
     /// The index of the earliest of `prefixes` that may be recovered: the last one synced.
     synced: usize,
@@ -26,7 +27,11 @@ struct Run {
 
 fn options(seed: u64) -> LogOptions {
     let frame_bytes_max = if seed.is_multiple_of(3) { 200 } else { 1 << 20 };
-    LogOptions { segment_bytes: 1024 + 512 * (seed % 3 % 2), spare_segments: (seed % 5).min(3) as usize, frame_bytes_max }
+    LogOptions {
+        segment_bytes: 1024 + 512 * (seed % 3 % 2),
+        spare_segments: (seed % 5).min(3) as usize,
+        frame_bytes_max,
+    }
 }
 
 impl Run {
@@ -90,14 +95,19 @@ impl Run {
         Ok(log)
     }
 
-    /// Asserts that the recovered state is one of the prefixes, no earlier than the synced one. Then makes that state the
-    /// starting point for further writes.
+    /// Asserts that the recovered state is one of the prefixes, no earlier than the synced one.
+    /// Then makes that state the starting point for further writes.
     fn check(&mut self, log: &Log, recovered: &Recovered, context: &str) {
         let reader = log.reader();
-        let found = (self.synced..self.prefixes.len()).find(|at| self.prefixes[*at].equals(&reader, recovered));
+        let found = (self.synced..self.prefixes.len())
+            .find(|at| self.prefixes[*at].equals(&reader, recovered));
         let Some(found) = found else {
-            let anywhere = self.prefixes.iter().position(|prefix| prefix.equals(&reader, recovered));
-            panic!("{context}: recovered no prefix from {} on, but {anywhere:?}: {recovered:#?}", self.synced);
+            let anywhere =
+                self.prefixes.iter().position(|prefix| prefix.equals(&reader, recovered));
+            panic!(
+                "{context}: recovered no prefix from {} on, but {anywhere:?}: {recovered:#?}",
+                self.synced
+            );
         };
         // A successful open promises that what it returned is durable.
         self.prefixes = vec![self.prefixes[found].clone()];
@@ -105,7 +115,8 @@ impl Run {
     }
 
     fn reopen(&mut self, context: &str) -> Log {
-        let (log, recovered) = open(&self.disk, &self.options).unwrap_or_else(|fault| panic!("{context}: {fault}"));
+        let (log, recovered) =
+            open(&self.disk, &self.options).unwrap_or_else(|fault| panic!("{context}: {fault}"));
         self.check(&log, &recovered, context);
         log
     }
@@ -113,8 +124,8 @@ impl Run {
 
 const STEPS: u64 = 60;
 
-/// For each disk call of a workload, cuts the power at that call, cuts the power again during the recovery, and then continues
-/// the workload.
+/// For each disk call of a workload, cuts the power at that call, cuts the power again during the
+/// recovery, and then continues the workload.
 fn cut_everywhere(seed: u64) -> u64 {
     let mut complete = Run::new(seed);
     complete.whole(STEPS).expect("nothing fails without faults");
@@ -126,7 +137,8 @@ fn cut_everywhere(seed: u64) -> u64 {
         run.disk.cut_power_after(at);
         assert!(run.whole(STEPS).is_err(), "{context}: the cut is noticed");
 
-        // Either the power fails, or only the process dies and the page cache survives until the next power failure.
+        // Either the power fails, or only the process dies and the page cache survives until the
+        // next power failure.
         let killed = run.random.below(3) == 0;
         let again = run.random.below(16);
         if killed {
@@ -135,8 +147,8 @@ fn cut_everywhere(seed: u64) -> u64 {
             run.disk.crash();
         }
 
-        // Cut the power again during or just after recovery. If the log opened, the state that it recovered must survive from now
-        // on.
+        // Cut the power again during or just after recovery. If the log opened, the state that it
+        // recovered must survive from now on.
         run.disk.cut_power_after(again);
         if let Ok((log, recovered)) = open(&run.disk, &run.options) {
             run.check(&log, &recovered, &format!("{context}, then opened with a cut ahead"));
@@ -160,8 +172,8 @@ fn power_may_fail_at_every_call() {
     assert!(calls > 5000, "only {calls} calls were cut");
 }
 
-/// The page cache survives a killed process, so nothing that was written is lost, even if the power fails after the
-/// recovery.
+/// The page cache survives a killed process, so nothing that was written is lost, even if the power
+/// fails after the recovery.
 #[test]
 fn a_killed_process_loses_nothing_that_it_wrote() {
     for seed in 0..300 {
@@ -174,8 +186,8 @@ fn a_killed_process_loses_nothing_that_it_wrote() {
     }
 }
 
-/// After a failed fsync, every call fails permanently. Data synced earlier is present after a restart, with or without a
-/// power failure.
+/// After a failed fsync, every call fails permanently. Data synced earlier is present after a
+/// restart, with or without a power failure.
 #[test]
 fn a_failed_sync_ends_the_log_and_loses_nothing_that_was_synced() {
     for seed in 0..300 {
@@ -198,7 +210,8 @@ fn a_failed_sync_ends_the_log_and_loses_nothing_that_was_synced() {
     }
 }
 
-/// On a full disk, a write fails before any of it is written. The log is unchanged, and continues once there is room.
+/// On a full disk, a write fails before any of it is written. The log is unchanged, and continues
+/// once there is room.
 #[test]
 fn a_full_disk_ends_nothing_that_it_refused_whole() {
     let mut refused = 0;
@@ -216,7 +229,10 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
                 Err(fault) => {
                     assert!(fault.is_disk_full(), "{context}: {fault}");
                     if log.sync().is_err() {
-                        assert!(run.options.frame_bytes_max < 1000, "{context}: a write of one frame is refused whole");
+                        assert!(
+                            run.options.frame_bytes_max < 1000,
+                            "{context}: a write of one frame is refused whole"
+                        );
                         ended += 1;
                         break;
                     }
@@ -243,7 +259,8 @@ fn a_full_disk_ends_nothing_that_it_refused_whole() {
     assert!(ended < refused, "{ended} logs ended, {refused} writes were refused");
 }
 
-/// A log with segments of 64 KiB, in which one group is never purged and another is purged after each entry.
+/// A log with segments of 64 KiB, in which one group is never purged and another is purged after
+/// each entry.
 struct Stuck {
     run: Run,
     log: Log,
@@ -257,7 +274,8 @@ impl Stuck {
     /// Fills about four segments, in which the stuck group has every `every`th entry.
     fn new(every: u64) -> Self {
         let mut run = Run::new(1);
-        run.options = LogOptions { segment_bytes: 64 << 10, spare_segments: 0, ..LogOptions::default() };
+        run.options =
+            LogOptions { segment_bytes: 64 << 10, spare_segments: 0, ..LogOptions::default() };
         let log = run.whole(0).expect("opens");
         let mut stuck = Self { run, log, next: 0 };
         for index in 0..60 / every {
@@ -268,21 +286,33 @@ impl Stuck {
     }
 
     fn append(&mut self, group: PartitionId, index: u64) {
-        let entry = Record::Entry { group, index, head: Bytes::new(), body: vec![index as u8; 4000].into() };
+        let entry = Record::Entry {
+            group,
+            index,
+            head: Bytes::new(),
+            body: vec![index as u8; 4000].into(),
+        };
         self.run.write_one(&mut self.log, entry).expect("writes");
     }
 
     fn write_others(&mut self, count: u64) {
         for _ in 0..count {
-            let purge = self.next.checked_sub(1).map(|upto| Record::Purge { group: Self::BUSY, upto, state: Bytes::new() });
+            let purge = self.next.checked_sub(1).map(|upto| Record::Purge {
+                group: Self::BUSY,
+                upto,
+                state: Bytes::new(),
+            });
             self.append(Self::BUSY, self.next);
-            purge.into_iter().for_each(|purge| self.run.write_one(&mut self.log, purge).expect("purges"));
+            purge
+                .into_iter()
+                .for_each(|purge| self.run.write_one(&mut self.log, purge).expect("purges"));
             self.next += 1;
         }
         self.run.sync(&mut self.log).expect("syncs");
     }
 
-    /// Writes forty segments beside relocations. Returns the most segments that one left, and the damage that they reported.
+    /// Writes forty segments beside relocations. Returns the most segments that one left, and the
+    /// damage that they reported.
     fn work(&mut self) -> (usize, Vec<Fault>) {
         let mut damage = Vec::new();
         let mut most = 0;
@@ -322,7 +352,8 @@ fn a_relocation_keeps_an_unreadable_segment_and_frees_the_later_ones() {
     // The byte is in the header, or in the first entry.
     for byte in [20, 2000] {
         let mut stuck = Stuck::new(10);
-        let flip = |disk: &SimulatedDisk| disk.flip_bit("0000000001.segment", 8 * byte).expect("flips");
+        let flip =
+            |disk: &SimulatedDisk| disk.flip_bit("0000000001.segment", 8 * byte).expect("flips");
         flip(&stuck.run.disk);
 
         let (most, damage) = stuck.work();
@@ -358,8 +389,8 @@ fn damage_to_relocated_entries_is_found() {
     assert!(matches!(open(&stuck.run.disk, &stuck.run.options), Err(Fault::Corrupt { .. })));
 }
 
-/// If any single bit of any file flips while the log is closed, the log either fails to open or holds the right contents.
-/// Only a flip in the last frame is indistinguishable from a torn write.
+/// If any single bit of any file flips while the log is closed, the log either fails to open or
+/// holds the right contents. Only a flip in the last frame is indistinguishable from a torn write.
 #[test]
 fn a_flipped_bit_is_found_or_harms_nothing() {
     for seed in [1, 2] {
@@ -369,7 +400,8 @@ fn a_flipped_bit_is_found_or_harms_nothing() {
             run.sync(&mut log).expect("syncs");
             run.write(&mut log).expect("writes");
             run.sync(&mut log).expect("syncs");
-            // The last frame proves that the one before it was durable, so only the last write may be lost.
+            // The last frame proves that the one before it was durable, so only the last write may
+            // be lost.
             run.synced = run.prefixes.len() - 2;
             run
         };
@@ -387,8 +419,14 @@ fn a_flipped_bit_is_found_or_harms_nothing() {
                     Ok((log, recovered)) => run.check(&log, &recovered, &context),
                     Err(fault) => {
                         found += 1;
-                        assert!(fault.to_string().contains(name.as_str()), "{context}: the message names the file: {fault}");
-                        assert!(matches!(fault, Fault::Corrupt { .. } | Fault::Format { .. }), "{context}: {fault:?}");
+                        assert!(
+                            fault.to_string().contains(name.as_str()),
+                            "{context}: the message names the file: {fault}"
+                        );
+                        assert!(
+                            matches!(fault, Fault::Corrupt { .. } | Fault::Format { .. }),
+                            "{context}: {fault:?}"
+                        );
                     }
                 }
             }
@@ -397,7 +435,8 @@ fn a_flipped_bit_is_found_or_harms_nothing() {
     }
 }
 
-/// The search for valid frames after an invalid one reads in chunks, and must not miss a frame at a chunk boundary.
+/// The search for valid frames after an invalid one reads in chunks, and must not miss a frame at a
+/// chunk boundary.
 #[test]
 fn damage_is_found_wherever_the_next_frame_starts() {
     let options = LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() };
@@ -406,14 +445,15 @@ fn damage_is_found_wherever_the_next_frame_starts() {
         let (mut log, _) = open(&disk, &options).expect("opens");
         for (index, length) in [(1, length), (2, 10)] {
             let body = vec![7; length].into();
-            log.write(&[Record::Entry { group: PartitionId(1), index, head: Bytes::new(), body }]).expect("writes");
+            log.write(&[Record::Entry { group: PartitionId(1), index, head: Bytes::new(), body }])
+                .expect("writes");
             log.sync().expect("syncs");
         }
         drop(log);
         disk.flip_bit("0000000001.segment", 8 * 1000).expect("flips");
-        let fault = open(&disk, &options)
-            .err()
-            .unwrap_or_else(|| panic!("the damage is found, with {length} bytes before the next frame"));
+        let fault = open(&disk, &options).err().unwrap_or_else(|| {
+            panic!("the damage is found, with {length} bytes before the next frame")
+        });
         assert!(fault.to_string().contains("frame 1 is bad"), "{fault}");
     }
 }
@@ -427,18 +467,26 @@ fn the_log_works_on_real_files() {
     let mut random = Random(1);
     for _ in 0..10 {
         let disk = FileDisk::open(&dir.path().join("log")).expect("opens");
-        let (mut log, recovered) =
-            Log::open(std::sync::Arc::new(disk), kontiki_types::StoreId::default(), options.clone()).expect("opens");
+        let (mut log, recovered) = Log::open(
+            std::sync::Arc::new(disk),
+            kontiki_types::StoreId::default(),
+            options.clone(),
+        )
+        .expect("opens");
         assert!(model.equals(&log.reader(), &recovered), "{recovered:?}");
         for _ in 0..40 {
             let records = random.records(&mut model);
-            log.write(&records).and_then(|()| log.sync()).and_then(|()| log.prepare_spare()).expect("writes");
+            log.write(&records)
+                .and_then(|()| log.sync())
+                .and_then(|()| log.prepare_spare())
+                .expect("writes");
         }
         model.check_entries(&log.reader(), "on real files");
     }
 }
 
-/// The log's own syncs queue behind earlier writes to the device, so a spare segment must not be preallocated all at once.
+/// The log's own syncs queue behind earlier writes to the device, so a spare segment must not be
+/// preallocated all at once.
 #[test]
 fn a_spare_is_synced_a_piece_at_a_time() {
     const MIB: usize = 1024 * 1024;
@@ -464,7 +512,13 @@ fn a_spare_is_made_while_the_log_needs_it() {
     assert!(!spares.wanted(), "nothing was written yet");
     let ready_after = (1..1000).find(|index| {
         let body = Bytes::from(vec![7; 1024]);
-        log.write(&[Record::Entry { group: PartitionId(1), index: *index, head: Bytes::new(), body }]).expect("writes");
+        log.write(&[Record::Entry {
+            group: PartitionId(1),
+            index: *index,
+            head: Bytes::new(),
+            body,
+        }])
+        .expect("writes");
         while spares.wanted() {
             spares.prepare().expect("prepares");
         }
@@ -473,8 +527,8 @@ fn a_spare_is_made_while_the_log_needs_it() {
     assert!(ready_after.is_some_and(|kib| (400..=512).contains(&kib)), "after {ready_after:?} KiB");
 }
 
-/// Another thread preallocates spare segments while the log is written, and readers read continuously, even from segments that
-/// are being recycled.
+/// Another thread preallocates spare segments while the log is written, and readers read
+/// continuously, even from segments that are being recycled.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a test of threads needs threads")]
 fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
@@ -494,7 +548,10 @@ fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
                 let mut read = 0;
                 while !done.load(Ordering::Relaxed) || read == 0 {
                     let last = reader.last_index(group).unwrap_or_default();
-                    for (index, found) in reader.read(group, last.saturating_sub(60)..u64::MAX, usize::MAX).expect("reads") {
+                    for (index, found) in reader
+                        .read(group, last.saturating_sub(60)..u64::MAX, usize::MAX)
+                        .expect("reads")
+                    {
                         assert_eq!(found, value(index));
                         read += 1;
                     }
@@ -515,7 +572,8 @@ fn readers_and_the_preparing_thread_do_not_disturb_the_writer() {
             let entry = Record::Entry { group, index, head: Bytes::new(), body: value(index) };
             log.write(&[entry]).expect("writes");
             if index % 8 == 0 {
-                let purge = Record::Purge { group, upto: index.saturating_sub(50), state: Bytes::new() };
+                let purge =
+                    Record::Purge { group, upto: index.saturating_sub(50), state: Bytes::new() };
                 log.write(&[purge]).and_then(|()| log.sync()).expect("writes");
             }
         }

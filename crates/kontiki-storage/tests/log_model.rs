@@ -1,5 +1,5 @@
-//! Checks random records against a model, with restarts and crashes, using proptest's shrinking. Also tests segment files
-//! that contain random bytes.
+//! Checks random records against a model, with restarts and crashes, using proptest's shrinking.
+//! Also tests segment files that contain random bytes.
 
 use kontiki_storage::disk::{Disk, SimulatedDisk};
 use kontiki_storage::log::LogOptions;
@@ -27,12 +27,18 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Prepare),
         1 => Just(Step::Kill),
         1 => Just(Step::Crash),
-        3 => (1..4u64, 0..40u64, 0..20u64, 0..500usize).prop_map(|(group, from, count, bytes)| Step::Read(group, from, count, bytes)),
+        3 => (1..4u64, 0..40u64, 0..20u64, 0..500usize).prop_map(
+            |(group, from, count, bytes)| Step::Read(group, from, count, bytes)
+        ),
     ]
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 2000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn the_log_does_what_the_model_does(
@@ -60,7 +66,8 @@ proptest! {
                 Step::Kill | Step::Crash => {
                     let crash = matches!(step, Step::Crash);
                     if crash {
-                        // Sync in half of the cases, so that either all or none of the unsynced data survives.
+                        // Sync in half of the cases, so that either all or none of the unsynced
+                        // data survives.
                         if segment_bytes % 2 == 0 {
                             log.sync().expect("syncs");
                             synced = model.clone();
@@ -76,15 +83,21 @@ proptest! {
                         prop_assert!(model.equals(&log.reader(), &recovered), "{recovered:#?}");
                         synced = model.clone();
                     } else {
-                        // Rolling to a new segment made more data durable than the last sync guaranteed. `log_crash.rs` checks
-                        // that the result is a prefix of the writes, so end this case here.
+                        // Rolling to a new segment made more data durable than the last sync
+                        // guaranteed. `log_crash.rs` checks that the result is a prefix of the
+                        // writes, so end this case here.
                         return Ok(());
                     }
                 }
                 Step::Read(group, from, count, bytes_max) => {
                     let group = kontiki_types::PartitionId(group);
-                    let found = log.reader().read(group, from..from + count, bytes_max).expect("reads");
-                    let entries = model.groups.get(&group).map(|group| group.entries.clone()).unwrap_or_default();
+                    let found =
+                        log.reader().read(group, from..from + count, bytes_max).expect("reads");
+                    let entries = model
+                        .groups
+                        .get(&group)
+                        .map(|group| group.entries.clone())
+                        .unwrap_or_default();
                     let mut bytes = 0;
                     let expected: Vec<_> = entries
                         .range(from..from + count)
@@ -110,7 +123,12 @@ proptest! {
         let mut model = Model::default();
         log.write(&Random(7).records(&mut model)).and_then(|()| log.sync()).expect("writes");
         drop(log);
-        let name = disk.list().expect("lists").into_iter().find(|name| name.ends_with(".segment")).expect("there is one");
+        let name = disk
+            .list()
+            .expect("lists")
+            .into_iter()
+            .find(|name| name.ends_with(".segment"))
+            .expect("there is one");
         disk.open(&name, false).expect("opens").write_at(at as u64, &bytes).expect("writes");
         let _ = open(&disk, &options);
     }

@@ -1,5 +1,5 @@
-//! Tests the Raft log with readable golden scripts. To update a script's expected output, run with `UPDATE_GOLDENFILES=1`
-//! and review the difference.
+//! Tests the Raft log with readable golden scripts. To update a script's expected output, run with
+//! `UPDATE_GOLDENFILES=1` and review the difference.
 //!
 //! | command | does |
 //! |---|---|
@@ -35,16 +35,22 @@ struct Runner {
 #[allow(clippy::disallowed_methods, reason = "a test lists its own scripts")]
 fn scripts() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts/log");
-    let mut scripts: Vec<_> =
-        std::fs::read_dir(folder).expect("the folder is there").map(|entry| entry.unwrap().path()).collect();
+    let mut scripts: Vec<_> = std::fs::read_dir(folder)
+        .expect("the folder is there")
+        .map(|entry| entry.unwrap().path())
+        .collect();
     scripts.sort();
     assert!(scripts.len() >= 10, "scripts are missing");
     for script in scripts {
         eprintln!("{}", script.display());
-        // The seed matters only for failed syncs, because the script command `crash` loses everything that was not synced.
-        let options = LogOptions { segment_bytes: 1040, spare_segments: 1, ..LogOptions::default() };
-        let mut runner = Runner { disk: SimulatedDisk::new(1), options, store: StoreId::default(), log: None };
-        goldenscript::run(&mut runner, &script).unwrap_or_else(|error| panic!("{}: {error}", script.display()));
+        // The seed matters only for failed syncs, because the script command `crash` loses
+        // everything that was not synced.
+        let options =
+            LogOptions { segment_bytes: 1040, spare_segments: 1, ..LogOptions::default() };
+        let mut runner =
+            Runner { disk: SimulatedDisk::new(1), options, store: StoreId::default(), log: None };
+        goldenscript::run(&mut runner, &script)
+            .unwrap_or_else(|error| panic!("{}: {error}", script.display()));
     }
 }
 
@@ -135,14 +141,16 @@ impl Runner {
             self.store = StoreId([store.parse()?; 16]);
         }
         self.log = None;
-        let (log, recovered) = Log::open(Arc::new(self.disk.clone()), self.store, self.options.clone())?;
+        let (log, recovered) =
+            Log::open(Arc::new(self.disk.clone()), self.store, self.options.clone())?;
         self.log = Some(log);
         show(&recovered)
     }
 
     fn write(&mut self, command: &Command, args: &mut ArgumentConsumer<'_>) -> Output {
         while args.next().is_some() {}
-        let records: Vec<Vec<Record>> = command.args.iter().map(records).collect::<Result<_, _>>()?;
+        let records: Vec<Vec<Record>> =
+            command.args.iter().map(records).collect::<Result<_, _>>()?;
         self.log()?.write(&records.concat())?;
         Ok(String::new())
     }
@@ -191,7 +199,10 @@ fn group(text: &str) -> Result<PartitionId, Box<dyn Error>> {
 
 /// Parses a value from a script, where `v@100` means `v` repeated a hundred times.
 fn value(text: &str) -> Result<Bytes, Box<dyn Error>> {
-    let repeated = text.split_once('@').map(|(unit, count)| count.parse().map(|count| unit.repeat(count))).transpose()?;
+    let repeated = text
+        .split_once('@')
+        .map(|(unit, count)| count.parse().map(|count| unit.repeat(count)))
+        .transpose()?;
     Ok(Bytes::from(repeated.unwrap_or_else(|| text.to_owned())))
 }
 
@@ -207,14 +218,19 @@ fn records(argument: &Argument) -> Result<Vec<Record>, Box<dyn Error>> {
         "vote" => vec![Record::Vote { group, vote: value(text)? }],
         "committed" => vec![Record::Committed { group, committed: value(text)? }],
         "truncate" => vec![Record::Truncate { group, from: text.parse()? }],
-        "purge" => vec![Record::Purge { group, upto: text.parse()?, state: Bytes::from(format!("at {text}")) }],
+        "purge" => vec![Record::Purge {
+            group,
+            upto: text.parse()?,
+            state: Bytes::from(format!("at {text}")),
+        }],
         "forget" => vec![Record::Forget { group }],
         indexes => {
             let (from, to) = indexes.split_once("..").unwrap_or((indexes, indexes));
             let body = value(text)?;
             let head = body.slice(..body.len() / 2);
             let body = body.slice(body.len() / 2..);
-            let entry = |index| Record::Entry { group, index, head: head.clone(), body: body.clone() };
+            let entry =
+                |index| Record::Entry { group, index, head: head.clone(), body: body.clone() };
             (from.parse()?..=to.parse()?).map(entry).collect()
         }
     })

@@ -1,33 +1,53 @@
-//! Checks the state machine against a simple model, on both engines. The machine and the model must give the same replies to the
-//! same commands, however the commands are batched. They must also return the same rows at every version, page by page in both
-//! directions.
+//! Checks the state machine against a simple model, on both engines. The machine and the model must
+//! give the same replies to the same commands, however the commands are batched. They must also
+//! return the same rows at every version, page by page in both directions.
 
 use bytes::Bytes;
 use kontiki_storage::machine::{Entry, Machine, MachineReader};
 use kontiki_types::read::{ReadData, Scan};
-use kontiki_types::{CallError, Command, KeyRange, NamespaceId, Read, Reject, Reply, Row, Version, encoding, key};
+use kontiki_types::{
+    CallError, Command, KeyRange, NamespaceId, Read, Reject, Reply, Row, Version, encoding, key,
+};
 use proptest::prelude::*;
 
 use crate::common::model::{Model, Plan, any_plans, descriptor};
 use crate::common::{BOTH, EngineFixture};
 
 /// Applies commands in one call, as the log entries that start at `index`.
-pub(crate) fn apply(machine: &mut Machine, index: u64, commands: &[Option<Command<Bytes>>]) -> Vec<Reply> {
-    let encoded: Vec<_> = commands.iter().map(|command| command.as_ref().map(encoding::encode)).collect();
+pub(crate) fn apply(
+    machine: &mut Machine,
+    index: u64,
+    commands: &[Option<Command<Bytes>>],
+) -> Vec<Reply> {
+    let encoded: Vec<_> =
+        commands.iter().map(|command| command.as_ref().map(encoding::encode)).collect();
     let entries: Vec<Entry<'_>> = (index..)
         .zip(&encoded)
-        .map(|(index, command)| Entry { index, position: b"p", membership: None, command: command.as_deref() })
+        .map(|(index, command)| Entry {
+            index,
+            position: b"p",
+            membership: None,
+            command: command.as_deref(),
+        })
         .collect();
     machine.apply(&entries).expect("applies").replies
 }
 
 /// Reads a whole range in pages.
-fn scan(reader: &MachineReader, at: Version, reverse: bool, rows_max: u32, keys_only: bool) -> Vec<Row> {
+fn scan(
+    reader: &MachineReader,
+    at: Version,
+    reverse: bool,
+    rows_max: u32,
+    keys_only: bool,
+) -> Vec<Row> {
     let mut range: KeyRange = reader.descriptor().range.clone();
     let mut all = Vec::new();
     loop {
         let scan = Scan { range: range.clone(), reverse, keys_only, rows_max, bytes_max: 400 };
-        let ReadData::Page { rows, resume } = reader.read(&Read::Scan(scan), Some(at)).expect("reads").data else {
+        let ReadData::Page { rows, resume } =
+            reader.read(&Read::Scan(scan), Some(at)).expect("reads").data
+        else {
             panic!("a scan gives a page")
         };
         assert!(rows.len() <= rows_max as usize);
@@ -55,8 +75,11 @@ fn check_reads(reader: &MachineReader, model: &Model, at: Version) {
 
     // Add a key that never exists, because a get needs at least one key.
     let never = key::internal(NamespaceId::DEFAULT, b"never written");
-    let keys = model.rows(Version::MAX).into_iter().map(|row| row.key).chain([never]).collect::<Vec<_>>();
-    let ReadData::Values(values) = reader.read(&Read::Get { keys: keys.clone() }, Some(at)).expect("reads").data else {
+    let keys =
+        model.rows(Version::MAX).into_iter().map(|row| row.key).chain([never]).collect::<Vec<_>>();
+    let ReadData::Values(values) =
+        reader.read(&Read::Get { keys: keys.clone() }, Some(at)).expect("reads").data
+    else {
         panic!("a get gives values")
     };
     for (key, value) in keys.iter().zip(values) {
@@ -75,7 +98,9 @@ fn check_reads(reader: &MachineReader, model: &Model, at: Version) {
 fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
     for on in BOTH {
         let fixture = EngineFixture::new(on);
-        let mut machine = Machine::create(fixture.engine(), descriptor(), kontiki_types::ReplicaId(1)).expect("creates");
+        let mut machine =
+            Machine::create(fixture.engine(), descriptor(), kontiki_types::ReplicaId(1))
+                .expect("creates");
         let reader = machine.reader();
         let mut model = Model::new();
         let mut clocks = vec![Version::ZERO];
@@ -94,7 +119,11 @@ fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
                 expected.push(model.apply(command.as_ref()));
                 commands.push(command);
             }
-            assert_eq!(apply(&mut machine, index, &commands), expected, "on {on:?}, entries from {index}: {commands:#?}");
+            assert_eq!(
+                apply(&mut machine, index, &commands),
+                expected,
+                "on {on:?}, entries from {index}: {commands:#?}"
+            );
 
             index += batch.len() as u64;
             assert_eq!((reader.clock(), reader.applied_index()), (model.clock, index - 1));
@@ -114,7 +143,8 @@ fn check(plans: &[Plan], cuts: &[usize], flush: bool, compact: &[bool]) {
             check_reads(&reader, &model, *at);
         }
 
-        let reopened = Machine::open(fixture.engine(), descriptor().id).expect("opens").expect("is there");
+        let reopened =
+            Machine::open(fixture.engine(), descriptor().id).expect("opens").expect("is there");
         assert_eq!(reopened.sessions(), machine.sessions());
         assert_eq!(reopened.descriptor(), machine.descriptor());
         check_reads(&reopened.reader(), &model, model.clock);
@@ -125,7 +155,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_machine_does_what_the_model_does(plans in any_plans(40), cuts in prop::collection::vec(1..6usize, 4), flush in prop::bool::weighted(0.2), compact in prop::collection::vec(prop::bool::weighted(0.3), 7)) {
+    fn the_machine_does_what_the_model_does(
+        plans in any_plans(40),
+        cuts in prop::collection::vec(1..6usize, 4),
+        flush in prop::bool::weighted(0.2),
+        compact in prop::collection::vec(prop::bool::weighted(0.3), 7)
+    ) {
         check(&plans, &cuts, flush, &compact);
     }
 }

@@ -1,4 +1,5 @@
-//! The tests of the state machine, the engines and the Raft log through their public interfaces, as one program.
+//! The tests of the state machine, the engines and the Raft log through their public interfaces, as
+//! one program.
 
 mod adoption;
 mod checks;

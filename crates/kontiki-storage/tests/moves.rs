@@ -1,5 +1,6 @@
-//! Tests moving and removing replicas, on both engines. A replica that is exported from one engine and installed in another
-//! is identical, whatever happens during the transfer. A destroyed replica is gone permanently.
+//! Tests moving and removing replicas, on both engines. A replica that is exported from one engine
+//! and installed in another is identical, whatever happens during the transfer. A destroyed replica
+//! is gone permanently.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use kontiki_storage::machine::{Chunk, Entry, Export, Header, Import, Machine, Ro
 use kontiki_storage::schema::Key;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{
-    Command, Descriptor, Effect, Epoch, Fault, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReplicaId, Row, Version,
-    Write, encoding, key,
+    Command, Descriptor, Effect, Epoch, Fault, KeyRange, NamespaceId, NodeId, Op, PartitionId,
+    Read, ReplicaId, Row, Version, Write, encoding, key,
 };
 use proptest::prelude::*;
 
@@ -22,11 +23,21 @@ fn user(key: &str) -> Bytes {
 }
 
 fn puts(rows: &[(&str, &str)]) -> Command<Bytes> {
-    let ops =
-        rows.iter().map(|(key, value)| Op::Put { key: user(key), value: Bytes::copy_from_slice(value.as_bytes()) }).collect();
+    let ops = rows
+        .iter()
+        .map(|(key, value)| Op::Put {
+            key: user(key),
+            value: Bytes::copy_from_slice(value.as_bytes()),
+        })
+        .collect();
     Command::Writes {
         stamp_ms: 1,
-        writes: vec![Write { epoch: Epoch { conf: 1, bounds: 1 }, request: None, conditions: vec![], ops }],
+        writes: vec![Write {
+            epoch: Epoch { conf: 1, bounds: 1 },
+            request: None,
+            conditions: vec![],
+            ops,
+        }],
     }
 }
 
@@ -34,13 +45,19 @@ fn apply(machine: &mut Machine, command: &Command<Bytes>) {
     let command = encoding::encode(command);
     let index = machine.applied_index() + 1;
     let position = format!("at {index}");
-    let entry = Entry { index, position: position.as_bytes(), membership: Some(b"members"), command: Some(&command) };
+    let entry = Entry {
+        index,
+        position: position.as_bytes(),
+        membership: Some(b"members"),
+        command: Some(&command),
+    };
     machine.apply(&[entry]).expect("applies");
 }
 
 fn rows_at(machine: &Machine, at: Option<Version>) -> Vec<Row> {
     let range = machine.descriptor().range.clone();
-    let scan = Scan { range, reverse: false, keys_only: false, rows_max: 1000, bytes_max: 1_000_000 };
+    let scan =
+        Scan { range, reverse: false, keys_only: false, rows_max: 1000, bytes_max: 1_000_000 };
     match machine.reader().read(&Read::Scan(scan), at).expect("reads").data {
         ReadData::Page { rows, resume: None } => rows,
         other => panic!("one page: {other:?}"),
@@ -84,9 +101,13 @@ fn filled(engine: &Arc<dyn Engine>) -> Machine {
     machine
 }
 
-/// Creates a replica of the same partition with different data, on the node that will receive the snapshot.
+/// Creates a replica of the same partition with different data, on the node that will receive the
+/// snapshot.
 fn stale(engine: &Arc<dyn Engine>) -> Machine {
-    let wide = Descriptor { range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"a", b"z"), ..descriptor() };
+    let wide = Descriptor {
+        range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"a", b"z"),
+        ..descriptor()
+    };
     let mut machine = Machine::create(engine.clone(), wide, ReplicaId(5)).expect("creates");
     apply(&mut machine, &puts(&[("a", "old"), ("c", "old"), ("d", "old"), ("yy", "old")]));
     machine
@@ -94,7 +115,11 @@ fn stale(engine: &Arc<dyn Engine>) -> Machine {
 
 /// Creates a neighbouring partition that must remain unaffected.
 fn neighbour(engine: &Arc<dyn Engine>) -> Machine {
-    let descriptor = Descriptor::new(PartitionId(3), KeyRange::in_namespace(NamespaceId::DEFAULT, b"z", b""), &[NodeId(1)]);
+    let descriptor = Descriptor::new(
+        PartitionId(3),
+        KeyRange::in_namespace(NamespaceId::DEFAULT, b"z", b""),
+        &[NodeId(1)],
+    );
     let mut machine = Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
     apply(&mut machine, &Command::OpenSession { stamp_ms: 3 });
     apply(&mut machine, &puts(&[("z", "mine"), ("zz", "mine")]));
@@ -112,32 +137,47 @@ fn an_installed_replica_is_the_same_under_its_own_id() {
             let mut to = stale(&target.engine());
             let reader = to.reader();
             let import = import(&export(&from, &*source.engine()), &*target.engine(), bytes_max);
-            let expected = dump(&*source.engine()).iter().filter(|(key, _)| key[0] == 3 || key[0] == 0x10).count() as u64;
+            let expected = dump(&*source.engine())
+                .iter()
+                .filter(|(key, _)| key[0] == 3 || key[0] == 0x10)
+                .count() as u64;
             assert_eq!(import.rows(), expected);
             assert_eq!(rows_at(&to, None).len(), 4, "nothing is touched before it is installed");
             let effects = to.install(import).expect("installs");
             assert_eq!(effects, [Effect::DescriptorChanged(descriptor())]);
-            for at in [Version::from_ms(9), Version(Version::from_ms(9).0 + 1), from.reader().clock()] {
+            for at in
+                [Version::from_ms(9), Version(Version::from_ms(9).0 + 1), from.reader().clock()]
+            {
                 assert_eq!(rows_at(&to, Some(at)), rows_at(&from, Some(at)));
             }
             assert_eq!((to.sessions(), to.membership()), (from.sessions(), from.membership()));
-            assert_eq!((to.applied_index(), to.position(), to.floor()), (3, Some(&b"at 3"[..]), Some(3)));
+            assert_eq!(
+                (to.applied_index(), to.position(), to.floor()),
+                (3, Some(&b"at 3"[..]), Some(3))
+            );
             assert_eq!((reader.clock(), reader.applied_index()), (from.reader().clock(), 3));
             apply(&mut to, &puts(&[("d", "new")]));
             drop((to, reader));
 
-            // The installation is durable, but the write after it is not. The data outside the new range is gone, and the
-            // neighbour is intact.
+            // The installation is durable, but the write after it is not. The data outside the new
+            // range is gone, and the neighbour is intact.
             target.engine().compact(b"", b"").expect("compacts");
             assert_eq!(rows_at(&other, None).len(), 2);
             drop(other);
-            let to = Machine::open(target.engine(), PartitionId(2)).expect("opens").expect("is there");
+            let to =
+                Machine::open(target.engine(), PartitionId(2)).expect("opens").expect("is there");
             assert_eq!((to.applied_index(), to.replica(), to.floor()), (4, ReplicaId(5), Some(3)));
             drop(to);
             target.crash();
-            let left: Vec<_> = dump(&*target.engine()).into_iter().map(|(key, _)| Key::decode(&key).expect("a key")).collect();
+            let left: Vec<_> = dump(&*target.engine())
+                .into_iter()
+                .map(|(key, _)| Key::decode(&key).expect("a key"))
+                .collect();
             assert!(
-                !left.iter().any(|key| matches!(key, Key::Data { key, .. } if *key == user("a") || *key == user("yy"))),
+                !left.iter().any(|key| matches!(
+                    key,
+                    Key::Data { key, .. } if *key == user("a") || *key == user("yy")
+                )),
                 "{left:?}"
             );
         }
@@ -153,13 +193,15 @@ fn a_crash_before_the_installation_leaves_the_old_state_and_after_it_the_new() {
         let to = stale(&target.engine());
         target.engine().flush().expect("flushes");
         let before = dump(&*target.engine());
-        let unfinished = Import::begin(&*target.engine(), from_header(&from, &source)).expect("begins");
+        let unfinished =
+            Import::begin(&*target.engine(), from_header(&from, &source)).expect("begins");
         let finished = import(&export(&from, &*source.engine()), &*target.engine(), 60);
         drop((to, unfinished, finished));
         target.crash();
         assert_eq!(dump(&*target.engine()), before);
 
-        let mut to = Machine::open(target.engine(), PartitionId(2)).expect("opens").expect("is there");
+        let mut to =
+            Machine::open(target.engine(), PartitionId(2)).expect("opens").expect("is there");
         let import = import(&export(&from, &*source.engine()), &*target.engine(), 60);
         to.install(import).expect("installs");
         let after = dump(&*target.engine());
@@ -211,7 +253,8 @@ fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
     let data = export.chunk(&sessions.to, 1 << 20).expect("reads").expect("data");
     assert_eq!((sessions.rows.len(), data.rows.len()), (1, 4));
 
-    let refused = |import: &mut Import, chunk: &Chunk| match import.add(chunk).expect_err("refused") {
+    let refused = |import: &mut Import, chunk: &Chunk| match import.add(chunk).expect_err("refused")
+    {
         Fault::Corrupt { detail, .. } => detail,
         other => panic!("{other}"),
     };
@@ -219,7 +262,10 @@ fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
 
     import.add(&sessions).expect("the right one");
     assert!(refused(&mut import, &sessions).contains("the next one begins at"), "repeated");
-    assert!(refused(&mut import, &Chunk { to: data.from.clone(), ..data.clone() }).contains("it ends at"));
+    assert!(
+        refused(&mut import, &Chunk { to: data.from.clone(), ..data.clone() })
+            .contains("it ends at")
+    );
 
     let too_far = Chunk { to: Bytes::from_static(b"\xff"), ..data.clone() };
     assert!(refused(&mut import, &too_far).contains("it ends at"));
@@ -227,7 +273,9 @@ fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
     let mut rows: Vec<_> = data.rows.iter().collect();
     rows.reverse();
     let reversed = Rows::new(raw(&rows)).expect("whole rows");
-    assert!(refused(&mut import, &Chunk { rows: reversed, ..data.clone() }).contains("out of order"));
+    assert!(
+        refused(&mut import, &Chunk { rows: reversed, ..data.clone() }).contains("out of order")
+    );
 
     let foreign = Rows::new(raw(&[(b"\x01", b"")])).expect("whole rows");
     assert!(refused(&mut import, &Chunk { rows: foreign, ..data.clone() }).contains("outside"));
@@ -238,13 +286,17 @@ fn chunks_that_do_not_fit_are_refused_and_the_right_one_is_taken() {
 
     for cut in 1..data.rows.bytes().len() {
         let rows = Rows::new(data.rows.bytes().slice(..cut));
-        assert!(rows.is_err() || rows.is_ok_and(|rows| rows.len() < data.rows.len()), "cut at {cut}");
+        assert!(
+            rows.is_err() || rows.is_ok_and(|rows| rows.len() < data.rows.len()),
+            "cut at {cut}"
+        );
     }
 }
 
 fn raw(rows: &[(&[u8], &[u8])]) -> Bytes {
     let row = |(key, value): &(&[u8], &[u8])| {
-        [&(key.len() as u32).to_le_bytes()[..], &(value.len() as u32).to_le_bytes(), key, value].concat()
+        [&(key.len() as u32).to_le_bytes()[..], &(value.len() as u32).to_le_bytes(), key, value]
+            .concat()
     };
     rows.iter().flat_map(row).collect()
 }
@@ -259,7 +311,10 @@ fn a_state_that_does_not_belong_here_is_refused_and_changes_nothing() {
         let mut other = neighbour(&target.engine());
         let before = dump(&*target.engine());
 
-        let refused = |machine: &mut Machine, import: Import| match machine.install(import).expect_err("refused") {
+        let refused = |machine: &mut Machine, import: Import| match machine
+            .install(import)
+            .expect_err("refused")
+        {
             Fault::Invariant(why) => why,
             other => panic!("{other}"),
         };
@@ -269,7 +324,10 @@ fn a_state_that_does_not_belong_here_is_refused_and_changes_nothing() {
         let begun = Import::begin(&*target.engine(), from_header(&from, &source)).expect("begins");
         assert!(refused(&mut to, begun).contains("not complete"));
         let header = Header { applied_index: 0, ..from_header(&from, &source) };
-        assert!(refused(&mut to, empty(&*target.engine(), header)).contains("entry 0, and 1 was applied here"));
+        assert!(
+            refused(&mut to, empty(&*target.engine(), header))
+                .contains("entry 0, and 1 was applied here")
+        );
 
         let mut header = from_header(&from, &source);
         header.descriptor.range = KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz");
@@ -300,7 +358,9 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
         drop(stale(&fixture.engine()));
         fixture.engine().flush().expect("flushes");
         assert_eq!(
-            Machine::destroy(&*fixture.engine(), PartitionId(2)).expect("destroys").map(|was| was.id),
+            Machine::destroy(&*fixture.engine(), PartitionId(2))
+                .expect("destroys")
+                .map(|was| was.id),
             Some(PartitionId(2))
         );
 
@@ -311,32 +371,57 @@ fn a_destroyed_replica_is_gone_and_never_comes_back() {
             }
 
             let engine = fixture.engine();
-            let left: Vec<_> = dump(&*engine).into_iter().filter(|row| !without.contains(row)).map(|(key, _)| key).collect();
-            assert_eq!(left, [Key::<&[u8]>::Tombstone { partition: PartitionId(2) }.encode()], "on {on:?}");
+            let left: Vec<_> = dump(&*engine)
+                .into_iter()
+                .filter(|row| !without.contains(row))
+                .map(|(key, _)| key)
+                .collect();
+            assert_eq!(
+                left,
+                [Key::<&[u8]>::Tombstone { partition: PartitionId(2) }.encode()],
+                "on {on:?}"
+            );
             assert_eq!(Machine::list(&*engine).expect("lists"), [PartitionId(3)]);
-            assert_eq!(Machine::tombstone(&*engine, PartitionId(2)).expect("reads"), Some(ReplicaId(5)));
+            assert_eq!(
+                Machine::tombstone(&*engine, PartitionId(2)).expect("reads"),
+                Some(ReplicaId(5))
+            );
 
             for old in [1, 5] {
-                let error = Machine::create(engine.clone(), descriptor(), ReplicaId(old)).expect_err("refused").to_string();
+                let error = Machine::create(engine.clone(), descriptor(), ReplicaId(old))
+                    .expect_err("refused")
+                    .to_string();
                 assert!(error.contains("p2 had replica r5 here, which was removed"), "{error}");
             }
             assert!(Machine::destroy(&*engine, PartitionId(2)).expect("nothing to do").is_none());
         }
 
         let engine = fixture.engine();
-        let wide = Descriptor { range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz"), ..descriptor() };
-        let error = Machine::create(engine.clone(), wide, ReplicaId(6)).expect_err("refused").to_string();
+        let wide = Descriptor {
+            range: KeyRange::in_namespace(NamespaceId::DEFAULT, b"b", b"zz"),
+            ..descriptor()
+        };
+        let error =
+            Machine::create(engine.clone(), wide, ReplicaId(6)).expect_err("refused").to_string();
         assert!(error.contains("overlaps that of p3"), "{error}");
 
-        // A newer replica starts empty. When it is destroyed too, its id is recorded as the newest removed replica.
+        // A newer replica starts empty. When it is destroyed too, its id is recorded as the newest
+        // removed replica.
         let machine = Machine::create(engine.clone(), descriptor(), ReplicaId(6)).expect("creates");
-        assert_eq!((rows_at(&machine, None), machine.floor(), machine.sessions().len()), (vec![], None, 0));
+        assert_eq!(
+            (rows_at(&machine, None), machine.floor(), machine.sessions().len()),
+            (vec![], None, 0)
+        );
         Machine::destroy(&*engine, PartitionId(2)).expect("destroys");
-        assert_eq!(Machine::tombstone(&*engine, PartitionId(2)).expect("reads"), Some(ReplicaId(6)));
+        assert_eq!(
+            Machine::tombstone(&*engine, PartitionId(2)).expect("reads"),
+            Some(ReplicaId(6))
+        );
     }
 }
 
-/// If the disk fills up during the final step, nothing is lost, and the installation succeeds once there is room.
+/// If the disk fills up during the final step, nothing is lost, and the installation succeeds once
+/// there is room.
 #[test]
 fn a_full_disk_leaves_the_old_state_and_a_machine_that_lives() {
     let memory = kontiki_storage::engine::MemoryEngine::new();
@@ -350,9 +435,12 @@ fn a_full_disk_leaves_the_old_state_and_a_machine_that_lives() {
     assert!(to.install(first).expect_err("the disk is full").is_disk_full());
     assert_eq!(dump(&*engine), before);
     apply(&mut to, &puts(&[("d", "goes on")]));
-    to.install(import(&export(&from, &*source.engine()), &*engine, 60)).expect("there is room again");
+    to.install(import(&export(&from, &*source.engine()), &*engine, 60))
+        .expect("there is room again");
     memory.fail_next(std::io::ErrorKind::StorageFull);
-    assert!(Machine::destroy(&*engine, PartitionId(2)).expect_err("the disk is full").is_disk_full());
+    assert!(
+        Machine::destroy(&*engine, PartitionId(2)).expect_err("the disk is full").is_disk_full()
+    );
     assert!(Machine::open(engine.clone(), PartitionId(2)).expect("opens").is_some());
 }
 
@@ -387,7 +475,12 @@ fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
         let command = model.resolve(plan);
         model.apply(command.as_ref());
         let command = command.as_ref().map(encoding::encode);
-        let entry = Entry { index: from.applied_index() + 1, position: b"p", membership: None, command: command.as_deref() };
+        let entry = Entry {
+            index: from.applied_index() + 1,
+            position: b"p",
+            membership: None,
+            command: command.as_deref(),
+        };
         from.apply(&[entry]).expect("applies");
         clocks.push(model.clock);
     }
@@ -410,7 +503,10 @@ fn check(plans: &[Plan], on: On, bytes_max: usize, flush: bool) {
     assert_eq!(to.sessions(), from.sessions());
 
     let data = |engine: Arc<dyn Engine>| {
-        dump(&*engine).into_iter().filter(|(key, _)| matches!(key[0], 2 | 3 | 0x10)).collect::<Vec<_>>()
+        dump(&*engine)
+            .into_iter()
+            .filter(|(key, _)| matches!(key[0], 2 | 3 | 0x10))
+            .collect::<Vec<_>>()
     };
     assert_eq!(data(target.engine()), data(source.engine()));
 }
@@ -419,7 +515,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 30, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_was_done_arrives(plans in any_plans(30), rocks: bool, bytes_max in 0..2000usize, flush: bool) {
+    fn whatever_was_done_arrives(
+        plans in any_plans(30),
+        rocks: bool,
+        bytes_max in 0..2000usize,
+        flush: bool
+    ) {
         check(&plans, if rocks { On::Rocks } else { On::Memory }, bytes_max, flush);
     }
 
@@ -433,8 +534,8 @@ proptest! {
     }
 }
 
-/// The leftovers of an interrupted import are removed when the engine is opened, and a table that is corrupted before its
-/// installation is detected.
+/// The leftovers of an interrupted import are removed when the engine is opened, and a table that
+/// is corrupted before its installation is detected.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "this test looks at files")]
 fn staged_files_lie_in_the_engines_directory_and_are_cleared() {
@@ -461,7 +562,13 @@ fn staged_files_lie_in_the_engines_directory_and_are_cleared() {
     stage.replace(b"a", b"b").expect("begins");
     stage.put(b"a", b"2").expect("adds");
     stage.seal().expect("writes the table");
-    let table = std::fs::read_dir(&staging).expect("lists").next().expect("one").expect("an entry").path().join("1.sst");
+    let table = std::fs::read_dir(&staging)
+        .expect("lists")
+        .next()
+        .expect("one")
+        .expect("an entry")
+        .path()
+        .join("1.sst");
     std::fs::write(&table, "damaged").expect("writes");
     stage.install().expect_err("the table is damaged");
     assert_eq!(engine.get(b"a").expect("reads").as_deref(), Some(&b"1"[..]));

@@ -1,7 +1,8 @@
-//! Tests the rules of storage with readable golden scripts. Every script runs on both engines, and must give the same
-//! output on each.
+//! Tests the rules of storage with readable golden scripts. Every script runs on both engines, and
+//! must give the same output on each.
 //!
-//! To update a script's expected output, run it with `UPDATE_GOLDENFILES=1` and review the difference.
+//! To update a script's expected output, run it with `UPDATE_GOLDENFILES=1` and review the
+//! difference.
 
 use std::path::Path;
 
@@ -13,14 +14,17 @@ use crate::common::{BOTH, On};
 #[allow(clippy::disallowed_methods, reason = "a test lists its own scripts")]
 fn run_folder(folder: &str, run: impl Fn(On, &Path) -> std::io::Result<()>) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(folder);
-    let mut scripts: Vec<_> =
-        std::fs::read_dir(&path).expect("the folder is there").map(|entry| entry.expect("an entry").path()).collect();
+    let mut scripts: Vec<_> = std::fs::read_dir(&path)
+        .expect("the folder is there")
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     scripts.sort();
     assert!(!scripts.is_empty(), "no scripts in {}", path.display());
     for script in scripts {
         for on in BOTH {
             eprintln!("{} on {on:?}", script.display());
-            run(on, &script).unwrap_or_else(|error| panic!("{} on {on:?}: {error}", script.display()));
+            run(on, &script)
+                .unwrap_or_else(|error| panic!("{} on {on:?}: {error}", script.display()));
         }
     }
 }

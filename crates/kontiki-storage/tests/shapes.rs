@@ -1,4 +1,5 @@
-//! Draws data as applications leave it, and compares sizes, split keys and reclaimed space on RocksDB with the truth.
+//! Draws data as applications leave it, and compares sizes, split keys and reclaimed space on
+//! RocksDB with the truth.
 //!
 //! `FIRST_SEED` and `SEEDS` choose other shapes, and `SHAPE_MIB` sets their size.
 #![allow(clippy::disallowed_methods, reason = "a longer run takes its seeds from the environment")]
@@ -59,18 +60,26 @@ impl Store {
             noise_used: 0,
             _folder: folder,
         };
-        store.noise = (0..MIB / 8).map(|_| store.below(u64::MAX).to_le_bytes()).collect::<Vec<_>>().concat().repeat(2);
+        store.noise = (0..MIB / 8)
+            .map(|_| store.below(u64::MAX).to_le_bytes())
+            .collect::<Vec<_>>()
+            .concat()
+            .repeat(2);
         store
     }
 
     fn below(&mut self, bound: u64) -> u64 {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.random ^ (self.random >> 32)) % bound
     }
 
     /// Puts a value of `noisy` incompressible bytes and `blank` zeros.
     fn put(&mut self, name: &str, noisy: u64, blank: u64) {
-        let value = [&self.noise[self.noise_used..][..noisy as usize], &vec![0; blank as usize]].concat();
+        let value =
+            [&self.noise[self.noise_used..][..noisy as usize], &vec![0; blank as usize]].concat();
         self.noise_used = (self.noise_used + noisy as usize) % MIB as usize;
         self.write(name, Some(&value));
     }
@@ -98,16 +107,22 @@ impl Store {
         }
     }
 
-    /// Measures as a node does, and checks the result. Returns whether a quick measurement was enough.
+    /// Measures as a node does, and checks the result. Returns whether a quick measurement was
+    /// enough.
     fn report(&mut self) -> bool {
-        let mut size = self.measure(Precision::Quick).confirmed_by(self.written_bytes, self.reported.as_ref());
+        let mut size =
+            self.measure(Precision::Quick).confirmed_by(self.written_bytes, self.reported.as_ref());
         let is_enough = size.precision > Precision::Quick;
         if !is_enough {
             size = self.measure(Precision::Thorough).confirmed_by(self.written_bytes, None);
         }
 
         let truth: u64 = self.live.values().sum();
-        println!("  reported: {} % of {truth} bytes, {:?}", (size.live_bytes + 1) * 100 / (truth + 1), size.precision);
+        println!(
+            "  reported: {} % of {truth} bytes, {:?}",
+            (size.live_bytes + 1) * 100 / (truth + 1),
+            size.precision
+        );
         assert!(size.live_bytes.abs_diff(truth) <= truth / 5, "{size:?}, in truth {truth}");
         self.reported = Some(size);
         is_enough
@@ -175,7 +190,8 @@ fn hot_keys(store: &mut Store, bytes: u64) {
     store.maybe_flush();
     let hot = 1 << store.below(7);
     let value_bytes = 2000 << store.below(8);
-    (0..bytes / value_bytes).for_each(|write| store.put(&format!("row/{}", write % hot * 31), value_bytes, 0));
+    (0..bytes / value_bytes)
+        .for_each(|write| store.put(&format!("row/{}", write % hot * 31), value_bytes, 0));
 }
 
 /// A third of the live bytes takes 0.2 % of the space, in one place or scattered.
@@ -206,7 +222,8 @@ fn deleted_files(store: &mut Store, bytes: u64) {
     }
     store.maybe_flush();
     let folder = if store.below(2) == 0 { "z/" } else { "" };
-    let names: Vec<_> = (0..bytes / MIB).map(|_| format!("{folder}{:x}", store.below(u64::MAX))).collect();
+    let names: Vec<_> =
+        (0..bytes / MIB).map(|_| format!("{folder}{:x}", store.below(u64::MAX))).collect();
     names.iter().for_each(|name| store.put(name, 700_000, 0));
     store.maybe_flush();
     names.iter().for_each(|name| store.write(name, None));
@@ -231,13 +248,25 @@ fn check_sizes(store: &mut Store) {
     let quick = store.measure(Precision::Quick);
     let percent = |size: &Size| (size.live_bytes + 1) * 100 / (truth + 1);
     for (asked, size) in [("thorough", &thorough), ("quick", &quick)] {
-        println!("  {asked}: {} % of {truth} bytes, {:?}, effort {} MiB", percent(size), size.precision, size.effort_bytes / MIB);
+        println!(
+            "  {asked}: {} % of {truth} bytes, {:?}, effort {} MiB",
+            percent(size),
+            size.precision,
+            size.effort_bytes / MIB
+        );
     }
 
     for size in [quick.after(&thorough), thorough] {
         assert!(size.live_bytes.abs_diff(truth) <= truth / 5, "{size:?}, in truth {truth}");
-        let left: u64 = store.live.range(..size.middle.clone().unwrap_or_default()).map(|(_, bytes)| bytes).sum();
-        assert!(left.abs_diff(truth / 2) <= truth / 5 + largest, "{left} of {truth} lie before the middle of {size:?}");
+        let left: u64 = store
+            .live
+            .range(..size.middle.clone().unwrap_or_default())
+            .map(|(_, bytes)| bytes)
+            .sum();
+        assert!(
+            left.abs_diff(truth / 2) <= truth / 5 + largest,
+            "{left} of {truth} lie before the middle of {size:?}"
+        );
     }
 }
 
@@ -248,17 +277,26 @@ fn check_garbage(store: &mut Store) {
     engine.horizons().announce(&from, &to, Version(store.version));
     engine.flush().expect("flushes");
     let part = Part { bytes: engine.table_bytes(&from, &to).expect("a size"), from, to };
-    let mut estimate = || Garbage::estimate(&*engine, &part, part.bytes / 4, store.below(u64::MAX)).expect("samples");
+    let mut estimate = || {
+        Garbage::estimate(&*engine, &part, part.bytes / 4, store.below(u64::MAX)).expect("samples")
+    };
     // A node samples a part in three rounds.
     let found = (0..3).map(|_| estimate().dead_bytes).max().unwrap_or(0);
     let counted = Garbage::count(&*engine, &part).expect("counts").dead_bytes;
 
     engine.compact(&part.from, &part.to).expect("compacts");
-    let freed = part.bytes.saturating_sub(engine.table_bytes(&part.from, &part.to).expect("a size"));
+    let freed =
+        part.bytes.saturating_sub(engine.table_bytes(&part.from, &part.to).expect("a size"));
     println!("  garbage: {found} estimated, {counted} counted, {freed} of {} freed", part.bytes);
     assert!(freed <= counted + part.bytes / 10, "the count is too low");
-    assert!(found >= part.bytes / 4 || freed < part.bytes / 3, "the space would not have been reclaimed");
-    assert!(found < part.bytes / 4 || counted > part.bytes / 8, "the compaction would have been in vain");
+    assert!(
+        found >= part.bytes / 4 || freed < part.bytes / 3,
+        "the space would not have been reclaimed"
+    );
+    assert!(
+        found < part.bytes / 4 || counted > part.bytes / 8,
+        "the compaction would have been in vain"
+    );
     assert!(estimate().dead_bytes < part.bytes / 8, "the part would be compacted again");
 }
 
@@ -270,7 +308,10 @@ fn a_thorough_measurement_of_much_even_data_is_a_sample() {
 
     let truth: u64 = store.live.values().sum();
     let size = store.measure(Precision::Thorough);
-    assert!(size.live_bytes.abs_diff(truth) <= truth / 5 && size.effort_bytes < truth / 2, "{size:?}, in truth {truth}");
+    assert!(
+        size.live_bytes.abs_diff(truth) <= truth / 5 && size.effort_bytes < truth / 2,
+        "{size:?}, in truth {truth}"
+    );
 }
 
 #[test]
@@ -290,7 +331,9 @@ fn even_growth_needs_one_thorough_measurement_and_hidden_growth_another() {
 
 #[test]
 fn sizes_and_garbage_match_the_truth_for_drawn_shapes() {
-    let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"));
+    let setting = |name, default| {
+        std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"))
+    };
     let kinds = SHAPES.len() as u64;
     for seed in (setting("FIRST_SEED", 0)..).take(setting("SEEDS", 3 * kinds) as usize) {
         let mut store = Store::new(seed);

@@ -1,10 +1,11 @@
-//! Random walks of the two-phase commit on real state machines. Messages are delayed, duplicated or lost. Coordinators are
-//! duplicated, die and use stale maps, and transaction resolvers interfere. Sessions forget replies and are evicted, and
-//! clocks are arbitrarily skewed. Replicas restart and are replaced by snapshots. Partitions split and merge, and merges
-//! are abandoned.
+//! Random walks of the two-phase commit on real state machines. Messages are delayed, duplicated or
+//! lost. Coordinators are duplicated, die and use stale maps, and transaction resolvers interfere.
+//! Sessions forget replies and are evicted, and clocks are arbitrarily skewed. Replicas restart and
+//! are replaced by snapshots. Partitions split and merge, and merges are abandoned.
 //!
-//! The checker (`Judge`) is a store without partitions, in which a transaction takes effect atomically at its `Commit`.
-//! After each event, every read that is not blocked must agree with it. `PROPTEST_CASES=100000` runs more walks.
+//! The checker (`Judge`) is a store without partitions, in which a transaction takes effect
+//! atomically at its `Commit`. After each event, every read that is not blocked must agree with it.
+//! `PROPTEST_CASES=100000` runs more walks.
 #![allow(clippy::unwrap_used, reason = "a test: proptest reports the panic with its walk")]
 
 use std::collections::BTreeMap;
@@ -15,10 +16,13 @@ use kontiki_types::command::Route;
 use kontiki_types::limits::SESSION_AGE_MS_MAX;
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::{Reshape, Seal};
-use kontiki_types::txn::{Branch, Commit, Decision, Outcome, Step, StepReply, Txn, TxnId, TxnStep, Vote};
+use kontiki_types::txn::{
+    Branch, Commit, Decision, Outcome, Step, StepReply, Txn, TxnId, TxnStep, Vote,
+};
 use kontiki_types::{
-    Command, Condition, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, Op, OpResult, PartitionId, PartitionMap, Read, Reject,
-    Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
+    Command, Condition, Descriptor, Epoch, KeyRange, NamespaceId, NodeId, Op, OpResult,
+    PartitionId, PartitionMap, Read, Reject, Reply, RequestId, SessionId, Version, Write,
+    WriteReply, encoding, key,
 };
 use proptest::prelude::*;
 
@@ -57,30 +61,46 @@ impl Judge {
     fn holds(&self, condition: &Condition<Bytes>) -> bool {
         keys_in(condition.span()).all(|key| match condition {
             Condition::VersionIs { version, .. } => self.version(key) == *version,
-            Condition::Unchanged { since, .. } => self.rows[key].keys().all(|version| version <= since),
+            Condition::Unchanged { since, .. } => {
+                self.rows[key].keys().all(|version| version <= since)
+            }
             _ => unreachable!("never drawn"),
         })
     }
 
     fn apply(&mut self, txn: &Txn, branch: Branch, reply: &WriteReply) {
         let conditions = &txn.write.conditions;
-        assert_eq!(conditions.iter().all(|condition| self.holds(condition)), branch == Branch::Then, "{txn:?}");
+        assert_eq!(
+            conditions.iter().all(|condition| self.holds(condition)),
+            branch == Branch::Then,
+            "{txn:?}"
+        );
 
-        let ops = if branch == Branch::Then { &txn.write.ops } else { txn.otherwise.as_ref().expect("an else branch") };
+        let ops = if branch == Branch::Then {
+            &txn.write.ops
+        } else {
+            txn.otherwise.as_ref().expect("an else branch")
+        };
         let mut results = Vec::new();
         for op in ops {
             let value = if let Op::Put { value, .. } = op { Some(value.clone()) } else { None };
-            let written: Vec<_> =
-                keys_in(op.span()).filter(|key| value.is_some() || self.version(*key) > Version::ZERO).collect();
+            let written: Vec<_> = keys_in(op.span())
+                .filter(|key| value.is_some() || self.version(*key) > Version::ZERO)
+                .collect();
             for key in &written {
-                assert!(reply.version > self.fixed[*key], "a commit changes what was read: {txn:?}");
+                assert!(
+                    reply.version > self.fixed[*key],
+                    "a commit changes what was read: {txn:?}"
+                );
                 self.rows[*key].insert(reply.version, value.clone());
             }
 
             results.push(match op {
                 Op::Put { .. } => OpResult::Put,
                 Op::Delete { .. } => OpResult::Deleted { existed: !written.is_empty() },
-                Op::DeleteRange { .. } => OpResult::DeletedRange { count: written.len() as u64, resume: None },
+                Op::DeleteRange { .. } => {
+                    OpResult::DeletedRange { count: written.len() as u64, resume: None }
+                }
                 Op::PutFor { .. }
                 | Op::Append { .. }
                 | Op::Grant { .. }
@@ -92,7 +112,9 @@ impl Judge {
         }
         assert_eq!(reply.results, results, "{txn:?}");
 
-        for key in conditions.iter().map(Condition::span).chain(ops.iter().map(Op::span)).flat_map(keys_in) {
+        for key in
+            conditions.iter().map(Condition::span).chain(ops.iter().map(Op::span)).flat_map(keys_in)
+        {
             self.fixed[key] = self.fixed[key].max(reply.version);
         }
     }
@@ -135,15 +157,20 @@ struct Walk {
     flying: Vec<Message>,
     /// The delivered messages, any of which may be delivered again.
     sent: Vec<Message>,
-    /// All seals so far, each of which froze a partition for a merge. The merge may be attempted with any of them at any time,
-    /// even after it was abandoned.
+    /// All seals so far, each of which froze a partition for a merge. The merge may be attempted
+    /// with any of them at any time, even after it was abandoned.
     seals: Vec<(PartitionId, Seal)>,
 }
 
 impl Walk {
     fn new(dice: Vec<u8>) -> Self {
-        let descriptor =
-            |at| Descriptor::new(PartitionId(2 + at as u64), KeyRange::new(key_at(2 * at), key_at(2 * at + 2)), &[NodeId(1)]);
+        let descriptor = |at| {
+            Descriptor::new(
+                PartitionId(2 + at as u64),
+                KeyRange::new(key_at(2 * at), key_at(2 * at + 2)),
+                &[NodeId(1)],
+            )
+        };
         let node = Node::new(&(0..PARTITIONS).map(descriptor).collect::<Vec<_>>());
         Self {
             dice: dice.into_iter(),
@@ -179,11 +206,21 @@ impl Walk {
     }
 
     fn draw(&mut self) -> Txn {
-        let conditions = (0..self.below(3)).map(|_| match (self.below(3), self.below(KEYS), self.range()) {
-            (0, key, (start, end)) => Condition::Unchanged { start, end, since: self.judge.fixed[key] },
-            (_, key, _) => Condition::VersionIs { key: key_at(key), version: self.judge.version(key) },
-        });
-        let write = Write { conditions: conditions.collect(), epoch: Epoch::default(), request: None, ops: self.ops() };
+        let conditions =
+            (0..self.below(3)).map(|_| match (self.below(3), self.below(KEYS), self.range()) {
+                (0, key, (start, end)) => {
+                    Condition::Unchanged { start, end, since: self.judge.fixed[key] }
+                }
+                (_, key, _) => {
+                    Condition::VersionIs { key: key_at(key), version: self.judge.version(key) }
+                }
+            });
+        let write = Write {
+            conditions: conditions.collect(),
+            epoch: Epoch::default(),
+            request: None,
+            ops: self.ops(),
+        };
         Txn { otherwise: (self.below(3) == 0).then(|| self.ops()), ..write.into() }
     }
 
@@ -197,14 +234,19 @@ impl Walk {
         self.maps[self.maps.len().saturating_sub(1 + back)].clone()
     }
 
-    /// Applies a step. Returns `None` if the partition has a different range, is sealed (frozen for a merge) or is gone.
+    /// Applies a step. Returns `None` if the partition has a different range, is sealed (frozen for
+    /// a merge) or is gone.
     fn apply(&mut self, partition: PartitionId, step: Step<Bytes>) -> Option<StepReply> {
-        let stamp_ms = if self.below(3) == 0 { self.judge.fixed.iter().max().unwrap().ms() + 1 } else { 0 };
+        let stamp_ms =
+            if self.below(3) == 0 { self.judge.fixed.iter().max().unwrap().ms() + 1 } else { 0 };
         self.node.machines.get(&partition)?;
-        match self.node.apply(partition, Command::Steps { stamp_ms, after: Version::ZERO, steps: vec![step] }) {
-            Reply::Steps(mut replies) => {
-                replies.pop().filter(|reply| !matches!(reply, StepReply::Rejected(Reject::StaleEpoch { .. })))
-            }
+        match self
+            .node
+            .apply(partition, Command::Steps { stamp_ms, after: Version::ZERO, steps: vec![step] })
+        {
+            Reply::Steps(mut replies) => replies
+                .pop()
+                .filter(|reply| !matches!(reply, StepReply::Rejected(Reject::StaleEpoch { .. }))),
             Reply::Rejected(Reject::StaleEpoch { .. }) => None,
             other => panic!("{other:?}"),
         }
@@ -219,7 +261,13 @@ impl Walk {
         let map = self.some_map();
         let from = self.coordinators.len();
         let anchor = Bytes::copy_from_slice(self.request(txn).anchor());
-        for (at, part) in self.request(txn).cut(&map).unwrap().into_iter().filter(|(at, _)| map.index_of(&anchor) != Some(*at)) {
+        for (at, part) in self
+            .request(txn)
+            .cut(&map)
+            .unwrap()
+            .into_iter()
+            .filter(|(at, _)| map.index_of(&anchor) != Some(*at))
+        {
             let step = TxnStep::Prepare { txn, anchor: anchor.clone(), part };
             self.flying.push(Message { to: map.partitions[at].route(), step, from: Some(from) });
         }
@@ -237,7 +285,14 @@ impl Walk {
             let mut vote = Vote::default();
             votes.values().for_each(|one| vote.merge(one.clone()));
             let others = parts.keys().map(|at| map.partitions[*at].range.clone()).collect();
-            let step = TxnStep::Commit(Commit { txn: *txn, acknowledged_below: 0, anchor, part, others, vote });
+            let step = TxnStep::Commit(Commit {
+                txn: *txn,
+                acknowledged_below: 0,
+                anchor,
+                part,
+                others,
+                vote,
+            });
             self.flying.push(Message { to: map.partitions[home].route(), step, from: Some(from) });
         }
     }
@@ -248,7 +303,11 @@ impl Walk {
     }
 
     fn resolves(&self, txn: TxnId, decision: Option<Decision>, range: &KeyRange) -> Vec<Message> {
-        let message = |holder: &Descriptor| Message { to: holder.route(), step: TxnStep::Resolve { txn, decision }, from: None };
+        let message = |holder: &Descriptor| Message {
+            to: holder.route(),
+            step: TxnStep::Resolve { txn, decision },
+            from: None,
+        };
         self.map().overlapping(range).map(message).collect()
     }
 
@@ -261,27 +320,49 @@ impl Walk {
         let from = from.filter(|from| self.coordinators[*from].is_some());
         match (reply, step, from) {
             (Some(StepReply::Voted(vote)), _, Some(from)) => {
-                if self.coordinators[from].as_mut().unwrap().votes.insert(to.partition, vote).is_none() {
+                if self.coordinators[from]
+                    .as_mut()
+                    .unwrap()
+                    .votes
+                    .insert(to.partition, vote)
+                    .is_none()
+                {
                     self.commit_if_voted(from);
                 }
             }
-            (None | Some(StepReply::Locked(_)), TxnStep::Prepare { txn, .. } | TxnStep::Commit(Commit { txn, .. }), Some(_)) => {
+            (
+                None | Some(StepReply::Locked(_)),
+                TxnStep::Prepare { txn, .. } | TxnStep::Commit(Commit { txn, .. }),
+                Some(_),
+            ) => {
                 self.abort(txn, from);
             }
-            (Some(StepReply::Decided { decision, outcome }), TxnStep::Abort { txn } | TxnStep::Commit(Commit { txn, .. }), _) => {
-                // The coordinator notifies the participants, and each resolver that asked for the outcome notifies its own
-                // partition.
+            (
+                Some(StepReply::Decided { decision, outcome }),
+                TxnStep::Abort { txn } | TxnStep::Commit(Commit { txn, .. }),
+                _,
+            ) => {
+                // The coordinator notifies the participants, and each resolver that asked for the
+                // outcome notifies its own partition.
                 let parts = self.request(txn).cut(self.map()).unwrap();
                 let is_told = |(at, it): &(usize, &Descriptor)| {
-                    parts.contains_key(at) || self.node.machines[&it.id].reader().locks().iter().any(|(held, _)| held == txn)
+                    parts.contains_key(at)
+                        || self.node.machines[&it.id]
+                            .reader()
+                            .locks()
+                            .iter()
+                            .any(|(held, _)| held == txn)
                 };
                 let told = self.map().partitions.iter().enumerate().filter(is_told);
-                let resolves: Vec<_> = told.flat_map(|(_, it)| self.resolves(txn, decision, &it.range)).collect();
+                let resolves: Vec<_> =
+                    told.flat_map(|(_, it)| self.resolves(txn, decision, &it.range)).collect();
                 self.flying.extend(resolves);
 
                 let is_led = from.and_then(|from| self.coordinators[from].take()).is_some();
                 match outcome {
-                    Outcome::Aborted(attempt) if is_led && attempt < 2 => self.coordinate(TxnId { attempt: attempt + 1, ..txn }),
+                    Outcome::Aborted(attempt) if is_led && attempt < 2 => {
+                        self.coordinate(TxnId { attempt: attempt + 1, ..txn })
+                    }
                     _ => {}
                 }
                 self.answer(txn.sequence, outcome);
@@ -295,28 +376,37 @@ impl Walk {
     fn answer(&mut self, sequence: u64, outcome: Outcome) {
         let Request { txn, session, first_answer } = &mut self.requests[sequence as usize - 1];
         match (&outcome, &first_answer) {
-            (Outcome::Rejected(Reject::SessionExpired { .. }), _) => return self.sessions.retain(|_, known| known != session),
+            (Outcome::Rejected(Reject::SessionExpired { .. }), _) => {
+                return self.sessions.retain(|_, known| known != session);
+            }
             (_, Some(first)) => assert_eq!(outcome, *first, "a repeat gets the first answer"),
             (Outcome::Aborted(_), None) => return,
             (Outcome::Pinned(_), None) => unreachable!("no partition of a walk is pinned"),
             (Outcome::Applied(reply), None) => self.judge.apply(txn, Branch::Then, reply),
             (Outcome::Otherwise(reply), None) => self.judge.apply(txn, Branch::Else, reply),
-            (Outcome::Rejected(reject), None) => assert!(matches!(reject, Reject::ConditionFailed { .. }), "{reject}"),
+            (Outcome::Rejected(reject), None) => {
+                assert!(matches!(reject, Reject::ConditionFailed { .. }), "{reject}")
+            }
         }
         *first_answer = Some(outcome);
     }
 
     fn open_session(&mut self, partition: PartitionId, stamp_ms: u64) {
-        if let Reply::SessionOpened(session) = self.node.apply(partition, Command::OpenSession { stamp_ms }) {
+        if let Reply::SessionOpened(session) =
+            self.node.apply(partition, Command::OpenSession { stamp_ms })
+        {
             self.sessions.insert(partition, session);
         }
     }
 
     fn hand_in(&mut self) {
         let txn = self.draw();
-        // With a stale partition map, the client may pick a session that the deciding partition has inherited in a split or
-        // merge, or one that it does not know.
-        let known = self.some_map().lookup(txn.anchor()).and_then(|home| self.sessions.get(&home.id).copied());
+        // With a stale partition map, the client may pick a session that the deciding partition has
+        // inherited in a split or merge, or one that it does not know.
+        let known = self
+            .some_map()
+            .lookup(txn.anchor())
+            .and_then(|home| self.sessions.get(&home.id).copied());
         let home = self.node.holder(txn.anchor()).partition();
         if known.is_none() {
             self.open_session(home, 0);
@@ -326,7 +416,8 @@ impl Walk {
         self.send(self.requests.len() as u64);
     }
 
-    /// Sends or resends a request. It is sent as a plain write if it now falls within one partition.
+    /// Sends or resends a request. It is sent as a plain write if it now falls within one
+    /// partition.
     fn send(&mut self, sequence: u64) {
         let Request { txn, session, first_answer } = &self.requests[sequence as usize - 1];
         let txn = txn.clone();
@@ -334,16 +425,27 @@ impl Walk {
         let is_new = first_answer.is_none();
         let home = self.map().lookup(txn.anchor()).unwrap().clone();
         if txn.otherwise.is_some() || !txn.lies_in(&home.range) {
-            return self.coordinate(TxnId { session, sequence, fingerprint: fingerprint_txn(&txn), attempt: 0 });
+            return self.coordinate(TxnId {
+                session,
+                sequence,
+                fingerprint: fingerprint_txn(&txn),
+                attempt: 0,
+            });
         }
         let acknowledged_below = if self.below(3) == 0 { sequence } else { 0 };
-        let write =
-            Write { epoch: home.epoch, request: Some(RequestId { session, sequence, acknowledged_below }), ..txn.write.clone() };
+        let write = Write {
+            epoch: home.epoch,
+            request: Some(RequestId { session, sequence, acknowledged_below }),
+            ..txn.write.clone()
+        };
         match self.apply(home.id, Step::Write(write)) {
             Some(StepReply::Written(reply)) => self.answer(sequence, Outcome::Applied(reply)),
             Some(StepReply::Rejected(reject)) => {
                 if is_new && matches!(reject, Reject::ConditionFailed { .. }) {
-                    assert!(!txn.write.conditions.iter().all(|condition| self.judge.holds(condition)), "{reject}");
+                    assert!(
+                        !txn.write.conditions.iter().all(|condition| self.judge.holds(condition)),
+                        "{reject}"
+                    );
                 }
                 self.answer(sequence, Outcome::Rejected(reject));
             }
@@ -356,10 +458,17 @@ impl Walk {
         let reader = self.node.machines[&home.id].reader();
         reader.locks().iter().for_each(|(txn, _)| self.abort(txn, None));
         for (txn, decided) in reader.decisions().all() {
-            let resolves: Vec<_> =
-                decided.others.iter().flat_map(|range| self.resolves(txn, Some(decided.decision), range)).collect();
+            let resolves: Vec<_> = decided
+                .others
+                .iter()
+                .flat_map(|range| self.resolves(txn, Some(decided.decision), range))
+                .collect();
             if resolves.into_iter().all(|resolve| self.deliver(resolve)) {
-                self.flying.push(Message { to: home.route(), step: TxnStep::Forget { txns: vec![txn] }, from: None });
+                self.flying.push(Message {
+                    to: home.route(),
+                    step: TxnStep::Forget { txns: vec![txn] },
+                    from: None,
+                });
             }
         }
     }
@@ -405,7 +514,10 @@ impl Walk {
         for key in 0..KEYS {
             let reader = self.node.holder(&key_at(key)).reader();
             let get = Read::Get { keys: vec![key_at(key)] };
-            let older: Vec<_> = self.judge.rows[key].range(..=reader.clock()).map(|(version, _)| Some(*version)).collect();
+            let older: Vec<_> = self.judge.rows[key]
+                .range(..=reader.clock())
+                .map(|(version, _)| Some(*version))
+                .collect();
             for at in older.into_iter().chain([None]).filter(|_| reader.seal().is_none()) {
                 let Ok(reply) = reader.try_read(&get, at).unwrap() else { continue };
                 let ReadData::Values(mut rows) = reply.data else { panic!("rows") };
@@ -429,14 +541,19 @@ impl Walk {
             0 if pick < 64 => self.node.move_by_snapshots(),
             0 => self.node.reopen(home.id),
             // Make the partition evict all its sessions.
-            1 if pick < 128 => {
-                self.open_session(home.id, self.node.machines[&home.id].reader().clock().ms() + SESSION_AGE_MS_MAX + 1)
-            }
+            1 if pick < 128 => self.open_session(
+                home.id,
+                self.node.machines[&home.id].reader().clock().ms() + SESSION_AGE_MS_MAX + 1,
+            ),
             2..5 => self.keep(&home),
-            5..10 if !self.sent.is_empty() => drop(self.deliver(self.sent[recent(self.sent.len(), 30)].clone())),
+            5..10 if !self.sent.is_empty() => {
+                drop(self.deliver(self.sent[recent(self.sent.len(), 30)].clone()))
+            }
             10 => drop(self.flying.pop()),
             11 => self.kill(pick),
-            12..16 if !self.requests.is_empty() => self.send(recent(self.requests.len(), 6) as u64 + 1),
+            12..16 if !self.requests.is_empty() => {
+                self.send(recent(self.requests.len(), 6) as u64 + 1)
+            }
             16..20 => self.reshape(pick),
             25.. if !self.flying.is_empty() => {
                 let message = self.flying.swap_remove(pick % self.flying.len());
@@ -451,8 +568,8 @@ impl Walk {
             self.event();
             self.read_all();
         }
-        // Abandon merges from left to right. Abandoning a merge increments the left partition's epoch, which fails while that
-        // partition is itself sealed for a merge.
+        // Abandon merges from left to right. Abandoning a merge increments the left partition's
+        // epoch, which fails while that partition is itself sealed for a merge.
         self.node.map().partitions.iter().for_each(|right| self.node.give_up(right.id));
         self.maps.push(self.node.map());
         for _ in 0..4 {
@@ -465,7 +582,11 @@ impl Walk {
         }
         self.read_all();
         for reader in self.node.machines.values().map(|machine| machine.reader()) {
-            assert!(reader.locks().is_empty() && reader.decisions().all().is_empty() && reader.seal().is_none());
+            assert!(
+                reader.locks().is_empty()
+                    && reader.decisions().all().is_empty()
+                    && reader.seal().is_none()
+            );
         }
         self.node.check_follower();
     }
@@ -473,12 +594,16 @@ impl Walk {
 
 proptest! {
     #[test]
-    fn a_transaction_happens_whole_at_its_commit(dice in proptest::collection::vec(any::<u8>(), 0..3000)) {
+    fn a_transaction_happens_whole_at_its_commit(
+        dice in proptest::collection::vec(any::<u8>(), 0..3000)
+    ) {
         Walk::new(dice).run();
     }
 
     #[test]
-    fn a_damaged_step_is_refused_or_applied_without_a_fault(dice in proptest::collection::vec(any::<u8>(), 400)) {
+    fn a_damaged_step_is_refused_or_applied_without_a_fault(
+        dice in proptest::collection::vec(any::<u8>(), 400)
+    ) {
         let mut walk = Walk::new(dice);
         while walk.dice.len() > 0 {
             let Some(message) = walk.flying.pop() else {
@@ -492,7 +617,14 @@ proptest! {
                 let mut node = Node::new(&walk.map().partitions);
                 let Route { partition, epoch } = message.to;
                 node.apply(partition, Command::OpenSession { stamp_ms: 0 });
-                node.apply(partition, Command::Steps { stamp_ms: 0, after: Version::ZERO, steps: vec![Step::Txn(epoch, damaged)] });
+                node.apply(
+                    partition,
+                    Command::Steps {
+                        stamp_ms: 0,
+                        after: Version::ZERO,
+                        steps: vec![Step::Txn(epoch, damaged)],
+                    },
+                );
                 node.split(key_at(2 * (partition.0 as usize - 2) + 1), false);
                 node.move_by_snapshots();
             }

@@ -3,7 +3,8 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the seam of the kit: a run has a thread of its own, and a person can give its seed in the environment"
+    reason = "the seam of the kit: a run has a thread of its own, and a person can give its seed \
+              in the environment"
 )]
 
 use std::cell::RefCell;
@@ -45,7 +46,8 @@ static RUNS: AtomicU64 = AtomicU64::new(0);
 type Tune = Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send>;
 type Prepare = Box<dyn Fn(&Host) + Send>;
 
-/// The settings of a test's cluster. Start with [`Cluster::builder`], and end with [`Builder::run`].
+/// The settings of a test's cluster. Start with [`Cluster::builder`], and end with
+/// [`Builder::run`].
 #[must_use = "a builder does nothing until it is run"]
 pub struct Builder {
     pub(crate) seed: u64,
@@ -92,9 +94,9 @@ impl Cluster {
 
 /// Settings.
 impl Builder {
-    /// Sets the seed from which all random choices derive, such as message and disk latencies, election results and the
-    /// data lost in a power cut. Default 1. The environment variable `KONTIKI_TESTING_SEED` overrides it, so that a shell
-    /// script can try many seeds.
+    /// Sets the seed from which all random choices derive, such as message and disk latencies,
+    /// election results and the data lost in a power cut. Default 1. The environment variable
+    /// `KONTIKI_TESTING_SEED` overrides it, so that a shell script can try many seeds.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
@@ -106,27 +108,31 @@ impl Builder {
         self
     }
 
-    /// The number of partitions, which divide the key space evenly. Keys that start with the same letters usually end up in
-    /// the same partition, so consider [`Builder::boundaries`]. Default 1.
+    /// The number of partitions, which divide the key space evenly. Keys that start with the same
+    /// letters usually end up in the same partition, so consider [`Builder::boundaries`].
+    /// Default 1.
     pub fn partitions(mut self, count: u32) -> Self {
         self.partitions = count;
         self
     }
 
-    /// Sets explicit split keys instead of a number of partitions. `n` sorted keys give `n + 1` partitions.
+    /// Sets explicit split keys instead of a number of partitions. `n` sorted keys give `n + 1`
+    /// partitions.
     pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
-        self.boundaries = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
+        self.boundaries =
+            keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         self
     }
 
-    /// The longest time that a message takes in a healthy network, in whole milliseconds. Default 2 ms.
+    /// The longest time that a message takes in a healthy network, in whole milliseconds. Default
+    /// 2 ms.
     pub fn latency(mut self, at_most: Duration) -> Self {
         self.latency_ms_max = millis(at_most);
         self
     }
 
-    /// The longest time that an fsync takes on a healthy disk, in whole milliseconds. Other disk work takes up to twice as
-    /// long. Default 2 ms.
+    /// The longest time that an fsync takes on a healthy disk, in whole milliseconds. Other disk
+    /// work takes up to twice as long. Default 2 ms.
     pub fn fsync(mut self, at_most: Duration) -> Self {
         let ms = millis(at_most);
         self.pace = Pace { sync_ms_max: ms, work_ms_max: ms * 2 };
@@ -139,19 +145,22 @@ impl Builder {
         self
     }
 
-    /// Changes the settings of every node, such as timers and limits: `.configure(|node| node.dead_after(..))`. The segments of
-    /// the Raft log start at 256 KiB, to save memory. The id, address, members and partitions are set afterwards.
+    /// Changes the settings of every node, such as timers and limits:
+    /// `.configure(|node| node.dead_after(..))`. The segments of the Raft log start at 256 KiB, to
+    /// save memory. The id, address, members and partitions are set afterwards.
     pub fn configure(mut self, tune: impl Fn(NodeBuilder) -> NodeBuilder + Send + 'static) -> Self {
         self.tune.push(Box::new(tune));
         self
     }
 
-    /// Runs your own service in every node's process, as if the service embedded the node. The service starts whenever the
-    /// process starts, and ends when the process dies. It receives the node, and `node.client()` is the embedded client. If the
-    /// service ends, the node keeps running.
+    /// Runs your own service in every node's process, as if the service embedded the node. The
+    /// service starts whenever the process starts, and ends when the process dies. It receives the
+    /// node, and `node.client()` is the embedded client. If the service ends, the node keeps
+    /// running.
     ///
-    /// The service runs in simulated time if it waits with `tokio::time`. It uses the simulated network if it connects
-    /// through [`crate::SimulatedDial`] and listens through [`crate::SimulatedListen`]. It must not use threads.
+    /// The service runs in simulated time if it waits with `tokio::time`. It uses the simulated
+    /// network if it connects through [`crate::SimulatedDial`] and listens through
+    /// [`crate::SimulatedListen`]. It must not use threads.
     pub fn service<F, R>(mut self, service: F) -> Self
     where
         F: Fn(Arc<Node>) -> R + Send + Sync + 'static,
@@ -161,8 +170,9 @@ impl Builder {
         self
     }
 
-    /// Whether leaders are always spread over the nodes. Default true, so that a fault can hit some partitions and spare others.
-    /// With false, they stay on one node until it is busy, which is the default of real nodes.
+    /// Whether leaders are always spread over the nodes. Default true, so that a fault can hit some
+    /// partitions and spare others. With false, they stay on one node until it is busy, which is
+    /// the default of real nodes.
     pub fn spread_leaders(self, always: bool) -> Self {
         self.machines(move |host| host.set_spread_leaders(always))
     }
@@ -174,16 +184,17 @@ impl Builder {
         self
     }
 
-    /// Adds a second cluster of the same size to the network, on the machines `staging-1` and so on. Their numbers follow those of
-    /// the nodes, and [`Cluster::nodes`] omits them. For Kontiki's own tests.
+    /// Adds a second cluster of the same size to the network, on the machines `staging-1` and so
+    /// on. Their numbers follow those of the nodes, and [`Cluster::nodes`] omits them. For
+    /// Kontiki's own tests.
     #[doc(hidden)]
     pub fn with_staging(mut self) -> Self {
         self.has_staging = true;
         self
     }
 
-    /// Adds machines that are switched off, with the last numbers. [`Host::join_through`] and [`Cluster::restart`] make one join.
-    /// For Kontiki's own tests.
+    /// Adds machines that are switched off, with the last numbers. [`Host::join_through`] and
+    /// [`Cluster::restart`] make one join. For Kontiki's own tests.
     #[doc(hidden)]
     pub fn with_spares(mut self, count: u64) -> Self {
         self.spares = count;
@@ -193,13 +204,14 @@ impl Builder {
 
 /// Running the test.
 impl Builder {
-    /// Starts the cluster in simulated time, waits until every node is ready, and runs the test on a separate machine in
-    /// the same network. Returns the test's result. The run has its own thread, and the calling thread blocks until it
-    /// ends.
+    /// Starts the cluster in simulated time, waits until every node is ready, and runs the test on
+    /// a separate machine in the same network. Returns the test's result. The run has its own
+    /// thread, and the calling thread blocks until it ends.
     ///
     /// # Panics
-    /// If the run fails, which means that the test returns an error, the test or a node panics, or the test times out. The
-    /// message includes the seed, the events, and the command to repeat the run.
+    /// If the run fails, which means that the test returns an error, the test or a node panics, or
+    /// the test times out. The message includes the seed, the events, and the command to repeat the
+    /// run.
     #[track_caller]
     pub fn run<T, F, R>(self, test: F) -> T
     where
@@ -213,7 +225,8 @@ impl Builder {
         }
     }
 
-    /// Like [`Builder::run`], but returns a failure as an error. Use it for tests that try many seeds or expect a failure.
+    /// Like [`Builder::run`], but returns a failure as an error. Use it for tests that try many
+    /// seeds or expect a failure.
     ///
     /// # Errors
     /// The failure with which `run` would panic.
@@ -238,19 +251,32 @@ impl Builder {
 
         match std::env::var(SEED_VARIABLE).map(|seed| seed.trim().parse()) {
             Ok(Ok(seed)) => self.seed = seed,
-            Ok(Err(_)) => return Err(failed(self.seed, format!("{SEED_VARIABLE} is no seed; give a number below 2^64"))),
+            Ok(Err(_)) => {
+                return Err(failed(
+                    self.seed,
+                    format!("{SEED_VARIABLE} is no seed; give a number below 2^64"),
+                ));
+            }
             Err(_) => {}
         }
 
         let seed = self.seed;
         let named = failed(self.seed, String::new());
 
-        // Use a new thread, so that thread-local random state and counters are the same at the start of every run.
-        let thread =
-            std::thread::Builder::new().name(test_name.clone().unwrap_or_else(|| "run".to_owned())).stack_size(STACK_BYTES);
+        // Use a new thread, so that thread-local random state and counters are the same at the
+        // start of every run.
+        let thread = std::thread::Builder::new()
+            .name(test_name.clone().unwrap_or_else(|| "run".to_owned()))
+            .stack_size(STACK_BYTES);
         let running = thread.spawn(move || self.run_here(test, named));
-        let ended = running.map_err(|error| failed(seed, format!("the thread of the run cannot be started: {error}")))?.join();
-        ended.unwrap_or_else(|_| Err(failed(seed, "the kit itself has panicked; please report that".to_owned())))
+        let ended = running
+            .map_err(|error| {
+                failed(seed, format!("the thread of the run cannot be started: {error}"))
+            })?
+            .join();
+        ended.unwrap_or_else(|_| {
+            Err(failed(seed, "the kit itself has panicked; please report that".to_owned()))
+        })
     }
 
     /// Runs the whole simulation on the current thread, which was spawned for it.
@@ -271,7 +297,8 @@ impl Builder {
             let within = self.within;
             let cluster = Cluster::new(shared);
             stage.machines.add_once(TEST_MACHINE, async move {
-                let tested = AssertUnwindSafe(async move { test(cluster).await }).catch_unwind().await;
+                let tested =
+                    AssertUnwindSafe(async move { test(cluster).await }).catch_unwind().await;
                 // The panic and its message have already been recorded.
                 let tested = tested.unwrap_or_else(|_| Err("the test has panicked".into()));
                 *put.borrow_mut() = Some(tested.map_err(|error| with_sources(error.as_ref())));
@@ -288,12 +315,18 @@ impl Builder {
         })
     }
 
-    fn stage(&self, story: &Arc<Story>, is_deterministic: bool) -> Result<(Stage, Arc<Shared>), String> {
+    fn stage(
+        &self,
+        story: &Arc<Story>,
+        is_deterministic: bool,
+    ) -> Result<(Stage, Arc<Shared>), String> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(format!("a cluster of {} nodes; give 1 to {NODES_MAX}", self.nodes));
         }
         let machines = if self.has_staging { 2 * self.nodes } else { self.nodes };
-        let hosts = (1..=machines + self.spares).map(|machine| self.host(machine, machine > machines, story)).collect();
+        let hosts = (1..=machines + self.spares)
+            .map(|machine| self.host(machine, machine > machines, story))
+            .collect();
         let members = self.nodes as usize;
         let shared = Arc::new(Shared {
             seed: self.seed,
@@ -312,8 +345,11 @@ impl Builder {
     }
 
     fn host(&self, machine: u64, is_spare: bool, story: &Arc<Story>) -> Arc<Host> {
-        let (prefix, number) =
-            if machine > self.nodes && !is_spare { ("staging", machine - self.nodes) } else { ("node", machine) };
+        let (prefix, number) = if machine > self.nodes && !is_spare {
+            ("staging", machine - self.nodes)
+        } else {
+            ("node", machine)
+        };
         let name = |number| format!("{prefix}-{number}");
         let log = LogOptions { segment_bytes: SEGMENT_BYTES, ..LogOptions::default() };
         let node = Node::builder(format!("/{}", name(number))).log(log);

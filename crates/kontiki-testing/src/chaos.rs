@@ -1,5 +1,6 @@
-//! Chaos tests for your own service. You write one operation and a final check, and [`Chaos`] runs them under drawn faults, shrinks
-//! a failure, and prints the command that replays it. See `docs/develop/chaos.md` for a guide.
+//! Chaos tests for your own service. You write one operation and a final check, and [`Chaos`] runs
+//! them under drawn faults, shrinks a failure, and prints the command that replays it. See
+//! `docs/develop/chaos.md` for a guide.
 //!
 //! ```text
 //!   settings     what the test's author says
@@ -14,7 +15,8 @@
 //!     plan       the faults of a seed            describe, table_keys: calls as text            timeline: what happened
 //! ```
 //!
-//! **Invariant:** all trials of a seed are identical until the warm-up ends, so they draw the same plan.
+//! **Invariant:** all trials of a seed are identical until the warm-up ends, so they draw the same
+//! plan.
 
 mod child;
 mod describe;

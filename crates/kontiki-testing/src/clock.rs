@@ -1,13 +1,13 @@
-//! The clocks of a run: the true simulated time, which the run advances step by step, and each machine's wall clock, which
-//! may be wrong.
+//! The clocks of a run: the true simulated time, which the run advances step by step, and each
+//! machine's wall clock, which may be wrong.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 thread_local! {
-    /// The simulated time since the run began. It is thread-local because each run has its own thread, and the replacement for
-    /// libc's `clock_gettime` can read it there.
+    /// The simulated time since the run began. It is thread-local because each run has its own
+    /// thread, and the replacement for libc's `clock_gettime` can read it there.
     static NOW_US: Cell<u64> = const { Cell::new(0) };
 }
 
@@ -16,7 +16,8 @@ pub(crate) const STEP: Duration = Duration::from_millis(1);
 /// The time that a correct wall clock shows at the start of a run, in ms since the Unix epoch.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Returns the simulated time since this thread's run began, in microseconds. It does not change during a simulation step.
+/// Returns the simulated time since this thread's run began, in microseconds. It does not change
+/// during a simulation step.
 pub fn now_us() -> u64 {
     NOW_US.get()
 }
@@ -48,7 +49,8 @@ impl Wall {
 
     pub(crate) fn ahead_us(&self) -> i64 {
         let drifted = (now_us() - self.drifts_since_us.load(Ordering::Relaxed)) as i64;
-        self.ahead_us.load(Ordering::Relaxed) + drifted / 1_000_000 * self.drift_ppm.load(Ordering::Relaxed)
+        self.ahead_us.load(Ordering::Relaxed)
+            + drifted / 1_000_000 * self.drift_ppm.load(Ordering::Relaxed)
     }
 
     /// Moves the clock forward by `by` ms, or back if `by` is negative.
@@ -56,8 +58,8 @@ impl Wall {
         self.ahead_us.fetch_add(by * 1000, Ordering::Relaxed);
     }
 
-    /// Makes the clock run too fast by `ppm` parts per million, or too slow if that is negative. 0 ends the drift but keeps
-    /// the accumulated offset.
+    /// Makes the clock run too fast by `ppm` parts per million, or too slow if that is negative. 0
+    /// ends the drift but keeps the accumulated offset.
     pub fn drift(&self, ppm: i64) {
         self.ahead_us.store(self.ahead_us(), Ordering::Relaxed);
         self.drifts_since_us.store(now_us(), Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! The cluster as a test uses it: clients, the state of the nodes, and faults. Each method takes effect between two steps
-//! of simulated time, before its future resolves.
+//! The cluster as a test uses it: clients, the state of the nodes, and faults. Each method takes
+//! effect between two steps of simulated time, before its future resolves.
 //!
 //! ```text
 //!   cluster         clients, status, waiting
@@ -51,7 +51,10 @@ pub struct Cluster {
 
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cluster").field("seed", &self.seed()).field("nodes", &self.shared.hosts.len()).finish_non_exhaustive()
+        f.debug_struct("Cluster")
+            .field("seed", &self.seed())
+            .field("nodes", &self.shared.hosts.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -77,13 +80,14 @@ impl Cluster {
         self.nodes().into_iter().filter(|other| *other != node).collect()
     }
 
-    /// Returns the simulated time since the run began. In a test, `tokio::time` agrees with it to the millisecond.
+    /// Returns the simulated time since the run began. In a test, `tokio::time` agrees with it to
+    /// the millisecond.
     pub fn now(&self) -> Duration {
         Duration::from_micros(clock::now_us())
     }
 
-    /// Adds a line to the run's event log, which is shown if the test fails. It keeps the first 500 and the last 1,500 of
-    /// these lines.
+    /// Adds a line to the run's event log, which is shown if the test fails. It keeps the first 500
+    /// and the last 1,500 of these lines.
     pub fn tell(&self, text: impl Into<String>) {
         self.shared.story.note(&text.into());
     }
@@ -91,23 +95,30 @@ impl Cluster {
 
 /// Creating clients, and running code inside a node's process.
 impl Cluster {
-    /// Returns an ordinary client that connects to all nodes from the test's machine, through the simulated network.
+    /// Returns an ordinary client that connects to all nodes from the test's machine, through the
+    /// simulated network.
     ///
     /// # Errors
-    /// The same as `Client::connect`, which returns `Unavailable` if no node responds within 10 s of simulated time.
+    /// The same as `Client::connect`, which returns `Unavailable` if no node responds within 10 s
+    /// of simulated time.
     pub async fn client(&self) -> Result<Client, Error> {
         self.client_with(ClientOptions::default()).await
     }
 
-    /// Like [`Cluster::client`], with options. If the options have no seed, the client's seed is derived from the run's
-    /// seed.
+    /// Like [`Cluster::client`], with options. If the options have no seed, the client's seed is
+    /// derived from the run's seed.
     ///
     /// # Errors
     /// The same as `Client::connect_with`.
     pub async fn client_with(&self, options: ClientOptions) -> Result<Client, Error> {
         let number = self.clients.fetch_add(1, Ordering::Relaxed);
         let seed = options.seed.unwrap_or_else(|| mix(self.seed(), &format!("client {number}")));
-        Client::connect_by(Arc::new(SimulatedDial), self.addresses(), ClientOptions { seed: Some(seed), ..options }).await
+        Client::connect_by(
+            Arc::new(SimulatedDial),
+            self.addresses(),
+            ClientOptions { seed: Some(seed), ..options },
+        )
+        .await
     }
 
     /// The number of clients that were connected so far.
@@ -115,14 +126,19 @@ impl Cluster {
         self.clients.load(Ordering::Relaxed)
     }
 
-    /// The addresses of all nodes in the simulated network, for your own clients over [`SimulatedDial`].
+    /// The addresses of all nodes in the simulated network, for your own clients over
+    /// [`SimulatedDial`].
     pub fn addresses(&self) -> Vec<String> {
-        self.shared.hosts[..self.shared.members].iter().map(|host| format!("{}:{PORT}", host.name)).collect()
+        self.shared.hosts[..self.shared.members]
+            .iter()
+            .map(|host| format!("{}:{PORT}", host.name))
+            .collect()
     }
 
-    /// Runs `work` in a node's process and returns its result. Like a service that embeds the node, the work runs on the
-    /// node's machine and is subject to its network faults. `node.client()` is the embedded client. Do not return the node
-    /// itself, because it would then outlive its process and a crash would not be realistic.
+    /// Runs `work` in a node's process and returns its result. Like a service that embeds the node,
+    /// the work runs on the node's machine and is subject to its network faults. `node.client()` is
+    /// the embedded client. Do not return the node itself, because it would then outlive its
+    /// process and a crash would not be realistic.
     ///
     /// # Errors
     /// `Unavailable` if the node is not running, or if its process dies before the work finishes.
@@ -142,15 +158,18 @@ impl Cluster {
             .boxed()
         }));
         if !asked {
-            return Err(Error::new(ErrorKind::Unavailable, format!("{} does not run; restart it first", host.node)));
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                format!("{} does not run; restart it first", host.node),
+            ));
         }
         let died = || format!("the process of {} died before the work in it had ended", host.node);
         ended.await.map_err(|_| Error::new(ErrorKind::Unavailable, died()))
     }
 }
 
-/// Reading the status of nodes, and waiting for a state. Methods that wait fail with `Unavailable` after 30 s of simulated time,
-/// and the error lists the state of every replica.
+/// Reading the status of nodes, and waiting for a state. Methods that wait fail with `Unavailable`
+/// after 30 s of simulated time, and the error lists the state of every replica.
 impl Cluster {
     /// Returns the status that a node reports, or `None` while it is not running.
     ///
@@ -160,9 +179,9 @@ impl Cluster {
         Ok(self.host(node)?.running().map(|node| node.status()))
     }
 
-    /// Returns the node that leads a key's partition, waiting until there is one. If several running nodes claim to lead,
-    /// it returns the node with the newest term. An isolated leader still counts until the others have elected a new leader
-    /// (see [`Cluster::next_leader_of`]).
+    /// Returns the node that leads a key's partition, waiting until there is one. If several
+    /// running nodes claim to lead, it returns the node with the newest term. An isolated leader
+    /// still counts until the others have elected a new leader (see [`Cluster::next_leader_of`]).
     ///
     /// # Errors
     /// No node became leader in time.
@@ -174,7 +193,11 @@ impl Cluster {
     ///
     /// # Errors
     /// No other node became leader in time.
-    pub async fn next_leader_of(&self, key: impl AsRef<[u8]>, old: impl Into<NodeId>) -> Result<NodeId, Error> {
+    pub async fn next_leader_of(
+        &self,
+        key: impl AsRef<[u8]>,
+        old: impl Into<NodeId>,
+    ) -> Result<NodeId, Error> {
         self.leader(key.as_ref(), Some(old.into())).await
     }
 
@@ -182,7 +205,10 @@ impl Cluster {
         let internal = key::internal(NamespaceId::DEFAULT, user_key);
         let hosts = self.shared.hosts.clone();
         let what = format!("a leader of the partition of {}", String::from_utf8_lossy(user_key));
-        self.wait(&what, LOOK_EVERY, move |_| leader(&hosts, &internal).filter(|leader| Some(*leader) != not)).await
+        self.wait(&what, LOOK_EVERY, move |_| {
+            leader(&hosts, &internal).filter(|leader| Some(*leader) != not)
+        })
+        .await
     }
 
     /// Waits until every running node is ready and knows a leader for each of its replicas.
@@ -193,14 +219,18 @@ impl Cluster {
         let hosts = self.shared.hosts.clone();
         let ready = move |stage: &mut Stage| {
             let mut alive = hosts.iter().enumerate().filter(|(at, _)| stage.machines.is_alive(*at));
-            let serves = |status: NodeStatus| status.ready && status.partitions.iter().all(|replica| replica.leader.is_some());
-            alive.all(|(_, host)| host.running().is_some_and(|node| serves(node.status()))).then_some(())
+            let serves = |status: NodeStatus| {
+                status.ready && status.partitions.iter().all(|replica| replica.leader.is_some())
+            };
+            alive
+                .all(|(_, host)| host.running().is_some_and(|node| serves(node.status())))
+                .then_some(())
         };
         self.wait("all nodes are ready", LOOK_EVERY, ready).await
     }
 
-    /// Waits until all replicas of each partition have applied the same entries and have the same contents, byte for byte.
-    /// All nodes must be running, and no client may write meanwhile.
+    /// Waits until all replicas of each partition have applied the same entries and have the same
+    /// contents, byte for byte. All nodes must be running, and no client may write meanwhile.
     ///
     /// # Errors
     /// The replicas still differed at the timeout, or a replica was not running.
@@ -229,7 +259,8 @@ impl Cluster {
                 return Ok(found);
             }
             if self.now() > until {
-                let message = format!("not within {WAIT_WITHIN:?}: {what}\n{}", self.situation().await);
+                let message =
+                    format!("not within {WAIT_WITHIN:?}: {what}\n{}", self.situation().await);
                 return Err(Error::new(ErrorKind::Unavailable, message));
             }
             sleep(every).await;
@@ -239,8 +270,12 @@ impl Cluster {
 
 /// Communication between the test and the simulation driver.
 impl Cluster {
-    /// Asks the simulation driver to run the closure `order` between two steps of simulated time, and returns its result.
-    pub(crate) async fn order<T: Send + 'static>(&self, order: impl FnOnce(&mut Stage) -> T + Send + 'static) -> T {
+    /// Asks the simulation driver to run the closure `order` between two steps of simulated time,
+    /// and returns its result.
+    pub(crate) async fn order<T: Send + 'static>(
+        &self,
+        order: impl FnOnce(&mut Stage) -> T + Send + 'static,
+    ) -> T {
         let (done, ended) = oneshot::channel();
         self.shared.orders.lock().push(Box::new(move |stage| {
             // The closure runs even if the test has stopped waiting for its result.
@@ -258,7 +293,12 @@ impl Cluster {
         let node = node.into();
         let index = self.shared.hosts.iter().position(|host| host.node == node);
         let count = self.shared.hosts.len();
-        index.ok_or_else(|| Error::new(ErrorKind::Config, format!("there is no node {node}: the cluster has n1 to n{count}")))
+        index.ok_or_else(|| {
+            Error::new(
+                ErrorKind::Config,
+                format!("there is no node {node}: the cluster has n1 to n{count}"),
+            )
+        })
     }
 
     /// Returns a node's simulated machine. For Kontiki's own tests.
@@ -272,10 +312,12 @@ impl Cluster {
 fn leader(hosts: &[Arc<Host>], internal: &[u8]) -> Option<NodeId> {
     let led = hosts.iter().filter_map(|host| Some((host.node, host.running()?.status())));
     let terms = led.flat_map(|(node, status)| {
-        let mine = status
-            .partitions
-            .into_iter()
-            .filter(|partition| partition.descriptor.as_ref().is_some_and(|descriptor| descriptor.range.contains(internal)));
+        let mine = status.partitions.into_iter().filter(|partition| {
+            partition
+                .descriptor
+                .as_ref()
+                .is_some_and(|descriptor| descriptor.range.contains(internal))
+        });
         mine.map(move |partition| (partition.term, node)).collect::<Vec<_>>()
     });
     terms.max().map(|(_, node)| node)

@@ -1,5 +1,5 @@
-//! The random numbers of a simulation. Each stream of numbers is derived from the run's seed and a name, so drawing more from one
-//! stream does not change the others.
+//! The random numbers of a simulation. Each stream of numbers is derived from the run's seed and a
+//! name, so drawing more from one stream does not change the others.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -42,7 +42,8 @@ impl Dice {
         &of[self.below(of.len() as u64) as usize]
     }
 
-    /// Returns a random non-empty subset of `0..below` as a bit set. If `below` is 2 or more, it is never the full set.
+    /// Returns a random non-empty subset of `0..below` as a bit set. If `below` is 2 or more, it is
+    /// never the full set.
     pub fn some_of(&mut self, below: usize) -> u64 {
         let all = (1_u64 << below) - 1;
         if below < 2 { all } else { self.between(1, all - 1) }

@@ -6,15 +6,16 @@ use std::time::Duration;
 /// The environment variable that overrides the seed of every run of a process.
 pub const SEED_VARIABLE: &str = "KONTIKI_TESTING_SEED";
 
-/// A run that failed with the test's own error, a panic or a timeout. Its text includes the seed, the reason, the events up
-/// to the failure, and the command to repeat the run.
+/// A run that failed with the test's own error, a panic or a timeout. Its text includes the seed,
+/// the reason, the events up to the failure, and the command to repeat the run.
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub(crate) seed: u64,
     pub(crate) why: String,
     pub(crate) story: String,
     pub(crate) simulated: Duration,
-    /// Whether the test binary has made libc's entropy and clocks deterministic, with the macro `deterministic!`.
+    /// Whether the test binary has made libc's entropy and clocks deterministic, with the macro
+    /// `deterministic!`.
     pub(crate) deterministic: bool,
     /// The name of the test, if the calling thread is named after it.
     pub(crate) test: Option<String>,
@@ -55,12 +56,14 @@ impl fmt::Display for Failure {
         match (deterministic, number) {
             (false, _) => write!(
                 f,
-                "\n(a seed gives the same faults, but not the same run to the byte, before the test's program says `kontiki::testing::deterministic!();`)"
+                "\n(a seed gives the same faults, but not the same run to the byte, before the \
+                 test's program says `kontiki::testing::deterministic!();`)"
             ),
             (true, 1) => Ok(()),
             (true, number) => write!(
                 f,
-                "\n(it was run number {number} of its process, and libraries count things in a process; if it does not fail alone, run the tests that ran before it, too)"
+                "\n(it was run number {number} of its process, and libraries count things in a \
+                 process; if it does not fail alone, run the tests that ran before it, too)"
             ),
         }
     }

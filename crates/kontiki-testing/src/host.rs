@@ -1,5 +1,5 @@
-//! A simulated machine that runs a node. It holds the state that survives the death of the process, and the speed of the
-//! disk.
+//! A simulated machine that runs a node. It holds the state that survives the death of the process,
+//! and the speed of the disk.
 //!
 //! ```text
 //!   process   Node ── its tasks, sockets, memory          gone at every crash
@@ -7,9 +7,9 @@
 //!             disks, engine, wall clock, speed of the disk kept
 //! ```
 //!
-//! The storage engine is in memory, and treats flushed writes as durable. After a power cut, an arbitrary prefix of its unflushed
-//! writes survives. The same holds if only the process is killed, because RocksDB without its write-ahead log keeps unflushed
-//! writes in process memory.
+//! The storage engine is in memory, and treats flushed writes as durable. After a power cut, an
+//! arbitrary prefix of its unflushed writes survives. The same holds if only the process is killed,
+//! because RocksDB without its write-ahead log keeps unflushed writes in process memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,8 +52,8 @@ pub struct Pace {
     pub work_ms_max: u64,
 }
 
-/// A kind of disk call that can be made to hang. Flushes, snapshots and access to small files involve all three kinds, so they
-/// hang if any kind does.
+/// A kind of disk call that can be made to hang. Flushes, snapshots and access to small files
+/// involve all three kinds, so they hang if any kind does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Hang {
@@ -61,7 +61,8 @@ pub enum Hang {
     Sync,
     /// Writes to the engine. Nothing is applied, but the raft log keeps working.
     Write,
-    /// Reads from the storage engine. While they hang, the engine behaves as if nothing were cached.
+    /// Reads from the storage engine. While they hang, the engine behaves as if nothing were
+    /// cached.
     Read,
 }
 
@@ -69,16 +70,20 @@ pub enum Hang {
 pub type Work = Box<dyn FnOnce(Arc<Node>) -> BoxFuture<'static, ()> + Send>;
 /// A service that runs beside the node in every process.
 pub type Service = Arc<dyn Fn(Arc<Node>) -> BoxFuture<'static, ()> + Send + Sync>;
-/// Takes each node that has started, before anything else can use it. It may spawn tasks that are not `Send`.
+/// Takes each node that has started, before anything else can use it. It may spawn tasks that are
+/// not `Send`.
 pub(crate) type Embed = Box<dyn Fn(Node) -> Arc<Node> + Send>;
 
-/// A simulated machine that runs a node, with the disks, engine and wall clock that outlive the node's process.
+/// A simulated machine that runs a node, with the disks, engine and wall clock that outlive the
+/// node's process.
 pub struct Host {
     /// Its name in the network.
     pub name: String,
-    /// The configured node id. [`Host::who`] has the actual id, which changes when a node loses its disk.
+    /// The configured node id. [`Host::who`] has the actual id, which changes when a node loses its
+    /// disk.
     pub node: NodeId,
-    /// The disk that holds the small top-level files of the data directory, such as the node's identity.
+    /// The disk that holds the small top-level files of the data directory, such as the node's
+    /// identity.
     pub root: SimulatedDisk,
     /// The disk that holds the raft log.
     pub log: SimulatedDisk,
@@ -147,7 +152,13 @@ impl Disks {
 
 impl Host {
     /// A machine with empty disks.
-    pub fn new(seed: u64, name: String, builder: NodeBuilder, pace: Pace, story: Arc<Story>) -> Arc<Self> {
+    pub fn new(
+        seed: u64,
+        name: String,
+        builder: NodeBuilder,
+        pace: Pace,
+        story: Arc<Story>,
+    ) -> Arc<Self> {
         let mut dice = Dice::of(seed, &name);
         Arc::new(Self {
             node: builder.options().node_id,
@@ -185,7 +196,8 @@ impl Host {
         })
     }
 
-    /// Runs the machine's process, from one start until it dies. `env_of` creates its environment from a seed.
+    /// Runs the machine's process, from one start until it dies. `env_of` creates its environment
+    /// from a seed.
     pub(crate) async fn live(self: Arc<Self>, env_of: impl FnOnce(&Arc<Self>, u64) -> Env) {
         let start = self.starts.fetch_add(1, Ordering::Relaxed) + 1;
         *self.refused.lock() = None;
@@ -195,7 +207,11 @@ impl Host {
                 let NodeInfo { id, store, incarnation, .. } = node.status().node;
                 *self.who.lock() = Who { node: id, store, incarnation };
                 *self.running.lock() = Arc::downgrade(&node);
-                self.story.tell(format!("{} has started as {id}, for the {} time", self.name, ordinal(start)));
+                self.story.tell(format!(
+                    "{} has started as {id}, for the {} time",
+                    self.name,
+                    ordinal(start)
+                ));
                 futures::join!(self.work(node), self.leaps());
             }
             Err(error) => {
@@ -237,11 +253,13 @@ impl Host {
     async fn leaps(&self) {
         loop {
             self.leap.notified().await;
-            tokio::time::advance(Duration::from_millis(self.leap_ms.swap(0, Ordering::Relaxed))).await;
+            tokio::time::advance(Duration::from_millis(self.leap_ms.swap(0, Ordering::Relaxed)))
+                .await;
         }
     }
 
-    /// Advances the process's clock by `ms`, as if the process had been paused. All timers in that interval fire at once.
+    /// Advances the process's clock by `ms`, as if the process had been paused. All timers in that
+    /// interval fire at once.
     pub fn leap(&self, ms: u64) {
         self.leap_ms.store(ms, Ordering::Relaxed);
         self.leap.notify_one();
@@ -258,19 +276,22 @@ impl Host {
         *self.advertise.lock() = Some(addr);
     }
 
-    /// Makes the node look for itself among these members, from its next start on. For Kontiki's own tests.
+    /// Makes the node look for itself among these members, from its next start on. For Kontiki's
+    /// own tests.
     #[doc(hidden)]
     pub fn find_itself_among(&self, addrs: Vec<String>) {
         *self.member_addresses.lock() = Some(addrs);
     }
 
-    /// Sets the time windows over which the node measures partition sizes and loads, from its next start on.
+    /// Sets the time windows over which the node measures partition sizes and loads, from its next
+    /// start on.
     pub fn measure_over(&self, periods: Periods) {
         *self.periods.lock() = periods;
     }
 
-    /// Sets the CPU capacity that the node reports, in thousandths of a core, from its next start on. Default 4000. With a low
-    /// value, even the few calls of a short test make the node count as busy.
+    /// Sets the CPU capacity that the node reports, in thousandths of a core, from its next start
+    /// on. Default 4000. With a low value, even the few calls of a short test make the node count
+    /// as busy.
     pub fn set_millicores(&self, millicores: u32) {
         *self.millicores.lock() = millicores;
     }
@@ -280,17 +301,24 @@ impl Host {
         *self.spreads_leaders.lock() = always;
     }
 
-    /// Sets the period of the node's replica checks in the background, from its next start on. Default a week.
+    /// Sets the period of the node's replica checks in the background, from its next start on.
+    /// Default a week.
     pub fn set_check_period(&self, period: Duration) {
         *self.check_period.lock() = period;
     }
 
     /// Returns a copy of the disks. The process must not be running.
     pub fn disks(&self) -> Disks {
-        Disks { root: self.root.copy(), log: self.log.copy(), engine: self.engine.lock().reopened(), who: self.who() }
+        Disks {
+            root: self.root.copy(),
+            log: self.log.copy(),
+            engine: self.engine.lock().reopened(),
+            who: self.who(),
+        }
     }
 
-    /// Replaces the disks with a copy of `by`, or with empty disks for `None`. The process must not be running.
+    /// Replaces the disks with a copy of `by`, or with empty disks for `None`. The process must not
+    /// be running.
     pub fn replace_disks(&self, by: Option<&Disks>) {
         let empty = Disks {
             root: SimulatedDisk::new(0),
@@ -312,8 +340,8 @@ impl Host {
         self.who.lock().store = None;
     }
 
-    /// Ends the process's access to the disks. Called before its tasks are dropped, so that their destructors leave no
-    /// trace on the disk.
+    /// Ends the process's access to the disks. Called before its tasks are dropped, so that their
+    /// destructors leave no trace on the disk.
     pub(crate) fn die(&self, death: Death) {
         match death {
             Death::Killed => {
@@ -327,7 +355,8 @@ impl Host {
         }
     }
 
-    /// Releases the directory lock and clears the dead process's state. Called after the process's tasks were dropped.
+    /// Releases the directory lock and clears the dead process's state. Called after the process's
+    /// tasks were dropped.
     pub(crate) fn died(&self) {
         self.locked.store(false, Ordering::Relaxed);
         *self.running.lock() = std::sync::Weak::new();
@@ -351,7 +380,8 @@ impl Host {
         self.running.lock().upgrade()
     }
 
-    /// Sends work to the node's process, which begins it in the next simulation step. Returns `false` if the node is not running.
+    /// Sends work to the node's process, which begins it in the next simulation step. Returns
+    /// `false` if the node is not running.
     pub fn ask(&self, work: Work) -> bool {
         self.work.lock().as_ref().is_some_and(|sender| sender.send(work).is_ok())
     }
@@ -447,11 +477,15 @@ impl Host {
         self.takes(most)
     }
 
-    /// For other blocking work that begins now: the time until it takes effect, and the time from then until it returns.
+    /// For other blocking work that begins now: the time until it takes effect, and the time from
+    /// then until it returns.
     pub(crate) fn work_takes(&self) -> (Duration, Duration) {
         let total_ms = self.dice.lock().between(0, self.pace.lock().work_ms_max);
         let after_ms = self.dice.lock().between(0, total_ms);
-        (self.takes(0) + Duration::from_millis(total_ms - after_ms), Duration::from_millis(after_ms))
+        (
+            self.takes(0) + Duration::from_millis(total_ms - after_ms),
+            Duration::from_millis(after_ms),
+        )
     }
 
     fn takes(&self, ms_max: u64) -> Duration {

@@ -1,17 +1,19 @@
-//! Makes entropy and clocks deterministic on the thread that runs a simulation, by replacing three libc functions in the test
-//! binary. Entropy derives from the seed, and clocks show simulated time. This also covers libraries: the hash keys of `HashMap`,
-//! the random numbers of tokio and openraft, and the clocks that h2 and hyper read through the standard library.
+//! Makes entropy and clocks deterministic on the thread that runs a simulation, by replacing three
+//! libc functions in the test binary. Entropy derives from the seed, and clocks show simulated
+//! time. This also covers libraries: the hash keys of `HashMap`, the random numbers of tokio and
+//! openraft, and the clocks that h2 and hyper read through the standard library.
 //!
 //! ```text
 //!   std, getrandom 0.3 and 0.4 ── getrandom, getentropy ─┐      on the thread of a run: from the seed
 //!   std::time::{Instant, SystemTime} ── clock_gettime ───┴───   on any other: the system call
 //! ```
 //!
-//! getrandom 0.2 makes the system call directly and cannot be intercepted, so no crate in the dependency tree may use it.
+//! getrandom 0.2 makes the system call directly and cannot be intercepted, so no crate in the
+//! dependency tree may use it.
 //!
-//! **Invariant:** only programs that call [`deterministic!`](crate::deterministic) contain the replacements. If this
-//! library defined them, they would affect every program that links it. Until a run begins, the replacements forward all
-//! calls to the system.
+//! **Invariant:** only programs that call [`deterministic!`](crate::deterministic) contain the
+//! replacements. If this library defined them, they would affect every program that links it. Until
+//! a run begins, the replacements forward all calls to the system.
 
 use std::cell::Cell;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -22,7 +24,8 @@ use crate::{clock, process};
 #[doc(hidden)]
 pub use libc;
 
-/// The value of the monotonic clocks at the start of a run, in s. It is large so that subtractions do not underflow.
+/// The value of the monotonic clocks at the start of a run, in s. It is large so that subtractions
+/// do not underflow.
 const MONOTONIC_S: u64 = 1_000_000;
 /// The real-time clocks at the start of a run, in s since the Unix epoch.
 const REAL_S: u64 = 1_700_000_000;
@@ -33,12 +36,16 @@ thread_local! {
     static TIMED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Simulates this thread's clocks, and derives its entropy from the seed. If `seed` is `None`, the thread keeps the system's
-/// entropy. Returns whether the program has replaced the libc functions. If the program has not, this call has no effect.
+/// Simulates this thread's clocks, and derives its entropy from the seed. If `seed` is `None`, the
+/// thread keeps the system's entropy. Returns whether the program has replaced the libc functions.
+/// If the program has not, this call has no effect.
 pub fn begin(seed: Option<u64>) -> bool {
     SEEDED.set(seed);
     TIMED.set(true);
-    #[allow(clippy::disallowed_methods, reason = "the question is whether the real clock is reached")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the question is whether the real clock is reached"
+    )]
     let now = SystemTime::now();
     now == UNIX_EPOCH + Duration::from_secs(REAL_S) + Duration::from_micros(clock::now_us())
 }
@@ -83,20 +90,22 @@ pub fn time(clock: libc::clockid_t) -> Option<(u64, u64)> {
     Some((now_us / 1_000_000, now_us % 1_000_000 * 1000))
 }
 
-/// Makes runs reproducible: the same seed gives exactly the same run. Replaces `getrandom`, `getentropy` and
-/// `clock_gettime` of libc in the program that calls it, for the threads of runs only.
+/// Makes runs reproducible: the same seed gives exactly the same run. Replaces `getrandom`,
+/// `getentropy` and `clock_gettime` of libc in the program that calls it, for the threads of runs
+/// only.
 ///
-/// Call it once in each program: at the top of an integration test (each file of `tests/` is a program), or under
-/// `#[cfg(test)]` in the `lib.rs` of a crate. A second call in one program is a linker error. Never call it in a
-/// program that you ship: on other threads the functions forward to the system, but reading a clock then costs a system
-/// call.
+/// Call it once in each program: at the top of an integration test (each file of `tests/` is a
+/// program), or under `#[cfg(test)]` in the `lib.rs` of a crate. A second call in one program is a
+/// linker error. Never call it in a program that you ship: on other threads the functions forward
+/// to the system, but reading a clock then costs a system call.
 ///
 /// ```no_run
 /// kontiki_testing::deterministic!();
 /// # fn main() {}
 /// ```
 ///
-/// Pauses of a process need it too, and so does a service that is to see its machine's wall clock jump.
+/// Pauses of a process need it too, and so does a service that is to see its machine's wall clock
+/// jump.
 ///
 /// On systems other than Linux it does nothing. Works under `forbid(unsafe_code)`.
 #[macro_export]
@@ -115,13 +124,21 @@ macro_rules! deterministic {
         ) -> $crate::interpose::libc::ssize_t {
             if !buffer.is_null() && length > 0 {
                 // SAFETY: the caller passes a buffer of `length` bytes.
-                let bytes = unsafe { ::core::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
+                let bytes =
+                    unsafe { ::core::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
                 if $crate::interpose::fill(bytes) {
                     return length as $crate::interpose::libc::ssize_t;
                 }
             }
             // SAFETY: the caller's arguments are passed unchanged to the system call.
-            let got = unsafe { $crate::interpose::libc::syscall($crate::interpose::libc::SYS_getrandom, buffer, length, flags) };
+            let got = unsafe {
+                $crate::interpose::libc::syscall(
+                    $crate::interpose::libc::SYS_getrandom,
+                    buffer,
+                    length,
+                    flags,
+                )
+            };
             got as $crate::interpose::libc::ssize_t
         }
 
@@ -152,7 +169,13 @@ macro_rules! deterministic {
         ) -> $crate::interpose::libc::c_int {
             let Some((seconds, nanoseconds)) = $crate::interpose::time(clock) else {
                 // SAFETY: the caller's arguments are passed unchanged to the system call.
-                let done = unsafe { $crate::interpose::libc::syscall($crate::interpose::libc::SYS_clock_gettime, clock, time) };
+                let done = unsafe {
+                    $crate::interpose::libc::syscall(
+                        $crate::interpose::libc::SYS_clock_gettime,
+                        clock,
+                        time,
+                    )
+                };
                 return done as $crate::interpose::libc::c_int;
             };
             // SAFETY: a `timespec` holds only integers and, on some systems, padding.

@@ -1,4 +1,5 @@
-//! Network links. This module combines the active faults for each link, and applies them in turmoil.
+//! Network links. This module combines the active faults for each link, and applies them in
+//! turmoil.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -13,7 +14,8 @@ pub fn has(set: Set, machine: usize) -> bool {
     set >> machine & 1 == 1
 }
 
-/// A fault between all machines of one set and all of another. A machine in both sets still reaches itself.
+/// A fault between all machines of one set and all of another. A machine in both sets still reaches
+/// itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trouble {
     /// The first set of machines.
@@ -89,7 +91,9 @@ impl Links {
             }
             let a = names[*a].as_str();
             let b = names[*b].as_str();
-            if (link.a_to_b_cut, link.b_to_a_cut, link.held) != (known.a_to_b_cut, known.b_to_a_cut, known.held) {
+            if (link.a_to_b_cut, link.b_to_a_cut, link.held)
+                != (known.a_to_b_cut, known.b_to_a_cut, known.held)
+            {
                 link.pass(sim, a, b);
             }
             if link.delay_ms_max != known.delay_ms_max {
@@ -105,7 +109,13 @@ impl Links {
     }
 
     /// Gives each message between two machines a latency in this range.
-    pub(crate) fn set_latency(&self, sim: &Sim<'_>, a: usize, b: usize, latency: &RangeInclusive<Duration>) {
+    pub(crate) fn set_latency(
+        &self,
+        sim: &Sim<'_>,
+        a: usize,
+        b: usize,
+        latency: &RangeInclusive<Duration>,
+    ) {
         let a = self.names[a].as_str();
         let b = self.names[b].as_str();
         sim.set_link_latency(a, b, *latency.start());
@@ -150,8 +160,8 @@ impl Link {
         }
     }
 
-    /// Tells turmoil whether the link is cut or holds messages back. A cut link loses its messages in flight, and a held link
-    /// keeps them.
+    /// Tells turmoil whether the link is cut or holds messages back. A cut link loses its messages
+    /// in flight, and a held link keeps them.
     fn pass(&self, sim: &Sim<'_>, a: &str, b: &str) {
         sim.release(a, b);
         match (self.a_to_b_cut, self.b_to_a_cut, self.held) {

@@ -24,7 +24,8 @@ pub struct NodeSeen {
     pub level: Option<ClusterLevel>,
     /// Its replicas; none if it does not run.
     pub groups: Vec<GroupStatus>,
-    /// A hash of the initial contents of each replica that began at applied index 0. See `Applies::first_contents`.
+    /// A hash of the initial contents of each replica that began at applied index 0. See
+    /// `Applies::first_contents`.
     pub first_contents: Vec<(PartitionId, u64)>,
     /// Its copy of the partition map, if it is running.
     pub map: Option<PartitionMap>,
@@ -34,7 +35,8 @@ pub struct NodeSeen {
     pub engine: Arc<MemoryEngine>,
     /// The disk that holds its raft log.
     pub disk: SimulatedDisk,
-    /// The configured number of voters per Raft group, which a group may exceed during a membership change.
+    /// The configured number of voters per Raft group, which a group may exceed during a membership
+    /// change.
     pub replicas_max: usize,
     /// The options of its log.
     pub log_options: LogOptions,
@@ -58,7 +60,9 @@ impl Seen {
                 store: host.store(),
                 level: groups.as_ref().map(|groups| groups.level().clone()),
                 log: groups.as_ref().map(|groups| groups.log_reader().clone()),
-                groups: groups.map(|groups| groups.all().iter().map(|group| group.status()).collect()).unwrap_or_default(),
+                groups: groups
+                    .map(|groups| groups.all().iter().map(|group| group.status()).collect())
+                    .unwrap_or_default(),
                 first_contents: host.applies.first_contents(),
                 map: running.as_ref().map(|node| node.held_map()),
                 engine: host.engine(),
@@ -80,7 +84,8 @@ impl Seen {
         self.replicas().map(|(_, group)| group.partition).collect()
     }
 
-    /// Whether all replicas of each partition have applied the same entries and have the same contents.
+    /// Whether all replicas of each partition have applied the same entries and have the same
+    /// contents.
     pub fn converged(&self) -> bool {
         let of = |partition| self.replicas().filter(move |(_, group)| group.partition == partition);
         self.partitions().into_iter().all(|partition| {
@@ -98,13 +103,22 @@ impl Seen {
     pub fn situation(&self) -> String {
         let mut lines = Vec::new();
         for node in &self.nodes {
-            lines.push(format!("  {}, start {}: {} replicas", node.node, node.start, node.groups.len()));
+            lines.push(format!(
+                "  {}, start {}: {} replicas",
+                node.node,
+                node.start,
+                node.groups.len()
+            ));
             for group in &node.groups {
                 let voters: Vec<_> = group.voters.iter().map(ToString::to_string).collect();
-                let leader = group.leader.map_or_else(|| "no known node".to_owned(), |leader| leader.to_string());
-                let fault = group.fault.as_ref().map(|fault| format!(", {fault}")).unwrap_or_default();
+                let leader = group
+                    .leader
+                    .map_or_else(|| "no known node".to_owned(), |leader| leader.to_string());
+                let fault =
+                    group.fault.as_ref().map(|fault| format!(", {fault}")).unwrap_or_default();
                 lines.push(format!(
-                    "    {} {} of {}: {leader} leads in term {}; purged {}, applied {}, committed {}, last {}{fault}",
+                    "    {} {} of {}: {leader} leads in term {}; purged {}, applied {}, committed \
+                     {}, last {}{fault}",
                     group.partition,
                     group.replica,
                     voters.join(" "),

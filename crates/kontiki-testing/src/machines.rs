@@ -18,7 +18,8 @@ use crate::{clock, env, process};
 
 /// The length of one step.
 pub const STEP: Duration = clock::STEP;
-/// The maximum number of TCP segments in flight on one connection. turmoil panics if a burst exceeds it.
+/// The maximum number of TCP segments in flight on one connection. turmoil panics if a burst
+/// exceeds it.
 const TCP_CAPACITY: usize = 64 * 1024;
 /// The port of every node.
 pub const PORT: u16 = 7601;
@@ -26,8 +27,9 @@ pub const PORT: u16 = 7601;
 /// The result of a machine's program.
 pub type Ended = Result<(), Box<dyn Error>>;
 
-/// The machines of one simulated network. Each machine has a machine index, and one that runs a node also has a node index. Both
-/// count from 0 in order of addition. If all nodes are added first, a node's two indexes are equal.
+/// The machines of one simulated network. Each machine has a machine index, and one that runs a
+/// node also has a node index. Both count from 0 in order of addition. If all nodes are added
+/// first, a node's two indexes are equal.
 pub struct Machines {
     sim: Sim<'static>,
     hosts: Vec<Arc<Host>>,
@@ -39,14 +41,14 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// An empty network. Its random choices derive from the seed, and without faults a message takes up to
-    /// `latency_ms_max`.
+    /// An empty network. Its random choices derive from the seed, and without faults a message
+    /// takes up to `latency_ms_max`.
     pub fn new(seed: u64, latency_ms_max: u64) -> Self {
         Self::with_step(seed, latency_ms_max, STEP)
     }
 
-    /// Like [`Machines::new`], with steps of another length, in whole milliseconds. Longer steps make a large network cheaper to
-    /// simulate, but delay each message by up to one step.
+    /// Like [`Machines::new`], with steps of another length, in whole milliseconds. Longer steps
+    /// make a large network cheaper to simulate, but delay each message by up to one step.
     pub fn with_step(seed: u64, latency_ms_max: u64, step: Duration) -> Self {
         let sim = turmoil::Builder::new()
             .tick_duration(step)
@@ -58,7 +60,14 @@ impl Machines {
             .enable_random_order()
             .rng_seed(seed)
             .build();
-        Self { sim, hosts: Vec::new(), seats: Vec::new(), alive: Vec::new(), links: Links::new(latency_ms_max), steps: 0 }
+        Self {
+            sim,
+            hosts: Vec::new(),
+            seats: Vec::new(),
+            alive: Vec::new(),
+            links: Links::new(latency_ms_max),
+            steps: 0,
+        }
     }
 
     /// Adds a machine with a node, and switches it on.
@@ -66,7 +75,8 @@ impl Machines {
         self.add_host_with(host, |env| env);
     }
 
-    /// Like [`Machines::add_host`], but `adapt` changes the node's environment at each start, for example to observe its sockets.
+    /// Like [`Machines::add_host`], but `adapt` changes the node's environment at each start, for
+    /// example to observe its sockets.
     pub fn add_host_with(&mut self, host: Arc<Host>, adapt: impl Fn(Env) -> Env + Clone + 'static) {
         let running = Arc::clone(&host);
         self.sim.host(host.name.as_str(), move || {
@@ -80,7 +90,8 @@ impl Machines {
         self.seat(host);
     }
 
-    /// Like [`Machines::add_host`], but the process can be paused, and all its code reads the machine's wall clock.
+    /// Like [`Machines::add_host`], but the process can be paused, and all its code reads the
+    /// machine's wall clock.
     pub(crate) fn add_application_host(&mut self, host: Arc<Host>, step: Duration) {
         let running = Arc::clone(&host);
         self.sim.host(host.name.as_str(), move || {
@@ -88,7 +99,9 @@ impl Machines {
             async move {
                 tokio::select! {
                     biased;
-                    never = process::run(Arc::clone(&host), step.as_micros() as u64) => match never {},
+                    never = process::run(Arc::clone(&host), step.as_micros() as u64) => {
+                        match never {}
+                    }
                     () = host.live(env::of) => Ok(()),
                 }
             }
@@ -102,8 +115,8 @@ impl Machines {
         self.hosts.push(host);
     }
 
-    /// Adds a machine that runs a program other than a node, and switches it on. Network faults affect it only if
-    /// `reachable` is set.
+    /// Adds a machine that runs a program other than a node, and switches it on. Network faults
+    /// affect it only if `reachable` is set.
     pub fn add<F>(&mut self, name: &str, reachable: bool, program: impl Fn() -> F + 'static)
     where
         F: Future<Output = Ended> + 'static,
@@ -115,7 +128,11 @@ impl Machines {
     }
 
     /// Adds a machine with a program that runs once and is never switched off.
-    pub fn add_once(&mut self, name: &str, program: impl Future<Output = Ended> + 'static) -> usize {
+    pub fn add_once(
+        &mut self,
+        name: &str,
+        program: impl Future<Output = Ended> + 'static,
+    ) -> usize {
         self.sim.client(name, program);
         self.links.add(name.to_owned())
     }
@@ -125,7 +142,8 @@ impl Machines {
     /// # Errors
     /// If a machine's program has ended with an error.
     pub fn step(&mut self) -> Result<(), String> {
-        let stepped = self.sim.step().map_err(|error| format!("a machine's program ended: {error}"))?;
+        let stepped =
+            self.sim.step().map_err(|error| format!("a machine's program ended: {error}"))?;
         let _ = stepped;
         self.steps += 1;
         clock::set_now_us(u64::try_from(self.sim.elapsed().as_micros()).unwrap_or(u64::MAX));
@@ -148,12 +166,17 @@ impl Machines {
         self.links.settle(&mut self.sim, troubles);
     }
 
-    pub(crate) fn set_latency(&self, a: usize, b: usize, latency: &std::ops::RangeInclusive<Duration>) {
+    pub(crate) fn set_latency(
+        &self,
+        a: usize,
+        b: usize,
+        latency: &std::ops::RangeInclusive<Duration>,
+    ) {
         self.links.set_latency(&self.sim, a, b, latency);
     }
 
-    /// Kills a node's process, if it is running. With `silent`, its peers are not notified, not even by a closed
-    /// connection.
+    /// Kills a node's process, if it is running. With `silent`, its peers are not notified, not
+    /// even by a closed connection.
     pub fn kill(&mut self, node: usize, death: Death, silent: bool) {
         if !std::mem::replace(&mut self.alive[node], false) {
             return;
@@ -183,7 +206,8 @@ impl Machines {
         self.alive[node]
     }
 
-    /// Returns the fault that a node reports, if its process is running but the node is not working.
+    /// Returns the fault that a node reports, if its process is running but the node is not
+    /// working.
     pub fn broken(&self, node: usize) -> Option<String> {
         if !self.alive[node] {
             return None;
@@ -202,7 +226,8 @@ impl Machines {
         self.sim.crash(name);
     }
 
-    /// Restarts a machine that runs a program other than a node. The program starts from the beginning.
+    /// Restarts a machine that runs a program other than a node. The program starts from the
+    /// beginning.
     pub fn start(&mut self, name: &str) {
         self.sim.bounce(name);
     }

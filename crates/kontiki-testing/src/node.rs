@@ -1,5 +1,5 @@
-//! A single node in memory, for ordinary tests. All its work runs in tasks of the test's runtime and never waits for another
-//! thread, so a paused clock advances only when the node is idle.
+//! A single node in memory, for ordinary tests. All its work runs in tasks of the test's runtime
+//! and never waits for another thread, so a paused clock advances only when the node is idle.
 
 use std::io;
 use std::path::Path;
@@ -21,11 +21,12 @@ const PATH: &str = "(memory)";
 /// A start takes milliseconds. This limit turns a bug into a failure of the test.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts an empty single-node store in memory, and returns once it is ready and has all features. It uses no files, ports or
-/// threads, and ends with the test's runtime.
+/// Starts an empty single-node store in memory, and returns once it is ready and has all features.
+/// It uses no files, ports or threads, and ends with the test's runtime.
 ///
-/// It follows tokio's clock. With paused time, `sleep` therefore expires keys and leases, at most a second after their TTL.
-/// `tokio::time::advance` does not, because a node takes a jump of its clock for a pause of its process.
+/// It follows tokio's clock. With paused time, `sleep` therefore expires keys and leases, at most a
+/// second after their TTL. `tokio::time::advance` does not, because a node takes a jump of its
+/// clock for a pause of its process.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -46,7 +47,11 @@ pub async fn node() -> Node {
     let began = Instant::now();
     let env = Env {
         wall_ms: Arc::new(move || began_ms + began.elapsed().as_millis() as u64),
-        data_dirs: Arc::new(Memory { root: SimulatedDisk::new(0), log: SimulatedDisk::new(0), engine: MemoryEngine::new() }),
+        data_dirs: Arc::new(Memory {
+            root: SimulatedDisk::new(0),
+            log: SimulatedDisk::new(0),
+            engine: MemoryEngine::new(),
+        }),
         exec: Arc::new(Tasks),
         ..real
     };
@@ -54,7 +59,8 @@ pub async fn node() -> Node {
     // Large or preallocated log segments would only cost time and memory.
     let log = LogOptions { segment_bytes: 64 * 1024, spare_segments: 0, ..LogOptions::default() };
     let options = Node::builder(PATH).log(log);
-    let node = options.start_in(env).await.expect("invariant: a node in memory has nothing that can fail");
+    let node =
+        options.start_in(env).await.expect("invariant: a node in memory has nothing that can fail");
     let is_ready = || {
         let status = node.status();
         status.ready && status.cluster_level == Level::NEWEST

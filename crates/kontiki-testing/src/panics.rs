@@ -1,15 +1,17 @@
-//! Records panics on a run's thread. tokio catches panics in tasks, so without this module, a node with a panicked task would
-//! only look slow.
+//! Records panics on a run's thread. tokio catches panics in tasks, so without this module, a node
+//! with a panicked task would only look slow.
 
 use std::cell::RefCell;
 use std::panic::{self, PanicHookInfo};
 use std::sync::Once;
 
-/// The messages of debug assertions in dependencies that are known to fail spuriously. These panics are ignored.
+/// The messages of debug assertions in dependencies that are known to fail spuriously. These panics
+/// are ignored.
 ///
-/// In openraft 0.10.2, a replication stream asserts that the range of log ids that it reads is not reversed. After a leader
-/// change, the range that the old leader's stream reads can be reversed, because the new leader's log ids are greater even where
-/// its log is shorter. The stream then notices the new leader, and ends.
+/// In openraft 0.10.2, a replication stream asserts that the range of log ids that it reads is not
+/// reversed. After a leader change, the range that the old leader's stream reads can be reversed,
+/// because the new leader's log ids are greater even where its log is shorter. The stream then
+/// notices the new leader, and ends.
 const KNOWN: &[&str] = &["read_log_entries received reversed range"];
 
 thread_local! {
@@ -19,7 +21,8 @@ thread_local! {
 
 static INSTALLED: Once = Once::new();
 
-/// Records this thread's panics from now on. The previous panic hook still runs, for this thread and all others.
+/// Records this thread's panics from now on. The previous panic hook still runs, for this thread
+/// and all others.
 pub fn note() {
     INSTALLED.call_once(|| {
         let before = panic::take_hook();
@@ -39,7 +42,8 @@ pub fn noted() -> Vec<String> {
 
 /// Records a panic of a run, and returns whether it should be ignored.
 fn is_known(info: &PanicHookInfo<'_>) -> bool {
-    // An exiting thread may have dropped its list already, so use `try_with`. A panic in the hook would abort the process.
+    // An exiting thread may have dropped its list already, so use `try_with`. A panic in the hook
+    // would abort the process.
     let known = NOTED.try_with(|noted| {
         let mut noted = noted.try_borrow_mut().ok()?;
         let text = info.to_string();

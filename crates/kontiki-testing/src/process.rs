@@ -1,11 +1,14 @@
 //! The clocks that the code in one node's process reads from libc, and pauses of that process.
 //!
-//! Each process has its own tokio runtime, which identifies it. In every step, turmoil runs each runtime until a sleep of one step
-//! has ended, and offers no way to skip one. A pause therefore makes that sleep end before any task can run:
+//! Each process has its own tokio runtime, which identifies it. In every step, turmoil runs each
+//! runtime until a sleep of one step has ended, and offers no way to skip one. A pause therefore
+//! makes that sleep end before any task can run:
 //!
 //! ```text
-//!   first step   the runtime follows libc's monotonic clock, which shows the end of the step; the timer wheel advances to there
-//!   later steps  the clock shows the start of the first step, so each sleep's deadline has already passed on the wheel
+//!   first step   the runtime follows libc's monotonic clock, which shows the end of the step; the
+//!                timer wheel advances to there
+//!   later steps  the clock shows the start of the first step, so each sleep's deadline has already
+//!                passed on the wheel
 //!   afterwards   the clock shows the true time, and all timers that became due fire at once
 //! ```
 
@@ -67,8 +70,8 @@ pub(crate) async fn run(host: Arc<Host>, step_us: u64) -> Infallible {
     }
 }
 
-/// Pauses the host's process after the next step, until at least this time. Returns `false` if no process runs. The program must
-/// have replaced libc's clocks.
+/// Pauses the host's process after the next step, until at least this time. Returns `false` if no
+/// process runs. The program must have replaced libc's clocks.
 pub(crate) fn pause(host: &Arc<Host>, until_us: u64) -> bool {
     let Some(process) = find(|process| Arc::ptr_eq(&process.host, host)) else { return false };
     process.paused_until_us.set(until_us.max(process.paused_until_us.get()));
@@ -78,7 +81,9 @@ pub(crate) fn pause(host: &Arc<Host>, until_us: u64) -> bool {
 
 /// Ends the pauses whose time is over. Called between steps.
 pub(crate) fn resume_due() {
-    let is_due = |process: &Process| process.paused_at_us.get().is_some() && clock::now_us() >= process.paused_until_us.get();
+    let is_due = |process: &Process| {
+        process.paused_at_us.get().is_some() && clock::now_us() >= process.paused_until_us.get()
+    };
     while let Some(process) = find(is_due) {
         process.paused_at_us.set(None);
         process.changed.notify_one();
@@ -88,7 +93,10 @@ pub(crate) fn resume_due() {
 /// Returns the time of the calling code's monotonic clock.
 pub(crate) fn monotonic_us() -> u64 {
     let now_us = clock::now_us();
-    let Some(process) = find(|process| process.paused_at_us.get().is_some() && is_current(process)) else { return now_us };
+    let Some(process) = find(|process| process.paused_at_us.get().is_some() && is_current(process))
+    else {
+        return now_us;
+    };
     process.paused_at_us.get().filter(|at_us| *at_us < now_us).unwrap_or(now_us + process.step_us)
 }
 
@@ -102,6 +110,11 @@ fn is_current(process: &Process) -> bool {
 }
 
 fn find(wanted: impl Fn(&Process) -> bool) -> Option<Rc<Process>> {
-    // An allocator may read the clock while the list grows, and a destructor may read it after the list is gone.
-    PROCESSES.try_with(|all| all.try_borrow().ok()?.iter().filter_map(Weak::upgrade).find(|process| wanted(process))).ok()?
+    // An allocator may read the clock while the list grows, and a destructor may read it after the
+    // list is gone.
+    PROCESSES
+        .try_with(|all| {
+            all.try_borrow().ok()?.iter().filter_map(Weak::upgrade).find(|process| wanted(process))
+        })
+        .ok()?
 }

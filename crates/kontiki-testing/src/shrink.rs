@@ -1,10 +1,11 @@
-//! Finds the faults that a failure needs, by delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing
-//! input", 2002).
+//! Finds the faults that a failure needs, by delta debugging (Zeller and Hildebrandt, "Simplifying
+//! and isolating failure-inducing input", 2002).
 
 use std::collections::BTreeSet;
 
-/// Returns a subset of `faults` that still fails, and from which no single fault can be left out. `fails` runs a subset. It is
-/// asked about each subset at most once, and the result is the last one that it accepted.
+/// Returns a subset of `faults` that still fails, and from which no single fault can be left out.
+/// `fails` runs a subset. It is asked about each subset at most once, and the result is the last
+/// one that it accepted.
 pub fn fewest(mut faults: Vec<usize>, mut fails: impl FnMut(&[usize]) -> bool) -> Vec<usize> {
     let mut tried = BTreeSet::new();
     let mut piece = faults.len();
@@ -34,7 +35,10 @@ mod tests {
     #[test]
     fn only_the_needed_faults_remain() {
         for needed in [vec![], vec![0], vec![16], vec![3, 11], (0..17).collect()] {
-            assert_eq!(fewest((0..17).collect(), |kept| needed.iter().all(|fault| kept.contains(fault))), needed);
+            assert_eq!(
+                fewest((0..17).collect(), |kept| needed.iter().all(|fault| kept.contains(fault))),
+                needed
+            );
         }
     }
 

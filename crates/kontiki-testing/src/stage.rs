@@ -1,5 +1,5 @@
-//! The driver of a run. It advances time step by step, and stops when the test ends. Between steps, it runs the test's
-//! *orders*, which are closures that inspect or change machines and links.
+//! The driver of a run. It advances time step by step, and stops when the test ends. Between steps,
+//! it runs the test's *orders*, which are closures that inspect or change machines and links.
 //!
 //! ```text
 //!   step ── every machine runs for 1 ms, including the test's ── orders change machines and links ── step ..
@@ -51,31 +51,49 @@ impl Stage {
         Self { machines, troubles: Vec::new(), shared }
     }
 
-    /// Advances the simulation until every node is ready and has reached the highest cluster level (feature version) that all
-    /// nodes support. This must happen before the test starts, because the level cannot rise once the test has killed a node.
+    /// Advances the simulation until every node is ready and has reached the highest cluster level
+    /// (feature version) that all nodes support. This must happen before the test starts, because
+    /// the level cannot rise once the test has killed a node.
     pub(crate) fn start(&mut self) -> Result<(), String> {
         while !self.has_started() {
             self.step()?;
-            let refused = self.shared.hosts.iter().find_map(|host| host.refused().map(|why| format!("{}: {why}", host.node)));
+            let refused = self
+                .shared
+                .hosts
+                .iter()
+                .find_map(|host| host.refused().map(|why| format!("{}: {why}", host.node)));
             if let Some(why) = refused {
                 return Err(format!("a node cannot start: {why}"));
             }
             if Duration::from_micros(clock::now_us()) > START_WITHIN {
-                return Err(format!("not every node was ready within {START_WITHIN:?}\n{}", self.situation()));
+                return Err(format!(
+                    "not every node was ready within {START_WITHIN:?}\n{}",
+                    self.situation()
+                ));
             }
         }
         Ok(())
     }
 
     fn has_started(&self) -> bool {
-        let status = |host: &Arc<Host>| Some(host.running()?.status()).filter(|status| status.ready);
-        let switched_on = self.shared.hosts.iter().enumerate().filter(|(at, _)| self.machines.is_alive(*at));
-        let Some(all) = switched_on.map(|(_, host)| status(host)).collect::<Option<Vec<_>>>() else { return false };
-        all.iter().map(|status| status.cluster_level).min() >= all.iter().map(|status| status.known_level).min()
+        let status =
+            |host: &Arc<Host>| Some(host.running()?.status()).filter(|status| status.ready);
+        let switched_on =
+            self.shared.hosts.iter().enumerate().filter(|(at, _)| self.machines.is_alive(*at));
+        let Some(all) = switched_on.map(|(_, host)| status(host)).collect::<Option<Vec<_>>>()
+        else {
+            return false;
+        };
+        all.iter().map(|status| status.cluster_level).min()
+            >= all.iter().map(|status| status.known_level).min()
     }
 
     /// Advances the simulation until `found` returns a value.
-    pub(crate) fn until<T>(&mut self, within: Duration, mut found: impl FnMut() -> Option<T>) -> Result<T, String> {
+    pub(crate) fn until<T>(
+        &mut self,
+        within: Duration,
+        mut found: impl FnMut() -> Option<T>,
+    ) -> Result<T, String> {
         let until_us = clock::now_us() + u64::try_from(within.as_micros()).unwrap_or(u64::MAX / 2);
         loop {
             self.step()?;
@@ -83,7 +101,10 @@ impl Stage {
                 return Ok(found);
             }
             if clock::now_us() > until_us {
-                return Err(format!("it has not ended within {within:?} of simulated time\n{}", self.situation()));
+                return Err(format!(
+                    "it has not ended within {within:?} of simulated time\n{}",
+                    self.situation()
+                ));
             }
         }
     }
@@ -127,7 +148,11 @@ impl Stage {
     pub(crate) fn situation(&self) -> String {
         let hosts = self.shared.hosts.iter().enumerate();
         let troubles = hosts.filter_map(|(at, host)| {
-            let why = if self.machines.is_alive(at) { self.machines.broken(at)? } else { "its process is dead".to_owned() };
+            let why = if self.machines.is_alive(at) {
+                self.machines.broken(at)?
+            } else {
+                "its process is dead".to_owned()
+            };
             Some(format!("\n  {} does not work: {why}", host.node))
         });
         Seen::look(&self.machines).situation() + &troubles.collect::<String>()

@@ -70,8 +70,10 @@ impl Story {
     /// All lines. In a long log, a count stands for those in the middle.
     pub fn text(&self) -> String {
         let lines = self.lines.lock();
-        let mut kept: Vec<_> =
-            [&lines.of_kit, &lines.of_test].iter().flat_map(|ends| ends.first.iter().chain(&ends.last)).collect();
+        let mut kept: Vec<_> = [&lines.of_kit, &lines.of_test]
+            .iter()
+            .flat_map(|ends| ends.first.iter().chain(&ends.last))
+            .collect();
         kept.sort_by_key(|line| line.number);
 
         let mut text = String::new();
@@ -117,7 +119,10 @@ mod tests {
 
         let text = story.text();
         let lines: Vec<_> = text.lines().map(|line| &line[15..]).collect();
-        assert_eq!(lines[499..504], ["call 499", "2500 more", "n2 loses its power", "1500 more", "call 4500"]);
+        assert_eq!(
+            lines[499..504],
+            ["call 499", "2500 more", "n2 loses its power", "1500 more", "call 4500"]
+        );
         assert_eq!([lines[0], lines[lines.len() - 1]], ["call 0", "call 5999"]);
     }
 }

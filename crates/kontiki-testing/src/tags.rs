@@ -1,6 +1,6 @@
-//! A stand-in for TLS in the simulated network, implementing `Guard`. It sends identities in plain text, so that access control
-//! can be tested deterministically. Real TLS would not work, because a seed cannot reproduce its random numbers. As in TLS 1.3,
-//! the handshake takes one round trip.
+//! A stand-in for TLS in the simulated network, implementing `Guard`. It sends identities in plain
+//! text, so that access control can be tested deterministically. Real TLS would not work, because a
+//! seed cannot reproduce its random numbers. As in TLS 1.3, the handshake takes one round trip.
 //!
 //! ```text
 //!   each way, the client first:  0x16 ++ length (u16) ++ (caller, its authorities)
@@ -14,7 +14,8 @@ use kontiki_types::access::{AuthorityId, Caller, Fingerprint, Proof, ROOT};
 use kontiki_types::{Denial, Error, ErrorKind, encoding};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// A stand-in for TLS in which each end sends its identity and its trusted certificate authorities in plain text.
+/// A stand-in for TLS in which each end sends its identity and its trusted certificate authorities
+/// in plain text.
 #[derive(Clone)]
 pub(crate) struct Tags {
     caller: Caller,
@@ -23,15 +24,25 @@ pub(crate) struct Tags {
 
 impl Tags {
     pub(crate) fn new(credentials: &Credentials) -> Result<Self, Error> {
-        let (caller, authorities) = match (&credentials.token, &credentials.certificates, &credentials.secret, &credentials.node)
-        {
+        let (caller, authorities) = match (
+            &credentials.token,
+            &credentials.certificates,
+            &credentials.secret,
+            &credentials.node,
+        ) {
             (Some(token), ..) => (Caller::Key(token.key()?.fingerprint), vec![token.authority()?]),
-            (None, None, Some(secret), None) => (Caller::Certified(vec![ROOT.to_owned()]), secret.authorities()?),
-            (None, None, Some(secret), Some(node)) => {
-                (Caller::Node { key: Fingerprint(sha256(&node.store.0)), store: Some(node.store) }, secret.authorities()?)
+            (None, None, Some(secret), None) => {
+                (Caller::Certified(vec![ROOT.to_owned()]), secret.authorities()?)
             }
+            (None, None, Some(secret), Some(node)) => (
+                Caller::Node { key: Fingerprint(sha256(&node.store.0)), store: Some(node.store) },
+                secret.authorities()?,
+            ),
             _ => {
-                return Err(Error::new(ErrorKind::Config, "a simulated network takes no certificates; give a secret or a token"));
+                return Err(Error::new(
+                    ErrorKind::Config,
+                    "a simulated network takes no certificates; give a secret or a token",
+                ));
             }
         };
         Ok(Self { caller, authorities })
@@ -39,28 +50,44 @@ impl Tags {
 
     async fn send(&self, io: &mut dyn Io) -> io::Result<()> {
         let tag = encoding::encode(&(&self.caller, &self.authorities));
-        io.write_all(&[&[TLS_FIRST_BYTE][..], &(tag.len() as u16).to_be_bytes(), &tag].concat()).await
+        io.write_all(&[&[TLS_FIRST_BYTE][..], &(tag.len() as u16).to_be_bytes(), &tag].concat())
+            .await
     }
 
-    /// Reads the peer's identity. Returns `None` if the two ends have no certificate authority in common.
+    /// Reads the peer's identity. Returns `None` if the two ends have no certificate authority in
+    /// common.
     async fn receive(&self, io: &mut dyn Io) -> io::Result<Option<Caller>> {
         if io.read_u8().await? != TLS_FIRST_BYTE {
-            return Err(io::Error::new(io::ErrorKind::Unsupported, Denial::UntrustedNode.because("the node speaks no TLS")));
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                Denial::UntrustedNode.because("the node speaks no TLS"),
+            ));
         }
         let mut tag = vec![0; io.read_u16().await?.into()];
         io.read_exact(&mut tag).await?;
-        let (caller, authorities): (Caller, Vec<Vec<u8>>) = encoding::decode(&tag).map_err(io::Error::other)?;
-        Ok(authorities.iter().any(|authority| self.authorities.contains(authority)).then_some(caller))
+        let (caller, authorities): (Caller, Vec<Vec<u8>>) =
+            encoding::decode(&tag).map_err(io::Error::other)?;
+        Ok(authorities
+            .iter()
+            .any(|authority| self.authorities.contains(authority))
+            .then_some(caller))
     }
 }
 
 impl Guard for Tags {
-    fn connect(&self, mut io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
+    fn connect(
+        &self,
+        mut io: Box<dyn Io>,
+        addr: &str,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         let own = self.clone();
         let foreign = Denial::UntrustedNode.because(format!("{addr} has another secret"));
         Box::pin(async move {
             own.send(&mut io).await?;
-            own.receive(&mut io).await?.map(|_| io).ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, foreign))
+            own.receive(&mut io)
+                .await?
+                .map(|_| io)
+                .ok_or_else(|| io::Error::new(io::ErrorKind::PermissionDenied, foreign))
         })
     }
 

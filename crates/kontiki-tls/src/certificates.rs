@@ -1,5 +1,5 @@
-//! Certificates in PEM, the format that operators and their tools use. They can be replaced while nodes and clients use
-//! them.
+//! Certificates in PEM, the format that operators and their tools use. They can be replaced while
+//! nodes and clients use them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use crate::line::config;
 use crate::signature::USABLE_KEYS;
 use crate::x509::Parsed;
 
-/// The contents of the certificate, key and certificate authority files. A part that is not needed is `None`.
+/// The contents of the certificate, key and certificate authority files. A part that is not needed
+/// is `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Pem {
     /// The local certificate, with its intermediate certificates.
@@ -26,8 +27,8 @@ pub struct Pem {
     pub authorities: Option<String>,
 }
 
-/// A certificate with its key, and the trusted authorities. Clones share their contents, so after [`Certificates::replace`]
-/// all new connections use the new certificates.
+/// A certificate with its key, and the trusted authorities. Clones share their contents, so after
+/// [`Certificates::replace`] all new connections use the new certificates.
 #[derive(Clone)]
 pub struct Certificates(Arc<ArcSwap<Loaded>>);
 
@@ -38,8 +39,8 @@ pub(crate) struct Loaded {
 }
 
 impl Certificates {
-    /// Parses the PEM contents. Fails with `ErrorKind::Config` if a part cannot be parsed or holds a revocation list, or
-    /// if the key does not belong to the certificate.
+    /// Parses the PEM contents. Fails with `ErrorKind::Config` if a part cannot be parsed or holds
+    /// a revocation list, or if the key does not belong to the certificate.
     pub fn from_pem(pem: &Pem) -> Result<Self, Error> {
         load(pem).map(Self::of)
     }
@@ -48,22 +49,25 @@ impl Certificates {
         Self(Arc::new(ArcSwap::from_pointee(loaded)))
     }
 
-    /// Replaces the certificates. `pem` must have the same parts as the original. On error, the old certificates stay in
-    /// use.
+    /// Replaces the certificates. `pem` must have the same parts as the original. On error, the old
+    /// certificates stay in use.
     pub fn replace(&self, pem: &Pem) -> Result<(), Error> {
         let new = load(pem)?;
         let old = self.loaded();
-        if new.identity.is_some() != old.identity.is_some() || new.authorities.is_empty() != old.authorities.is_empty() {
+        if new.identity.is_some() != old.identity.is_some()
+            || new.authorities.is_empty() != old.authorities.is_empty()
+        {
             return Err(config(
-                "the new certificates do not have the same parts (certificate, key, CA) as the old ones; give the same parts as \
-                 at first",
+                "the new certificates do not have the same parts (certificate, key, CA) as the old \
+                 ones; give the same parts as at first",
             ));
         }
         self.0.store(Arc::new(new));
         Ok(())
     }
 
-    /// Returns whether there are trusted authorities. Replacing the certificates does not change that.
+    /// Returns whether there are trusted authorities. Replacing the certificates does not change
+    /// that.
     #[doc(hidden)]
     pub fn has_authorities(&self) -> bool {
         !self.loaded().authorities.is_empty()
@@ -90,24 +94,33 @@ impl PartialEq for Certificates {
 impl Eq for Certificates {}
 
 fn load(pem: &Pem) -> Result<Loaded, Error> {
-    if [&pem.certificate, &pem.key, &pem.authorities].into_iter().flatten().any(|text| text.contains("BEGIN X509 CRL")) {
+    if [&pem.certificate, &pem.key, &pem.authorities]
+        .into_iter()
+        .flatten()
+        .any(|text| text.contains("BEGIN X509 CRL"))
+    {
         return Err(config(
-            "revocation lists are not supported, so the certificates on this one would be accepted; remove their holders with \
-             `kontiki user remove` or `kontiki node remove`, and take the block X509 CRL out of the file",
+            "revocation lists are not supported, so the certificates on this one would be \
+             accepted; remove their holders with `kontiki user remove` or `kontiki node remove`, \
+             and take the block X509 CRL out of the file",
         ));
     }
     let identity = match (pem.certificate.clone(), pem.key.clone()) {
         (Some(certificate), Some(key)) => Some(identity(&Issued { certificate, key })?),
-        (Some(_), None) => return Err(config("a certificate is given without its private key; give both")),
-        (None, Some(_)) => return Err(config("a private key is given without its certificate; give both")),
+        (Some(_), None) => {
+            return Err(config("a certificate is given without its private key; give both"));
+        }
+        (None, Some(_)) => {
+            return Err(config("a private key is given without its certificate; give both"));
+        }
         (None, None) => None,
     };
     let authorities = pem.authorities.as_deref().map(authorities).transpose()?.unwrap_or_default();
     Ok(Loaded { identity, authorities })
 }
 
-/// Repairs the damage that editors and templates do to PEM. It removes byte order marks and indentation, and separates files that
-/// were concatenated without a line break.
+/// Repairs the damage that editors and templates do to PEM. It removes byte order marks and
+/// indentation, and separates files that were concatenated without a line break.
 fn tidy(pem: &str) -> String {
     let apart = pem.replace('\u{feff}', "").replace("----------", "-----\n-----");
     apart.lines().flat_map(|line| [line.trim(), "\n"]).collect()
@@ -119,7 +132,9 @@ pub(crate) fn authorities(pem: &str) -> Result<Vec<CertificateDer<'static>>, Err
 
 fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     match CertificateDer::pem_slice_iter(tidy(pem).as_bytes()).collect::<Result<Vec<_>, _>>() {
-        Ok(all) if all.is_empty() => Err(config(format!("the {what} has no line -----BEGIN CERTIFICATE-----; give it in PEM"))),
+        Ok(all) if all.is_empty() => Err(config(format!(
+            "the {what} has no line -----BEGIN CERTIFICATE-----; give it in PEM"
+        ))),
         Ok(all) => Ok(all),
         Err(_) => Err(config(format!("the {what} is truncated or damaged; copy it again"))),
     }
@@ -128,21 +143,32 @@ fn certificates(pem: &str, what: &str) -> Result<Vec<CertificateDer<'static>>, E
 pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
     let mut chain = certificates(&pem.certificate, "certificate")?;
     if pem.key.contains("BEGIN ENCRYPTED") || pem.key.contains("4,ENCRYPTED") {
-        return Err(config("the private key has a password; remove it: openssl pkey -in KEY -out NEW"));
+        return Err(config(
+            "the private key has a password; remove it: openssl pkey -in KEY -out NEW",
+        ));
     }
-    let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes())
-        .map_err(|_| config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM"))?;
+    let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes()).map_err(|_| {
+        config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM")
+    })?;
     let key = crate::provider::provider()?.key_provider.load_private_key(key);
     let key = key.map_err(|_| {
         config(format!(
-            "the private key cannot be used; give {USABLE_KEYS} (in a service, P-521 needs the cargo feature `aws-lc-rs`)"
+            "the private key cannot be used; give {USABLE_KEYS} (in a service, P-521 needs the \
+             cargo feature `aws-lc-rs`)"
         ))
     })?;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
-    let parsed = parsed.map_err(|error| config(format!("the certificate is not valid X.509: {error}; issue it again")))?;
-    let own = key.public_key().and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));
-    let own = own.ok_or_else(|| config("the private key does not belong to the certificate; give a matching pair"))?;
-    // Move the leaf certificate to the front, because some tools write the authority's certificate first.
+    let parsed = parsed.map_err(|error| {
+        config(format!("the certificate is not valid X.509: {error}; issue it again"))
+    })?;
+    let own = key
+        .public_key()
+        .and_then(|public| parsed.iter().position(|one| one.public_key == public.as_ref()));
+    let own = own.ok_or_else(|| {
+        config("the private key does not belong to the certificate; give a matching pair")
+    })?;
+    // Move the leaf certificate to the front, because some tools write the authority's certificate
+    // first.
     chain[..=own].rotate_right(1);
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }

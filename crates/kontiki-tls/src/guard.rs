@@ -1,5 +1,6 @@
-//! The interface that secures connections and authenticates peers. Production uses TLS. Simulations send identities in plain
-//! text, because cryptography uses random numbers that a simulation's seed cannot reproduce.
+//! The interface that secures connections and authenticates peers. Production uses TLS. Simulations
+//! send identities in plain text, because cryptography uses random numbers that a simulation's seed
+//! cannot reproduce.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use crate::certificates::Certificates;
 use crate::secret::Secret;
 use crate::token::UserToken;
 
-/// The first byte of every secured connection. Neither HTTP/1 nor HTTP/2 begins with it, so all three can share a port.
+/// The first byte of every secured connection. Neither HTTP/1 nor HTTP/2 begins with it, so all
+/// three can share a port.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
-/// The size of the read buffer underneath a secured connection. It holds one TLS record, whereas rustls itself reads only 4
-/// KiB at a time.
+/// The size of the read buffer underneath a secured connection. It holds one TLS record, whereas
+/// rustls itself reads only 4 KiB at a time.
 pub const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// A connection.
@@ -24,9 +26,9 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
-/// The credentials that one end of a connection presents and trusts. It presents its access token if it has one, otherwise its
-/// certificate, and otherwise a certificate generated from the cluster secret. It trusts the certificate authorities of all
-/// three.
+/// The credentials that one end of a connection presents and trusts. It presents its access token
+/// if it has one, otherwise its certificate, and otherwise a certificate generated from the cluster
+/// secret. It trusts the certificate authorities of all three.
 #[derive(Clone, Default)]
 pub struct Credentials {
     /// The token of a user.
@@ -35,8 +37,9 @@ pub struct Credentials {
     pub certificates: Option<Certificates>,
     /// The cluster's secret.
     pub secret: Option<Secret>,
-    /// The name patterns that mark a certificate as belonging to a node. `*` matches any text without a dot or slash. If the list
-    /// is empty, a caller's certificate must name [`NODE_HOST`](crate::NODE_HOST). A server's may name the called host instead.
+    /// The name patterns that mark a certificate as belonging to a node. `*` matches any text
+    /// without a dot or slash. If the list is empty, a caller's certificate must name
+    /// [`NODE_HOST`](crate::NODE_HOST). A server's may name the called host instead.
     pub node_names: Vec<String>,
     /// Present if this end is a node.
     pub node: Option<NodeCredentials>,
@@ -62,26 +65,32 @@ pub struct NodeCredentials {
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
-/// Describes the credential (access token or certificate) that a `Guard` currently presents to peers.
+/// Describes the credential (access token or certificate) that a `Guard` currently presents to
+/// peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Own {
     /// The fingerprint of the certificate's public key, if the certificate was loaded from a file.
     pub key: Option<Fingerprint>,
-    /// The earliest expiry of the credential and its issuing authorities, in ms since the Unix epoch.
+    /// The earliest expiry of the credential and its issuing authorities, in ms since the Unix
+    /// epoch.
     pub expires_ms: Option<u64>,
-    /// The public key of the newest trusted certificate authority that is derived from a cluster secret. Empty if there is none.
+    /// The public key of the newest trusted certificate authority that is derived from a cluster
+    /// secret. Empty if there is none.
     pub authority: Vec<u8>,
     /// A warning for the operator, if the credential expires soon or its replacement was rejected.
     pub warning: Option<String>,
 }
 
-/// What is known about a caller's certificate besides its [`Proof`], if it has a path to a trusted authority.
+/// What is known about a caller's certificate besides its [`Proof`], if it has a path to a trusted
+/// authority.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Leaf {
-    /// Its common name, exactly as written, unless name constraints forbid it. etcd identifies users by this name.
+    /// Its common name, exactly as written, unless name constraints forbid it. etcd identifies
+    /// users by this name.
     pub common_name: Option<String>,
-    /// What it proves when it is not regarded as a node's. `until_ms` is set only if it is a valid client certificate.
+    /// What it proves when it is not regarded as a node's. `until_ms` is set only if it is a valid
+    /// client certificate.
     pub as_client: Proof,
 }
 
@@ -90,15 +99,17 @@ pub type Handshake = io::Result<(Box<dyn Io>, Proof, Option<Leaf>)>;
 
 /// Secures connections. The caller sets the timeouts.
 pub trait Guard: Send + Sync + 'static {
-    /// Performs the client handshake with the node at `addr`. If the node is not trusted, the I/O error wraps a
-    /// [`kontiki_types::Denied`]. Its kind is `Unsupported` if the node speaks no TLS, and otherwise `PermissionDenied`.
+    /// Performs the client handshake with the node at `addr`. If the node is not trusted, the I/O
+    /// error wraps a [`kontiki_types::Denied`]. Its kind is `Unsupported` if the node speaks no
+    /// TLS, and otherwise `PermissionDenied`.
     fn connect(&self, io: Box<dyn Io>, addr: &str) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
 
     /// Performs the server handshake.
     ///
-    /// The handshake never fails because of the client's certificate. In TLS 1.3, the client would learn of such a failure only
-    /// after sending its first request, and could not tell whether a write had been applied. An error of the kind
-    /// `PermissionDenied` describes a problem that the operator can fix.
+    /// The handshake never fails because of the client's certificate. In TLS 1.3, the client would
+    /// learn of such a failure only after sending its first request, and could not tell whether a
+    /// write had been applied. An error of the kind `PermissionDenied` describes a problem that the
+    /// operator can fix.
     fn accept(&self, io: Box<dyn Io>) -> BoxFuture<'static, io::Result<(Box<dyn Io>, Proof)>>;
 
     /// Like [`Guard::accept`], and also describes the client's certificate.
@@ -118,7 +129,8 @@ pub trait Guard: Send + Sync + 'static {
         None
     }
 
-    /// Lets this guard's later handshakes fall back to TLS 1.2, which is the newest version that some releases of etcd and of its
-    /// clients speak. Never call it on a guard for Kontiki's own protocols.
+    /// Lets this guard's later handshakes fall back to TLS 1.2, which is the newest version that
+    /// some releases of etcd and of its clients speak. Never call it on a guard for Kontiki's own
+    /// protocols.
     fn allow_tls12(&self) {}
 }

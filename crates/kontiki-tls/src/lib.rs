@@ -1,5 +1,5 @@
-//! TLS for nodes and clients, and the credentials that it needs. Only connections with etcd, its clients and object stores may use
-//! TLS 1.2. All others use TLS 1.3.
+//! TLS for nodes and clients, and the credentials that it needs. Only connections with etcd, its
+//! clients and object stores may use TLS 1.2. All others use TLS 1.3.
 //!
 //! ```text
 //!   https         the configuration of an HTTPS client that trusts a list of certificates
@@ -19,8 +19,8 @@
 //!   provider      chooses the cryptography that rustls uses
 //! ```
 //!
-//! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its crypto provider
-//! explicitly, so a host's default provider is never set.
+//! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its
+//! crypto provider explicitly, so a host's default provider is never set.
 
 mod certificates;
 mod chain;
@@ -40,7 +40,10 @@ mod verify;
 mod x509;
 
 pub use certificates::{Certificates, Pem};
-pub use guard::{Credentials, Guard, Handshake, Io, Leaf, NodeCredentials, Own, READ_BUFFER_BYTES, TLS_FIRST_BYTE};
+pub use guard::{
+    Credentials, Guard, Handshake, Io, Leaf, NodeCredentials, Own, READ_BUFFER_BYTES,
+    TLS_FIRST_BYTE,
+};
 pub use https::https_client;
 #[cfg(feature = "system-roots")]
 pub use https::{https_client_of_system, https_client_trusting_nobody};

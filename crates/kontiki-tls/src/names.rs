@@ -1,6 +1,6 @@
-//! The names in certificates, and the name constraints that limit which names an authority may certify (RFC 5280, 4.2.1.10). A
-//! name has a *form*, such as DNS name, IP address or URI. If a name cannot be compared with a constraint of the same form, it
-//! does not satisfy that constraint.
+//! The names in certificates, and the name constraints that limit which names an authority may
+//! certify (RFC 5280, 4.2.1.10). A name has a *form*, such as DNS name, IP address or URI. If a
+//! name cannot be compared with a constraint of the same form, it does not satisfy that constraint.
 
 use std::fmt;
 use std::mem::discriminant;
@@ -22,12 +22,18 @@ pub(crate) struct DistinguishedName(Vec<Vec<(ObjectIdentifier, Vec<u8>)>>);
 impl From<&x509_cert::name::Name> for DistinguishedName {
     fn from(name: &x509_cert::name::Name) -> Self {
         let folded = |value: &Any| match text(value) {
-            Some(text) => text.split_ascii_whitespace().collect::<Vec<_>>().join(" ").to_ascii_lowercase().into_bytes(),
+            Some(text) => text
+                .split_ascii_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+                .to_ascii_lowercase()
+                .into_bytes(),
             // UTF-8 never contains 0xff, so this cannot collide with a string value.
             None => [&[0xff, value.tag().octet()], value.value()].concat(),
         };
         let parts = name.0.iter().map(|part| {
-            let mut attributes: Vec<_> = part.0.iter().map(|attribute| (attribute.oid, folded(&attribute.value))).collect();
+            let mut attributes: Vec<_> =
+                part.0.iter().map(|attribute| (attribute.oid, folded(&attribute.value))).collect();
             attributes.sort();
             attributes
         });
@@ -44,7 +50,8 @@ pub(crate) fn text(value: &Any) -> Option<String> {
             Some(bytes.iter().copied().map(char::from).collect())
         }
         Tag::BmpString => {
-            let units: Option<Vec<_>> = bytes.chunks(2).map(|unit| unit.try_into().ok().map(u16::from_be_bytes)).collect();
+            let units: Option<Vec<_>> =
+                bytes.chunks(2).map(|unit| unit.try_into().ok().map(u16::from_be_bytes)).collect();
             String::from_utf16(&units?).ok()
         }
         _ => None,
@@ -73,7 +80,9 @@ impl From<&GeneralName> for Name {
             GeneralName::Rfc822Name(address) => Self::Email(address.to_string()),
             GeneralName::UniformResourceIdentifier(uri) => Self::Uri(uri.to_string()),
             GeneralName::DirectoryName(name) => Self::Directory(name.into(), name.to_string()),
-            GeneralName::OtherName(other) if other.type_id == UTF8_MAILBOX => Self::Email(text(&other.value).unwrap_or_default()),
+            GeneralName::OtherName(other) if other.type_id == UTF8_MAILBOX => {
+                Self::Email(text(&other.value).unwrap_or_default())
+            }
             GeneralName::OtherName(_) => Self::Other("otherName"),
             GeneralName::EdiPartyName(_) => Self::Other("ediPartyName"),
             GeneralName::RegisteredId(_) => Self::Other("registeredID"),
@@ -84,7 +93,9 @@ impl From<&GeneralName> for Name {
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Dns(text) | Self::Email(text) | Self::Uri(text) | Self::Directory(_, text) => f.write_str(text),
+            Self::Dns(text) | Self::Email(text) | Self::Uri(text) | Self::Directory(_, text) => {
+                f.write_str(text)
+            }
             Self::Ip(bytes) => match ip_address(bytes) {
                 Some(address) => write!(f, "{address}"),
                 None => f.write_str("iPAddress"),
@@ -95,7 +106,8 @@ impl fmt::Display for Name {
 }
 
 impl Name {
-    /// Classifies a text as an IP address, URI or DNS name by its syntax, whichever certificate field it came from.
+    /// Classifies a text as an IP address, URI or DNS name by its syntax, whichever certificate
+    /// field it came from.
     pub(crate) fn by_appearance(text: &str) -> Self {
         match text.parse() {
             Ok(IpAddr::V4(address)) => Self::Ip(address.octets().to_vec()),
@@ -112,28 +124,40 @@ impl Name {
         }
     }
 
-    /// Returns whether the name lies in the subtree of `base`, which is a name of the same type. `None` if the two cannot be
-    /// compared.
+    /// Returns whether the name lies in the subtree of `base`, which is a name of the same type.
+    /// `None` if the two cannot be compared.
     fn is_within(&self, base: &Self) -> Option<bool> {
         match (self, base) {
             (Self::Dns(name), Self::Dns(base)) if !name.ends_with('.') && !base.ends_with('.') => {
-                let is_whole_label = |rest: &str| rest.is_empty() || rest.ends_with('.') || base.starts_with('.');
-                Some(base.is_empty() || name.strip_suffix(base.as_str()).is_some_and(is_whole_label))
+                let is_whole_label =
+                    |rest: &str| rest.is_empty() || rest.ends_with('.') || base.starts_with('.');
+                Some(
+                    base.is_empty() || name.strip_suffix(base.as_str()).is_some_and(is_whole_label),
+                )
             }
-            (Self::Ip(address), Self::Ip(base)) if [4, 16].contains(&address.len()) && [8, 32].contains(&base.len()) => {
+            (Self::Ip(address), Self::Ip(base))
+                if [4, 16].contains(&address.len()) && [8, 32].contains(&base.len()) =>
+            {
                 let (network, mask) = base.split_at(base.len() / 2);
                 let mut bytes = address.iter().zip(network).zip(mask);
-                Some(address.len() == network.len() && bytes.all(|((address, network), mask)| (address ^ network) & mask == 0))
+                Some(
+                    address.len() == network.len()
+                        && bytes.all(|((address, network), mask)| (address ^ network) & mask == 0),
+                )
             }
             (Self::Email(address), Self::Email(base)) if address.is_ascii() => {
                 let (mailbox, host) = address.rsplit_once('@')?;
                 Some(match base.rsplit_once('@') {
-                    Some((only, at)) => (only.is_empty() || only == mailbox) && host.eq_ignore_ascii_case(at),
+                    Some((only, at)) => {
+                        (only.is_empty() || only == mailbox) && host.eq_ignore_ascii_case(at)
+                    }
                     None => is_host_within(host, base),
                 })
             }
             (Self::Uri(uri), Self::Uri(base)) => Some(is_host_within(host_of(uri)?, base)),
-            (Self::Directory(name, _), Self::Directory(base, _)) => Some(name.0.starts_with(&base.0)),
+            (Self::Directory(name, _), Self::Directory(base, _)) => {
+                Some(name.0.starts_with(&base.0))
+            }
             _ => None,
         }
     }
@@ -141,19 +165,22 @@ impl Name {
     /// Returns whether this is a wildcard name that matches `host`.
     fn is_wildcard_for(&self, host: &Self) -> bool {
         let (Self::Dns(name), Self::Dns(host)) = (self, host) else { return false };
-        name.strip_prefix("*.").is_some_and(|domain| host.split_once('.').is_some_and(|(_, parent)| parent == domain))
+        name.strip_prefix("*.")
+            .is_some_and(|domain| host.split_once('.').is_some_and(|(_, parent)| parent == domain))
     }
 }
 
-/// Matches the host of an email address or URI against a constraint. `.example.org` matches all hosts in that domain, and
-/// `example.org` matches only that host.
+/// Matches the host of an email address or URI against a constraint. `.example.org` matches all
+/// hosts in that domain, and `example.org` matches only that host.
 fn is_host_within(host: &str, base: &str) -> bool {
     let end = host.len().checked_sub(base.len()).and_then(|start| host.get(start..));
-    end.is_some_and(|end| end.eq_ignore_ascii_case(base) && base.starts_with('.') == (host.len() > base.len()))
+    end.is_some_and(|end| {
+        end.eq_ignore_ascii_case(base) && base.starts_with('.') == (host.len() > base.len())
+    })
 }
 
-/// Returns the host of a URI. Returns `None` if URI parsers disagree on the host, for example if the URI has a user name, or a
-/// colon in its path.
+/// Returns the host of a URI. Returns `None` if URI parsers disagree on the host, for example if
+/// the URI has a user name, or a colon in its path.
 fn host_of(uri: &str) -> Option<&str> {
     let rest = uri.split_once(':')?.1.strip_prefix("//")?;
     let host = &rest[..rest.find(':').or_else(|| rest.find('/')).unwrap_or(rest.len())];
@@ -166,12 +193,16 @@ fn is_of_host_name(character: char) -> bool {
 
 /// Whether a common name is a host name with at least two labels.
 pub(crate) fn is_host_name(text: &str) -> bool {
-    let is_label = |label: &str| !label.is_empty() && !label.starts_with('-') && !label.ends_with('-');
+    let is_label =
+        |label: &str| !label.is_empty() && !label.starts_with('-') && !label.ends_with('-');
     text.contains('.') && text.chars().all(is_of_host_name) && text.split('.').all(is_label)
 }
 
 pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    <[u8; 4]>::try_from(bytes)
+        .map(IpAddr::from)
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 /// The result of checking a name against an authority's constraints.
@@ -195,13 +226,20 @@ pub(crate) struct Constraints {
 }
 
 impl Constraints {
-    /// Parses the extension. Returns `None` if a subtree has a minimum or a maximum, which RFC 5280 forbids.
+    /// Parses the extension. Returns `None` if a subtree has a minimum or a maximum, which RFC 5280
+    /// forbids.
     pub(crate) fn new(extension: NameConstraints) -> Option<Self> {
         let bases = |subtrees: Option<GeneralSubtrees>| {
             let all = subtrees.into_iter().flatten();
-            all.map(|tree| (tree.minimum == 0 && tree.maximum.is_none()).then(|| Name::from(&tree.base))).collect::<Option<_>>()
+            all.map(|tree| {
+                (tree.minimum == 0 && tree.maximum.is_none()).then(|| Name::from(&tree.base))
+            })
+            .collect::<Option<_>>()
         };
-        Some(Self { permitted: bases(extension.permitted_subtrees)?, excluded: bases(extension.excluded_subtrees)? })
+        Some(Self {
+            permitted: bases(extension.permitted_subtrees)?,
+            excluded: bases(extension.excluded_subtrees)?,
+        })
     }
 
     pub(crate) fn subtrees(&self) -> usize {

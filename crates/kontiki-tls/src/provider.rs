@@ -1,13 +1,19 @@
-//! Chooses the crypto provider, with which rustls encrypts records, exchanges keys and signs handshakes.
+//! Chooses the crypto provider, with which rustls encrypts records, exchanges keys and signs
+//! handshakes.
 //!
-//! 1. With the feature `aws-lc-rs`, it is rustls's own. That cannot be a default, because features are shared with the host: a
-//!    second provider feature beside the host's makes each of the host's calls of `ClientConfig::builder()` panic.
+//! 1. With the feature `aws-lc-rs`, it is rustls's own. That cannot be a default, because features
+//!    are shared with the host: a second provider feature beside the host's makes each of the
+//!    host's calls of `ClientConfig::builder()` panic.
 //! 2. Otherwise it is Graviola, which is a separate crate and needs no such feature.
 //! 3. On a processor that Graviola does not support, it is the host's default provider.
 //!
-//! This crate's tests prefer Graviola, because the program enables the feature for all other tests of the workspace.
+//! This crate's tests prefer Graviola, because the program enables the feature for all other tests
+//! of the workspace.
 
-#[cfg(all(any(test, not(feature = "aws-lc-rs")), any(target_arch = "x86_64", target_arch = "aarch64")))]
+#[cfg(all(
+    any(test, not(feature = "aws-lc-rs")),
+    any(target_arch = "x86_64", target_arch = "aarch64")
+))]
 mod graviola;
 
 use std::sync::{Arc, LazyLock};
@@ -17,19 +23,22 @@ use rustls::crypto::CryptoProvider;
 
 use crate::line::config;
 
-/// Returns the provider of every TLS configuration. Fails with `ErrorKind::Config` if there is none.
+/// Returns the provider of every TLS configuration. Fails with `ErrorKind::Config` if there is
+/// none.
 pub(crate) fn provider() -> Result<Arc<CryptoProvider>, Error> {
-    static BUILT_IN: LazyLock<Option<Arc<CryptoProvider>>> = LazyLock::new(|| built_in().map(Arc::new));
+    static BUILT_IN: LazyLock<Option<Arc<CryptoProvider>>> =
+        LazyLock::new(|| built_in().map(Arc::new));
 
     BUILT_IN.clone().or_else(|| CryptoProvider::get_default().cloned()).ok_or_else(|| {
         config(
-            "the default crypto provider for TLS does not support this processor; enable Kontiki's cargo feature `aws-lc-rs`, \
-             or first call rustls's `CryptoProvider::install_default`",
+            "the default crypto provider for TLS does not support this processor; enable Kontiki's \
+             cargo feature `aws-lc-rs`, or first call rustls's `CryptoProvider::install_default`",
         )
     })
 }
 
-/// Makes the provider the default of the process, unless it has one. Only a program may do so, for libraries that take no other.
+/// Makes the provider the default of the process, unless it has one. Only a program may do so, for
+/// libraries that take no other.
 pub fn install_default_provider() -> Result<(), Error> {
     let _already_installed = CryptoProvider::clone(&*provider()?).install_default();
     Ok(())
@@ -37,7 +46,10 @@ pub fn install_default_provider() -> Result<(), Error> {
 
 #[allow(unreachable_code, reason = "which choices exist depends on the build")]
 fn built_in() -> Option<CryptoProvider> {
-    #[cfg(all(any(test, not(feature = "aws-lc-rs")), any(target_arch = "x86_64", target_arch = "aarch64")))]
+    #[cfg(all(
+        any(test, not(feature = "aws-lc-rs")),
+        any(target_arch = "x86_64", target_arch = "aarch64")
+    ))]
     if ::graviola::util::is_cpu_supported() {
         return Some(graviola::provider());
     }

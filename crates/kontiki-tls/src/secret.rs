@@ -1,6 +1,7 @@
-//! The cluster secret, 32 random bytes from which the key of the cluster's certificate authority is derived. Passphrases and
-//! other arbitrary text are rejected, because an attacker could test guesses offline against the authority's public key.
-//! Exactly 64 hexadecimal digits are accepted, because tools such as `openssl rand -hex 32` print random bytes in that form.
+//! The cluster secret, 32 random bytes from which the key of the cluster's certificate authority is
+//! derived. Passphrases and other arbitrary text are rejected, because an attacker could test
+//! guesses offline against the authority's public key. Exactly 64 hexadecimal digits are accepted,
+//! because tools such as `openssl rand -hex 32` print random bytes in that form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,8 +15,8 @@ use crate::line::{self, SECRET};
 /// The maximum number of secrets in use at once. Each adds a certificate to every handshake.
 const SECRETS_MAX: usize = 4;
 
-/// The secret of one cluster, as `kontiki secret` or `openssl rand -hex 32` prints it. During a rotation, it has the form
-/// `NEW,OLD`. Its holder has all rights. Its debug output is `...`.
+/// The secret of one cluster, as `kontiki secret` or `openssl rand -hex 32` prints it. During a
+/// rotation, it has the form `NEW,OLD`. Its holder has all rights. Its debug output is `...`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -43,7 +44,9 @@ impl Secret {
         match seeds.len() {
             0 => Err(SECRET.refuse("is empty")),
             1..=SECRETS_MAX => Ok(seeds),
-            count => Err(line::config(format!("{count} secrets are given, the limit is {SECRETS_MAX}; leave the oldest out"))),
+            count => Err(line::config(format!(
+                "{count} secrets are given, the limit is {SECRETS_MAX}; leave the oldest out"
+            ))),
         }
     }
 
@@ -51,23 +54,36 @@ impl Secret {
         self.read()?.iter().map(|seed| issue::derive_key(seed, "authority")).collect()
     }
 
-    /// Returns the public keys of the certificate authorities derived from the secret, newest first.
+    /// Returns the public keys of the certificate authorities derived from the secret, newest
+    /// first.
     pub fn authorities(&self) -> Result<Vec<Vec<u8>>, Error> {
         Ok(self.keys()?.iter().map(|key| key.der_bytes().to_vec()).collect())
     }
 
-    /// Returns the certificates of the secret's authorities in PEM, for tools that read certificate files. They are not secret.
+    /// Returns the certificates of the secret's authorities in PEM, for tools that read certificate
+    /// files. They are not secret.
     pub fn authority_pem(&self) -> Result<String, Error> {
         self.keys()?.iter().map(|key| issue::certify_authority(key.der_bytes(), key)).collect()
     }
 
-    /// Issues a certificate for a node that must not hold the secret. `hosts` are for tools that check the host name. Times
-    /// are in ms since the Unix epoch.
-    pub fn issue_node(&self, name: &str, hosts: &[String], now_ms: u64, until_ms: u64) -> Result<Issued, Error> {
+    /// Issues a certificate for a node that must not hold the secret. `hosts` are for tools that
+    /// check the host name. Times are in ms since the Unix epoch.
+    pub fn issue_node(
+        &self,
+        name: &str,
+        hosts: &[String],
+        now_ms: u64,
+        until_ms: u64,
+    ) -> Result<Issued, Error> {
         self.issue(&Holder::Node { name, hosts, store: None }, now_ms, until_ms)
     }
 
-    pub(crate) fn issue(&self, holder: &Holder<'_>, now_ms: u64, until_ms: u64) -> Result<Issued, Error> {
+    pub(crate) fn issue(
+        &self,
+        holder: &Holder<'_>,
+        now_ms: u64,
+        until_ms: u64,
+    ) -> Result<Issued, Error> {
         let keys = self.keys()?;
         issue::issue(holder, &keys[0], &keys[1..], now_ms, until_ms)
     }
@@ -75,11 +91,14 @@ impl Secret {
 
 /// Parses one secret.
 fn seed(line: &str) -> Result<[u8; 32], Error> {
-    let Some(digits) = line.chars().map(|digit| digit.to_digit(16)).collect::<Option<Vec<_>>>() else {
+    let Some(digits) = line.chars().map(|digit| digit.to_digit(16)).collect::<Option<Vec<_>>>()
+    else {
         return SECRET.read(line)?.try_into().map_err(|_| SECRET.damaged());
     };
     if digits.len() != 64 {
-        return Err(SECRET.refuse(&format!("has {} hexadecimal digits instead of 64", digits.len())));
+        return Err(
+            SECRET.refuse(&format!("has {} hexadecimal digits instead of 64", digits.len()))
+        );
     }
     Ok(std::array::from_fn(|at| (digits[2 * at] * 16 + digits[2 * at + 1]) as u8))
 }

@@ -1,6 +1,6 @@
-//! The production implementation of `Guard`. It rebuilds its configuration when the certificate files are replaced, or when
-//! a certificate that it generated itself is a month old. TLS sessions are never resumed, so each handshake sees the
-//! current certificates.
+//! The production implementation of `Guard`. It rebuilds its configuration when the certificate
+//! files are replaced, or when a certificate that it generated itself is a month old. TLS sessions
+//! are never resumed, so each handshake sees the current certificates.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,8 +20,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, ServerConfig,
-    SignatureScheme, SupportedProtocolVersion,
+    AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName,
+    OtherError, ServerConfig, SignatureScheme, SupportedProtocolVersion,
 };
 use tokio::io::BufReader;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -37,14 +37,14 @@ use crate::x509::Parsed;
 
 /// A certificate generated from the secret is renewed after this time.
 const RENEW_AFTER_MS: u64 = 30 * DAY_MS;
-/// The delay before a failed rebuild of the TLS configuration is retried. A retry can succeed if the new certificate was not
-/// valid yet.
+/// The delay before a failed rebuild of the TLS configuration is retried. A retry can succeed if
+/// the new certificate was not valid yet.
 const AGAIN_AFTER_MS: u64 = 1000;
 
 type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A guard that secures connections with TLS, using the given credentials. It requires TLS 1.3 until [`Guard::allow_tls12`] is
-/// called.
+/// A guard that secures connections with TLS, using the given credentials. It requires TLS 1.3
+/// until [`Guard::allow_tls12`] is called.
 pub struct Tls {
     credentials: Credentials,
     wall_ms: Clock,
@@ -56,8 +56,8 @@ pub struct Tls {
 
 struct State {
     built: Arc<Built>,
-    /// The certificate files used in the last attempt to build the TLS configuration. `at_ms` is the time of that attempt, and
-    /// `failure` is its error, if any.
+    /// The certificate files used in the last attempt to build the TLS configuration. `at_ms` is
+    /// the time of that attempt, and `failure` is its error, if any.
     files: Option<Arc<Loaded>>,
     at_ms: u64,
     failure: Option<Error>,
@@ -79,18 +79,25 @@ struct Built {
     due_ms: Option<u64>,
     /// The trusted authorities that are derived from a cluster secret.
     secret_authorities: Vec<AuthorityId>,
-    /// Whether the certificate's names identify a node to clients that connect to this node's own addresses.
+    /// Whether the certificate's names identify a node to clients that connect to this node's own
+    /// addresses.
     is_named: bool,
 }
 
 impl Built {
-    /// Checks that this configuration may replace `former`. A node certificate that clients accept must not be replaced by one
-    /// that they would reject.
+    /// Checks that this configuration may replace `former`. A node certificate that clients accept
+    /// must not be replaced by one that they would reject.
     fn instead_of(self, former: &Self, now_ms: u64) -> Result<Self, Error> {
         if former.is_named && !self.is_named {
-            return Err(config("the new certificate has no subjectAltName for the host of this node; issue it with one"));
+            return Err(config(
+                "the new certificate has no subjectAltName for the host of this node; issue it \
+                 with one",
+            ));
         }
-        if self.tls13.server.is_some() && self.own.expires_ms <= Some(now_ms) && self.own.expires_ms < former.own.expires_ms {
+        if self.tls13.server.is_some()
+            && self.own.expires_ms <= Some(now_ms)
+            && self.own.expires_ms < former.own.expires_ms
+        {
             return Err(config("the new certificate has expired; issue another"));
         }
         Ok(self)
@@ -98,16 +105,24 @@ impl Built {
 }
 
 impl Tls {
-    /// Creates the guard. Fails with `ErrorKind::Config` if the credentials cannot be read, or if other nodes would not
-    /// accept this node's credentials.
+    /// Creates the guard. Fails with `ErrorKind::Config` if the credentials cannot be read, or if
+    /// other nodes would not accept this node's credentials.
     pub fn new(credentials: Credentials) -> Result<Self, Error> {
         Self::create(credentials, false)
     }
 
-    /// Creates the guard of a port that has its own certificate and authorities. Every proof is anonymous, so those authorities
-    /// cannot vouch for a node. Without authorities, clients are not asked for a certificate.
+    /// Creates the guard of a port that has its own certificate and authorities. Every proof is
+    /// anonymous, so those authorities cannot vouch for a node. Without authorities, clients are
+    /// not asked for a certificate.
     pub fn separate(certificates: Certificates, node: NodeCredentials) -> Result<Self, Error> {
-        Self::create(Credentials { certificates: Some(certificates), node: Some(node), ..Credentials::default() }, true)
+        Self::create(
+            Credentials {
+                certificates: Some(certificates),
+                node: Some(node),
+                ..Credentials::default()
+            },
+            true,
+        )
     }
 
     fn create(credentials: Credentials, is_separate: bool) -> Result<Self, Error> {
@@ -123,7 +138,11 @@ impl Tls {
 
     /// Returns the configurations that this guard uses, and the oldest TLS version that they allow.
     fn configs<'b>(&self, built: &'b Built) -> (&'b Configs, &'static str) {
-        if self.allows_tls12.load(Ordering::Relaxed) { (&built.with_tls12, "1.2") } else { (&built.tls13, "1.3") }
+        if self.allows_tls12.load(Ordering::Relaxed) {
+            (&built.with_tls12, "1.2")
+        } else {
+            (&built.tls13, "1.3")
+        }
     }
 
     fn current(&self) -> Arc<Built> {
@@ -154,29 +173,54 @@ fn host_of(addr: &str) -> &str {
 }
 
 /// Returns the certificate that this end presents.
-fn identity(credentials: &Credentials, files: Option<&Loaded>, now_ms: u64) -> Result<Option<Arc<CertifiedKey>>, Error> {
+fn identity(
+    credentials: &Credentials,
+    files: Option<&Loaded>,
+    now_ms: u64,
+) -> Result<Option<Arc<CertifiedKey>>, Error> {
     let until_ms = now_ms.saturating_add(YEAR_MS);
-    let issued =
-        match (&credentials.token, files.and_then(|files| files.identity.clone()), &credentials.secret, &credentials.node) {
-            (Some(token), ..) => token.to_pem()?,
-            (None, Some(identity), ..) => return Ok(Some(identity)),
-            (None, None, Some(secret), None) => secret.issue(&Holder::User(ROOT), now_ms, until_ms)?,
-            (None, None, Some(secret), Some(node)) => {
-                let hosts = node.addrs.iter().map(|addr| host_of(addr)).chain(["localhost", "127.0.0.1", "::1"]);
-                let mut hosts: Vec<_> = hosts.filter(|host| ServerName::try_from(*host).is_ok()).map(str::to_owned).collect();
-                hosts.sort();
-                hosts.dedup();
-                secret.issue(&Holder::Node { name: "Kontiki node", hosts: &hosts, store: Some(node.store) }, now_ms, until_ms)?
-            }
-            (None, None, None, Some(_)) => {
-                return Err(config("the node has no certificate of its own; give it one with its key (--tls-cert, --tls-key)"));
-            }
-            (None, None, None, None) => return Ok(None),
-        };
+    let issued = match (
+        &credentials.token,
+        files.and_then(|files| files.identity.clone()),
+        &credentials.secret,
+        &credentials.node,
+    ) {
+        (Some(token), ..) => token.to_pem()?,
+        (None, Some(identity), ..) => return Ok(Some(identity)),
+        (None, None, Some(secret), None) => secret.issue(&Holder::User(ROOT), now_ms, until_ms)?,
+        (None, None, Some(secret), Some(node)) => {
+            let hosts = node.addrs.iter().map(|addr| host_of(addr)).chain([
+                "localhost",
+                "127.0.0.1",
+                "::1",
+            ]);
+            let mut hosts: Vec<_> = hosts
+                .filter(|host| ServerName::try_from(*host).is_ok())
+                .map(str::to_owned)
+                .collect();
+            hosts.sort();
+            hosts.dedup();
+            secret.issue(
+                &Holder::Node { name: "Kontiki node", hosts: &hosts, store: Some(node.store) },
+                now_ms,
+                until_ms,
+            )?
+        }
+        (None, None, None, Some(_)) => {
+            return Err(config(
+                "the node has no certificate of its own; give it one with its key (--tls-cert, \
+                 --tls-key)",
+            ));
+        }
+        (None, None, None, None) => return Ok(None),
+    };
     certificates::identity(&issued).map(Some)
 }
 
-fn trusted(credentials: &Credentials, files: Option<&Loaded>) -> Result<Vec<CertificateDer<'static>>, Error> {
+fn trusted(
+    credentials: &Credentials,
+    files: Option<&Loaded>,
+) -> Result<Vec<CertificateDer<'static>>, Error> {
     let of_secret = credentials.secret.as_ref().map(|secret| secret.authority_pem()).transpose()?;
     let of_token = credentials.token.as_ref().map(|token| token.anchor()).transpose()?.flatten();
     let mut all = Vec::new();
@@ -187,7 +231,12 @@ fn trusted(credentials: &Credentials, files: Option<&Loaded>) -> Result<Vec<Cert
     Ok(all)
 }
 
-fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_separate: bool) -> Result<Built, Error> {
+fn build(
+    credentials: &Credentials,
+    files: Option<&Loaded>,
+    wall_ms: &Clock,
+    is_separate: bool,
+) -> Result<Built, Error> {
     let now_ms = wall_ms();
     let identity = identity(credentials, files, now_ms)?;
     let chain = identity.as_ref().map_or(&[][..], |identity| &identity.cert);
@@ -197,23 +246,27 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
 
     let mut node_names = credentials.node_names.clone();
     if credentials.secret.is_some() && !node_names.is_empty() {
-        // While a cluster migrates from a secret to certificate files, some nodes still present certificates generated from the
-        // secret, so accept their host name too.
+        // While a cluster migrates from a secret to certificate files, some nodes still present
+        // certificates generated from the secret, so accept their host name too.
         node_names.push(NODE_HOST.to_owned());
     }
 
     let authorities = trusted(credentials, files)?;
     let asks_clients = !is_separate || !authorities.is_empty();
 
-    // A port that asks for no certificates verifies none. It lists its own chain only to learn when that expires.
+    // A port that asks for no certificates verifies none. It lists its own chain only to learn when
+    // that expires.
     let listed = if asks_clients { &authorities[..] } else { chain };
     let mut trust = Trust::new(listed, &node_names, credentials.node.is_some())?;
     if credentials.node.is_some() && !is_separate {
         trust.own_hosts = leaf.filter(|_| is_from_file).map(|leaf| leaf.hosts).unwrap_or_default();
-        trust.check_node(chain, &[], now_ms).map_err(|why| config(format!("the certificate of this node {why}")))?;
+        trust
+            .check_node(chain, &[], now_ms)
+            .map_err(|why| config(format!("the certificate of this node {why}")))?;
     }
 
-    let hosts: Vec<_> = credentials.node.iter().flat_map(|node| &node.addrs).map(|addr| host_of(addr)).collect();
+    let hosts: Vec<_> =
+        credentials.node.iter().flat_map(|node| &node.addrs).map(|addr| host_of(addr)).collect();
     let is_named = credentials.node.is_some() && trust.is_named_for(chain, &hosts);
     let usage = if credentials.node.is_some() { Usage::Server } else { Usage::Client };
     let own = Own {
@@ -243,8 +296,8 @@ fn build(credentials: &Credentials, files: Option<&Loaded>, wall_ms: &Clock, is_
     Ok(Built { verifier, tls13, with_tls12, own, due_ms, secret_authorities, is_named })
 }
 
-/// Returns the time from which a certificate should be replaced. A short-lived one is due in the last quarter of its life, because
-/// tools such as cert-manager renew it when a third is left.
+/// Returns the time from which a certificate should be replaced. A short-lived one is due in the
+/// last quarter of its life, because tools such as cert-manager renew it when a third is left.
 fn due_ms(one: &Parsed) -> u64 {
     let is_backdated = one.certificate.tbs_certificate.issuer.to_string().contains(AUTHORITY_NAME);
     let issued_ms = one.begins_ms + if is_backdated { YEAR_MS } else { 0 };
@@ -259,7 +312,8 @@ impl Configs {
         node: Option<&NodeCredentials>,
     ) -> Result<Self, rustls::Error> {
         let provider = verifier.trust.provider.clone();
-        let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions)?;
+        let client = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(versions)?;
         let client = client.dangerous().with_custom_certificate_verifier(verifier.clone());
         let mut client = match shown.clone() {
             Some(shown) => client.with_client_cert_resolver(shown),
@@ -268,9 +322,11 @@ impl Configs {
         client.alpn_protocols = vec![b"h2".to_vec()];
         client.resumption = Resumption::disabled();
 
-        let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
+        let server =
+            ServerConfig::builder_with_provider(provider).with_protocol_versions(versions)?;
         let server = node.zip(shown).map(|(node, shown)| {
-            let mut server = server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
+            let mut server =
+                server.with_client_cert_verifier(verifier.clone()).with_cert_resolver(shown);
             server.alpn_protocols = node.protocol.split(',').map(Into::into).collect();
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
@@ -287,7 +343,8 @@ impl Guard for Tls {
         let connector = TlsConnector::from(configs.client.clone());
         let addr = addr.to_owned();
         async move {
-            let name = ServerName::try_from(host_of(&addr).to_owned()).or_else(|_| ServerName::try_from(NODE_HOST));
+            let name = ServerName::try_from(host_of(&addr).to_owned())
+                .or_else(|_| ServerName::try_from(NODE_HOST));
             let io = BufReader::with_capacity(READ_BUFFER_BYTES, io);
             match connector.connect(name.map_err(io::Error::other)?, io).await {
                 Ok(stream) => Ok(Box::new(stream) as Box<dyn Io>),
@@ -311,12 +368,20 @@ impl Guard for Tls {
         let (configs, oldest) = self.configs(&built);
         let server = configs.server.clone();
         async move {
-            let server = server.ok_or_else(|| io::Error::other("only a node accepts connections"))?;
-            let stream = TlsAcceptor::from(server).accept(io).await.map_err(|error| explain_to_node(oldest, error))?;
+            let server =
+                server.ok_or_else(|| io::Error::other("only a node accepts connections"))?;
+            let stream = TlsAcceptor::from(server)
+                .accept(io)
+                .await
+                .map_err(|error| explain_to_node(oldest, error))?;
             let Verifier { trust, wall_ms, .. } = built.verifier.as_ref();
-            let (mut proof, leaf) = trust.examine(stream.get_ref().1.peer_certificates().unwrap_or_default(), wall_ms());
+            let (mut proof, leaf) = trust
+                .examine(stream.get_ref().1.peer_certificates().unwrap_or_default(), wall_ms());
             if is_separate {
-                proof = Proof { caller: Caller::Anonymous, ..leaf.as_ref().map_or(proof, |leaf| leaf.as_client.clone()) };
+                proof = Proof {
+                    caller: Caller::Anonymous,
+                    ..leaf.as_ref().map_or(proof, |leaf| leaf.as_client.clone())
+                };
             }
             Ok((Box::new(stream) as Box<dyn Io>, proof, leaf))
         }
@@ -331,7 +396,12 @@ impl Guard for Tls {
             let verb = if end > now_ms { "expires" } else { "expired" };
             format!("the {what} {verb} {}; replace it", relative_time(end, now_ms))
         });
-        let failure = self.state.lock().failure.as_ref().map(|error| format!("the former certificates stay in use: {error}"));
+        let failure = self
+            .state
+            .lock()
+            .failure
+            .as_ref()
+            .map(|error| format!("the former certificates stay in use: {error}"));
         Own { warning: failure.or(ending), ..own }
     }
 
@@ -344,44 +414,64 @@ impl Guard for Tls {
     }
 }
 
-/// Converts a failed client handshake into a descriptive error. `oldest` is the oldest TLS version that was offered.
+/// Converts a failed client handshake into a descriptive error. `oldest` is the oldest TLS version
+/// that was offered.
 fn explain(addr: &str, oldest: &str, error: io::Error) -> io::Error {
-    let (kind, why) = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+    let (kind, why) = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>())
+    {
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => {
             (io::ErrorKind::PermissionDenied, format!("the certificate of {addr} {why}"))
         }
         Some(rustls::Error::InvalidMessage(_)) => (
             io::ErrorKind::Unsupported,
-            format!("{addr} speaks no TLS; start that node with a secret or certificate, or connect without any"),
+            format!(
+                "{addr} speaks no TLS; start that node with a secret or certificate, or connect \
+                 without any"
+            ),
         ),
-        Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)) => {
-            (io::ErrorKind::PermissionDenied, format!("{addr} does not speak TLS {oldest}; allow that version there"))
+        Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion)) => (
+            io::ErrorKind::PermissionDenied,
+            format!("{addr} does not speak TLS {oldest}; allow that version there"),
+        ),
+        Some(other) => (
+            io::ErrorKind::PermissionDenied,
+            format!("the TLS handshake with {addr} failed: {other}"),
+        ),
+        None => {
+            return io::Error::new(
+                error.kind(),
+                format!("the connection ended in the TLS handshake: {error}"),
+            );
         }
-        Some(other) => (io::ErrorKind::PermissionDenied, format!("the TLS handshake with {addr} failed: {other}")),
-        None => return io::Error::new(error.kind(), format!("the connection ended in the TLS handshake: {error}")),
     };
     io::Error::new(kind, Denial::UntrustedNode.because(why))
 }
 
-/// Converts a failed server handshake into a descriptive error. The kind is `PermissionDenied` if the cause is a
-/// certificate or the TLS version, which the operator can fix.
+/// Converts a failed server handshake into a descriptive error. The kind is `PermissionDenied` if
+/// the cause is a certificate or the TLS version, which the operator can fix.
 fn explain_to_node(oldest: &str, error: io::Error) -> io::Error {
-    use AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate};
-    use rustls::PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOffered, Tls12NotOfferedOrEnabled};
+    use AlertDescription::{
+        BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA, UnsupportedCertificate,
+    };
+    use rustls::PeerIncompatible::{
+        SupportedVersionsExtensionRequired, Tls12NotOffered, Tls12NotOfferedOrEnabled,
+    };
 
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-        Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => format!("the caller's certificate {why}"),
-        Some(rustls::Error::AlertReceived(UnknownCA)) => {
-            "the caller does not trust the authority of this node's certificate; give \
-            it that authority, and append intermediate certificates to the node's file"
-                .to_owned()
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(why))) => {
+            format!("the caller's certificate {why}")
         }
-        Some(rustls::Error::AlertReceived(CertificateExpired)) => {
-            "the caller has refused this node's certificate as expired; replace it, or check the clocks".to_owned()
-        }
-        Some(rustls::Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate)) => {
-            "the caller has refused this node's certificate; its own error message says why".to_owned()
-        }
+        Some(rustls::Error::AlertReceived(UnknownCA)) => "the caller does not trust the authority \
+            of this node's certificate; give it that authority, and append intermediate \
+            certificates to the node's file"
+            .to_owned(),
+        Some(rustls::Error::AlertReceived(CertificateExpired)) => "the caller has refused this \
+            node's certificate as expired; replace it, or check the clocks"
+            .to_owned(),
+        Some(rustls::Error::AlertReceived(
+            BadCertificate | CertificateUnknown | UnsupportedCertificate,
+        )) => "the caller has refused this node's certificate; its own error message says why"
+            .to_owned(),
         Some(rustls::Error::PeerIncompatible(
             SupportedVersionsExtensionRequired | Tls12NotOffered | Tls12NotOfferedOrEnabled,
         )) => {
@@ -414,31 +504,49 @@ impl fmt::Debug for Verifier {
 pub(crate) type Signed = Result<HandshakeSignatureValid, rustls::Error>;
 
 fn wrong_key() -> rustls::Error {
-    refusal("does not belong to the key that has signed the handshake; give a matching pair".to_owned())
+    refusal(
+        "does not belong to the key that has signed the handshake; give a matching pair".to_owned(),
+    )
 }
 
 impl Verifier {
     /// Parses the other end's certificate, and checks that its key is usable.
     fn leaf(&self, certificate: &[u8]) -> Result<Parsed, rustls::Error> {
-        let leaf = Parsed::from_der(certificate).map_err(|error| refusal(format!("is not valid X.509: {error}")))?;
-        check_key(&leaf, self.trust.provider.signature_verification_algorithms.all).map_err(refusal)?;
+        let leaf = Parsed::from_der(certificate)
+            .map_err(|error| refusal(format!("is not valid X.509: {error}")))?;
+        check_key(&leaf, self.trust.provider.signature_verification_algorithms.all)
+            .map_err(refusal)?;
         Ok(leaf)
     }
 
     /// Checks that the other end holds the key of its certificate.
-    fn check_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
+    fn check_signature(
+        &self,
+        message: &[u8],
+        certificate: &[u8],
+        signature: &DigitallySignedStruct,
+    ) -> Signed {
         let leaf = self.leaf(certificate)?;
         let algorithms = &self.trust.provider.signature_verification_algorithms;
-        verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms).map_err(|_| wrong_key())
+        verify_tls13_signature_with_raw_key(message, &leaf.public_key.into(), signature, algorithms)
+            .map_err(|_| wrong_key())
     }
 
-    /// Like [`Verifier::check_signature`], for TLS 1.2, where a signature scheme does not determine the curve. rustls's own check
-    /// would reject certificates of X.509 version 1, which are accepted with TLS 1.3.
-    fn check_tls12_signature(&self, message: &[u8], certificate: &[u8], signature: &DigitallySignedStruct) -> Signed {
+    /// Like [`Verifier::check_signature`], for TLS 1.2, where a signature scheme does not determine
+    /// the curve. rustls's own check would reject certificates of X.509 version 1, which are
+    /// accepted with TLS 1.3.
+    fn check_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &[u8],
+        signature: &DigitallySignedStruct,
+    ) -> Signed {
         let leaf = self.leaf(certificate)?;
         let schemes = self.trust.provider.signature_verification_algorithms.mapping;
         let scheme = schemes.iter().find(|(scheme, _)| *scheme == signature.scheme);
-        let is_signed = scheme.is_some_and(|&(_, algorithms)| has_signed(&leaf, message, signature.signature(), algorithms));
+        let is_signed = scheme.is_some_and(|&(_, algorithms)| {
+            has_signed(&leaf, message, signature.signature(), algorithms)
+        });
         is_signed.then(HandshakeSignatureValid::assertion).ok_or_else(wrong_key)
     }
 }
@@ -459,11 +567,21 @@ impl ServerCertVerifier for Verifier {
         }
     }
 
-    fn verify_tls12_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Signed {
         self.check_tls12_signature(message, leaf, signature)
     }
 
-    fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Signed {
         self.check_signature(message, leaf, signature)
     }
 
@@ -481,12 +599,14 @@ impl ClientCertVerifier for Verifier {
         false
     }
 
-    /// Sends no list of accepted authorities, because Go clients would then withhold an access token's self-signed certificate.
+    /// Sends no list of accepted authorities, because Go clients would then withhold an access
+    /// token's self-signed certificate.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
 
-    /// Accepts every certificate. `Guard::accept` decides after the handshake which identity it proves.
+    /// Accepts every certificate. `Guard::accept` decides after the handshake which identity it
+    /// proves.
     fn verify_client_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -496,11 +616,21 @@ impl ClientCertVerifier for Verifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Signed {
         self.check_tls12_signature(message, leaf, signature)
     }
 
-    fn verify_tls13_signature(&self, message: &[u8], leaf: &CertificateDer<'_>, signature: &DigitallySignedStruct) -> Signed {
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Signed {
         self.check_signature(message, leaf, signature)
     }
 
@@ -522,7 +652,9 @@ impl Tls {
     pub(crate) fn only_tls12_showing(mut self, shown: Option<Arc<CertifiedKey>>) -> Self {
         let built = Arc::get_mut(&mut self.state.get_mut().built).unwrap();
         let shown = shown.map(|shown| Arc::new(SingleCertAndKey::from(shown)));
-        built.with_tls12 = Configs::new(&[&TLS12], &built.verifier, shown, self.credentials.node.as_ref()).unwrap();
+        built.with_tls12 =
+            Configs::new(&[&TLS12], &built.verifier, shown, self.credentials.node.as_ref())
+                .unwrap();
         self.allow_tls12();
         self
     }

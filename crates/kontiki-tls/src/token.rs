@@ -1,5 +1,6 @@
-//! Users' access tokens. A token holds the user's private key, and the public key of the certificate authority that the client
-//! uses to verify nodes. The token never leaves the client. The cluster stores only a hash of the user's public key.
+//! Users' access tokens. A token holds the user's private key, and the public key of the
+//! certificate authority that the client uses to verify nodes. The token never leaves the client.
+//! The cluster stores only a hash of the user's public key.
 //!
 //! ```text
 //!   key seed (32) ++ expiry in ms, or 0 for none (8, little endian) ++ public key of the authority (65, or nothing)
@@ -30,9 +31,10 @@ struct Content {
 }
 
 impl UserToken {
-    /// Generates a token with a new key. `authority` is the public key of the cluster's certificate authority. If it is empty,
-    /// the client also needs the authority's certificate. The expiry is enforced by the cluster. The token contains the expiry
-    /// only so that the client can warn before the token expires.
+    /// Generates a token with a new key. `authority` is the public key of the cluster's certificate
+    /// authority. If it is empty, the client also needs the authority's certificate. The expiry is
+    /// enforced by the cluster. The token contains the expiry only so that the client can warn
+    /// before the token expires.
     pub fn generate(authority: &[u8], expires_ms: Option<u64>) -> Result<Self, Error> {
         Ok(Self::from_bytes(line::random()?, authority, expires_ms))
     }
@@ -54,10 +56,16 @@ impl UserToken {
             return Err(TOKEN.refuse("is followed by other text"));
         }
         let (seed, rest) = bytes.split_first_chunk().ok_or_else(|| TOKEN.damaged())?;
-        let rest = rest.split_first_chunk().filter(|(_, authority)| [0, AUTHORITY_BYTES].contains(&authority.len()));
+        let rest = rest
+            .split_first_chunk()
+            .filter(|(_, authority)| [0, AUTHORITY_BYTES].contains(&authority.len()));
         let (end, authority) = rest.ok_or_else(|| TOKEN.damaged())?;
         let expires_ms = Some(u64::from_le_bytes(*end)).filter(|end| *end > 0);
-        Ok(Content { key: issue::derive_key(seed, "user")?, expires_ms, authority: authority.to_vec() })
+        Ok(Content {
+            key: issue::derive_key(seed, "user")?,
+            expires_ms,
+            authority: authority.to_vec(),
+        })
     }
 
     /// Returns the key fingerprint, expiry and authority that the cluster stores for this token.
@@ -72,13 +80,14 @@ impl UserToken {
         Ok(self.read()?.authority)
     }
 
-    /// Returns the same credential as a certificate and key in PEM, for tools that read credentials from files.
+    /// Returns the same credential as a certificate and key in PEM, for tools that read credentials
+    /// from files.
     pub fn to_pem(&self) -> Result<Issued, Error> {
         issue::self_signed(&self.read()?.key)
     }
 
-    /// Returns the token's certificate authority as a trust anchor, in PEM. Only a trust anchor's name and key matter, so the
-    /// certificate is signed with the user's key.
+    /// Returns the token's certificate authority as a trust anchor, in PEM. Only a trust anchor's
+    /// name and key matter, so the certificate is signed with the user's key.
     pub(crate) fn anchor(&self) -> Result<Option<String>, Error> {
         let Content { key, authority, .. } = self.read()?;
         (!authority.is_empty()).then(|| issue::certify_authority(&authority, &key)).transpose()

@@ -1,4 +1,5 @@
-//! Parses the names, dates, key and extensions of a certificate. Trust is decided by `chain` and `path`, not here.
+//! Parses the names, dates, key and extensions of a certificate. Trust is decided by `chain` and
+//! `path`, not here.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use kontiki_types::access::Fingerprint;
@@ -78,13 +79,22 @@ pub(crate) struct Extensions {
 
 impl Extensions {
     fn read(all: &[Extension]) -> Result<Self, &'static str> {
-        fn one<'a, T: Decode<'a>>(all: &'a [Extension], (id, name): Known) -> Result<Option<T>, &'static str> {
+        fn one<'a, T: Decode<'a>>(
+            all: &'a [Extension],
+            (id, name): Known,
+        ) -> Result<Option<T>, &'static str> {
             let mut found = all.iter().filter(|extension| extension.extn_id == id);
-            let value = found.next().map(|extension| T::from_der(extension.extn_value.as_bytes())).transpose();
+            let value = found
+                .next()
+                .map(|extension| T::from_der(extension.extn_value.as_bytes()))
+                .transpose();
             value.ok().filter(|_| found.next().is_none()).ok_or(name)
         }
         let first_byte = |bits: BitStringRef<'_>| {
-            bits.bits().take(8).enumerate().fold(0, |byte, (at, is_set)| byte | (u8::from(is_set) << (7 - at)))
+            bits.bits()
+                .take(8)
+                .enumerate()
+                .fold(0, |byte, (at, is_set)| byte | (u8::from(is_set) << (7 - at)))
         };
         one::<Vec<AnyRef<'_>>>(all, REVOCATION_LISTS)?;
         Ok(Self {
@@ -170,7 +180,10 @@ impl Parsed {
 
     /// Whether its `authorityKeyIdentifier`, if it has one, describes `other`.
     pub(crate) fn identifies(&self, other: &Self) -> bool {
-        let Some(id) = self.extensions.as_ref().ok().and_then(|own| own.authority_key_id.as_ref()) else { return true };
+        let Some(id) = self.extensions.as_ref().ok().and_then(|own| own.authority_key_id.as_ref())
+        else {
+            return true;
+        };
         let key_id = other.extensions.as_ref().ok().and_then(|other| other.key_id.as_ref());
         let issuer = id.authority_cert_issuer.iter().flatten().find_map(|name| match name {
             GeneralName::DirectoryName(name) => Some(DistinguishedName::from(name)),
@@ -187,8 +200,13 @@ fn shown(name: &RawName) -> String {
     quoted(&common_name(name).unwrap_or_else(|| name.to_string()))
 }
 
-/// Returns the common name. If there are several, the last is used, because it is the most specific.
+/// Returns the common name. If there are several, the last is used, because it is the most
+/// specific.
 fn common_name(name: &RawName) -> Option<String> {
-    let found = name.0.iter().flat_map(|part| part.0.iter()).rfind(|attribute| attribute.oid == COMMON_NAME)?;
+    let found = name
+        .0
+        .iter()
+        .flat_map(|part| part.0.iter())
+        .rfind(|attribute| attribute.oid == COMMON_NAME)?;
     String::from_utf8(found.value.value().to_vec()).ok()
 }

@@ -23,8 +23,12 @@ pub use change::AccessChange;
 pub use grant::{Grant, Right};
 pub use need::Need;
 pub use policy::{Facts, Policy, Subject};
-pub use report::{AccessStatus, AuditRow, EXPIRY_WARNING_MS, Keyless, Refusal, Refusals, Users, relative_time};
-pub use rules::{AuthorityId, Mode, Rules, RulesHead, User, UserKey, authorities_of, set_authorities};
+pub use report::{
+    AccessStatus, AuditRow, EXPIRY_WARNING_MS, Keyless, Refusal, Refusals, Users, relative_time,
+};
+pub use rules::{
+    AuthorityId, Mode, Rules, RulesHead, User, UserKey, authorities_of, set_authorities,
+};
 
 #[cfg(test)]
 mod tests;

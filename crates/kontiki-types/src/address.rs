@@ -1,14 +1,16 @@
-//! Node addresses. Users of other stores write addresses as URLs, so every option that accepts `host:port` also accepts a URL.
+//! Node addresses. Users of other stores write addresses as URLs, so every option that accepts
+//! `host:port` also accepts a URL.
 
 use std::net::IpAddr;
 
-/// Returns the `host:port` of an address, stripping a leading `http://` and trailing slashes. Other schemes are kept,
-/// because they imply something, such as TLS, that the caller has to check.
+/// Returns the `host:port` of an address, stripping a leading `http://` and trailing slashes. Other
+/// schemes are kept, because they imply something, such as TLS, that the caller has to check.
 pub fn without_url(address: &str) -> &str {
     without_scheme(address, "http://").unwrap_or(address).trim_end_matches('/')
 }
 
-/// Returns the `host:port` of an address that begins with `https://`, or `None` for any other address.
+/// Returns the `host:port` of an address that begins with `https://`, or `None` for any other
+/// address.
 pub fn of_https(address: &str) -> Option<&str> {
     without_scheme(address, "https://").map(|rest| rest.trim_end_matches('/'))
 }
@@ -19,12 +21,17 @@ pub fn same(one: &str, other: &str) -> bool {
     canonical(one) == canonical(other)
 }
 
-/// Returns a normalized form of an address, for comparisons. It ignores the scheme, case, a host name's final dot and the
-/// notation of numbers, and treats `localhost` as `127.0.0.1`. Host names are not resolved.
+/// Returns a normalized form of an address, for comparisons. It ignores the scheme, case, a host
+/// name's final dot and the notation of numbers, and treats `localhost` as `127.0.0.1`. Host names
+/// are not resolved.
 #[doc(hidden)]
 pub fn canonical(address: &str) -> String {
     let address = of_https(address).unwrap_or_else(|| without_url(address)).to_ascii_lowercase();
-    let Some((host, Ok(port))) = address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>())) else { return address };
+    let Some((host, Ok(port))) =
+        address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>()))
+    else {
+        return address;
+    };
     let host = host.trim_end_matches('.');
     match host.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| ip.to_canonical()) {
         Ok(IpAddr::V4(ip)) => format!("{ip}:{port}"),
@@ -55,7 +62,12 @@ mod tests {
         ] {
             assert!(same(one, other), "{one} {other}");
         }
-        for (one, other) in [("a:1", "a:2"), ("a:1", "a.example:1"), ("localhost:1", "[::1]:1"), ("127.0.0.1:1", "127.0.0.2:1")] {
+        for (one, other) in [
+            ("a:1", "a:2"),
+            ("a:1", "a.example:1"),
+            ("localhost:1", "[::1]:1"),
+            ("127.0.0.1:1", "127.0.0.2:1"),
+        ] {
             assert!(!same(one, other), "{one} {other}");
         }
     }
@@ -68,7 +80,10 @@ mod tests {
         })]
 
         #[test]
-        fn any_spelling_of_an_address_has_the_same_canonical_form(host in "[a-z][a-z0-9.-]{0,12}[a-z0-9]", port: u16) {
+        fn any_spelling_of_an_address_has_the_same_canonical_form(
+            host in "[a-z][a-z0-9.-]{0,12}[a-z0-9]",
+            port: u16
+        ) {
             let plain = canonical(&format!("{host}:{port}"));
             let respelt = format!("http://{}.:0{port}/", host.to_ascii_uppercase());
             prop_assert_eq!(&canonical(&respelt), &plain);
@@ -88,7 +103,10 @@ mod tests {
         for url in ["a:1", "a:1/", "http://a:1", "HTTP://a:1/"] {
             assert_eq!((without_url(url), of_https(url)), ("a:1", None));
         }
-        assert_eq!((without_url("https://a:1"), of_https("https://a:1/")), ("https://a:1", Some("a:1")));
+        assert_eq!(
+            (without_url("https://a:1"), of_https("https://a:1/")),
+            ("https://a:1", Some("a:1"))
+        );
         assert_eq!([without_url("a:1/db"), without_url("ääää")], ["a:1/db", "ääää"]);
     }
 }

@@ -1,7 +1,9 @@
-//! Replica checks, which compare the replicas of a partition span by span (`docs/internals/design/checks.md`).
+//! Replica checks, which compare the replicas of a partition span by span
+//! (`docs/internals/design/checks.md`).
 //!
-//! A *position* is a key of the storage engine, and is opaque outside `kontiki-storage`. As the start of a span, the empty
-//! position means the start of the partition. As the end of a span, it means the end of the partition.
+//! A *position* is a key of the storage engine, and is opaque outside `kontiki-storage`. As the
+//! start of a span, the empty position means the start of the partition. As the end of a span, it
+//! means the end of the partition.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,8 +14,8 @@ use crate::partition::{Descriptor, Epoch, Replica, Role, Route};
 /// The value of [`CheckState::done_ppm`] for a complete round.
 pub const ROUND_PPM: u32 = 1_000_000;
 
-/// The error text with which a diverged replica answers a check. The fault in its status contains the same words. Nodes of all
-/// releases recognise divergence by them, so they must not change.
+/// The error text with which a diverged replica answers a check. The fault in its status contains
+/// the same words. Nodes of all releases recognise divergence by them, so they must not change.
 #[doc(hidden)]
 pub const DIVERGED: &str = "it has diverged from the majority";
 
@@ -21,11 +23,13 @@ pub const DIVERGED: &str = "it has diverged from the majority";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "`Command` holds it in a box")]
 pub enum CheckCommand {
-    /// Makes each replica keep an engine snapshot of its state as of this entry. The reply is `Reply::CheckBegun`. Rejected while
-    /// a replica that an earlier check found to differ is still waiting to be removed.
+    /// Makes each replica keep an engine snapshot of its state as of this entry. The reply is
+    /// `Reply::CheckBegun`. Rejected while a replica that an earlier check found to differ is still
+    /// waiting to be removed.
     Begin,
-    /// Stores the result, and releases the engine snapshots that `Begin` took. The replicas listed in `Finding::replaced` stop.
-    /// Rejected if another check has begun, or if the descriptor has changed.
+    /// Stores the result, and releases the engine snapshots that `Begin` took. The replicas listed
+    /// in `Finding::replaced` stop. Rejected if another check has begun, or if the descriptor has
+    /// changed.
     End {
         /// The epoch of the descriptor whose replicas were compared.
         epoch: Epoch,
@@ -34,7 +38,8 @@ pub enum CheckCommand {
     },
 }
 
-/// The progress and the result of a partition's checks. It is replicated, so a new leader continues where the last one stopped.
+/// The progress and the result of a partition's checks. It is replicated, so a new leader continues
+/// where the last one stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CheckState {
@@ -48,15 +53,18 @@ pub struct CheckState {
     pub started_ms: u64,
     /// When the last complete round started, or 0 if there was none.
     pub completed_ms: u64,
-    /// The newest finding (a difference or damage that a check found), and the position at which its span begins. The finding is
-    /// kept until the replicas that it stopped have been replaced and a later check finds no problem at that position.
+    /// The newest finding (a difference or damage that a check found), and the position at which
+    /// its span begins. The finding is kept until the replicas that it stopped have been replaced
+    /// and a later check finds no problem at that position.
     pub finding: Option<(Finding, Bytes)>,
 }
 
 impl CheckState {
     /// Returns whether a check has stopped this replica so that it can be replaced.
     pub fn stops(&self, replica: ReplicaId) -> bool {
-        self.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|replaced| replaced.id == replica))
+        self.finding.as_ref().is_some_and(|(finding, _)| {
+            finding.replaced.iter().any(|replaced| replaced.id == replica)
+        })
     }
 
     /// Returns the replicas that a check has stopped, and whose removal has not begun yet.
@@ -76,10 +84,12 @@ pub struct Finding {
     pub detail: String,
     /// A description of the span in which the problem was found. It may contain keys.
     pub span: String,
-    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, or if one has diverged.
+    /// The replicas that were stopped in order to be replaced. Empty if no majority agrees, or if
+    /// one has diverged.
     pub replaced: Vec<Replica>,
-    /// The replicas that differ from a majority, and may hold the only copy of some writes. They stay stopped with their data until
-    /// a check is told to discard it. Such a finding is returned to the caller, but never stored.
+    /// The replicas that differ from a majority, and may hold the only copy of some writes. They
+    /// stay stopped with their data until a check is told to discard it. Such a finding is returned
+    /// to the caller, but never stored.
     #[serde(skip)]
     pub diverged: Vec<Replica>,
 }
@@ -90,7 +100,8 @@ pub struct Finding {
 pub struct CheckedSpan {
     /// The partition.
     pub partition: PartitionId,
-    /// The number of replicas that were compared. If there is only one, its data is just read, which verifies its checksums.
+    /// The number of replicas that were compared. If there is only one, its data is just read,
+    /// which verifies its checksums.
     pub replicas: u32,
     /// The number of records that were equal on all replicas, including old versions and metadata.
     pub records: u64,
@@ -104,13 +115,22 @@ pub struct CheckedSpan {
 }
 
 impl CheckedSpan {
-    /// Returns the result for a partition that is checked no further, because some of its `replicas` have diverged.
+    /// Returns the result for a partition that is checked no further, because some of its
+    /// `replicas` have diverged.
     #[doc(hidden)]
-    pub fn of_diverged(partition: PartitionId, replicas: usize, diverged: Vec<Replica>, at_ms: u64) -> Self {
-        let details: Vec<_> =
-            diverged.iter().map(|one| format!("replica {} on {} has diverged from the majority", one.id, one.node)).collect();
+    pub fn of_diverged(
+        partition: PartitionId,
+        replicas: usize,
+        diverged: Vec<Replica>,
+        at_ms: u64,
+    ) -> Self {
+        let details: Vec<_> = diverged
+            .iter()
+            .map(|one| format!("replica {} on {} has diverged from the majority", one.id, one.node))
+            .collect();
         let span = "of the whole partition".to_owned();
-        let finding = Finding { at_ms, detail: details.join("; "), span, replaced: Vec::new(), diverged };
+        let finding =
+            Finding { at_ms, detail: details.join("; "), span, replaced: Vec::new(), diverged };
         Self { partition, replicas: replicas as u32, finding: Some(finding), ..Self::default() }
     }
 
@@ -138,7 +158,8 @@ pub struct PageRequest {
     pub bytes_max: u32,
     /// Whether the replica also saves the page's records in a file, for inspection.
     pub saves: bool,
-    /// Whether the replica stops as diverged, and keeps its data. It is sent beside the encoded request, where older nodes ignore it.
+    /// Whether the replica stops as diverged, and keeps its data. It is sent beside the encoded
+    /// request, where older nodes ignore it.
     #[serde(skip)]
     pub stops: bool,
     /// Whether a diverged replica may be deleted once it is removed. It is sent like `stops`.
@@ -148,12 +169,29 @@ pub struct PageRequest {
 
 impl PageRequest {
     /// Creates a request that does not save the page's records in a file.
-    pub fn new(partition: PartitionId, replica: ReplicaId, begun: u64, (from, to): (Bytes, Bytes), bytes_max: u32) -> Self {
-        Self { partition, replica, begun, from, to, bytes_max, saves: false, stops: false, releases: false }
+    pub fn new(
+        partition: PartitionId,
+        replica: ReplicaId,
+        begun: u64,
+        (from, to): (Bytes, Bytes),
+        bytes_max: u32,
+    ) -> Self {
+        Self {
+            partition,
+            replica,
+            begun,
+            from,
+            to,
+            bytes_max,
+            saves: false,
+            stops: false,
+            releases: false,
+        }
     }
 }
 
-/// The checksum of a page. It is equal on all healthy replicas that end the page at the same position.
+/// The checksum of a page. It is equal on all healthy replicas that end the page at the same
+/// position.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Digest {
@@ -203,12 +241,30 @@ mod tests {
     #[test]
     fn golden_commands() {
         let replaced = vec![Replica { id: ReplicaId(3), node: NodeId(4), role: Role::Voter }];
-        let finding =
-            Some((Finding { at_ms: 9, detail: "d".into(), span: "s".into(), replaced, diverged: Vec::new() }, "f".into()));
-        let state = CheckState { begun: 5, next: "n".into(), done_ppm: 6, started_ms: 7, completed_ms: 8, finding };
+        let finding = Some((
+            Finding {
+                at_ms: 9,
+                detail: "d".into(),
+                span: "s".into(),
+                replaced,
+                diverged: Vec::new(),
+            },
+            "f".into(),
+        ));
+        let state = CheckState {
+            begun: 5,
+            next: "n".into(),
+            done_ppm: 6,
+            started_ms: 7,
+            completed_ms: 8,
+            finding,
+        };
         let end = CheckCommand::End { epoch: Epoch { conf: 1, bounds: 2 }, state };
         let encoded = |command| encoding::encode(&Command::<Bytes>::Check(Box::new(command)));
         assert_eq!(encoded(CheckCommand::Begin), b"\x01\x0a\x00");
-        assert_eq!(encoded(end), b"\x01\x0a\x01\x01\x02\x05\x01n\x06\x07\x08\x01\x09\x01d\x01s\x01\x03\x04\x01\x01f");
+        assert_eq!(
+            encoded(end),
+            b"\x01\x0a\x01\x01\x02\x05\x01n\x06\x07\x08\x01\x09\x01d\x01s\x01\x03\x04\x01\x01f"
+        );
     }
 }

@@ -1,10 +1,11 @@
 //! Counters: signed 64-bit integers that are stored as decimal text and changed by an atomic add.
 //! `docs/develop/transactions.md` describes them.
 //!
-//! Applications match exhaustively on [`OpResult`] and [`Reject`], so an add reuses their existing variants. The counter's new
-//! value is returned as the `count` of an `OpResult::DeletedRange`. A refused add is returned as a failed condition with a
-//! reserved index. Sessions and prepared transactions therefore store both results like any other outcome. Only this file knows
-//! these two encodings.
+//! Applications match exhaustively on [`OpResult`] and [`Reject`], so an add reuses their existing
+//! variants. The counter's new value is returned as the `count` of an `OpResult::DeletedRange`. A
+//! refused add is returned as a failed condition with a reserved index. Sessions and prepared
+//! transactions therefore store both results like any other outcome. Only this file knows these two
+//! encodings.
 
 use std::error::Error as _;
 use std::fmt;
@@ -52,12 +53,17 @@ impl Increment {
 
     /// Gives the key a TTL if this add creates it. The expiry of an existing key never changes.
     pub fn ttl(self, ttl: Duration) -> Self {
-        Self { ttl_ms: Some(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)), ..self }
+        Self {
+            ttl_ms: Some(u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)),
+            ..self
+        }
     }
 
     pub(crate) fn check(&self) -> Result<(), Reject> {
         if let Some((min, max)) = self.min.zip(self.max).filter(|(min, max)| min > max) {
-            return Err(Reject::invalid(format!("the minimum {min} of an add is above its maximum {max}; swap or change them")));
+            return Err(Reject::invalid(format!(
+                "the minimum {min} of an add is above its maximum {max}; swap or change them"
+            )));
         }
         self.ttl_ms.map_or(Ok(()), check_ttl)
     }
@@ -91,7 +97,8 @@ impl AddRefusal {
         }
     }
 
-    /// Returns the reserved `ConditionFailed` index that encodes this refusal. The values are part of the stored format.
+    /// Returns the reserved `ConditionFailed` index that encodes this refusal. The values are part
+    /// of the stored format.
     fn index(self) -> u32 {
         match self {
             Self::NotANumber => u32::MAX - 1,
@@ -114,17 +121,29 @@ pub struct RefusedAdd {
 impl fmt::Display for RefusedAdd {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self.reason {
-            AddRefusal::NotANumber => "its value is not a 64-bit integer such as 42 or -7; put one, or delete the key",
-            AddRefusal::Overflow => "the result would not fit into a signed 64-bit integer; reset the counter, or add less",
-            AddRefusal::OutOfBounds => "the result would be out of the given bounds; change the amount, or try again later",
+            AddRefusal::NotANumber => {
+                "its value is not a 64-bit integer such as 42 or -7; put one, or delete the key"
+            }
+            AddRefusal::Overflow => {
+                "the result would not fit into a signed 64-bit integer; reset the counter, or add \
+                 less"
+            }
+            AddRefusal::OutOfBounds => {
+                "the result would be out of the given bounds; change the amount, or try again later"
+            }
         };
-        write!(f, "nothing was written, because the add to `{}` is refused: {why}", key::display(&self.key))
+        write!(
+            f,
+            "nothing was written, because the add to `{}` is refused: {why}",
+            key::display(&self.key)
+        )
     }
 }
 
 impl std::error::Error for RefusedAdd {}
 
-/// The error kind is deliberately not `ConditionFailed`, because callers treat that as a conflict and retry.
+/// The error kind is deliberately not `ConditionFailed`, because callers treat that as a conflict
+/// and retry.
 impl From<RefusedAdd> for Error {
     fn from(refused: RefusedAdd) -> Self {
         Self::with_source(ErrorKind::Invalid, refused.to_string(), refused)
@@ -132,15 +151,16 @@ impl From<RefusedAdd> for Error {
 }
 
 impl Error {
-    /// Returns the key and the reason if the write failed because of an add. The error's kind is then `Invalid`.
+    /// Returns the key and the reason if the write failed because of an add. The error's kind is
+    /// then `Invalid`.
     pub fn refused_add(&self) -> Option<&RefusedAdd> {
         self.source()?.downcast_ref()
     }
 }
 
 impl OpResult {
-    /// Returns the new value of the counter for an add, the number of deleted keys for a range delete, and `None` for any
-    /// other operation.
+    /// Returns the new value of the counter for an add, the number of deleted keys for a range
+    /// delete, and `None` for any other operation.
     pub fn number(&self) -> Option<i64> {
         if let Self::DeletedRange { count, .. } = self { Some(count.cast_signed()) } else { None }
     }
@@ -160,23 +180,33 @@ pub fn reject(key: Bytes, reason: AddRefusal) -> Reject {
 pub fn refused(reject: &Reject) -> Option<RefusedAdd> {
     let Reject::ConditionFailed { index, key, .. } = reject else { return None };
     let reasons = [AddRefusal::NotANumber, AddRefusal::Overflow, AddRefusal::OutOfBounds];
-    reasons.into_iter().find(|reason| reason.index() == *index).map(|reason| RefusedAdd { key: key.clone(), reason })
+    reasons
+        .into_iter()
+        .find(|reason| reason.index() == *index)
+        .map(|reason| RefusedAdd { key: key.clone(), reason })
 }
 
 /// Returns the new value of a counter that holds `stored`. An absent key counts as zero.
 pub fn add(stored: Option<&[u8]>, increment: &Increment) -> Result<i64, AddRefusal> {
-    let sum = i128::from(stored.map_or(Some(0), parse).ok_or(AddRefusal::NotANumber)?) + i128::from(increment.delta);
-    if increment.min.is_some_and(|min| sum < i128::from(min)) || increment.max.is_some_and(|max| sum > i128::from(max)) {
+    let sum = i128::from(stored.map_or(Some(0), parse).ok_or(AddRefusal::NotANumber)?)
+        + i128::from(increment.delta);
+    if increment.min.is_some_and(|min| sum < i128::from(min))
+        || increment.max.is_some_and(|max| sum > i128::from(max))
+    {
         return Err(AddRefusal::OutOfBounds);
     }
     i64::try_from(sum).map_err(|_| AddRefusal::Overflow)
 }
 
-/// Parses a counter. Only text that an add could have written is accepted, so that all Kontiki releases agree on what a number
-/// is.
+/// Parses a counter. Only text that an add could have written is accepted, so that all Kontiki
+/// releases agree on what a number is.
 fn parse(text: &[u8]) -> Option<i64> {
     if text.len() > TEXT_BYTES_MAX {
         return None;
     }
-    str::from_utf8(text).ok()?.parse::<i64>().ok().filter(|number| number.to_string().as_bytes() == text)
+    str::from_utf8(text)
+        .ok()?
+        .parse::<i64>()
+        .ok()
+        .filter(|number| number.to_string().as_bytes() == text)
 }

@@ -1,8 +1,9 @@
-//! The single encoding for data that is stored or sent between nodes: a format byte, then bincode 2 in its standard
-//! configuration (little endian, variable-length integers). No other file uses bincode.
+//! The single encoding for data that is stored or sent between nodes: a format byte, then bincode 2
+//! in its standard configuration (little endian, variable-length integers). No other file uses
+//! bincode.
 //!
-//! Decoding any input returns a value or an error. It never panics or allocates beyond the input's size. Trailing bytes are
-//! an error. Decoding into `&[u8]` borrows from the input.
+//! Decoding any input returns a value or an error. It never panics or allocates beyond the input's
+//! size. Trailing bytes are an error. Decoding into `&[u8]` borrows from the input.
 
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint};
 use serde::Serialize;
@@ -41,7 +42,8 @@ pub enum DecodeError {
 /// Encodes a value: the format byte, then the value.
 ///
 /// # Panics
-/// If the type uses features of serde that bincode lacks, such as maps of unknown length. No type of this crate does.
+/// If the type uses features of serde that bincode lacks, such as maps of unknown length. No type
+/// of this crate does.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut out = Vec::with_capacity(64);
     encode_into(value, &mut out);
@@ -51,7 +53,8 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// Like [`encode`], but appends to `out`.
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     out.push(FORMAT);
-    bincode::serde::encode_into_std_write(value, out, CONFIG).expect("invariant: our types encode into a Vec without error");
+    bincode::serde::encode_into_std_write(value, out, CONFIG)
+        .expect("invariant: our types encode into a Vec without error");
 }
 
 /// Decodes a value. Bytes that follow it are an error.
@@ -59,20 +62,23 @@ pub fn decode<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeErr
     decode_by(bytes, CONFIG)
 }
 
-/// Like [`decode`], but with a higher size limit, for a node's response to a call on an etcd-compatible (pinned) namespace. Such
-/// a response may be far larger than any request.
+/// Like [`decode`], but with a higher size limit, for a node's response to a call on an
+/// etcd-compatible (pinned) namespace. Such a response may be far larger than any request.
 pub fn decode_answer<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, DecodeError> {
     decode_by(bytes, CONFIG.with_limit::<{ 2 * PINNED_ANSWER_BYTES_MAX }>())
 }
 
 #[inline]
-fn decode_by<'de, T: Deserialize<'de>>(bytes: &'de [u8], config: impl Config) -> Result<T, DecodeError> {
+fn decode_by<'de, T: Deserialize<'de>>(
+    bytes: &'de [u8],
+    config: impl Config,
+) -> Result<T, DecodeError> {
     let (format, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if *format != FORMAT {
         return Err(DecodeError::Format { found: *format });
     }
-    let (value, used) =
-        bincode::serde::borrow_decode_from_slice(body, config).map_err(|error| DecodeError::Malformed(error.to_string()))?;
+    let (value, used) = bincode::serde::borrow_decode_from_slice(body, config)
+        .map_err(|error| DecodeError::Malformed(error.to_string()))?;
     match body.len() - used {
         0 => Ok(value),
         left => Err(DecodeError::Trailing(left)),
@@ -108,25 +114,41 @@ mod tests {
     fn golden_bytes_of_a_command() {
         let bytes = encode(&command(Bytes::from_static(b"k"), Bytes::from_static(b"vv")));
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, "0100fd0068e5cf8b0100000101020102fc7011010003020102016b090200016b02767601016b");
+        assert_eq!(
+            hex,
+            "0100fd0068e5cf8b0100000101020102fc7011010003020102016b090200016b02767601016b"
+        );
     }
 
     #[test]
     fn golden_bytes_of_the_commands_that_adopt_sessions() {
         let session = SessionId { partition: PartitionId(2), opened: Version(3) };
         assert_eq!(encode(&Command::<Bytes>::TrackEvictions { floor: Version(5) }), [1, 8, 5]);
-        assert_eq!(encode(&Command::<Bytes>::AdoptSession { stamp_ms: 5, session }), [1, 9, 5, 2, 3]);
+        assert_eq!(
+            encode(&Command::<Bytes>::AdoptSession { stamp_ms: 5, session }),
+            [1, 9, 5, 2, 3]
+        );
     }
 
     #[test]
     fn golden_bytes_of_a_command_with_raised_limits() {
-        let command = Command::<Bytes>::Raised { led_ms: Some(4), stamp_ms: 5, after: Version(6), steps: vec![] };
+        let command = Command::<Bytes>::Raised {
+            led_ms: Some(4),
+            stamp_ms: 5,
+            after: Version(6),
+            steps: vec![],
+        };
         assert_eq!(encode(&command), [1, 11, 1, 4, 5, 6, 0]);
     }
 
     #[test]
     fn golden_bytes_of_a_strict_command() {
-        let command = Command::<Bytes>::Strict { led_ms: Some(4), stamp_ms: 5, after: Version(6), steps: vec![] };
+        let command = Command::<Bytes>::Strict {
+            led_ms: Some(4),
+            stamp_ms: 5,
+            after: Version(6),
+            steps: vec![],
+        };
         assert_eq!(encode(&command), [1, 12, 1, 4, 5, 6, 0]);
     }
 
@@ -158,7 +180,10 @@ mod tests {
         #[test]
         fn commands_round_trip(key: Vec<u8>, value: Vec<u8>) {
             let bytes = encode(&command(Bytes::from(key.clone()), Bytes::from(value.clone())));
-            prop_assert_eq!(decode::<Command<&[u8]>>(&bytes).expect("decodes"), command(key.as_slice(), value.as_slice()));
+            prop_assert_eq!(
+                decode::<Command<&[u8]>>(&bytes).expect("decodes"),
+                command(key.as_slice(), value.as_slice())
+            );
         }
     }
 }

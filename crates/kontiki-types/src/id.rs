@@ -1,4 +1,5 @@
-//! Identifiers. Each has its own type, so that they cannot be mixed up. No identifier is ever reused.
+//! Identifiers. Each has its own type, so that they cannot be mixed up. No identifier is ever
+//! reused.
 
 use std::fmt;
 
@@ -25,23 +26,25 @@ macro_rules! number_id {
 }
 
 number_id!(
-    /// Identifies a node, which is one process with one data directory. The cluster assigns ids from 1 and never reuses
-    /// them.
+    /// Identifies a node, which is one process with one data directory. The cluster assigns ids
+    /// from 1 and never reuses them.
     NodeId, u64, "n"
 );
 number_id!(
-    /// Identifies a partition and the Raft group that replicates it. Ids start at 1, the system partition, and are never
-    /// reused.
+    /// Identifies a partition and the Raft group that replicates it. Ids start at 1, the system
+    /// partition, and are never reused.
     PartitionId, u64, "p"
 );
 number_id!(
-    /// Identifies a replica within its Raft group, and serves as openraft's node id. It is allocated from a counter in the
-    /// partition's descriptor and never reused, even when a partition moves back to a node that it left. With reused ids, an old
-    /// membership could form a second quorum.
+    /// Identifies a replica within its Raft group, and serves as openraft's node id. It is
+    /// allocated from a counter in the partition's descriptor and never reused, even when a
+    /// partition moves back to a node that it left. With reused ids, an old membership could form a
+    /// second quorum.
     ReplicaId, u64, "r"
 );
 number_id!(
-    /// Identifies a namespace, which is a named key space. 0 is the system namespace and 1 is `default`.
+    /// Identifies a namespace, which is a named key space. 0 is the system namespace and 1 is
+    /// `default`.
     NamespaceId, u32, "ns"
 );
 
@@ -51,7 +54,8 @@ impl PartitionId {
 }
 
 impl NamespaceId {
-    /// The namespace of Kontiki's own keys: the partition map, the nodes and the settings. Users cannot address keys in it.
+    /// The namespace of Kontiki's own keys: the partition map, the nodes and the settings. Users
+    /// cannot address keys in it.
     pub const SYSTEM: Self = Self(0);
     /// The namespace that exists from the start.
     pub const DEFAULT: Self = Self(1);
@@ -65,7 +69,8 @@ macro_rules! uuid_id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                // Formatted by hand for speed, because every response to a gRPC client contains such an id.
+                // Formatted by hand for speed, because every response to a gRPC client contains
+                // such an id.
                 let mut text = [b'-'; 36];
                 let places = (0..36).filter(|at| ![8, 13, 18, 23].contains(at));
                 let digits = self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -95,21 +100,23 @@ macro_rules! uuid_id {
 }
 
 uuid_id!(
-    /// Identifies a cluster. Every peer message and every data directory carries this id, and a mismatch is rejected.
+    /// Identifies a cluster. Every peer message and every data directory carries this id, and a
+    /// mismatch is rejected.
     ClusterId
 );
 uuid_id!(
-    /// Identifies a data directory. The id is random, and is written when the directory is created. A wiped disk is a new
-    /// store, and therefore a new node.
+    /// Identifies a data directory. The id is random, and is written when the directory is created.
+    /// A wiped disk is a new store, and therefore a new node.
     StoreId
 );
 
 impl NodeId {
-    /// Returns a threshold between 50% and 100% of `most`, derived from the node's id so that it differs between nodes.
-    /// Replicas apply the same writes at the same time, so with equal thresholds all nodes would flush and compact at once,
-    /// and a majority would be slow together.
+    /// Returns a threshold between 50% and 100% of `most`, derived from the node's id so that it
+    /// differs between nodes. Replicas apply the same writes at the same time, so with equal
+    /// thresholds all nodes would flush and compact at once, and a majority would be slow together.
     pub fn staggered(self, most: u64) -> u64 {
-        // Fractional parts of multiples of the golden ratio stay far apart (Knuth, "Sorting and Searching", 6.4).
+        // Fractional parts of multiples of the golden ratio stay far apart (Knuth, "Sorting and
+        // Searching", 6.4).
         let part = self.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         let half = most / 2;
         most - half + u64::try_from((u128::from(half) * u128::from(part)) >> 32).unwrap_or(half)
@@ -141,7 +148,11 @@ mod tests {
     #[test]
     fn staggered_bounds_of_the_first_nodes_are_far_apart_and_within_their_half() {
         for most in [0, 1, 2, 1000, u64::MAX] {
-            assert!((1..100).all(|node| (most - most / 2..=most).contains(&NodeId(node).staggered(most))), "{most}");
+            assert!(
+                (1..100)
+                    .all(|node| (most - most / 2..=most).contains(&NodeId(node).staggered(most))),
+                "{most}"
+            );
         }
         let mut bounds: Vec<u64> = (1..=5).map(|node| NodeId(node).staggered(1000)).collect();
         bounds.sort_unstable();

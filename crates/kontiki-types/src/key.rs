@@ -1,6 +1,6 @@
 //! Keys and ranges. A *user key* is the key that a caller passes. An *internal key* is
-//! `namespace id (u32, big endian) ++ user key`, and is used for partitioning, routing and storage. Keys are ordered
-//! bytewise everywhere.
+//! `namespace id (u32, big endian) ++ user key`, and is used for partitioning, routing and storage.
+//! Keys are ordered bytewise everywhere.
 
 mod escapes;
 
@@ -17,7 +17,8 @@ use crate::id::NamespaceId;
 /// The size of an internal key's namespace prefix in bytes.
 pub const NAMESPACE_PREFIX_BYTES: usize = 4;
 
-/// What follows the name of a lock or an election in the keys of its candidates, and ends the home key of their leases.
+/// What follows the name of a lock or an election in the keys of its candidates, and ends the home
+/// key of their leases.
 #[doc(hidden)]
 pub const LOCK_MARKER: &str = "/.lock/";
 
@@ -35,7 +36,8 @@ pub fn split_internal(key: &[u8]) -> Option<(NamespaceId, &[u8])> {
     Some((NamespaceId(u32::from_be_bytes(*prefix)), user))
 }
 
-/// Returns the namespace of an internal key. The empty key, which starts the key space, belongs to the system namespace.
+/// Returns the namespace of an internal key. The empty key, which starts the key space, belongs to
+/// the system namespace.
 pub fn namespace_of(key: &[u8]) -> NamespaceId {
     split_internal(key).map_or(NamespaceId::SYSTEM, |(namespace, _)| namespace)
 }
@@ -48,7 +50,8 @@ pub fn successor(key: &[u8]) -> Bytes {
     next.freeze()
 }
 
-/// The first key after every key that starts with `prefix`. Empty (no bound) if `prefix` is all `0xff`.
+/// The first key after every key that starts with `prefix`. Empty (no bound) if `prefix` is all
+/// `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff).map_or(0, |last| last + 1);
     let mut end = prefix[..kept].to_vec();
@@ -58,7 +61,8 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from(end)
 }
 
-/// Formats a key for display. Bytes other than printable ASCII appear as `\xNN`, and the key is truncated after 64 bytes.
+/// Formats a key for display. Bytes other than printable ASCII appear as `\xNN`, and the key is
+/// truncated after 64 bytes.
 pub fn display(key: &[u8]) -> String {
     use fmt::Write as _;
     let mut out = String::new();
@@ -82,7 +86,8 @@ pub fn display_user(key: &[u8]) -> String {
     display(split_internal(key).map_or(key, |(_, user)| user))
 }
 
-/// Formats an internal key for display. The user key is preceded by its namespace, unless the namespace is `default`.
+/// Formats an internal key for display. The user key is preceded by its namespace, unless the
+/// namespace is `default`.
 pub fn display_internal(key: &[u8]) -> String {
     match split_internal(key) {
         Some((NamespaceId::DEFAULT, user)) => display(user),
@@ -127,9 +132,11 @@ impl KeyRange {
         Self { start, end }
     }
 
-    /// The internal range of a user range in `namespace`; an empty user `end` means the end of the namespace.
+    /// The internal range of a user range in `namespace`; an empty user `end` means the end of the
+    /// namespace.
     pub fn in_namespace(namespace: NamespaceId, start: &[u8], end: &[u8]) -> Self {
-        let end = if end.is_empty() { Self::namespace(namespace).end } else { internal(namespace, end) };
+        let end =
+            if end.is_empty() { Self::namespace(namespace).end } else { internal(namespace, end) };
         Self { start: internal(namespace, start), end }
     }
 
@@ -138,7 +145,8 @@ impl KeyRange {
         key >= self.start.as_ref() && (self.end.is_empty() || key < self.end.as_ref())
     }
 
-    /// Returns whether the range contains all of `other`. Only the bounds are compared, even if `other` is empty.
+    /// Returns whether the range contains all of `other`. Only the bounds are compared, even if
+    /// `other` is empty.
     pub fn contains_range(&self, other: &Self) -> bool {
         let end_inside = self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end);
         other.start >= self.start && end_inside
@@ -154,7 +162,8 @@ impl KeyRange {
         self.end.strip_suffix(&[0]) == Some(&self.start)
     }
 
-    /// Returns whether the start is after the end. That is a caller's mistake, not merely an empty range.
+    /// Returns whether the start is after the end. That is a caller's mistake, not merely an empty
+    /// range.
     pub fn is_reversed(&self) -> bool {
         !self.end.is_empty() && self.start > self.end
     }
@@ -222,7 +231,10 @@ mod tests {
     fn ranges_are_told_in_user_keys() {
         let range = KeyRange::in_namespace(NamespaceId::DEFAULT, b"a", b"");
         assert_eq!(range.to_string(), "[a, ns2/)");
-        assert_eq!(KeyRange::new(internal(NamespaceId::SYSTEM, b"map"), "").to_string(), "[ns0/map, +inf)");
+        assert_eq!(
+            KeyRange::new(internal(NamespaceId::SYSTEM, b"map"), "").to_string(),
+            "[ns0/map, +inf)"
+        );
     }
 
     proptest! {
@@ -235,7 +247,13 @@ mod tests {
         }
 
         #[test]
-        fn intersect_holds_exactly_the_common_keys(s1: Vec<u8>, e1: Vec<u8>, s2: Vec<u8>, e2: Vec<u8>, key: Vec<u8>) {
+        fn intersect_holds_exactly_the_common_keys(
+            s1: Vec<u8>,
+            e1: Vec<u8>,
+            s2: Vec<u8>,
+            e2: Vec<u8>,
+            key: Vec<u8>,
+        ) {
             let a = KeyRange::new(s1, e1);
             let b = KeyRange::new(s2, e2);
             prop_assert_eq!(a.intersect(&b).contains(&key), a.contains(&key) && b.contains(&key));

@@ -1,6 +1,6 @@
-//! Leases and keys with a TTL. Time is measured by the partition's *lease clock*, which counts the ms during which the
-//! partition had a leader (see `docs/internals/design/leases.md`). Applications see user keys in these types, and the layers
-//! below the client see internal keys.
+//! Leases and keys with a TTL. Time is measured by the partition's *lease clock*, which counts the
+//! ms during which the partition had a leader (see `docs/internals/design/leases.md`). Applications
+//! see user keys in these types, and the layers below the client see internal keys.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,12 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{LEASE_CALL_MAX, SCAN_PAGE_BYTES_MAX};
 use crate::{KeyRange, Reject, Version, key};
 
-/// The length of the suffix that an append adds to its key prefix. The suffix holds the write's version and the operation's
-/// index.
+/// The length of the suffix that an append adds to its key prefix. The suffix holds the write's
+/// version and the operation's index.
 pub(crate) const APPENDED_BYTES: usize = 10;
 
 /// The id of a lease, chosen by its holder. Prints as 16 hexadecimal digits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct LeaseId(pub u64);
 
 impl fmt::Display for LeaseId {
@@ -33,7 +35,8 @@ impl FromStr for LeaseId {
         let wrong = |_| {
             let shown = key::display(text.as_bytes());
             Reject::invalid(format!(
-                "`{shown}` is not a lease id; give up to 16 hexadecimal digits, as `kontiki lease list` shows them"
+                "`{shown}` is not a lease id; give up to 16 hexadecimal digits, as \
+                 `kontiki lease list` shows them"
             ))
         };
         u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).map(Self).map_err(wrong)
@@ -115,22 +118,24 @@ pub struct Expiring {
 }
 
 impl Expiring {
-    /// Returns the expiry for a copy of the key as it was `ago_ms` before the replica answered: a valid TTL that is no shorter
-    /// than the time that was left then.
+    /// Returns the expiry for a copy of the key as it was `ago_ms` before the replica answered: a
+    /// valid TTL that is no shorter than the time that was left then.
     pub fn remaining(&self, ago_ms: u64) -> Lifetime {
         match (self.lifetime, self.left_ms) {
-            (Lifetime::Timed { ttl_ms }, Some(left_ms)) => {
-                Lifetime::Timed { ttl_ms: left_ms.saturating_add(ago_ms).min(ttl_ms).max(crate::limits::TTL_MS_MIN) }
-            }
+            (Lifetime::Timed { ttl_ms }, Some(left_ms)) => Lifetime::Timed {
+                ttl_ms: left_ms.saturating_add(ago_ms).min(ttl_ms).max(crate::limits::TTL_MS_MIN),
+            },
             (lifetime, _) => lifetime,
         }
     }
 }
 
-/// One page of the keys that have a TTL or a lease, in key order, and the key at which the next page starts.
+/// One page of the keys that have a TTL or a lease, in key order, and the key at which the next
+/// page starts.
 pub type Lifetimes = (Vec<Expiring>, Option<Bytes>);
 
-/// A caller's reference to a lease. The home key routes the call and determines which permissions apply.
+/// A caller's reference to a lease. The home key routes the call and determines which permissions
+/// apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseRef {
     /// The lease id.
@@ -139,7 +144,8 @@ pub struct LeaseRef {
     pub at: Bytes,
 }
 
-/// A replicated action, proposed by a leader, that manages the expiry of its partition's leases and keys.
+/// A replicated action, proposed by a leader, that manages the expiry of its partition's leases and
+/// keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndStep {
     /// Does nothing except record the lease clock timestamp of its log entry.
@@ -149,25 +155,26 @@ pub enum EndStep {
         /// The leases.
         leases: Vec<LeaseId>,
     },
-    /// Expires those of the listed leases and keys that are due at the log entry's lease clock timestamp. They all expire at the
-    /// same version. The reply is `StepReply::Ended`.
+    /// Expires those of the listed leases and keys that are due at the log entry's lease clock
+    /// timestamp. They all expire at the same version. The reply is `StepReply::Ended`.
     Expire {
         /// Leases whose home keys are in this partition.
         leases: Vec<LeaseId>,
         /// Keys with a TTL.
         keys: Vec<Bytes>,
     },
-    /// Deletes this partition's keys of remote leases (leases whose home key is in another partition) that have expired or were
-    /// revoked there. The reply is `StepReply::Ended`.
+    /// Deletes this partition's keys of remote leases (leases whose home key is in another
+    /// partition) that have expired or were revoked there. The reply is `StepReply::Ended`.
     Gone {
         /// The remote leases.
         leases: Vec<LeaseId>,
-        /// The value of this partition's clock before the leader queried the leases' home partitions. A remote lease is kept if
-        /// one of its keys has a newer version, because the lease may have been granted since the query.
+        /// The value of this partition's clock before the leader queried the leases' home
+        /// partitions. A remote lease is kept if one of its keys has a newer version, because the
+        /// lease may have been granted since the query.
         asked_at: Version,
     },
-    /// Drops the leases and key expiry times of permanently removed namespaces, whether or not they are due. The reply is
-    /// `StepReply::Ended`.
+    /// Drops the leases and key expiry times of permanently removed namespaces, whether or not they
+    /// are due. The reply is `StepReply::Ended`.
     Purge {
         /// The key range of these namespaces. Leases and keys outside it are not affected.
         range: KeyRange,
@@ -178,10 +185,12 @@ pub enum EndStep {
     },
     /// Makes the partition record the version at which each new lease is granted, from now on.
     TrackGrants,
-    /// Deletes the keys of expired or revoked leases whose ids were reused by new leases. The reply is `StepReply::Ended`.
+    /// Deletes the keys of expired or revoked leases whose ids were reused by new leases. The reply
+    /// is `StepReply::Ended`.
     Superseded {
-        /// Pairs of a reused lease id and a version from before the new lease with that id was granted. Keys attached to that id
-        /// are deleted if they were written at or below that version.
+        /// Pairs of a reused lease id and a version from before the new lease with that id was
+        /// granted. Keys attached to that id are deleted if they were written at or below that
+        /// version.
         leases: Vec<(LeaseId, Version)>,
     },
 }
@@ -208,7 +217,8 @@ pub struct LeaseStatus {
     pub id: LeaseId,
     /// The lease's home key.
     pub at: Bytes,
-    /// The TTL in ms. A partition that holds some of the lease's keys, but not its home key, reports 0.
+    /// The TTL in ms. A partition that holds some of the lease's keys, but not its home key,
+    /// reports 0.
     pub ttl_ms: u64,
     /// The time in ms until the lease expires, unless it is renewed.
     pub left_ms: u64,
@@ -248,9 +258,10 @@ pub enum Listing {
     Only(LeaseId),
 }
 
-/// Returns the key by which appends to `prefix` are routed. It is the highest key that an append can create before the year 2248.
-/// Its suffix sorts below all printable text, so a split between text keys with the same prefix leaves the routing key in the
-/// same partition as the appended keys.
+/// Returns the key by which appends to `prefix` are routed. It is the highest key that an append
+/// can create before the year 2248. Its suffix sorts below all printable text, so a split between
+/// text keys with the same prefix leaves the routing key in the same partition as the appended
+/// keys.
 pub fn append_slot(prefix: &[u8]) -> Bytes {
     [prefix, &[0x07], &[0xff; APPENDED_BYTES - 1]].concat().into()
 }
@@ -260,8 +271,8 @@ pub fn append_prefix(slot: &[u8]) -> &[u8] {
     &slot[..slot.len().saturating_sub(APPENDED_BYTES)]
 }
 
-/// Returns the key that an append creates. `version` is the write's version, and `index` is the append's position among the
-/// write's operations.
+/// Returns the key that an append creates. `version` is the write's version, and `index` is the
+/// append's position among the write's operations.
 pub fn appended_key(prefix: &[u8], version: Version, index: u16) -> Bytes {
     [prefix, &version.0.to_be_bytes(), &index.to_be_bytes()].concat().into()
 }
@@ -277,13 +288,17 @@ mod tests {
         }
         assert_eq!(" 0x1F\n".parse(), Ok(LeaseId(0x1f)));
         for wrong in ["", "lease", "11112222333344445"] {
-            assert!(wrong.parse::<LeaseId>().unwrap_err().to_string().contains("hexadecimal"), "{wrong}");
+            assert!(
+                wrong.parse::<LeaseId>().unwrap_err().to_string().contains("hexadecimal"),
+                "{wrong}"
+            );
         }
     }
 
     #[test]
     fn appended_keys_sort_by_version_and_operation_below_their_slot() {
-        let keys = [(1, 300), (2, 0), (2, 1), (256, 0)].map(|(version, index)| appended_key(b"q/", Version(version), index));
+        let keys = [(1, 300), (2, 0), (2, 1), (256, 0)]
+            .map(|(version, index)| appended_key(b"q/", Version(version), index));
         assert!(keys.is_sorted() && keys[3] < append_slot(b"q/"));
         assert_eq!(append_prefix(&append_slot(b"q/")), b"q/");
     }

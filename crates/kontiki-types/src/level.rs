@@ -1,6 +1,7 @@
-//! The cluster level is the cluster's version: the newest set of commands and formats that every node has announced support
-//! for. No node proposes, sends or stores anything newer. A cluster can therefore be upgraded node by node while it serves,
-//! and each node can be rolled back to the old program until the level rises.
+//! The cluster level is the cluster's version: the newest set of commands and formats that every
+//! node has announced support for. No node proposes, sends or stores anything newer. A cluster can
+//! therefore be upgraded node by node while it serves, and each node can be rolled back to the old
+//! program until the level rises.
 //!
 //! ```text
 //!   each node ── "my program knows 3" ──> leader of the system partition ── the lowest of all members ──> its key `level`
@@ -8,28 +9,31 @@
 //!   proposer, transport, storage ── ClusterLevel::allows(2)? one atomic load <── raised on each node <────┘
 //! ```
 //!
-//! The level rises automatically once all members have announced the next level in the same round of polling. While a member is
-//! down, the level cannot rise unless that member is removed. The level never falls. After the level has risen, the other nodes
-//! reject a node that runs an older program, with an error that names the node.
+//! The level rises automatically once all members have announced the next level in the same round
+//! of polling. While a member is down, the level cannot rise unless that member is removed. The
+//! level never falls. After the level has risen, the other nodes reject a node that runs an older
+//! program, with an error that names the node.
 //!
-//! A cluster serves only from [`Level::OLDEST`] on, the floor. Code may therefore use whatever the levels up to the floor have
-//! introduced, and they have no names here. An older cluster first rises to the floor, and all its calls wait for that.
+//! A cluster serves only from [`Level::OLDEST`] on, the floor. Code may therefore use whatever the
+//! levels up to the floor have introduced, and they have no names here. An older cluster first
+//! rises to the floor, and all its calls wait for that.
 //!
 //! # How a feature adds a level
 //!
-//! 1. Add a constant below, one higher than the floor, and set [`Level::NEWEST`] to it. Its comment lists what the level
-//!    introduces.
-//! 2. Return it from `level()` for the new variant of [`Command`](crate::Command), [`Op`](crate::Op) or
-//!    [`Condition`](crate::Condition). The proposer rejects commands that the cluster level does not allow yet, and callers retry
-//!    until the level rises or they time out.
-//! 3. Check [`ClusterLevel::allows`] before sending or writing anything else that is new to other nodes or older programs,
-//!    such as a kind of message, a field that must not be ignored, a key of the system partition or a file. A changed
-//!    format takes the level's number as its format number.
-//! 4. Readers accept both the old and the new format forever. They do not check the level, because the bytes state their
-//!    format.
+//! 1. Add a constant below, one higher than the floor, and set [`Level::NEWEST`] to it. Its comment
+//!    lists what the level introduces.
+//! 2. Return it from `level()` for the new variant of [`Command`](crate::Command),
+//!    [`Op`](crate::Op) or [`Condition`](crate::Condition). The proposer rejects commands that the
+//!    cluster level does not allow yet, and callers retry until the level rises or they time out.
+//! 3. Check [`ClusterLevel::allows`] before sending or writing anything else that is new to other
+//!    nodes or older programs, such as a kind of message, a field that must not be ignored, a key
+//!    of the system partition or a file. A changed format takes the level's number as its format
+//!    number.
+//! 4. Readers accept both the old and the new format forever. They do not check the level, because
+//!    the bytes state their format.
 //!
-//! **Invariant:** applying a command never depends on the level. Nodes learn of a new level at different times, and
-//! replicas must stay identical.
+//! **Invariant:** applying a command never depends on the level. Nodes learn of a new level at
+//! different times, and replicas must stay identical.
 
 use std::fmt;
 use std::sync::Arc;
@@ -43,26 +47,32 @@ use serde::{Deserialize, Serialize};
 pub struct Level(pub u8);
 
 impl Level {
-    /// The level of a node that announces none, and of a data directory or map that records none. Every release reads its commands.
+    /// The level of a node that announces none, and of a data directory or map that records none.
+    /// Every release reads its commands.
     pub const FIRST: Self = Self(1);
-    /// The floor, which is the lowest level at which this program serves. It is the newest level of the previous release.
+    /// The floor, which is the lowest level at which this program serves. It is the newest level of
+    /// the previous release.
     pub const OLDEST: Self = Self(17);
 
     /// The authority of a token's key, in its user's record, in the file `ACCESS` and in backups.
     pub const TOKEN_AUTHORITIES: Self = Self(18);
-    /// Backups that hold the time that a key has left. Older programs take it for a difference from the key's full TTL.
+    /// Backups that hold the time that a key has left. Older programs take it for a difference from
+    /// the key's full TTL.
     pub const REMAINING_TTLS: Self = Self(18);
-    /// Every leader rejects a write whose range delete would stop early, so a transaction need not add a condition to that end.
+    /// Every leader rejects a write whose range delete would stop early, so a transaction need not
+    /// add a condition to that end.
     pub const WHOLE_BATCHES: Self = Self(18);
     /// `Command::Strict`, in which a put that keeps a TTL fails for an absent key.
     pub const KEPT_TTLS: Self = Self(18);
-    /// Checks that replace a diverged replica only if their request says so. An older leader ignores that field.
+    /// Checks that replace a diverged replica only if their request says so. An older leader
+    /// ignores that field.
     pub const KEEPING_CHECKS: Self = Self(18);
     /// The operation that gives a key a new TTL without its value.
     pub const TOUCH: Self = Self(18);
     /// Backups that hold the replication factors and the split limits.
     pub const SAVED_SETTINGS: Self = Self(18);
-    /// Writes to tables that rely on a witness in place of the schema record. It keeps older programs from upgrading them.
+    /// Writes to tables that rely on a witness in place of the schema record. It keeps older
+    /// programs from upgrading them.
     pub const WITNESSES: Self = Self(18);
     /// Short scans on the multiplexed stream.
     pub const STREAMED_SCANS: Self = Self(18);
@@ -75,8 +85,9 @@ impl Level {
     #[doc(hidden)]
     pub fn below_floor(self) -> String {
         format!(
-            "the cluster is at level {self}, and serves this version from level {} on; run this version on all members, and start \
-             or remove those that are down; `kontiki status` shows which",
+            "the cluster is at level {self}, and serves this version from level {} on; run this \
+             version on all members, and start or remove those that are down; `kontiki status` \
+             shows which",
             Self::OLDEST
         )
     }
@@ -108,8 +119,8 @@ impl From<Level> for u32 {
     }
 }
 
-/// One node's view of the cluster level, which may temporarily lag behind the real level. Cheap to clone, and all clones
-/// share the value.
+/// One node's view of the cluster level, which may temporarily lag behind the real level. Cheap to
+/// clone, and all clones share the value.
 #[derive(Clone, Debug)]
 pub struct ClusterLevel {
     now: Arc<AtomicU8>,
@@ -117,8 +128,8 @@ pub struct ClusterLevel {
 }
 
 impl ClusterLevel {
-    /// Creates the initial value for a node whose data directory was used at level `now`, and whose program supports level
-    /// `known`.
+    /// Creates the initial value for a node whose data directory was used at level `now`, and whose
+    /// program supports level `known`.
     pub fn new(now: Level, known: Level) -> Self {
         Self { now: Arc::new(AtomicU8::new(now.0)), known }
     }
@@ -134,12 +145,14 @@ impl ClusterLevel {
         self.known
     }
 
-    /// Whether this node may propose, send and store the commands and formats that `level` introduced.
+    /// Whether this node may propose, send and store the commands and formats that `level`
+    /// introduced.
     pub fn allows(&self, level: Level) -> bool {
         level <= self.now()
     }
 
-    /// Raises this node's copy of the level to `to`, which the cluster must have reached. A lower `to` has no effect.
+    /// Raises this node's copy of the level to `to`, which the cluster must have reached. A lower
+    /// `to` has no effect.
     pub fn raise(&self, to: Level) {
         self.now.fetch_max(to.0, Ordering::AcqRel);
     }
@@ -164,7 +177,10 @@ mod tests {
 
     #[test]
     fn who_says_nothing_knows_the_first_and_numbers_are_not_cut() {
-        assert_eq!([0, 1, 2, 255, 256, u32::MAX].map(Level::from), [1, 1, 2, 255, 255, 255].map(Level));
+        assert_eq!(
+            [0, 1, 2, 255, 256, u32::MAX].map(Level::from),
+            [1, 1, 2, 255, 255, 255].map(Level)
+        );
         assert_eq!(u32::from(Level(7)), 7);
     }
 }

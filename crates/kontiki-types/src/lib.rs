@@ -1,13 +1,14 @@
 //! The shared data types of Kontiki.
 //!
-//! Everything here is plain data: identifiers, keys and ranges, versions, partitions, commands and replies, errors, limits,
-//! and the single encoding for data that is persisted or sent between nodes. Every other crate may depend on this crate,
-//! which depends on none of them.
+//! Everything here is plain data: identifiers, keys and ranges, versions, partitions, commands and
+//! replies, errors, limits, and the single encoding for data that is persisted or sent between
+//! nodes. Every other crate may depend on this crate, which depends on none of them.
 //!
 //! ```text
 //!   key ── range ── partition(descriptor, map)        what is stored, and where
 //!   version ── session ── command ── reply ── effect  what a Raft log carries, and what applying it returns
-//!   txn                                               writes over several partitions, and their steps
+//!   txn                                               writes over several partitions, and their
+//!                                                     steps
 //!   reshape ── partitioning                           splits and merges, and their settings and measurements
 //!   replication                                       how many replicas each partition should have
 //!   lease                                             leases, and keys with a TTL
@@ -16,7 +17,8 @@
 //!   read                                              reads, which bypass the log
 //!   report                                            where a call has spent its time
 //!   error ── limits ── encoding                       errors, size limits and serialisation
-//!   level                                             the commands and formats that all nodes support
+//!   level                                             the commands and formats that all nodes
+//!                                                     support
 //!   access ── logins ── namespace                     callers, users, permissions, passwords and namespaces
 //! ```
 //!
@@ -71,7 +73,9 @@ pub use id::{ClusterId, NamespaceId, NodeId, PartitionId, ReplicaId, StoreId};
 pub use key::KeyRange;
 pub use level::{ClusterLevel, Level};
 pub use lineage::Lineage;
-pub use partition::{Descriptor, Epoch, Incarnation, NodeInfo, NodeState, PartitionMap, Replica, Role};
+pub use partition::{
+    Descriptor, Epoch, Incarnation, NodeInfo, NodeState, PartitionMap, Replica, Role,
+};
 pub use read::{Change, Read, ReadLevel, ReadReply, Row, Token};
 pub use reply::{Effect, Reply};
 pub use session::{RequestId, SessionId};

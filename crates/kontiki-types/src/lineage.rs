@@ -1,6 +1,6 @@
-//! The history of the times that a node was started on a data directory. It distinguishes a normal restart from a start on an
-//! older copy of the directory. The start count alone cannot do that, because the count of a copy catches up if the copy is
-//! started often enough.
+//! The history of the times that a node was started on a data directory. It distinguishes a normal
+//! restart from a start on an older copy of the directory. The start count alone cannot do that,
+//! because the count of a copy catches up if the copy is started often enough.
 //!
 //! ```text
 //!   n1's directory:  5 ── 6 ── 7        the cluster has registered 7
@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::partition::Incarnation;
 
-/// The maximum number of node starts that are remembered. If more occur before the node learns that one of them is registered,
-/// those in the middle are forgotten.
+/// The maximum number of node starts that are remembered. If more occur before the node learns that
+/// one of them is registered, those in the middle are forgotten.
 const STARTS_MAX: usize = 1024;
 
-/// The sequence of node startups on one data directory, from the last startup that the cluster has registered to the newest.
+/// The sequence of node startups on one data directory, from the last startup that the cluster has
+/// registered to the newest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     before: Vec<Incarnation>,
@@ -23,8 +24,8 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Creates a lineage of one start, with no record of earlier starts. An older copy of the directory is then recognised by its
-    /// start count alone.
+    /// Creates a lineage of one start, with no record of earlier starts. An older copy of the
+    /// directory is then recognised by its start count alone.
     pub fn of(newest: Incarnation) -> Self {
         Self { before: Vec::new(), newest }
     }
@@ -53,39 +54,49 @@ impl Lineage {
             self.before.push(self.newest);
         }
         if self.before.len() >= STARTS_MAX {
-            // If this directory is a copy, the earliest starts show where it has parted from its original.
+            // If this directory is a copy, the earliest starts show where it has parted from its
+            // original.
             self.before.remove(STARTS_MAX / 2);
         }
         Self { newest: next, ..self }
     }
 
-    /// Returns the lineage up to `start`, or `None` if it has no such start. Starts are matched by nonce, because a running node
-    /// periodically increments its start count.
+    /// Returns the lineage up to `start`, or `None` if it has no such start. Starts are matched by
+    /// nonce, because a running node periodically increments its start count.
     pub fn at(&self, start: Incarnation) -> Option<Self> {
         let at = self.starts().position(|known| known.nonce == start.nonce)?;
         Some(Self { before: self.starts().take(at).collect(), newest: start })
     }
 
-    /// Returns whether this lineage belongs to an outdated copy of the data directory. `known` is the start that the cluster has
-    /// registered for that directory. Returns false if `known` or this lineage's newest start is unknown. Also returns false if
-    /// `known` is older than all starts in this lineage, which means that the node that reported `known` has not yet learned of
-    /// the later starts. And it returns false if `known` may be a forgotten start, so that no number of starts locks a directory.
+    /// Returns whether this lineage belongs to an outdated copy of the data directory. `known` is
+    /// the start that the cluster has registered for that directory. Returns false if `known` or
+    /// this lineage's newest start is unknown. Also returns false if `known` is older than all
+    /// starts in this lineage, which means that the node that reported `known` has not yet learned
+    /// of the later starts. And it returns false if `known` may be a forgotten start, so that no
+    /// number of starts locks a directory.
     pub fn is_older_copy_of(&self, known: Incarnation) -> bool {
         if self.newest.starts == 0 || known.starts == 0 || self.newest.nonce == known.nonce {
             return false;
         }
         match self.before.iter().find(|start| start.nonce == known.nonce) {
-            // The directory is an older copy if the node on the original directory kept incrementing the count of the registered
-            // start after the copy was taken.
+            // The directory is an older copy if the node on the original directory kept
+            // incrementing the count of the registered start after the copy was taken.
             Some(start) => start.starts < known.starts,
-            None => self.starts().next().is_some_and(|oldest| oldest.starts <= known.starts) && !self.has_forgotten(known),
+            None => {
+                self.starts().next().is_some_and(|oldest| oldest.starts <= known.starts)
+                    && !self.has_forgotten(known)
+            }
         }
     }
 
     /// Returns whether the start with the count of `known` was dropped for lack of room.
     fn has_forgotten(&self, known: Incarnation) -> bool {
         let is_full = self.before.len() + 1 >= STARTS_MAX;
-        is_full && self.before.windows(2).any(|pair| pair[0].starts < known.starts && known.starts < pair[1].starts)
+        is_full
+            && self
+                .before
+                .windows(2)
+                .any(|pair| pair[0].starts < known.starts && known.starts < pair[1].starts)
     }
 }
 
@@ -106,13 +117,23 @@ mod tests {
             copy = copy.next(nonce);
             assert!(copy.is_older_copy_of(known.newest()), "{copy:?}");
         }
-        assert!(known.is_older_copy_of(copy.newest()), "nor the other way round, should that one have been registered");
+        assert!(
+            known.is_older_copy_of(copy.newest()),
+            "nor the other way round, should that one have been registered"
+        );
     }
 
     #[test]
     fn the_original_is_none_whatever_was_heard_of_it() {
         let original = Lineage::of(start(5, 50)).next(60).next(70);
-        for heard in [start(5, 50), start(6, 60), start(7, 70), start(4, 40), start(2, 20), Incarnation::UNKNOWN] {
+        for heard in [
+            start(5, 50),
+            start(6, 60),
+            start(7, 70),
+            start(4, 40),
+            start(2, 20),
+            Incarnation::UNKNOWN,
+        ] {
             assert!(!original.is_older_copy_of(heard), "{heard:?}");
         }
         let counted = original.at(start(9, 70)).expect("the same start");
@@ -130,12 +151,21 @@ mod tests {
 
     #[test]
     fn without_ancestors_the_number_tells_what_it_can() {
-        for (this, known) in
-            [((3, 7), (3, 7)), ((4, 1), (3, 7)), ((0, 0), (3, 7)), ((2, 8), (3, 7)), ((3, 8), (3, 7)), ((1, 1), (0, 0))]
-        {
+        for (this, known) in [
+            ((3, 7), (3, 7)),
+            ((4, 1), (3, 7)),
+            ((0, 0), (3, 7)),
+            ((2, 8), (3, 7)),
+            ((3, 8), (3, 7)),
+            ((1, 1), (0, 0)),
+        ] {
             let this = start(this.0, this.1);
             let known = start(known.0, known.1);
-            assert_eq!(Lineage::of(this).is_older_copy_of(known), this.is_older_copy_of(known), "{this:?} {known:?}");
+            assert_eq!(
+                Lineage::of(this).is_older_copy_of(known),
+                this.is_older_copy_of(known),
+                "{this:?} {known:?}"
+            );
         }
     }
 
@@ -160,7 +190,10 @@ mod tests {
             starts = starts.next(nonce);
         }
         assert_eq!(starts.starts().count(), STARTS_MAX);
-        assert_eq!((starts.starts().next(), starts.newest()), (Some(start(5, 50)), start(2905, 2999)));
+        assert_eq!(
+            (starts.starts().next(), starts.newest()),
+            (Some(start(5, 50)), start(2905, 2999))
+        );
         assert!(!starts.is_older_copy_of(start(5, 50)) && starts.is_older_copy_of(start(6, 60)));
         assert_eq!(Lineage::from_starts(starts.starts().collect()), Some(starts));
         assert_eq!(Lineage::from_starts(Vec::new()), None);

@@ -1,13 +1,13 @@
-//! Namespace data: names, quotas and the table of all namespaces. The table shares the version of the access rules and is
-//! distributed with them.
+//! Namespace data: names, quotas and the table of all namespaces. The table shares the version of
+//! the access rules and is distributed with them.
 //!
 //! ```text
 //!   create ──> in use ── delete ──> deleted: callers are refused ── 24 h ──> gone: no record; leaders delete its keys
 //!                 ^──── undelete ─────┘
 //! ```
 //!
-//! **Invariant:** an id is never reused, so no caller can reach the keys or grants of a namespace that is gone (permanently
-//! removed).
+//! **Invariant:** an id is never reused, so no caller can reach the keys or grants of a namespace
+//! that is gone (permanently removed).
 
 mod change;
 mod held;
@@ -32,8 +32,8 @@ pub const BACKUP_ELECTIONS: &str = "kontiki.backup-schedule";
 pub const DRAFT_PREFIX: &str = "restoring-";
 /// The id of the first namespace that is created.
 const FIRST: NamespaceId = NamespaceId(2);
-/// The `gone_at_ms` of an etcd-compatible namespace whose partition has not been created yet. Such a namespace counts as deleted,
-/// but is never removed.
+/// The `gone_at_ms` of an etcd-compatible namespace whose partition has not been created yet. Such
+/// a namespace counts as deleted, but is never removed.
 const RESERVED: u64 = u64::MAX;
 
 /// Checks that `name` is a valid namespace name.
@@ -44,7 +44,8 @@ pub fn check_name(name: &str) -> Result<(), Reject> {
     }
     let name = key::display(name.as_bytes());
     Err(Reject::invalid(format!(
-        "`{name}` is not a valid namespace name; give 1 to {NAMESPACE_NAME_BYTES_MAX} characters of a-z 0-9 . _ -"
+        "`{name}` is not a valid namespace name; give 1 to {NAMESPACE_NAME_BYTES_MAX} characters \
+         of a-z 0-9 . _ -"
     )))
 }
 
@@ -52,8 +53,8 @@ pub fn check_name(name: &str) -> Result<(), Reject> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Quotas {
-    /// The limit on the total size of keys and values, in bytes, counting only the newest version of each key. Once the namespace
-    /// reaches this size, puts are rejected.
+    /// The limit on the total size of keys and values, in bytes, counting only the newest version
+    /// of each key. Once the namespace reaches this size, puts are rejected.
     pub bytes: u64,
     /// Reads per second in the whole cluster. A read counts once for each 4 KiB that it returns.
     pub reads: u64,
@@ -61,9 +62,10 @@ pub struct Quotas {
     pub writes: u64,
     /// The namespace's share of a busy node, relative to the weights of other namespaces.
     pub weight: u32,
-    /// For a pinned (etcd-compatible) namespace, the limit on the total size of its keys and values together with their
-    /// uncompacted history, in bytes. Once the namespace reaches this size, puts are rejected until the history is compacted. The
-    /// field is stored after the namespace's other fields.
+    /// For a pinned (etcd-compatible) namespace, the limit on the total size of its keys and values
+    /// together with their uncompacted history, in bytes. Once the namespace reaches this size,
+    /// puts are rejected until the history is compacted. The field is stored after the namespace's
+    /// other fields.
     #[serde(skip, default = "unlimited")]
     #[doc(alias = "quota_backend_bytes")]
     pub total_bytes: u64,
@@ -86,7 +88,13 @@ impl Quotas {
 /// No limits, and a weight of 1.
 impl Default for Quotas {
     fn default() -> Self {
-        Self { bytes: Self::UNLIMITED, reads: Self::UNLIMITED, writes: Self::UNLIMITED, weight: 1, total_bytes: Self::UNLIMITED }
+        Self {
+            bytes: Self::UNLIMITED,
+            reads: Self::UNLIMITED,
+            writes: Self::UNLIMITED,
+            weight: 1,
+            total_bytes: Self::UNLIMITED,
+        }
     }
 }
 
@@ -104,8 +112,8 @@ pub struct QuotaChange {
     /// See [`Quotas::weight`].
     pub weight: Option<u32>,
     /// See [`Quotas::total_bytes`].
-    // A retry is recognized by the hash of the encoded change, so a change without this field must encode as it does on a node
-    // that runs an older release.
+    // A retry is recognized by the hash of the encoded change, so a change without this field must
+    // encode as it does on a node that runs an older release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub total_bytes: Option<u64>,
 }
@@ -139,10 +147,16 @@ impl QuotaChange {
     /// Returns the quotas after this change.
     pub fn applied_to(self, old: Quotas) -> Result<Quotas, Reject> {
         if self.reads == Some(0) || self.writes == Some(0) {
-            return Err(Reject::invalid("a rate of 0 would make callers wait forever; give 1 or more, or revoke the right"));
+            return Err(Reject::invalid(
+                "a rate of 0 would make callers wait forever; give 1 or more, or revoke the right",
+            ));
         }
-        if let Some(weight) = self.weight.filter(|weight| !(1..=NAMESPACE_WEIGHT_MAX).contains(weight)) {
-            return Err(Reject::invalid(format!("the weight is {weight}; give 1 to {NAMESPACE_WEIGHT_MAX}")));
+        if let Some(weight) =
+            self.weight.filter(|weight| !(1..=NAMESPACE_WEIGHT_MAX).contains(weight))
+        {
+            return Err(Reject::invalid(format!(
+                "the weight is {weight}; give 1 to {NAMESPACE_WEIGHT_MAX}"
+            )));
         }
         Ok(Quotas {
             bytes: self.bytes.unwrap_or(old.bytes),
@@ -157,17 +171,29 @@ impl QuotaChange {
 /// Creates a change that sets all quotas.
 impl From<Quotas> for QuotaChange {
     fn from(Quotas { bytes, reads, writes, weight, total_bytes }: Quotas) -> Self {
-        Self::default().bytes(bytes).reads(reads).writes(writes).weight(weight).total_bytes(total_bytes)
+        Self::default()
+            .bytes(bytes)
+            .reads(reads)
+            .writes(writes)
+            .weight(weight)
+            .total_bytes(total_bytes)
     }
 }
 
 impl fmt::Display for QuotaChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = [("bytes", self.bytes), ("reads", self.reads), ("writes", self.writes), ("weight", self.weight.map(u64::from))];
-        let shown = all.into_iter().chain([("total bytes", self.total_bytes)]).filter_map(|(name, value)| match value? {
-            Quotas::UNLIMITED => Some(format!("{name} unlimited")),
-            value => Some(format!("{name} {value}")),
-        });
+        let all = [
+            ("bytes", self.bytes),
+            ("reads", self.reads),
+            ("writes", self.writes),
+            ("weight", self.weight.map(u64::from)),
+        ];
+        let shown = all.into_iter().chain([("total bytes", self.total_bytes)]).filter_map(
+            |(name, value)| match value? {
+                Quotas::UNLIMITED => Some(format!("{name} unlimited")),
+                value => Some(format!("{name} {value}")),
+            },
+        );
         f.write_str(&shown.collect::<Vec<_>>().join(", "))
     }
 }
@@ -184,13 +210,16 @@ pub struct Namespace {
     pub aliases: Vec<String>,
     /// Its quotas.
     pub quotas: Quotas,
-    /// If the namespace is deleted, the time at which its keys are removed, in ms since the Unix epoch.
+    /// If the namespace is deleted, the time at which its keys are removed, in ms since the Unix
+    /// epoch.
     pub gone_at_ms: Option<u64>,
-    /// The version at which this namespace took over a name from another namespace, or zero if it never did.
+    /// The version at which this namespace took over a name from another namespace, or zero if it
+    /// never did.
     ///
-    /// This version is higher than all versions of the name's previous owner, and no higher than any version that callers get
-    /// from this namespace afterwards. Callers that select the namespace by name may not use an older version or session. The
-    /// field is stored after the other fields.
+    /// This version is higher than all versions of the name's previous owner, and no higher than
+    /// any version that callers get from this namespace afterwards. Callers that select the
+    /// namespace by name may not use an older version or session. The field is stored after the
+    /// other fields.
     #[serde(skip)]
     pub named_at: Version,
 }
@@ -198,10 +227,18 @@ pub struct Namespace {
 impl Namespace {
     /// Creates the record of a namespace that is not deleted and has no quotas.
     pub fn new(id: NamespaceId, name: impl Into<String>) -> Self {
-        Self { id, name: name.into(), aliases: Vec::new(), quotas: Quotas::default(), gone_at_ms: None, named_at: Version::ZERO }
+        Self {
+            id,
+            name: name.into(),
+            aliases: Vec::new(),
+            quotas: Quotas::default(),
+            gone_at_ms: None,
+            named_at: Version::ZERO,
+        }
     }
 
-    /// Returns whether this is an etcd-compatible namespace whose partition has not been created yet.
+    /// Returns whether this is an etcd-compatible namespace whose partition has not been created
+    /// yet.
     pub fn is_reserved(&self) -> bool {
         self.gone_at_ms == Some(RESERVED)
     }
@@ -224,9 +261,11 @@ pub struct Usage {
     pub writes: u64,
     /// The CPU time in us per second, as estimated by the cost model for partition load.
     pub load_us: u64,
-    /// The size counted as for [`Quotas::total_bytes`]. It is measured only if the namespace has that quota, and is 0 otherwise.
+    /// The size counted as for [`Quotas::total_bytes`]. It is measured only if the namespace has
+    /// that quota, and is 0 otherwise.
     pub total_bytes: u64,
-    /// Whether `bytes` may be off by more than 20 %, because a leader has not measured or verified its part, or did not answer.
+    /// Whether `bytes` may be off by more than 20 %, because a leader has not measured or verified
+    /// its part, or did not answer.
     pub is_size_unverified: bool,
 }
 
@@ -298,7 +337,10 @@ impl Namespaces {
     /// Builds the table from stored records. The next namespace gets the id `next`.
     pub fn of(next: NamespaceId, stored: impl IntoIterator<Item = Namespace>) -> Self {
         let all = std::iter::once(Namespace::new(NamespaceId::DEFAULT, DEFAULT_NAME)).chain(stored);
-        Self { next: next.max(FIRST), records: all.map(|namespace| (namespace.id, namespace)).collect() }
+        Self {
+            next: next.max(FIRST),
+            records: all.map(|namespace| (namespace.id, namespace)).collect(),
+        }
     }
 
     /// The id of the next namespace.
@@ -330,7 +372,10 @@ impl Namespaces {
 
     /// Returns the namespaces that have the quota [`Quotas::total_bytes`], each with that quota.
     pub(crate) fn total_quotas(&self) -> Vec<(NamespaceId, u64)> {
-        self.all().map(|one| (one.id, one.quotas.total_bytes)).filter(|(_, quota)| *quota != Quotas::UNLIMITED).collect()
+        self.all()
+            .map(|one| (one.id, one.quotas.total_bytes))
+            .filter(|(_, quota)| *quota != Quotas::UNLIMITED)
+            .collect()
     }
 
     /// Sets [`Quotas::total_bytes`], if the namespace exists.
@@ -347,11 +392,13 @@ impl Namespaces {
 
     /// Returns the namespaces that overlap a range of internal keys.
     pub fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Namespace> {
-        let from_first = self.records.range(key::namespace_of(&range.start)..).map(|(_, namespace)| namespace);
+        let from_first =
+            self.records.range(key::namespace_of(&range.start)..).map(|(_, namespace)| namespace);
         from_first.take_while(|namespace| KeyRange::namespace(namespace.id).overlaps(range))
     }
 
-    /// Returns whether the namespace is gone, meaning that its id was assigned and its record has been removed.
+    /// Returns whether the namespace is gone, meaning that its id was assigned and its record has
+    /// been removed.
     pub fn is_gone(&self, id: NamespaceId) -> bool {
         (FIRST..self.next).contains(&id) && !self.records.contains_key(&id)
     }
@@ -360,7 +407,9 @@ impl Namespaces {
     pub fn gone(&self) -> impl Iterator<Item = KeyRange> {
         let ids = || self.records.keys().copied();
         let gaps = ids().zip(ids().skip(1).chain([self.next]));
-        let gaps = gaps.map(|(before, after)| KeyRange::new(KeyRange::namespace(before).end, key::internal(after, b"")));
+        let gaps = gaps.map(|(before, after)| {
+            KeyRange::new(KeyRange::namespace(before).end, key::internal(after, b""))
+        });
         gaps.filter(|gap| !gap.is_empty())
     }
 }

@@ -1,8 +1,10 @@
-//! Partitions and the partition map. A partition is a half-open range of internal keys, replicated by one Raft group.
+//! Partitions and the partition map. A partition is a half-open range of internal keys, replicated
+//! by one Raft group.
 //!
-//! The authoritative descriptor of a partition is in its own state machine. The map in the system partition is a copy, as is
-//! every map that a node or client holds, so maps are only hints. A replica answers a request that was routed by an outdated map
-//! with `StaleEpoch` and the correct descriptor.
+//! The authoritative descriptor of a partition is in its own state machine. The map in the system
+//! partition is a copy, as is every map that a node or client holds, so maps are only hints. A
+//! replica answers a request that was routed by an outdated map with `StaleEpoch` and the correct
+//! descriptor.
 
 mod zones;
 
@@ -17,9 +19,11 @@ use crate::key::{self, KeyRange};
 use crate::level::Level;
 pub use crate::version::ClockKind;
 
-/// The version of a partition's membership and range. `conf` grows with membership changes, `bounds` with splits and
-/// merges.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The version of a partition's membership and range. `conf` grows with membership changes,
+/// `bounds` with splits and merges.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[doc(alias = "RegionEpoch")]
 pub struct Epoch {
     /// The membership epoch, which grows with each membership change.
@@ -43,9 +47,12 @@ pub struct Route {
     pub epoch: Epoch,
 }
 
-/// The role of a replica in its Raft group. The descriptor states the desired roles. The partition's leader changes the Raft
-/// membership step by step until it matches them, and then writes a descriptor with no joining or leaving replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The role of a replica in its Raft group. The descriptor states the desired roles. The
+/// partition's leader changes the Raft membership step by step until it matches them, and then
+/// writes a descriptor with no joining or leaving replicas.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub enum Role {
     /// A learner that is catching up, to become a voter.
     Joining,
@@ -95,9 +102,19 @@ pub struct Descriptor {
 impl Descriptor {
     /// A new partition with one voter on each of `nodes`, replica ids from 1.
     pub fn new(id: PartitionId, range: KeyRange, nodes: &[NodeId]) -> Self {
-        let replicas = (1..).zip(nodes).map(|(id, node)| Replica { id: ReplicaId(id), node: *node, role: Role::Voter }).collect();
+        let replicas = (1..)
+            .zip(nodes)
+            .map(|(id, node)| Replica { id: ReplicaId(id), node: *node, role: Role::Voter })
+            .collect();
         let epoch = Epoch { conf: 1, bounds: 1 };
-        Self { id, range, epoch, clock: ClockKind::Hybrid, replicas, next_replica: ReplicaId(nodes.len() as u64 + 1) }
+        Self {
+            id,
+            range,
+            epoch,
+            clock: ClockKind::Hybrid,
+            replicas,
+            next_replica: ReplicaId(nodes.len() as u64 + 1),
+        }
     }
 
     /// Returns the route to this partition at the descriptor's epoch.
@@ -126,14 +143,17 @@ impl Descriptor {
     }
 }
 
-/// Identifies one start of a node. Before anything else, a starting node increments the start count in its data directory. The
-/// cluster remembers the newest count, so it can detect an older copy of the directory. A running node also increments its count
-/// periodically, keeping the same nonce, so that a copy taken while it was running is detected too.
+/// Identifies one start of a node. Before anything else, a starting node increments the start count
+/// in its data directory. The cluster remembers the newest count, so it can detect an older copy of
+/// the directory. A running node also increments its count periodically, keeping the same nonce, so
+/// that a copy taken while it was running is detected too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// The start count, or 0 if unknown. It grows with each start, and periodically while the node runs.
+    /// The start count, or 0 if unknown. It grows with each start, and periodically while the node
+    /// runs.
     pub starts: u64,
-    /// A random number chosen at startup. It distinguishes nodes that were started on two copies of one directory.
+    /// A random number chosen at startup. It distinguishes nodes that were started on two copies of
+    /// one directory.
     pub nonce: u64,
 }
 
@@ -141,25 +161,29 @@ impl Incarnation {
     /// An unknown incarnation.
     pub const UNKNOWN: Self = Self { starts: 0, nonce: 0 };
 
-    /// Returns whether a node that reports `self` runs on an older copy of the directory registered as `known`. Returns
-    /// false if either incarnation is unknown.
+    /// Returns whether a node that reports `self` runs on an older copy of the directory registered
+    /// as `known`. Returns false if either incarnation is unknown.
     pub fn is_older_copy_of(self, known: Self) -> bool {
         self.starts > 0 && self.nonce != known.nonce && self.starts <= known.starts
     }
 }
 
 /// The membership state of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub enum NodeState {
     /// It is a full member.
     #[default]
     Active,
-    /// It is being decommissioned: it serves its replicas until they have moved to other nodes, and gets no new ones.
+    /// It is being decommissioned: it serves its replicas until they have moved to other nodes, and
+    /// gets no new ones.
     Leaving,
-    /// It will not come back: an operator removed it, or its disk was replaced. Its replicas are rebuilt on other
-    /// nodes, and members ignore its messages.
+    /// It will not come back: an operator removed it, or its disk was replaced. Its replicas are
+    /// rebuilt on other nodes, and members ignore its messages.
     Lost,
-    /// It holds no replica, and members ignore its messages. The entry is kept, so that its id is never reused.
+    /// It holds no replica, and members ignore its messages. The entry is kept, so that its id is
+    /// never reused.
     Gone,
 }
 
@@ -190,8 +214,8 @@ pub struct NodeInfo {
     pub store: Option<StoreId>,
     /// Where it serves gRPC to clients and peers: `host:port`.
     pub addr: String,
-    /// Its failure domain, such as a rack or data centre, or empty if it has none. The replicas of a partition are spread over
-    /// zones where possible.
+    /// Its failure domain, such as a rack or data centre, or empty if it has none. The replicas of
+    /// a partition are spread over zones where possible.
     pub zone: String,
     /// The incarnation of its most recent start.
     pub incarnation: Incarnation,
@@ -199,10 +223,12 @@ pub struct NodeInfo {
     pub state: NodeState,
 }
 
-/// The set of descriptors, the nodes and the cluster level: a copy of what the system partition holds.
+/// The set of descriptors, the nodes and the cluster level: a copy of what the system partition
+/// holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionMap {
-    /// The descriptors, sorted by range start. Once the cluster is created, their ranges cover every key exactly once.
+    /// The descriptors, sorted by range start. Once the cluster is created, their ranges cover
+    /// every key exactly once.
     pub partitions: Vec<Descriptor>,
     /// The nodes, sorted by id.
     pub nodes: Vec<NodeInfo>,
@@ -211,7 +237,8 @@ pub struct PartitionMap {
 }
 
 impl PartitionMap {
-    /// Builds the map of a cluster at cluster level 1. The partitions and nodes may be in any order.
+    /// Builds the map of a cluster at cluster level 1. The partitions and nodes may be in any
+    /// order.
     pub fn new(mut partitions: Vec<Descriptor>, mut nodes: Vec<NodeInfo>) -> Self {
         partitions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
         nodes.sort_by_key(|node| node.id);
@@ -225,13 +252,17 @@ impl PartitionMap {
 
     /// The index of the partition that holds an internal key. O(log n).
     pub fn index_of(&self, key: &[u8]) -> Option<usize> {
-        let after = self.partitions.partition_point(|descriptor| descriptor.range.start.as_ref() <= key);
+        let after =
+            self.partitions.partition_point(|descriptor| descriptor.range.start.as_ref() <= key);
         let at = after.checked_sub(1)?;
         self.partitions[at].range.contains(key).then_some(at)
     }
 
     /// The partitions that hold some key of `range`, in key order.
-    pub fn overlapping<'a>(&'a self, range: &'a KeyRange) -> impl DoubleEndedIterator<Item = &'a Descriptor> {
+    pub fn overlapping<'a>(
+        &'a self,
+        range: &'a KeyRange,
+    ) -> impl DoubleEndedIterator<Item = &'a Descriptor> {
         self.partitions.iter().filter(move |descriptor| descriptor.range.overlaps(range))
     }
 
@@ -246,8 +277,8 @@ impl PartitionMap {
         self.nodes.get(at)
     }
 
-    /// Returns the member at an address, however the address is spelled. If there is no such member, returns the newest former
-    /// member that had the address.
+    /// Returns the member at an address, however the address is spelled. If there is no such
+    /// member, returns the newest former member that had the address.
     #[doc(hidden)]
     pub fn node_at(&self, addr: &str) -> Option<&NodeInfo> {
         let addr = address::canonical(addr);
@@ -262,32 +293,45 @@ impl PartitionMap {
 
     /// Whether the ranges cover all keys, each once.
     pub fn tiles(&self) -> bool {
-        let meet = |pair: &[Descriptor]| !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start;
-        let (Some(first), Some(last)) = (self.partitions.first(), self.partitions.last()) else { return false };
-        first.range.start.is_empty() && last.range.end.is_empty() && self.partitions.windows(2).all(meet)
+        let meet = |pair: &[Descriptor]| {
+            !pair[0].range.end.is_empty() && pair[0].range.end == pair[1].range.start
+        };
+        let (Some(first), Some(last)) = (self.partitions.first(), self.partitions.last()) else {
+            return false;
+        };
+        first.range.start.is_empty()
+            && last.range.end.is_empty()
+            && self.partitions.windows(2).all(meet)
     }
 
-    /// Returns whether a descriptor is newer than the map's entry for the same partition, and than all entries that overlap its
-    /// range. This relies on an invariant: for any key, the range epoch of the partition that holds it never decreases.
+    /// Returns whether a descriptor is newer than the map's entry for the same partition, and than
+    /// all entries that overlap its range. This relies on an invariant: for any key, the range
+    /// epoch of the partition that holds it never decreases.
     pub fn is_news(&self, descriptor: &Descriptor) -> bool {
         // Most descriptors are already known, and this lookup finds them without a linear search.
-        if self.lookup(&descriptor.range.start).is_some_and(|known| known.id == descriptor.id && known.epoch >= descriptor.epoch)
+        if self
+            .lookup(&descriptor.range.start)
+            .is_some_and(|known| known.id == descriptor.id && known.epoch >= descriptor.epoch)
         {
             return false;
         }
-        let is_older = |other: &Descriptor| other.id == descriptor.id || other.epoch.bounds < descriptor.epoch.bounds;
+        let is_older = |other: &Descriptor| {
+            other.id == descriptor.id || other.epoch.bounds < descriptor.epoch.bounds
+        };
         self.get(descriptor.id).is_none_or(|known| known.epoch < descriptor.epoch)
             && self.overlapping(&descriptor.range).all(is_older)
     }
 
-    /// Adds the descriptors that are newer than the map's, and removes the entries that they overlap. Returns whether the
-    /// map changed.
+    /// Adds the descriptors that are newer than the map's, and removes the entries that they
+    /// overlap. Returns whether the map changed.
     pub fn learn(&mut self, newer: &[Descriptor]) -> bool {
         let mut changed = false;
         for descriptor in newer {
             // A change of replicas keeps the range, and needs no linear search.
             let known = self.index_of(&descriptor.range.start).map(|at| &mut self.partitions[at]);
-            if let Some(known) = known.filter(|known| known.id == descriptor.id && known.range == descriptor.range) {
+            if let Some(known) =
+                known.filter(|known| known.id == descriptor.id && known.range == descriptor.range)
+            {
                 if known.epoch < descriptor.epoch {
                     known.clone_from(descriptor);
                     changed = true;
@@ -297,7 +341,9 @@ impl PartitionMap {
             if !self.is_news(descriptor) {
                 continue;
             }
-            self.partitions.retain(|known| known.id != descriptor.id && !known.range.overlaps(&descriptor.range));
+            self.partitions.retain(|known| {
+                known.id != descriptor.id && !known.range.overlaps(&descriptor.range)
+            });
             self.partitions.push(descriptor.clone());
             changed = true;
         }
@@ -308,32 +354,48 @@ impl PartitionMap {
     }
 }
 
-/// Returns the partitions of a new cluster. The default namespace is split at `boundaries` (sorted, distinct user keys)
-/// into partitions 2, 3, ... in key order, and the last extends to the end of the key space. The system partition (id 1)
-/// holds all keys below that namespace, so together they cover the whole key space. The order of `nodes` rotates from
-/// partition to partition to spread the preferred leaders.
+/// Returns the partitions of a new cluster. The default namespace is split at `boundaries` (sorted,
+/// distinct user keys) into partitions 2, 3, ... in key order, and the last extends to the end of
+/// the key space. The system partition (id 1) holds all keys below that namespace, so together they
+/// cover the whole key space. The order of `nodes` rotates from partition to partition to spread
+/// the preferred leaders.
 pub fn initial_partitions(boundaries: &[Bytes], nodes: &[NodeId]) -> Vec<Descriptor> {
     let user_space = KeyRange::namespace(crate::id::NamespaceId::DEFAULT);
-    let system = Descriptor::new(PartitionId::SYSTEM, KeyRange::new(Bytes::new(), user_space.start.clone()), nodes);
+    let system = Descriptor::new(
+        PartitionId::SYSTEM,
+        KeyRange::new(Bytes::new(), user_space.start.clone()),
+        nodes,
+    );
     let mut edges = vec![user_space.start.clone()];
-    edges.extend(boundaries.iter().map(|boundary| key::internal(crate::id::NamespaceId::DEFAULT, boundary)));
+    edges.extend(
+        boundaries.iter().map(|boundary| key::internal(crate::id::NamespaceId::DEFAULT, boundary)),
+    );
     edges.push(Bytes::new());
     let users = edges.windows(2).zip(0..).map(|(pair, at)| {
         let mut order = nodes.to_vec();
         order.rotate_left(at % nodes.len().max(1));
-        Descriptor::new(PartitionId(at as u64 + 2), KeyRange::new(pair[0].clone(), pair[1].clone()), &order)
+        Descriptor::new(
+            PartitionId(at as u64 + 2),
+            KeyRange::new(pair[0].clone(), pair[1].clone()),
+            &order,
+        )
     });
     std::iter::once(system).chain(users).collect()
 }
 
-/// Returns split keys that divide the key space into `count` even parts by the first two bytes, up to 65,536 parts.
+/// Returns split keys that divide the key space into `count` even parts by the first two bytes, up
+/// to 65,536 parts.
 pub fn even_boundaries(count: u32) -> Vec<Bytes> {
     let count = count.clamp(1, 1 << 16);
     (1..count)
         .map(|part| {
             let at = (u64::from(part) * (1 << 16)) / u64::from(count);
             let split_key = (at as u16).to_be_bytes();
-            if split_key[1] == 0 { Bytes::copy_from_slice(&split_key[..1]) } else { Bytes::copy_from_slice(&split_key) }
+            if split_key[1] == 0 {
+                Bytes::copy_from_slice(&split_key[..1])
+            } else {
+                Bytes::copy_from_slice(&split_key)
+            }
         })
         .collect()
 }
@@ -356,9 +418,18 @@ mod tests {
         assert!(map.partitions[4].range.end.is_empty());
         let preferred: Vec<_> = map.partitions[1..].iter().map(|d| d.replicas[0].node.0).collect();
         assert_eq!(preferred, [1, 2, 3, 1]);
-        assert_eq!(map.lookup(&key::internal(NamespaceId::SYSTEM, b"map")).map(|d| d.id), Some(PartitionId::SYSTEM));
-        assert_eq!(map.lookup(&key::internal(NamespaceId::DEFAULT, b"\x40")).map(|d| d.id), Some(PartitionId(3)));
-        assert_eq!(map.lookup(&key::internal(NamespaceId(9), b"zz")).map(|d| d.id), Some(PartitionId(5)));
+        assert_eq!(
+            map.lookup(&key::internal(NamespaceId::SYSTEM, b"map")).map(|d| d.id),
+            Some(PartitionId::SYSTEM)
+        );
+        assert_eq!(
+            map.lookup(&key::internal(NamespaceId::DEFAULT, b"\x40")).map(|d| d.id),
+            Some(PartitionId(3))
+        );
+        assert_eq!(
+            map.lookup(&key::internal(NamespaceId(9), b"zz")).map(|d| d.id),
+            Some(PartitionId(5))
+        );
     }
 
     #[test]
@@ -369,7 +440,11 @@ mod tests {
         let mut left = old.clone();
         left.range.end = middle.clone();
         left.epoch.bounds += 1;
-        let mut right = Descriptor::new(PartitionId(3), KeyRange::new(middle.clone(), old.range.end.clone()), &NODES);
+        let mut right = Descriptor::new(
+            PartitionId(3),
+            KeyRange::new(middle.clone(), old.range.end.clone()),
+            &NODES,
+        );
         right.epoch.bounds = left.epoch.bounds;
         assert!(map.learn(&[left.clone(), right.clone()]));
         assert_eq!(map.lookup(&middle).map(|d| d.id), Some(PartitionId(3)));
@@ -378,7 +453,10 @@ mod tests {
         assert_eq!(map.get(PartitionId(2)), Some(&left));
         assert!(map.tiles());
         assert!(map.learn(&[crate::reshape::merged(&left, &right)]));
-        assert!(!map.learn(&[right]), "a partition that was merged away does not drive out its heir");
+        assert!(
+            !map.learn(&[right]),
+            "a partition that was merged away does not drive out its heir"
+        );
         assert!(map.tiles());
         assert!(!PartitionMap::new(vec![map.partitions[0].clone(), left], vec![]).tiles());
     }
@@ -386,7 +464,12 @@ mod tests {
     #[test]
     fn an_address_names_its_member_or_else_the_newest_former_member() {
         let states = [NodeState::Gone, NodeState::Leaving, NodeState::Lost];
-        let node = |(id, state): (NodeId, NodeState)| NodeInfo { id, state, addr: "db:1".to_owned(), ..NodeInfo::default() };
+        let node = |(id, state): (NodeId, NodeState)| NodeInfo {
+            id,
+            state,
+            addr: "db:1".to_owned(),
+            ..NodeInfo::default()
+        };
         let mut map = PartitionMap::new(vec![], NODES.into_iter().zip(states).map(node).collect());
         assert_eq!(map.node_at("DB.:1").map(|node| node.id), Some(NodeId(2)));
         map.nodes[1].state = NodeState::Gone;

@@ -1,6 +1,6 @@
-//! Types for pinned namespaces. A pinned namespace has etcd's data model and lives in a single partition, whose clock
-//! counts changes. See `docs/internals/design/etcd.md` for the rules. Keys here are user keys, because the partition holds
-//! exactly one namespace.
+//! Types for pinned namespaces. A pinned namespace has etcd's data model and lives in a single
+//! partition, whose clock counts changes. See `docs/internals/design/etcd.md` for the rules. Keys
+//! here are user keys, because the partition holds exactly one namespace.
 
 mod bounded;
 mod txn;
@@ -8,13 +8,18 @@ mod txn;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::txn::{Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put, Range, Relation, Target, Txn, TxnReply};
+pub use self::txn::{
+    Block, Compare, Delete, Field, Op, OpReply, Order, Page, Put, Range, Relation, Target, Txn,
+    TxnReply,
+};
 use crate::limits::{
-    PINNED_CHANGE_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, PINNED_RAISED_BYTES_MAX, PINNED_REQUEST_BYTES_MAX, at_most,
+    PINNED_CHANGE_BYTES_MAX, PINNED_MEMBER_BYTES_MAX, PINNED_RAISED_BYTES_MAX,
+    PINNED_REQUEST_BYTES_MAX, at_most,
 };
 use crate::{KeyRange, NodeId, Reject, RequestId};
 
-/// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock and as the version of its rows.
+/// An etcd revision, which counts the changes to a namespace. It serves as the partition's clock
+/// and as the version of its rows.
 pub type Revision = i64;
 
 /// The revision of a namespace that has never been changed.
@@ -58,7 +63,14 @@ impl Pair<&[u8]> {
     /// Returns an owned copy of the pair.
     pub fn copied(&self) -> Pair {
         let Self { key, value, created, modified, version, lease } = *self;
-        Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), created, modified, version, lease }
+        Pair {
+            key: Bytes::copy_from_slice(key),
+            value: Bytes::copy_from_slice(value),
+            created,
+            modified,
+            version,
+            lease,
+        }
     }
 }
 
@@ -68,7 +80,8 @@ impl<B: AsRef<[u8]>> Pair<B> {
         self.version == 0
     }
 
-    /// Returns the size that counts towards size limits: the key, the value and the fixed-size fields.
+    /// Returns the size that counts towards size limits: the key, the value and the fixed-size
+    /// fields.
     pub fn size_bytes(&self) -> usize {
         self.key.as_ref().len() + self.value.as_ref().len() + size_of::<Pair>()
     }
@@ -90,8 +103,8 @@ impl Event {
     }
 }
 
-/// The member record shown to etcd clients, with details that the partition map lacks. It describes a current node or a node that
-/// has yet to join.
+/// The member record shown to etcd clients, with details that the partition map lacks. It describes
+/// a current node or a node that has yet to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The member id that etcd clients see.
@@ -111,9 +124,9 @@ pub struct Member {
 /// One step of importing the keys and revisions of another store into a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Import {
-    /// Starts the import. It advances the namespace to `revision`, and compacts at that revision. Changes from callers are
-    /// rejected until `Finish`. The namespace must never have been changed, or must hold an unfinished import from the same
-    /// source.
+    /// Starts the import. It advances the namespace to `revision`, and compacts at that revision.
+    /// Changes from callers are rejected until `Finish`. The namespace must never have been
+    /// changed, or must hold an unfinished import from the same source.
     Begin {
         /// Identifies the source store.
         source: u64,
@@ -149,7 +162,8 @@ pub enum Change {
     Txn(Txn),
     /// Compacts at a revision. Reads and watches below it are rejected from then on.
     Compact(Revision),
-    /// Physically deletes one batch of the history that has been compacted. Returns [`Body::Trimmed`].
+    /// Physically deletes one batch of the history that has been compacted. Returns
+    /// [`Body::Trimmed`].
     Trim,
     /// Grants a lease.
     Grant {
@@ -173,9 +187,13 @@ impl Change {
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Txn(txn) => txn.size_bytes(),
-            Self::SetMember(member) => member.peer_urls.iter().chain(&member.client_urls).map(|url| url.len() + 8).sum(),
+            Self::SetMember(member) => {
+                member.peer_urls.iter().chain(&member.client_urls).map(|url| url.len() + 8).sum()
+            }
             Self::Import(Import::Copy { range, pairs, .. }) => {
-                range.start.len() + range.end.len() + pairs.iter().map(Pair::size_bytes).sum::<usize>()
+                range.start.len()
+                    + range.end.len()
+                    + pairs.iter().map(Pair::size_bytes).sum::<usize>()
             }
             Self::Import(Import::Follow { changes }) => changes.iter().map(Pair::size_bytes).sum(),
             Self::Import(Import::Leases(leases)) => size_of_val(leases.as_slice()),
@@ -191,15 +209,25 @@ impl Change {
     /// Checks the size of the change. Transactions are checked separately.
     pub fn check_size(&self) -> Result<(), Reject> {
         match self {
-            Self::SetMember(_) => at_most("bytes of a member's URLs", self.size_bytes(), PINNED_MEMBER_BYTES_MAX),
+            Self::SetMember(_) => {
+                at_most("bytes of a member's URLs", self.size_bytes(), PINNED_MEMBER_BYTES_MAX)
+            }
             Self::Import(step) => {
                 if let Import::Copy { pairs, .. } | Import::Follow { changes: pairs } = step {
                     for Pair { key, value, .. } in pairs {
                         at_most("bytes of a key", key.len(), PINNED_REQUEST_BYTES_MAX)?;
-                        at_most("bytes of a key with its value", key.len() + value.len(), PINNED_RAISED_BYTES_MAX)?;
+                        at_most(
+                            "bytes of a key with its value",
+                            key.len() + value.len(),
+                            PINNED_RAISED_BYTES_MAX,
+                        )?;
                     }
                 }
-                at_most("bytes of one step of an import", self.size_bytes(), PINNED_CHANGE_BYTES_MAX)
+                at_most(
+                    "bytes of one step of an import",
+                    self.size_bytes(),
+                    PINNED_CHANGE_BYTES_MAX,
+                )
             }
             _ => Ok(()),
         }
@@ -224,11 +252,12 @@ pub struct History {
     pub from: Revision,
     /// The last revision that the response may include.
     pub upto: Revision,
-    /// Whether to include each event's previous pair. Previous pairs beyond the response size limit are omitted.
+    /// Whether to include each event's previous pair. Previous pairs beyond the response size limit
+    /// are omitted.
     pub with_previous: bool,
-    /// Whether the watcher has caught up. If so, the replica waits briefly for the revision `from`, and serves from its in-memory
-    /// event buffer even if that revision is compacted. The query is rejected if one revision's events are too large for that
-    /// buffer.
+    /// Whether the watcher has caught up. If so, the replica waits briefly for the revision `from`,
+    /// and serves from its in-memory event buffer even if that revision is compacted. The query is
+    /// rejected if one revision's events are too large for that buffer.
     pub is_live: bool,
 }
 
@@ -252,7 +281,8 @@ pub enum Query {
     Members,
     /// Reads the replica's status. Returns [`Body::Status`].
     Status,
-    /// Computes a checksum of the pairs at a revision, where 0 means the newest. Returns [`Body::Hash`].
+    /// Computes a checksum of the pairs at a revision, where 0 means the newest. Returns
+    /// [`Body::Hash`].
     Hash(Revision),
 }
 
@@ -280,9 +310,12 @@ impl Call {
     /// Returns whether the response holds at most one key-value pair and needs no scan.
     pub fn is_small(&self) -> bool {
         match self {
-            Self::Change(PinnedStep { change: Change::Txn(txn), .. }) | Self::Query(Query::Read(txn), _) => txn.is_small(),
+            Self::Change(PinnedStep { change: Change::Txn(txn), .. })
+            | Self::Query(Query::Read(txn), _) => txn.is_small(),
             Self::Query(Query::Lease { with_keys, .. }, _) => !with_keys,
-            Self::Change(_) | Self::Renew(_) | Self::Query(Query::Members | Query::Status, _) => true,
+            Self::Change(_) | Self::Renew(_) | Self::Query(Query::Members | Query::Status, _) => {
+                true
+            }
             Self::Query(Query::History(_) | Query::Leases | Query::Hash(_), _) => false,
         }
     }
@@ -305,7 +338,8 @@ pub enum Refusal {
     EmptyKey,
     /// A branch puts a key twice, or puts and deletes it.
     DuplicateKey,
-    /// A transaction has too many comparisons or operations, or its nested blocks do not form a tree.
+    /// A transaction has too many comparisons or operations, or its nested blocks do not form a
+    /// tree.
     TooManyOps,
     /// The request has too many bytes.
     RequestTooLarge,
@@ -341,8 +375,8 @@ pub struct Status {
     pub committed_index: u64,
     /// The index of the last log entry that the replica has applied.
     pub applied_index: u64,
-    /// The size of the partition's data in the storage engine's SST files, or the size that counts towards the quota
-    /// `total_bytes` if the namespace has one.
+    /// The size of the partition's data in the storage engine's SST files, or the size that counts
+    /// towards the quota `total_bytes` if the namespace has one.
     pub bytes: u64,
     /// Whether the namespace has reached its quota `bytes` or `total_bytes`.
     pub is_full: bool,
@@ -357,7 +391,8 @@ pub enum Body {
     Txn(TxnReply),
     /// True if all compacted history has now been deleted.
     Trimmed(bool),
-    /// The events in order, and the revision up to which the list is complete. No revision is included only in part.
+    /// The events in order, and the revision up to which the list is complete. No revision is
+    /// included only in part.
     Events(Vec<Event>, Revision),
     /// The lease, or `None` if it does not exist.
     Lease(Option<Lease>),
@@ -385,7 +420,8 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Returns the page read by a transaction with a single range operation. For any other call, the page is empty.
+    /// Returns the page read by a transaction with a single range operation. For any other call,
+    /// the page is empty.
     pub fn into_page(self) -> Result<Page, Refusal> {
         let last = if let Body::Txn(mut reply) = self.body? { reply.replies.pop() } else { None };
         Ok(if let Some(OpReply::Range(_, page)) = last { page } else { Page::default() })

@@ -1,5 +1,5 @@
-//! Something that is wrong with a cluster, and what to do about it. `status`, `doctor`, the console and the metrics all show
-//! these values.
+//! Something that is wrong with a cluster, and what to do about it. `status`, `doctor`, the console
+//! and the metrics all show these values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,7 +33,8 @@ impl Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Problem {
-    /// The kind of problem, such as `disk-full`. Codes stay the same in all releases, while the texts may change.
+    /// The kind of problem, such as `disk-full`. Codes stay the same in all releases, while the
+    /// texts may change.
     pub code: String,
     /// How urgent it is.
     pub severity: Severity,
@@ -47,8 +48,19 @@ pub struct Problem {
 
 impl Problem {
     #[doc(hidden)]
-    pub fn new(code: &str, severity: Severity, summary: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { code: code.to_owned(), severity, node: None, summary: summary.into(), remedy: remedy.into() }
+    pub fn new(
+        code: &str,
+        severity: Severity,
+        summary: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            code: code.to_owned(),
+            severity,
+            node: None,
+            summary: summary.into(),
+            remedy: remedy.into(),
+        }
     }
 
     #[doc(hidden)]
@@ -59,7 +71,8 @@ impl Problem {
     /// Returns the page and section of the manual that explain the repair.
     pub fn manual(&self) -> String {
         let section = code::SECTIONS.iter().find(|(code, _)| *code == self.code);
-        "docs/operate/repair.md".to_owned() + &section.map(|(_, section)| format!("#{section}")).unwrap_or_default()
+        "docs/operate/repair.md".to_owned()
+            + &section.map(|(_, section)| format!("#{section}")).unwrap_or_default()
     }
 }
 
@@ -87,7 +100,8 @@ pub struct NodeProblems {
     pub backup_proven_ms: u64,
     /// The links to the members that the node has pinged.
     pub links: BTreeMap<NodeId, PeerLink>,
-    /// The age in ms of the latest unplanned elections in which the node has taken part, by partition and term.
+    /// The age in ms of the latest unplanned elections in which the node has taken part, by
+    /// partition and term.
     pub elections: BTreeMap<(PartitionId, u64), u64>,
     /// The time from which the node's certificate should be replaced.
     pub certificate_due_ms: Option<u64>,
@@ -98,8 +112,9 @@ pub struct NodeProblems {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerLink {
-    /// How long ago the last answered ping was sent, if any was answered. `None` too if the last probe of the link has
-    /// failed, so that clients of every release refuse a stop that relies on it.
+    /// How long ago the last answered ping was sent, if any was answered. `None` too if the last
+    /// probe of the link has failed, so that clients of every release refuse a stop that relies on
+    /// it.
     pub answered_ago_ms: Option<u64>,
     /// Whether all pings have failed for some seconds.
     pub is_broken: bool,
@@ -111,12 +126,18 @@ pub struct PeerLink {
     pub blocks_connections: bool,
     /// Whether large pings are lost, although small ones are answered.
     pub drops_large_packets: bool,
-    /// Why one end refuses the other's credentials, if that is what fails the pings or the new connections.
+    /// Why one end refuses the other's credentials, if that is what fails the pings or the new
+    /// connections.
     pub refusal: Option<String>,
 }
 
 impl NodeProblems {
-    pub fn new(node: NodeId, problems: Vec<Problem>, wall_ms: u64, [backup_interval_ms, backup_ms]: [u64; 2]) -> Self {
+    pub fn new(
+        node: NodeId,
+        problems: Vec<Problem>,
+        wall_ms: u64,
+        [backup_interval_ms, backup_ms]: [u64; 2],
+    ) -> Self {
         Self { node, problems, wall_ms, backup_interval_ms, backup_ms, ..Self::default() }
     }
 }

@@ -16,22 +16,22 @@ use crate::version::Version;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[doc(alias = "consistency")]
 pub enum ReadLevel {
-    /// Sees every write that was acknowledged before the read started. The leader or a nearby follower serves it, once a
-    /// quorum has confirmed the leader.
+    /// Sees every write that was acknowledged before the read started. The leader or a nearby
+    /// follower serves it, once a quorum has confirmed the leader.
     #[default]
     Linearizable,
-    /// Served by any replica once it has applied the versions in the read token. This guarantees read-your-writes and monotonic
-    /// reads on any node.
+    /// Served by any replica once it has applied the versions in the read token. This guarantees
+    /// read-your-writes and monotonic reads on any node.
     AtLeast(Token),
-    /// Served by any replica whose data is no staler than the bound. The reply states the data's age. Works without a
-    /// quorum.
+    /// Served by any replica whose data is no staler than the bound. The reply states the data's
+    /// age. Works without a quorum.
     #[doc(alias = "stale_read", alias = "bounded_staleness")]
     BoundedStale {
         /// The maximum staleness accepted, in ms.
         age_ms_max: u64,
     },
-    /// Reads the state at a version, from any replica whose clock has reached it. Reads at one version are consistent
-    /// across all partitions.
+    /// Reads the state at a version, from any replica whose clock has reached it. Reads at one
+    /// version are consistent across all partitions.
     Snapshot(Version),
 }
 
@@ -56,12 +56,14 @@ pub enum Read {
 pub struct Changes {
     /// Internal keys, inside the partition.
     pub range: KeyRange,
-    /// Selects only keys whose newest write, as of the read version, is newer than this version. The read is rejected with
-    /// `VersionTooOld` if compaction may have dropped deletions since then.
+    /// Selects only keys whose newest write, as of the read version, is newer than this version.
+    /// The read is rejected with `VersionTooOld` if compaction may have dropped deletions since
+    /// then.
     pub after: Version,
     /// The maximum number of changes, which must be at least 1.
     pub rows_max: u32,
-    /// The page ends once its keys and values total this many bytes. It can always hold at least one change.
+    /// The page ends once its keys and values total this many bytes. It can always hold at least
+    /// one change.
     pub bytes_max: u32,
 }
 
@@ -87,12 +89,13 @@ pub struct Scan {
     pub keys_only: bool,
     /// The maximum number of rows, which must be at least 1.
     pub rows_max: u32,
-    /// The page ends once its keys and values total this many bytes. It can always hold at least one row.
+    /// The page ends once its keys and values total this many bytes. It can always hold at least
+    /// one row.
     pub bytes_max: u32,
 }
 
-/// One key with its newest value as of the read version. The rows of a page share one buffer, so copy any rows that you
-/// keep for long.
+/// One key with its newest value as of the read version. The rows of a page share one buffer, so
+/// copy any rows that you keep for long.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[doc(alias = "KeyValue", alias = "KvPair")]
 pub struct Row {
@@ -125,15 +128,20 @@ pub(crate) fn value_text<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a str, Err
 }
 
 fn not_text(part: &str, key: &[u8], error: Utf8Error) -> Error {
-    let message = format!("{part} `{}` is not UTF-8 at byte {}; use it as bytes", key::display(key), error.valid_up_to());
+    let message = format!(
+        "{part} `{}` is not UTF-8 at byte {}; use it as bytes",
+        key::display(key),
+        error.valid_up_to()
+    );
     Error::with_source(ErrorKind::Invalid, message, error)
 }
 
 /// A replica's answer to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadReply {
-    /// The partition's clock at the time of the read. The read saw every write at or below this version, unless an older snapshot
-    /// was requested. The caller adds the version to its read token.
+    /// The partition's clock at the time of the read. The read saw every write at or below this
+    /// version, unless an older snapshot was requested. The caller adds the version to its read
+    /// token.
     pub clock: Version,
     /// How old the replica's data may be, in ms; 0 for linearizable reads.
     pub age_ms: u64,
@@ -150,9 +158,10 @@ pub enum ReadData {
     Page {
         /// The rows, in the requested order.
         rows: Vec<Row>,
-        /// Where the next page starts, if this page ended early. In a forward scan, this is the first unread key, which becomes
-        /// the start of the next page's range. In a reverse scan, it is the last key read, which becomes the exclusive end of
-        /// that range. A page that skipped many deleted keys may end early with no rows.
+        /// Where the next page starts, if this page ended early. In a forward scan, this is the
+        /// first unread key, which becomes the start of the next page's range. In a reverse scan,
+        /// it is the last key read, which becomes the exclusive end of that range. A page that
+        /// skipped many deleted keys may end early with no rows.
         resume: Option<Bytes>,
     },
     /// Nothing but the clock.
@@ -166,14 +175,15 @@ pub enum ReadData {
     },
 }
 
-/// A read token, which holds the highest version that a client has read or written in each partition. A read with this token sees
-/// at least those versions, on any node.
+/// A read token, which holds the highest version that a client has read or written in each
+/// partition. A read with this token sees at least those versions, on any node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[doc(alias = "read_token", alias = "read_your_writes")]
 pub struct Token {
     /// Highest version seen, by partition.
     pub seen: BTreeMap<PartitionId, Version>,
-    /// The cluster that the versions are from, or `None` if unknown. Any other cluster rejects the token.
+    /// The cluster that the versions are from, or `None` if unknown. Any other cluster rejects the
+    /// token.
     pub cluster: Option<ClusterId>,
 }
 
@@ -198,15 +208,15 @@ impl Token {
         Ok(())
     }
 
-    /// The version that a replica of `partition` must have applied; `Version::ZERO` if the token does not name the
-    /// partition.
+    /// The version that a replica of `partition` must have applied; `Version::ZERO` if the token
+    /// does not name the partition.
     pub fn at(&self, partition: PartitionId) -> Version {
         self.seen.get(&partition).copied().unwrap_or_default()
     }
 }
 
-/// Formats the token as `CLUSTER/PARTITION@VERSION,...`, which fits in an HTTP header. `CLUSTER/` is omitted if the cluster
-/// is unknown.
+/// Formats the token as `CLUSTER/PARTITION@VERSION,...`, which fits in an HTTP header. `CLUSTER/`
+/// is omitted if the cluster is unknown.
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(cluster) = self.cluster {
@@ -226,17 +236,23 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, Reject> {
         let invalid = |part: &str, expected: &str| {
             let part = key::display(part.as_bytes());
-            Reject::invalid(format!("`{part}` in the token is not {expected}; give the whole token, as it was printed"))
+            Reject::invalid(format!(
+                "`{part}` in the token is not {expected}; give the whole token, as it was printed"
+            ))
         };
         let mut token = Self::default();
         let mut seen = text.trim();
         if let Some((cluster, rest)) = seen.split_once('/') {
-            token.cluster = Some(ClusterId::parse(cluster).ok_or_else(|| invalid(cluster, "a cluster id"))?);
+            token.cluster =
+                Some(ClusterId::parse(cluster).ok_or_else(|| invalid(cluster, "a cluster id"))?);
             seen = rest;
         }
         for part in seen.split_terminator(',') {
-            let numbers = part.split_once('@').and_then(|(partition, version)| partition.parse().ok().zip(version.parse().ok()));
-            let (partition, version) = numbers.ok_or_else(|| invalid(part, "of the form PARTITION@VERSION"))?;
+            let numbers = part
+                .split_once('@')
+                .and_then(|(partition, version)| partition.parse().ok().zip(version.parse().ok()));
+            let (partition, version) =
+                numbers.ok_or_else(|| invalid(part, "of the form PARTITION@VERSION"))?;
             token.observe(PartitionId(partition), Version(version));
         }
         Ok(token)

@@ -1,5 +1,6 @@
-//! Replication factors. The cluster has one, and a namespace may have its own. All keys of a partition have the same number of
-//! replicas, so the cluster splits partitions wherever the factor changes from one namespace to the next.
+//! Replication factors. The cluster has one, and a namespace may have its own. All keys of a
+//! partition have the same number of replicas, so the cluster splits partitions wherever the factor
+//! changes from one namespace to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,21 +31,23 @@ impl Replication {
         self.namespaces.get(&id).copied().unwrap_or(self.cluster)
     }
 
-    /// Returns the replication factor of a partition, which is the highest that applies to any of its keys. All calls depend on
-    /// the system partition, so it has the highest factor in the cluster.
+    /// Returns the replication factor of a partition, which is the highest that applies to any of
+    /// its keys. All calls depend on the system partition, so it has the highest factor in the
+    /// cluster.
     #[doc(hidden)]
     pub fn of_partition(&self, descriptor: &Descriptor) -> u32 {
         factor_of(self.cluster, &self.namespaces, descriptor)
     }
 
-    /// Returns how many replicas a partition gets in a cluster of `nodes` nodes: its replication factor or, if there are too few
-    /// nodes, the highest odd number that does not exceed `nodes`.
+    /// Returns how many replicas a partition gets in a cluster of `nodes` nodes: its replication
+    /// factor or, if there are too few nodes, the highest odd number that does not exceed `nodes`.
     #[doc(hidden)]
     pub fn possible(&self, descriptor: &Descriptor, nodes: usize) -> usize {
         odd(nodes.min(self.of_partition(descriptor) as usize))
     }
 
-    /// Returns the internal keys at which the replication factor changes from one namespace to the next.
+    /// Returns the internal keys at which the replication factor changes from one namespace to the
+    /// next.
     #[doc(hidden)]
     pub fn bounds(&self) -> BTreeSet<Bytes> {
         bounds(self.cluster, &self.namespaces)
@@ -56,18 +59,24 @@ impl Replication {
 pub fn check_factor(replicas: u32) -> Result<(), Reject> {
     let why = match replicas {
         0 => "the number of replicas is 0; give 1, 3, 5 or 7".to_owned(),
-        _ if replicas > REPLICAS_MAX => format!("the number of replicas is {replicas}, the limit is {REPLICAS_MAX}; give 3 or 5"),
+        _ if replicas > REPLICAS_MAX => format!(
+            "the number of replicas is {replicas}, the limit is {REPLICAS_MAX}; give 3 or 5"
+        ),
         _ if replicas.is_multiple_of(2) => {
             let less = replicas - 1;
             let more = replicas + 1;
-            format!("the number of replicas is {replicas}, which tolerates no more failures than {less}; give {less} or {more}")
+            format!(
+                "the number of replicas is {replicas}, which tolerates no more failures than \
+                 {less}; give {less} or {more}"
+            )
         }
         _ => return Ok(()),
     };
     Err(Reject::invalid(why))
 }
 
-/// Rounds down to an odd number, because four voters tolerate no more failures than three. 0 stays 0.
+/// Rounds down to an odd number, because four voters tolerate no more failures than three. 0
+/// stays 0.
 #[doc(hidden)]
 pub fn odd(count: usize) -> usize {
     count.saturating_sub(1) | (count & 1)
@@ -75,7 +84,11 @@ pub fn odd(count: usize) -> usize {
 
 /// Like [`Replication::of_partition`], for factors that are not stored in a `Replication`.
 #[doc(hidden)]
-pub fn factor_of(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>, descriptor: &Descriptor) -> u32 {
+pub fn factor_of(
+    cluster: u32,
+    namespaces: &BTreeMap<NamespaceId, u32>,
+    descriptor: &Descriptor,
+) -> u32 {
     if namespaces.is_empty() || descriptor.id == PartitionId::SYSTEM {
         return namespaces.values().copied().fold(cluster, u32::max);
     }
@@ -97,7 +110,10 @@ pub fn factor_of(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>, descript
 pub fn bounds(cluster: u32, namespaces: &BTreeMap<NamespaceId, u32>) -> BTreeSet<Bytes> {
     let factor = |id: u32| namespaces.get(&NamespaceId(id)).copied().unwrap_or(cluster);
     let edges = namespaces.keys().flat_map(|id| [id.0, id.0.saturating_add(1)]);
-    edges.filter(|id| factor(*id) != factor(id.saturating_sub(1))).map(|id| key::internal(NamespaceId(id), b"")).collect()
+    edges
+        .filter(|id| factor(*id) != factor(id.saturating_sub(1)))
+        .map(|id| key::internal(NamespaceId(id), b""))
+        .collect()
 }
 
 #[cfg(test)]
@@ -109,13 +125,22 @@ mod tests {
     }
 
     fn factors(cluster: u32, own: &[(u32, u32)]) -> Replication {
-        Replication::new(cluster, own.iter().map(|(id, factor)| (NamespaceId(*id), *factor)).collect())
+        Replication::new(
+            cluster,
+            own.iter().map(|(id, factor)| (NamespaceId(*id), *factor)).collect(),
+        )
     }
 
     #[test]
     fn a_partition_has_the_highest_factor_of_its_keys() {
         let replication = factors(3, &[(2, 1), (3, 1), (5, 5)]);
-        let of = |id, start, end| replication.of_partition(&Descriptor::new(PartitionId(id), KeyRange::new(start, end), &[]));
+        let of = |id, start, end| {
+            replication.of_partition(&Descriptor::new(
+                PartitionId(id),
+                KeyRange::new(start, end),
+                &[],
+            ))
+        };
         assert_eq!(of(2, at(2, ""), at(4, "")), 1);
         assert_eq!(of(2, at(2, "a"), at(2, "b")), 1);
         assert_eq!(of(2, at(2, ""), at(4, "a")), 3);
@@ -134,7 +159,10 @@ mod tests {
 
     #[test]
     fn a_refused_factor_is_told_with_a_remedy() {
-        assert_eq!(Vec::from_iter((0..20).filter(|factor| check_factor(*factor).is_ok())), [1, 3, 5, 7]);
+        assert_eq!(
+            Vec::from_iter((0..20).filter(|factor| check_factor(*factor).is_ok())),
+            [1, 3, 5, 7]
+        );
         let why = |factor| check_factor(factor).expect_err("refused").to_string();
         assert!(why(4).contains("is 4") && why(4).contains("give 3 or 5"), "{}", why(4));
         assert!(why(9).contains("is 9, the limit is 7"), "{}", why(9));

@@ -1,6 +1,6 @@
-//! Replies and effects, the results of applying a command. The reply goes to the caller. For a write with a request id, it
-//! is also stored in the session table, so that a retry gets the same reply. An effect describes, as data, something that
-//! the node must do next.
+//! Replies and effects, the results of applying a command. The reply goes to the caller. For a
+//! write with a request id, it is also stored in the session table, so that a retry gets the same
+//! reply. An effect describes, as data, something that the node must do next.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,11 +30,13 @@ pub enum Reply {
     None,
     /// The partition's horizon (the oldest readable version) after `AdvanceHorizon`.
     Horizon(Version),
-    /// One for each step of `Command::Steps`, in order. Also the reply to `Command::Writes` if a write ran into a lock.
+    /// One for each step of `Command::Steps`, in order. Also the reply to `Command::Writes` if a
+    /// write ran into a lock.
     Steps(Vec<StepReply>),
     /// The descriptors of the parent and the child after `Reshape::Split`.
     Split(Box<[Descriptor; 2]>),
-    /// The reply to `Reshape::Seal`, which freezes the partition for a merge. It contains the seal that the partition stored.
+    /// The reply to `Reshape::Seal`, which freezes the partition for a merge. It contains the seal
+    /// that the partition stored.
     Sealed(Seal),
     /// The log index of a `CheckCommand::Begin`.
     CheckBegun(u64),
@@ -47,12 +49,13 @@ pub enum Effect {
     MapChanged,
     /// This partition's descriptor changed.
     DescriptorChanged(Descriptor),
-    /// A split created a replica of this new partition in the engine. The node must start the replica's Raft group.
+    /// A split created a replica of this new partition in the engine. The node must start the
+    /// replica's Raft group.
     Born(Descriptor),
     /// A merge removed this replica from the engine. The node must stop the replica's Raft group.
     Absorbed(PartitionId, ReplicaId),
-    /// The last entry that was applied begins a replica check. The node must take an engine snapshot before it applies more
-    /// entries.
+    /// The last entry that was applied begins a replica check. The node must take an engine
+    /// snapshot before it applies more entries.
     CheckBegun,
     /// The replica check has ended, and its engine snapshot can be released.
     CheckEnded,

@@ -9,7 +9,8 @@ use crate::id::{NodeId, PartitionId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Stage {
-    /// The client looks for the node that can serve the call, or the node waits for an election, a split or a merge.
+    /// The client looks for the node that can serve the call, or the node waits for an election, a
+    /// split or a merge.
     Routing,
     /// The call waits for its namespace's share of the node.
     Admission,
@@ -73,7 +74,8 @@ impl Stage {
         }
     }
 
-    /// Returns the stage with this name. A stage that only a later release knows counts as [`Stage::Other`].
+    /// Returns the stage with this name. A stage that only a later release knows counts as
+    /// [`Stage::Other`].
     pub fn named(name: &str) -> Self {
         Self::ALL.into_iter().find(|stage| stage.name() == name).unwrap_or(Self::Other)
     }
@@ -87,7 +89,8 @@ pub struct StageTime {
     pub stage: Stage,
     /// The total time spent in the stage.
     pub took: Duration,
-    /// A description of the peer, disk or lock that the call waited for. Empty if that is not known.
+    /// A description of the peer, disk or lock that the call waited for. Empty if that is not
+    /// known.
     pub cause: String,
 }
 
@@ -115,23 +118,34 @@ pub struct CallReport {
     pub node: Option<NodeId>,
     /// The partition that the call was for.
     pub partition: Option<PartitionId>,
-    /// When the call ended by the node's clock, in ms since the Unix epoch. It is 0 in the report of a remote client.
+    /// When the call ended by the node's clock, in ms since the Unix epoch. It is 0 in the report
+    /// of a remote client.
     pub ended_ms: u64,
     /// The duration of the call.
     pub took: Duration,
     /// Its stages, the longest first.
     pub stages: Vec<StageTime>,
-    /// If the call failed, the name of its `ErrorKind`, or `cancelled` if its caller stopped waiting.
+    /// If the call failed, the name of its `ErrorKind`, or `cancelled` if its caller stopped
+    /// waiting.
     pub error: Option<String>,
 }
 
 impl CallReport {
     /// Creates a report without details.
     pub fn new(operation: impl Into<String>, took: Duration) -> Self {
-        Self { operation: operation.into(), node: None, partition: None, ended_ms: 0, took, stages: Vec::new(), error: None }
+        Self {
+            operation: operation.into(),
+            node: None,
+            partition: None,
+            ended_ms: 0,
+            took,
+            stages: Vec::new(),
+            error: None,
+        }
     }
 
-    /// Adds time to a stage, and keeps the stages sorted with the longest first. A stage without any time is left out.
+    /// Adds time to a stage, and keeps the stages sorted with the longest first. A stage without
+    /// any time is left out.
     pub fn add(&mut self, time: StageTime) {
         match self.stages.iter_mut().find(|known| known.stage == time.stage) {
             Some(known) => known.took = known.took.saturating_add(time.took),
@@ -141,7 +155,8 @@ impl CallReport {
         self.stages.sort_by_key(|time| std::cmp::Reverse(time.took));
     }
 
-    /// Describes the stages in one line. Stages that took less than 1% of the call's duration are left out.
+    /// Describes the stages in one line. Stages that took less than 1% of the call's duration are
+    /// left out.
     pub fn summary(&self) -> String {
         let notable = self.stages.iter().filter(|time| time.took >= self.took / 100);
         notable.map(StageTime::to_string).collect::<Vec<_>>().join(", ")
@@ -160,7 +175,8 @@ impl fmt::Display for CallReport {
     }
 }
 
-/// Displays a duration in milliseconds, with at least two significant digits if it is 0.1 ms or longer.
+/// Displays a duration in milliseconds, with at least two significant digits if it is 0.1 ms or
+/// longer.
 #[derive(Clone, Copy, Debug)]
 pub struct Millis(Duration);
 
@@ -185,13 +201,20 @@ mod tests {
     #[test]
     fn a_report_reads_as_one_line_with_the_longest_stage_first() {
         let us = Duration::from_micros;
-        let mut report = CallReport { partition: Some(PartitionId(2)), ..CallReport::new("write", us(321_400)) };
+        let mut report =
+            CallReport { partition: Some(PartitionId(2)), ..CallReport::new("write", us(321_400)) };
         report.add(StageTime::new(Stage::Queue, us(4_240), ""));
         report.add(StageTime::new(Stage::Commit, us(17_000), "n3 answered after 317 ms"));
         report.add(StageTime::new(Stage::Commit, us(300_000), ""));
         report.add(StageTime::new(Stage::Apply, us(160), ""));
-        assert_eq!(report.to_string(), "write on p2 took 321 ms: commit 317 ms (n3 answered after 317 ms), queue 4.2 ms");
-        let failed = CallReport { error: Some("unavailable".to_owned()), ..CallReport::new("read", us(160)) };
+        assert_eq!(
+            report.to_string(),
+            "write on p2 took 321 ms: commit 317 ms (n3 answered after 317 ms), queue 4.2 ms"
+        );
+        let failed = CallReport {
+            error: Some("unavailable".to_owned()),
+            ..CallReport::new("read", us(160))
+        };
         assert_eq!(failed.to_string(), "read failed (unavailable) after 0.16 ms");
     }
 

@@ -1,6 +1,6 @@
-//! Transactions, which are writes across any partitions, and the steps of their two-phase commit. A transaction's *anchor*
-//! is the key whose partition decides whether it commits. `docs/internals/design/transactions.md` describes the protocol. Keys
-//! are internal keys.
+//! Transactions, which are writes across any partitions, and the steps of their two-phase commit. A
+//! transaction's *anchor* is the key whose partition decides whether it commits.
+//! `docs/internals/design/transactions.md` describes the protocol. Keys are internal keys.
 
 mod parts;
 mod spans;
@@ -18,14 +18,18 @@ use crate::NamespaceId;
 use crate::lease::{EndStep, LeaseId};
 use crate::pinned::{Answer, PinnedStep, Refusal, Revision};
 use crate::read::{Changes, Read};
-use crate::{Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version, Write, WriteReply};
+use crate::{
+    Condition, Epoch, KeyRange, Level, Op, OpResult, PartitionId, Reject, SessionId, Version,
+    Write, WriteReply,
+};
 
 /// An atomic write over keys of any partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Txn {
     /// The conditions, and the operations that apply if all of them hold.
     pub write: Write<Bytes>,
-    /// The operations that apply if a condition fails. If `None`, a failed condition rejects the write.
+    /// The operations that apply if a condition fails. If `None`, a failed condition rejects the
+    /// write.
     pub otherwise: Option<Vec<Op<Bytes>>>,
     /// The highest version that the caller has seen. The write gets a higher version.
     pub after: Version,
@@ -58,14 +62,20 @@ pub struct ReadRange {
 impl ReadRange {
     /// Returns a read that finds the first key in the range that changed after `since`.
     pub fn first_change(&self) -> Read {
-        Read::Changes(Changes { range: self.range.clone(), after: self.since, rows_max: 1, bytes_max: 1 })
+        Read::Changes(Changes {
+            range: self.range.clone(),
+            after: self.since,
+            rows_max: 1,
+            bytes_max: 1,
+        })
     }
 }
 
 /// Identifies one attempt to commit a transaction. At most one attempt per request commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
-    /// The caller's session with the partition that decides the transaction (the anchor key's partition).
+    /// The caller's session with the partition that decides the transaction (the anchor key's
+    /// partition).
     pub session: SessionId,
     /// The request's sequence number in the session.
     pub sequence: u64,
@@ -84,10 +94,12 @@ impl fmt::Display for TxnId {
 /// Items with their indices in the caller's request.
 pub type Indexed<T> = Vec<(u32, T)>;
 
-/// For each [`Branch`], the ids and home keys of the leases that must exist because the branch attaches keys to them.
+/// For each [`Branch`], the ids and home keys of the leases that must exist because the branch
+/// attaches keys to them.
 pub type LeaseUses = [BTreeSet<(LeaseId, Bytes)>; 2];
 
-/// For each [`Branch`], the reason why it cannot be applied, if any. A reason matters only if the conditions choose that branch.
+/// For each [`Branch`], the reason why it cannot be applied, if any. A reason matters only if the
+/// conditions choose that branch.
 pub type BranchRefusals = [Option<Reject>; 2];
 
 /// The part of a transaction that belongs to one partition.
@@ -116,17 +128,22 @@ impl Part {
         self.conditions().map(Condition::size_bytes).chain(self.ops().map(Op::size_bytes)).sum()
     }
 
-    /// Returns whether the part belongs to a read barrier: a write without operations, whose conditions only lock keys. It has an
-    /// else branch, and begins with a [`barrier_condition`].
+    /// Returns whether the part belongs to a read barrier: a write without operations, whose
+    /// conditions only lock keys. It has an else branch, and begins with a [`barrier_condition`].
     #[doc(hidden)]
     pub fn is_read_barrier(&self) -> bool {
-        let is_barrier = |first: &Condition<Bytes>| *first == barrier_condition(Bytes::copy_from_slice(first.key()));
-        self.has_else && self.ops().next().is_none() && self.conditions().next().is_some_and(is_barrier)
+        let is_barrier = |first: &Condition<Bytes>| {
+            *first == barrier_condition(Bytes::copy_from_slice(first.key()))
+        };
+        self.has_else
+            && self.ops().next().is_none()
+            && self.conditions().next().is_some_and(is_barrier)
     }
 }
 
-/// Returns the condition with which a read barrier begins in each partition. It cannot hold, so the partition evaluates no
-/// further condition, but locks them all for the else branch. Their ranges may therefore have any number of rows.
+/// Returns the condition with which a read barrier begins in each partition. It cannot hold, so the
+/// partition evaluates no further condition, but locks them all for the else branch. Their ranges
+/// may therefore have any number of rows.
 #[doc(hidden)]
 pub fn barrier_condition(key: Bytes) -> Condition<Bytes> {
     Condition::VersionBelow { key, version: Version::ZERO }
@@ -152,7 +169,8 @@ impl From<Unmet> for Reject {
 /// The result of preparing a transaction on one or more participants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// The version of the participants' locks, or zero if they hold none. The transaction must commit at a higher version.
+    /// The version of the participants' locks, or zero if they hold none. The transaction must
+    /// commit at a higher version.
     pub version: Version,
     /// The first condition that fails.
     pub unmet: Option<Unmet>,
@@ -185,9 +203,11 @@ pub enum Step<B> {
     Write(Write<B>),
     /// A two-phase commit step, with the partition epoch that was used to route it.
     Txn(Epoch, Box<TxnStep>),
-    /// An expiry step for leases and keys with a TTL, with the partition epoch on which it was based.
+    /// An expiry step for leases and keys with a TTL, with the partition epoch on which it was
+    /// based.
     Ends(Epoch, Box<EndStep>),
-    /// A change to a pinned (etcd-compatible) namespace. It needs no epoch, because the partition's range never changes.
+    /// A change to a pinned (etcd-compatible) namespace. It needs no epoch, because the partition's
+    /// range never changes.
     Pinned(Box<PinnedStep>),
 }
 
@@ -196,12 +216,18 @@ impl<B> Step<B> {
     pub fn level(&self) -> Level {
         match self {
             Self::Write(write) => write.level(),
-            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).map(Op::level).fold(Level::OLDEST, Level::max),
+            Self::Txn(_, step) => step
+                .part()
+                .into_iter()
+                .flat_map(Part::ops)
+                .map(Op::level)
+                .fold(Level::OLDEST, Level::max),
             Self::Ends(..) | Self::Pinned(_) => Level::OLDEST,
         }
     }
 
-    /// Returns whether the step may grant a lease. Leases in pinned (etcd-compatible) namespaces do not count.
+    /// Returns whether the step may grant a lease. Leases in pinned (etcd-compatible) namespaces do
+    /// not count.
     pub fn grants(&self) -> bool {
         let is_grant = |op: &Op<Bytes>| matches!(op, Op::Grant { .. });
         match self {
@@ -215,7 +241,9 @@ impl<B> Step<B> {
     pub fn has_range_condition(&self) -> bool {
         match self {
             Self::Write(write) => write.conditions.iter().any(Condition::is_range),
-            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::conditions).any(Condition::is_range),
+            Self::Txn(_, step) => {
+                step.part().into_iter().flat_map(Part::conditions).any(Condition::is_range)
+            }
             Self::Ends(..) | Self::Pinned(_) => false,
         }
     }
@@ -224,7 +252,11 @@ impl<B> Step<B> {
     pub fn keeps_ttl(&self) -> bool {
         match self {
             Self::Write(write) => write.ops.iter().any(|op| matches!(op, Op::PutKeepingTtl { .. })),
-            Self::Txn(_, step) => step.part().into_iter().flat_map(Part::ops).any(|op| matches!(op, Op::PutKeepingTtl { .. })),
+            Self::Txn(_, step) => step
+                .part()
+                .into_iter()
+                .flat_map(Part::ops)
+                .any(|op| matches!(op, Op::PutKeepingTtl { .. })),
             Self::Ends(..) | Self::Pinned(_) => false,
         }
     }
@@ -255,7 +287,8 @@ impl Step<Bytes> {
 /// A step of the two-phase commit. Every step is idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnStep {
-    /// The first phase on a participant: checks its part of the transaction, and locks the keys of that part.
+    /// The first phase on a participant: checks its part of the transaction, and locks the keys of
+    /// that part.
     Prepare {
         /// The attempt.
         txn: TxnId,
@@ -264,9 +297,11 @@ pub enum TxnStep {
         /// This partition's part of the transaction.
         part: Part,
     },
-    /// Checks and writes the part of the transaction that is in the anchor key's partition. This step decides the outcome.
+    /// Checks and writes the part of the transaction that is in the anchor key's partition. This
+    /// step decides the outcome.
     Commit(Commit),
-    /// Ensures that an attempt never commits, unless it already has. It is applied in the partition that decides the outcome.
+    /// Ensures that an attempt never commits, unless it already has. It is applied in the partition
+    /// that decides the outcome.
     Abort {
         /// The attempt.
         txn: TxnId,
@@ -283,21 +318,23 @@ pub enum TxnStep {
         /// The attempts whose decisions are removed.
         txns: Vec<TxnId>,
     },
-    /// Like `Prepare`, with two differences. First, it prevents `leases` from expiring or being revoked until `Resolve`. Second,
-    /// the step is not rejected if one branch cannot be applied, because the other branch may be chosen. The failing branch is
-    /// reported in `StepReply::VotedInPart` instead.
+    /// Like `Prepare`, with two differences. First, it prevents `leases` from expiring or being
+    /// revoked until `Resolve`. Second, the step is not rejected if one branch cannot be applied,
+    /// because the other branch may be chosen. The failing branch is reported in
+    /// `StepReply::VotedInPart` instead.
     PrepareBranches {
         /// The attempt.
         txn: TxnId,
         /// The anchor key, whose partition decides the outcome.
         anchor: Bytes,
-        /// This partition's part of the transaction. It is empty in a partition that participates only because it holds the
-        /// transaction's leases.
+        /// This partition's part of the transaction. It is empty in a partition that participates
+        /// only because it holds the transaction's leases.
         part: Part,
         /// The leases whose home keys are in this partition.
         leases: LeaseUses,
     },
-    /// Like `Commit`, but rejected if the chosen branch needs a missing lease or was refused by a participant.
+    /// Like `Commit`, but rejected if the chosen branch needs a missing lease or was refused by a
+    /// participant.
     CommitBranches {
         /// The commit.
         commit: Commit,
@@ -306,8 +343,8 @@ pub enum TxnStep {
         /// The branches that the participants refused.
         refusals: Box<BranchRefusals>,
     },
-    /// Like `Prepare`, but a range delete that covers too many keys stops early instead of rejecting the step. Its result
-    /// says where to resume.
+    /// Like `Prepare`, but a range delete that covers too many keys stops early instead of
+    /// rejecting the step. Its result says where to resume.
     PreparePage {
         /// The attempt.
         txn: TxnId,
@@ -341,8 +378,12 @@ impl TxnStep {
     /// Returns the part of the transaction that the step carries.
     pub fn part(&self) -> Option<&Part> {
         match self {
-            Self::Prepare { part, .. } | Self::PrepareBranches { part, .. } | Self::PreparePage { part, .. } => Some(part),
-            Self::Commit(commit) | Self::CommitBranches { commit, .. } | Self::CommitPage(commit) => Some(&commit.part),
+            Self::Prepare { part, .. }
+            | Self::PrepareBranches { part, .. }
+            | Self::PreparePage { part, .. } => Some(part),
+            Self::Commit(commit)
+            | Self::CommitBranches { commit, .. }
+            | Self::CommitPage(commit) => Some(&commit.part),
             Self::Abort { .. } | Self::Resolve { .. } | Self::Forget { .. } => None,
         }
     }
@@ -355,7 +396,9 @@ impl TxnStep {
     /// The leases that the step checks; `None` for the kinds of step that check none.
     pub fn leases(&self) -> Option<&LeaseUses> {
         match self {
-            Self::PrepareBranches { leases, .. } | Self::CommitBranches { leases, .. } => Some(leases),
+            Self::PrepareBranches { leases, .. } | Self::CommitBranches { leases, .. } => {
+                Some(leases)
+            }
             _ => None,
         }
     }
@@ -367,16 +410,20 @@ impl TxnStep {
 
     /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
-        /// The size of an encoded operation result with its index. The result of an atomic add may be up to twice as large.
+        /// The size of an encoded operation result with its index. The result of an atomic add may
+        /// be up to twice as large.
         const RESULT_BYTES: usize = 8;
         let leases: usize = self.lease_homes().map(|at| at.len() + size_of::<LeaseId>()).sum();
         match self {
             Self::Prepare { anchor, part, .. }
             | Self::PrepareBranches { anchor, part, .. }
             | Self::PreparePage { anchor, part, .. } => anchor.len() + part.size_bytes() + leases,
-            Self::Commit(commit) | Self::CommitBranches { commit, .. } | Self::CommitPage(commit) => {
+            Self::Commit(commit)
+            | Self::CommitBranches { commit, .. }
+            | Self::CommitPage(commit) => {
                 let Commit { anchor, part, others, vote, .. } = commit;
-                let ranges: usize = others.iter().map(|range| range.start.len() + range.end.len()).sum();
+                let ranges: usize =
+                    others.iter().map(|range| range.start.len() + range.end.len()).sum();
                 let results: usize = vote.results.iter().map(Vec::len).sum();
                 let unmet = vote.unmet.as_ref().map_or(0, |unmet| unmet.key.len());
                 anchor.len() + part.size_bytes() + ranges + results * RESULT_BYTES + unmet + leases
@@ -387,7 +434,8 @@ impl TxnStep {
     }
 }
 
-/// The outcome of a request, as stored in session tables. The first two variants are the format of cluster level 1.
+/// The outcome of a request, as stored in session tables. The first two variants are the format of
+/// cluster level 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The request's conditions held, and it was applied.
@@ -398,8 +446,9 @@ pub enum Outcome {
     Otherwise(WriteReply),
     /// No attempt with this number or a lower one can commit. A later attempt may.
     Aborted(u32),
-    /// For a change to a pinned (etcd-compatible) namespace, the revision just before the change, or the reason why the change
-    /// was refused. The reply to a retry is reconstructed from that revision.
+    /// For a change to a pinned (etcd-compatible) namespace, the revision just before the change,
+    /// or the reason why the change was refused. The reply to a retry is reconstructed from that
+    /// revision.
     Pinned(Result<Revision, Refusal>),
 }
 
@@ -410,23 +459,27 @@ pub enum StepReply {
     Written(WriteReply),
     /// The step was refused, and has changed no key and no lock.
     Rejected(Reject),
-    /// The reply to `Write` or `Prepare` if another transaction, with this id, has locked one of the keys. Nothing was changed.
+    /// The reply to `Write` or `Prepare` if another transaction, with this id, has locked one of
+    /// the keys. Nothing was changed.
     Locked(TxnId),
     /// The reply to `Prepare`.
     Voted(Vote),
     /// The reply to `Commit` and `Abort`.
     Decided {
-        /// How to resolve this attempt's locks. `None` means that they may be released without writing rows. Either the attempt
-        /// will never commit, or it was already resolved in all partitions before these locks were taken.
+        /// How to resolve this attempt's locks. `None` means that they may be released without
+        /// writing rows. Either the attempt will never commit, or it was already resolved in all
+        /// partitions before these locks were taken.
         decision: Option<Decision>,
         /// The outcome to return to the caller.
         outcome: Outcome,
     },
     /// The reply to `Resolve`, `Forget`, `Time` and `TrackGrants`.
     Done,
-    /// The reply to `Renew`: each lease's TTL in ms, or 0 if this partition does not hold the lease.
+    /// The reply to `Renew`: each lease's TTL in ms, or 0 if this partition does not hold the
+    /// lease.
     Renewed(Vec<u64>),
-    /// The reply to `Expire`, `Gone`, `Purge` and `Superseded`: how many leases and keys with a TTL were removed.
+    /// The reply to `Expire`, `Gone`, `Purge` and `Superseded`: how many leases and keys with a TTL
+    /// were removed.
     Ended {
         /// The number of leases, including those whose home key is in another partition.
         leases: u64,
@@ -437,7 +490,8 @@ pub enum StepReply {
     Pinned(Box<Answer>),
     /// The reply to `PrepareBranches` if a branch cannot be applied.
     VotedInPart(Box<(Vote, BranchRefusals)>),
-    /// The reply to `ReshapeStep::GrantVersions`: the version at which each lease was granted, or zero if unknown.
+    /// The reply to `ReshapeStep::GrantVersions`: the version at which each lease was granted, or
+    /// zero if unknown.
     GrantVersions(Vec<Version>),
 }
 
@@ -445,16 +499,18 @@ pub enum StepReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TxnStatus {
-    /// The session, sequence number and attempt. The id is the same in all of the transaction's partitions.
+    /// The session, sequence number and attempt. The id is the same in all of the transaction's
+    /// partitions.
     pub id: String,
     /// The partition.
     pub partition: PartitionId,
-    /// The anchor key, as a user key. The partition that holds it decides the transaction's outcome.
+    /// The anchor key, as a user key. The partition that holds it decides the transaction's
+    /// outcome.
     pub anchor: Bytes,
     /// The namespace of its keys.
     pub namespace: NamespaceId,
-    /// The number of keys and ranges that the transaction has locked in this partition. It is 0 in the partition that decides the
-    /// outcome.
+    /// The number of keys and ranges that the transaction has locked in this partition. It is 0 in
+    /// the partition that decides the outcome.
     pub locks: u64,
     /// The commit version. Set only in the partition that decides the outcome.
     pub committed: Option<Version>,
@@ -465,6 +521,14 @@ pub struct TxnStatus {
 impl TxnStatus {
     /// Creates a status with no locks, no decision and an age of zero.
     pub fn new(id: String, partition: PartitionId, anchor: Bytes) -> Self {
-        Self { id, partition, anchor, namespace: NamespaceId::DEFAULT, locks: 0, committed: None, age_ms: 0 }
+        Self {
+            id,
+            partition,
+            anchor,
+            namespace: NamespaceId::DEFAULT,
+            locks: 0,
+            committed: None,
+            age_ms: 0,
+        }
     }
 }

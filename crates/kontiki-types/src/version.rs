@@ -1,7 +1,7 @@
-//! Versions. A version is the commit timestamp of a write, taken from a hybrid logical clock (Kulkarni et al., "Logical
-//! Physical Clocks", 2014) with 48 bits of milliseconds and 16 bits of counter. The leader's wall clock is only a hint.
-//! Correctness depends on the state machine, which gives each write a version greater than all earlier versions in its
-//! partition.
+//! Versions. A version is the commit timestamp of a write, taken from a hybrid logical clock
+//! (Kulkarni et al., "Logical Physical Clocks", 2014) with 48 bits of milliseconds and 16 bits of
+//! counter. The leader's wall clock is only a hint. Correctness depends on the state machine, which
+//! gives each write a version greater than all earlier versions in its partition.
 
 use std::fmt;
 
@@ -13,13 +13,15 @@ pub enum ClockKind {
     /// Milliseconds plus a counter. Versions are comparable between partitions.
     #[default]
     Hybrid,
-    /// Each version is the previous version plus one. Versions have no gaps, and are comparable only within the partition. Such a
-    /// partition holds a pinned (etcd-compatible) namespace.
+    /// Each version is the previous version plus one. Versions have no gaps, and are comparable
+    /// only within the partition. Such a partition holds a pinned (etcd-compatible) namespace.
     Counter,
 }
 
 /// A commit timestamp. 0 means "never written"; a read at [`Version::MAX`] sees the newest data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[doc(alias = "revision", alias = "mod_revision", alias = "commit_timestamp")]
 pub struct Version(pub u64);
 
@@ -32,18 +34,21 @@ impl Version {
     /// A version above that of every write.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The first version of a millisecond since the Unix epoch. Saturates at 48 bits (the year 10889).
+    /// The first version of a millisecond since the Unix epoch. Saturates at 48 bits (the year
+    /// 10889).
     pub fn from_ms(ms: u64) -> Self {
         Self(ms.min((1 << (64 - COUNTER_BITS)) - 1) << COUNTER_BITS)
     }
 
-    /// Returns the milliseconds part. It is meaningless for a partition whose versions are etcd revisions (`ClockKind::Counter`).
+    /// Returns the milliseconds part. It is meaningless for a partition whose versions are etcd
+    /// revisions (`ClockKind::Counter`).
     pub fn ms(self) -> u64 {
         self.0 >> COUNTER_BITS
     }
 
-    /// Returns the version after `self`, given the leader's wall clock hint `stamp_ms`. The result is greater than `self`,
-    /// except that it saturates at `u64::MAX` (see [`Version::is_exhausted`]).
+    /// Returns the version after `self`, given the leader's wall clock hint `stamp_ms`. The result
+    /// is greater than `self`, except that it saturates at `u64::MAX` (see
+    /// [`Version::is_exhausted`]).
     pub fn next(self, clock: ClockKind, stamp_ms: u64) -> Self {
         let least = Self(self.0.saturating_add(1));
         match clock {

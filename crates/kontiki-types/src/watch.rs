@@ -1,4 +1,5 @@
-//! Watch types: subscriptions, events and delivery progress. `docs/internals/design/watch.md` describes the protocol.
+//! Watch types: subscriptions, events and delivery progress. `docs/internals/design/watch.md`
+//! describes the protocol.
 
 mod frontier;
 mod resume_token;
@@ -10,7 +11,8 @@ pub use self::resume_token::Mark;
 use crate::read::{key_text, value_text};
 use crate::{Error, KeyRange, Row, Version};
 
-/// The fixed overhead per event that counts towards size limits, in addition to the event's key and values.
+/// The fixed overhead per event that counts towards size limits, in addition to the event's key and
+/// values.
 const EVENT_BYTES: usize = 64;
 
 /// One write to one key. Events share buffers, so copy any events that you keep for long.
@@ -23,7 +25,8 @@ pub struct Event {
     pub value: Option<Bytes>,
     /// The version of the write.
     pub version: Version,
-    /// Whether the store deleted the key because its TTL passed or its lease expired or was revoked.
+    /// Whether the store deleted the key because its TTL passed or its lease expired or was
+    /// revoked.
     pub expired: bool,
     /// With `with_previous`, the row before this write, if there was one.
     pub previous: Option<Row>,
@@ -40,7 +43,8 @@ impl Event {
         key_text(&self.key)
     }
 
-    /// Returns the new value as text, or `None` if the key was deleted. Fails with `ErrorKind::Invalid` if it is not UTF-8.
+    /// Returns the new value as text, or `None` if the key was deleted. Fails with
+    /// `ErrorKind::Invalid` if it is not UTF-8.
     pub fn value_str(&self) -> Result<Option<&str>, Error> {
         self.value.as_ref().map(|value| value_text(&self.key, value)).transpose()
     }
@@ -70,7 +74,8 @@ pub struct Filters {
 impl Filters {
     /// Returns the event as it is delivered to the watcher, or `None` if it is filtered out.
     pub fn apply(self, mut event: Event) -> Option<Event> {
-        let is_wanted = if event.value.is_some() { !self.without_puts } else { !self.without_deletes };
+        let is_wanted =
+            if event.value.is_some() { !self.without_puts } else { !self.without_deletes };
         if self.keys_only {
             event.value = event.value.map(|_| Bytes::new());
         }
@@ -85,12 +90,13 @@ pub struct Subscription {
     pub range: KeyRange,
     /// The versions up to which the watcher has already received events.
     pub after: Frontier,
-    /// The newest version to deliver, or `Version::MAX` for no bound. With a bound, a replica sends stored history in version
-    /// order where it can.
+    /// The newest version to deliver, or `Version::MAX` for no bound. With a bound, a replica sends
+    /// stored history in version order where it can.
     pub until: Version,
     /// The filters for the events.
     pub filters: Filters,
-    /// Whether the replica reports each advance of its closed version promptly, even without events. An ordered watch of
-    /// several partitions needs that, because each of them holds back the events of the others.
+    /// Whether the replica reports each advance of its closed version promptly, even without
+    /// events. An ordered watch of several partitions needs that, because each of them holds back
+    /// the events of the others.
     pub reports_progress: bool,
 }

@@ -1,4 +1,5 @@
-//! An atomic write, with its conditions and operations. `command` describes the byte type `B`. Keys are internal keys.
+//! An atomic write, with its conditions and operations. `command` describes the byte type `B`. Keys
+//! are internal keys.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,13 +15,13 @@ use crate::version::Version;
 /// One caller's atomic write. It is applied entirely or not at all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write<B> {
-    /// The epoch of the descriptor that the caller used for routing. It is checked again at apply time, because the
-    /// partition's range may have changed since.
+    /// The epoch of the descriptor that the caller used for routing. It is checked again at apply
+    /// time, because the partition's range may have changed since.
     pub epoch: Epoch,
     /// The request id; `None` for writes that the node itself makes and never retries.
     pub request: Option<RequestId>,
-    /// The conditions, which must all hold or nothing is written. They are evaluated at apply time, on the state before the
-    /// first operation.
+    /// The conditions, which must all hold or nothing is written. They are evaluated at apply time,
+    /// on the state before the first operation.
     pub conditions: Vec<Condition<B>>,
     /// The operations, applied in order. Each sees the effects of the earlier operations.
     pub ops: Vec<Op<B>>,
@@ -41,16 +42,18 @@ pub enum Op<B> {
         /// The key.
         key: B,
     },
-    /// Deletes the keys in `[start, end)`. The result says how many were deleted. With more than `limits::DELETE_RANGE_KEYS_MAX`
-    /// keys, a page (`Txn::is_page`) says where to resume, and any other write is rejected.
+    /// Deletes the keys in `[start, end)`. The result says how many were deleted. With more than
+    /// `limits::DELETE_RANGE_KEYS_MAX` keys, a page (`Txn::is_page`) says where to resume, and any
+    /// other write is rejected.
     DeleteRange {
         /// The inclusive start of the range.
         start: B,
-        /// The exclusive end of the range. The router clips ranges to the partition, so in a command this is empty only if
-        /// the partition itself has no upper bound.
+        /// The exclusive end of the range. The router clips ranges to the partition, so in a
+        /// command this is empty only if the partition itself has no upper bound.
         end: B,
     },
-    /// Sets a key with a TTL or a lease. The key expires unless it is overwritten first. The result is the same as a put's.
+    /// Sets a key with a TTL or a lease. The key expires unless it is overwritten first. The result
+    /// is the same as a put's.
     PutFor {
         /// The key.
         key: B,
@@ -59,8 +62,8 @@ pub enum Op<B> {
         /// When the key expires.
         life: Box<Life<B>>,
     },
-    /// Creates a key under a prefix. The new key sorts after all keys appended to that prefix earlier (see
-    /// `lease::appended_key`). The result is the same as a put's.
+    /// Creates a key under a prefix. The new key sorts after all keys appended to that prefix
+    /// earlier (see `lease::appended_key`). The result is the same as a put's.
     Append {
         /// The key that selects the partition. `lease::append_slot` derives it from the prefix.
         slot: B,
@@ -69,12 +72,13 @@ pub enum Op<B> {
         /// When the key expires, if ever.
         life: Option<Box<Life<B>>>,
     },
-    /// Grants or renews a lease. It takes effect before the other operations of its write. The result is the same as a
-    /// put's.
+    /// Grants or renews a lease. It takes effect before the other operations of its write. The
+    /// result is the same as a put's.
     Grant {
         /// The lease id.
         lease: LeaseId,
-        /// The lease's home key, which selects the partition that stores the lease. The key itself is not read or written.
+        /// The lease's home key, which selects the partition that stores the lease. The key itself
+        /// is not read or written.
         at: B,
         /// The lease's TTL.
         ttl_ms: u64,
@@ -86,22 +90,24 @@ pub enum Op<B> {
         /// The lease's home key.
         at: B,
     },
-    /// Adds to a counter. An existing key keeps its expiry time or its lease. The result is a [`counter::result`].
+    /// Adds to a counter. An existing key keeps its expiry time or its lease. The result is a
+    /// [`counter::result`].
     Add {
         /// The key.
         key: B,
         /// The amount, the bounds, and the TTL of a new key.
         increment: Box<Increment>,
     },
-    /// Sets a key, which keeps its expiry time or its lease. The result is the same as a put's. In a `Command::Strict`, the key
-    /// must exist.
+    /// Sets a key, which keeps its expiry time or its lease. The result is the same as a put's. In
+    /// a `Command::Strict`, the key must exist.
     PutKeepingTtl {
         /// The key.
         key: B,
         /// The value.
         value: B,
     },
-    /// Writes a key's value again with a new TTL. An absent key stays absent. The result is the same as a put's.
+    /// Writes a key's value again with a new TTL. An absent key stays absent. The result is the
+    /// same as a put's.
     Touch {
         /// The key.
         key: B,
@@ -179,8 +185,13 @@ impl<B> Condition<B> {
     /// Returns the cluster level that this condition requires.
     pub fn level(&self) -> Level {
         match self {
-            Self::Exists { .. } | Self::Absent { .. } | Self::VersionIs { .. } | Self::ValueIs { .. } => Level::FIRST,
-            Self::VersionAbove { .. } | Self::VersionBelow { .. } | Self::Unchanged { .. } => Level::OLDEST,
+            Self::Exists { .. }
+            | Self::Absent { .. }
+            | Self::VersionIs { .. }
+            | Self::ValueIs { .. } => Level::FIRST,
+            Self::VersionAbove { .. } | Self::VersionBelow { .. } | Self::Unchanged { .. } => {
+                Level::OLDEST
+            }
         }
     }
 }
@@ -211,21 +222,33 @@ impl<B> Op<B> {
         match self {
             Self::Put { key, value } => Op::Put { key: convert(key), value: convert(value) },
             Self::Delete { key } => Op::Delete { key: convert(key) },
-            Self::DeleteRange { start, end } => Op::DeleteRange { start: convert(start), end: convert(end) },
-            Self::PutFor { key, value, life: own } => Op::PutFor { key: convert(key), value: convert(value), life: life(own) },
-            Self::Append { slot, value, life: own } => {
-                Op::Append { slot: convert(slot), value: convert(value), life: own.as_deref().map(life) }
+            Self::DeleteRange { start, end } => {
+                Op::DeleteRange { start: convert(start), end: convert(end) }
             }
-            Self::Grant { lease, at, ttl_ms } => Op::Grant { lease: *lease, at: convert(at), ttl_ms: *ttl_ms },
+            Self::PutFor { key, value, life: own } => {
+                Op::PutFor { key: convert(key), value: convert(value), life: life(own) }
+            }
+            Self::Append { slot, value, life: own } => Op::Append {
+                slot: convert(slot),
+                value: convert(value),
+                life: own.as_deref().map(life),
+            },
+            Self::Grant { lease, at, ttl_ms } => {
+                Op::Grant { lease: *lease, at: convert(at), ttl_ms: *ttl_ms }
+            }
             Self::End { lease, at } => Op::End { lease: *lease, at: convert(at) },
             Self::Touch { key, ttl_ms } => Op::Touch { key: convert(key), ttl_ms: *ttl_ms },
-            Self::Add { key, increment } => Op::Add { key: convert(key), increment: increment.clone() },
-            Self::PutKeepingTtl { key, value } => Op::PutKeepingTtl { key: convert(key), value: convert(value) },
+            Self::Add { key, increment } => {
+                Op::Add { key: convert(key), increment: increment.clone() }
+            }
+            Self::PutKeepingTtl { key, value } => {
+                Op::PutKeepingTtl { key: convert(key), value: convert(value) }
+            }
         }
     }
 
-    /// Returns the TTL or lease that the operation always sets on its key. Returns `None` if it sets none, or if the expiry
-    /// depends on the key's previous state.
+    /// Returns the TTL or lease that the operation always sets on its key. Returns `None` if it
+    /// sets none, or if the expiry depends on the key's previous state.
     pub fn life(&self) -> Option<&Life<B>> {
         match self {
             Self::PutFor { life, .. } | Self::Append { life: Some(life), .. } => Some(life),
@@ -259,12 +282,20 @@ impl<B: AsRef<[u8]>> Condition<B> {
 
     /// Returns the range of keys that the condition reads.
     pub fn span(&self) -> KeyRange {
-        if let Self::Unchanged { start, end, .. } = self { range_of(start, end) } else { KeyRange::of_key(self.key()) }
+        if let Self::Unchanged { start, end, .. } = self {
+            range_of(start, end)
+        } else {
+            KeyRange::of_key(self.key())
+        }
     }
 
     /// Returns whether all keys that the condition reads are in `range`.
     pub fn lies_in(&self, range: &KeyRange) -> bool {
-        if let Self::Unchanged { .. } = self { range.contains_range(&self.span()) } else { range.contains(self.key()) }
+        if let Self::Unchanged { .. } = self {
+            range.contains_range(&self.span())
+        } else {
+            range.contains(self.key())
+        }
     }
 
     /// Returns the payload size in bytes, which counts keys and values.
@@ -279,7 +310,8 @@ impl<B: AsRef<[u8]>> Condition<B> {
 }
 
 impl<B: AsRef<[u8]>> Op<B> {
-    /// Returns the key by which the operation is routed. For a range delete, this is the start of the range.
+    /// Returns the key by which the operation is routed. For a range delete, this is the start of
+    /// the range.
     pub fn key(&self) -> &[u8] {
         match self {
             Self::Put { key, .. }
@@ -306,19 +338,28 @@ impl<B: AsRef<[u8]>> Op<B> {
 
     /// Returns whether the operation belongs to the partition that holds `range`.
     pub fn lies_in(&self, range: &KeyRange) -> bool {
-        if let Self::DeleteRange { .. } = self { range.contains_range(&self.span()) } else { range.contains(self.key()) }
+        if let Self::DeleteRange { .. } = self {
+            range.contains_range(&self.span())
+        } else {
+            range.contains(self.key())
+        }
     }
 
     /// Returns the payload size in bytes: the key and value, or both bounds of a range.
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Add { key, .. } => key.as_ref().len() + counter::TEXT_BYTES_MAX,
-            Self::Put { key, value } | Self::PutKeepingTtl { key, value } => key.as_ref().len() + value.as_ref().len(),
-            Self::Delete { key } | Self::Touch { key, .. } | Self::Grant { at: key, .. } | Self::End { at: key, .. } => {
-                key.as_ref().len()
+            Self::Put { key, value } | Self::PutKeepingTtl { key, value } => {
+                key.as_ref().len() + value.as_ref().len()
             }
+            Self::Delete { key }
+            | Self::Touch { key, .. }
+            | Self::Grant { at: key, .. }
+            | Self::End { at: key, .. } => key.as_ref().len(),
             Self::PutFor { key, value, .. } | Self::Append { slot: key, value, .. } => {
-                key.as_ref().len() + value.as_ref().len() + self.life().and_then(Life::at).map_or(0, |at| at.as_ref().len())
+                key.as_ref().len()
+                    + value.as_ref().len()
+                    + self.life().and_then(Life::at).map_or(0, |at| at.as_ref().len())
             }
             Self::DeleteRange { start, end } => start.as_ref().len() + end.as_ref().len(),
         }
@@ -326,9 +367,11 @@ impl<B: AsRef<[u8]>> Op<B> {
 }
 
 impl<B: AsRef<[u8]>> Write<B> {
-    /// Returns the payload size of all conditions and operations in bytes, which `limits::REQUEST_BYTES_MAX` limits.
+    /// Returns the payload size of all conditions and operations in bytes, which
+    /// `limits::REQUEST_BYTES_MAX` limits.
     pub fn size_bytes(&self) -> usize {
-        self.conditions.iter().map(Condition::size_bytes).sum::<usize>() + self.ops.iter().map(Op::size_bytes).sum::<usize>()
+        self.conditions.iter().map(Condition::size_bytes).sum::<usize>()
+            + self.ops.iter().map(Op::size_bytes).sum::<usize>()
     }
 }
 

@@ -24,7 +24,8 @@ pub enum OpResult {
         /// Whether the key had a value.
         existed: bool,
     },
-    /// A range delete. An add returns this variant too: read the counter's new value with [`OpResult::number`].
+    /// A range delete. An add returns this variant too: read the counter's new value with
+    /// [`OpResult::number`].
     DeletedRange {
         /// How many keys were removed.
         count: u64,

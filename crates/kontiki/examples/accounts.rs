@@ -12,8 +12,15 @@ struct Account {
     balance: u64,
 }
 
-/// Moves money, and returns `false` if that is not possible. Both rows and their index entries change atomically.
-async fn transfer(client: &Client, accounts: &Table<u64, Account>, from: u64, to: u64, amount: u64) -> Result<bool, Error> {
+/// Moves money, and returns `false` if that is not possible. Both rows and their index entries
+/// change atomically.
+async fn transfer(
+    client: &Client,
+    accounts: &Table<u64, Account>,
+    from: u64,
+    to: u64,
+    amount: u64,
+) -> Result<bool, Error> {
     client
         .transact(async |tx| {
             let Some(mut payer) = accounts.get_in(tx, &from).await? else { return Ok(false) };
@@ -41,10 +48,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     accounts.insert(&1, &Account { mail: "anna@example.com".into(), balance: 100 }).await?;
     accounts.insert(&2, &Account { mail: "bo@example.com".into(), balance: 0 }).await?;
-    let duplicate = accounts.insert(&3, &Account { mail: "bo@example.com".into(), balance: 0 }).await;
+    let duplicate =
+        accounts.insert(&3, &Account { mail: "bo@example.com".into(), balance: 0 }).await;
     assert_eq!(duplicate.map_err(|error| error.kind()), Err(ErrorKind::ConditionFailed));
 
-    let (first, second) = tokio::try_join!(transfer(&client, &accounts, 1, 2, 70), transfer(&client, &accounts, 1, 2, 70))?;
+    let (first, second) = tokio::try_join!(
+        transfer(&client, &accounts, 1, 2, 70),
+        transfer(&client, &accounts, 1, 2, 70)
+    )?;
     assert_ne!(first, second, "the balance covers only one transfer");
 
     let richest = by_balance.range(..).reverse().limit(1).fetch().await?;

@@ -1,14 +1,15 @@
-//! A job registry inside one process: each job is submitted once, claimed by one worker, and completed. An embedded Kontiki node
-//! stores the jobs in one partition (the default), so that each state change of a job is one atomic write. With three nodes,
-//! workers in three processes share the jobs in the same way.
+//! A job registry inside one process: each job is submitted once, claimed by one worker, and
+//! completed. An embedded Kontiki node stores the jobs in one partition (the default), so that each
+//! state change of a job is one atomic write. With three nodes, workers in three processes share
+//! the jobs in the same way.
 //!
 //!     cargo run --example embedded
 
 use futures::StreamExt;
 use kontiki::{Client, Error, ErrorKind, Node, ScanOptions, WriteBatch};
 
-/// The jobs in the store: `open/<name>` is a waiting job, `claimed/<name>` is assigned to a worker, and `done/<name>` holds
-/// the result.
+/// The jobs in the store: `open/<name>` is a waiting job, `claimed/<name>` is assigned to a worker,
+/// and `done/<name>` holds the result.
 #[derive(Clone)]
 struct Jobs(Client);
 
@@ -19,14 +20,18 @@ impl Jobs {
         held(self.0.write(WriteBatch::new().if_absent(&key).put(key, what.to_owned())).await)
     }
 
-    /// Claims the first job that no other worker has claimed. The job moves from open to claimed atomically.
+    /// Claims the first job that no other worker has claimed. The job moves from open to claimed
+    /// atomically.
     async fn claim(&self, worker: &str) -> Result<Option<(String, String)>, Error> {
         let mut open = self.0.scan(ScanOptions::prefix("open/"));
         while let Some(row) = open.next().await.transpose()? {
             let name = row.key_str()?["open/".len()..].to_owned();
             let what = row.value_str()?.to_owned();
             let claimed = format!("claimed/{name}");
-            let take = WriteBatch::new().if_version(&row.key, row.version).delete(row.key).put(claimed, worker.to_owned());
+            let take = WriteBatch::new()
+                .if_version(&row.key, row.version)
+                .delete(row.key)
+                .put(claimed, worker.to_owned());
             if held(self.0.write(take).await)? {
                 return Ok(Some((name, what)));
             }
@@ -37,7 +42,10 @@ impl Jobs {
     /// Records the result of a job, if the job is still assigned to this worker.
     async fn finish(&self, worker: &str, name: &str, result: String) -> Result<bool, Error> {
         let claimed = format!("claimed/{name}");
-        let done = WriteBatch::new().if_value(&claimed, worker.to_owned()).delete(claimed).put(format!("done/{name}"), result);
+        let done = WriteBatch::new()
+            .if_value(&claimed, worker.to_owned())
+            .delete(claimed)
+            .put(format!("done/{name}"), result);
         held(self.0.write(done).await)
     }
 }
@@ -72,7 +80,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let finished = futures::future::try_join_all(workers).await?;
     let done = node.client().scan(ScanOptions::prefix("done/")).fetch().await?;
     assert_eq!((finished.iter().sum::<usize>(), done.len()), (20, 20), "each job is done once");
-    println!("{} jobs done, by worker {finished:?}; the last: {}", done.len(), done[19].value_str()?);
+    println!(
+        "{} jobs done, by worker {finished:?}; the last: {}",
+        done.len(),
+        done[19].value_str()?
+    );
     node.stop().await;
     Ok(())
 }

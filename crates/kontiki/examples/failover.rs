@@ -1,5 +1,5 @@
-//! A test of failover in a simulated cluster: the leader loses power while deposits are in flight, and each deposit still
-//! counts exactly once. In your own crate, `main` would be a `#[test]`.
+//! A test of failover in a simulated cluster: the leader loses power while deposits are in flight,
+//! and each deposit still counts exactly once. In your own crate, `main` would be a `#[test]`.
 //!
 //!     cargo run --example failover --features recipes,testing
 
@@ -26,7 +26,8 @@ fn main() {
         let key = balances.stored_key("anna");
         let leader = cluster.leader_of(&key).await?;
 
-        let mut deposits: FuturesUnordered<_> = (0..20).map(|_| deposit(&balances, "anna")).collect();
+        let mut deposits: FuturesUnordered<_> =
+            (0..20).map(|_| deposit(&balances, "anna")).collect();
         while let Some(result) = deposits.next().await {
             result?;
             if deposits.len() == 10 {

@@ -1,5 +1,6 @@
-//! A transactional outbox. An order and its confirmation mail are committed together, so a crash cannot leave one without
-//! the other. A worker then delivers the mail to an external system, at least once.
+//! A transactional outbox. An order and its confirmation mail are committed together, so a crash
+//! cannot leave one without the other. A worker then delivers the mail to an external system, at
+//! least once.
 //!
 //!     cargo run --example outbox --features recipes
 
@@ -12,7 +13,13 @@ use kontiki::{Client, Error, Node, WriteBatch};
 use tokio::sync::Semaphore;
 
 /// Stores an order and queues its confirmation, unless the order already exists.
-async fn place(client: &Client, orders: &Table<u64, String>, outbox: &Queue, id: u64, item: &str) -> Result<(), Error> {
+async fn place(
+    client: &Client,
+    orders: &Table<u64, String>,
+    outbox: &Queue,
+    id: u64,
+    item: &str,
+) -> Result<(), Error> {
     client
         .transact(async |tx| {
             if orders.get_in(tx, &id).await?.is_none() {

@@ -1,7 +1,9 @@
-//! A saga built on the job queue: reserve a seat, charge a card, and release the seat again if the card is declined.
+//! A saga built on the job queue: reserve a seat, charge a card, and release the seat again if the
+//! card is declined.
 //!
-//! Each step returns a batch that contains its own writes and enqueues the next step. The queue commits that batch together with
-//! the completion of the job, so after a crash the saga continues, and no step's writes are applied twice.
+//! Each step returns a batch that contains its own writes and enqueues the next step. The queue
+//! commits that batch together with the completion of the job, so after a crash the saga continues,
+//! and no step's writes are applied twice.
 //!
 //!     cargo run --example saga --features recipes
 
@@ -26,7 +28,8 @@ struct Order {
     step: Step,
 }
 
-/// Stands in for a payment service. A step can run more than once, so a real call must pass on the idempotency key.
+/// Stands in for a payment service. A step can run more than once, so a real call must pass on the
+/// idempotency key.
 async fn charge(card: &str, _idempotency_key: u128) -> bool {
     card == "valid"
 }
@@ -35,7 +38,11 @@ fn enqueue(steps: &Queue, order: &Order) -> Result<WriteBatch, JobError> {
     Ok(steps.pushing(order.id.to_string(), serde_json::to_vec(order)?)?)
 }
 
-async fn work(client: &Client, steps: &Queue, results: &Table<u64, Step>) -> Result<(), kontiki::Error> {
+async fn work(
+    client: &Client,
+    steps: &Queue,
+    results: &Table<u64, Step>,
+) -> Result<(), kontiki::Error> {
     let run = steps.work(4, async |job| {
         let order: Order = serde_json::from_slice(&job.body)?;
         let batch = WriteBatch::new();
@@ -48,7 +55,8 @@ async fn work(client: &Client, steps: &Queue, results: &Table<u64, Step>) -> Res
             Step::Charge => (batch, Step::Release),
             Step::Release => (batch.delete(seat), Step::Cancelled),
             Step::Confirmed | Step::Cancelled => {
-                // This write is not part of the batch, which is safe because repeating it changes nothing.
+                // This write is not part of the batch, which is safe because repeating it changes
+                // nothing.
                 results.put(&order.id, &order.step).await?;
                 return Ok(batch);
             }
@@ -66,7 +74,12 @@ async fn main() -> Result<(), JobError> {
     let steps = Queue::new(&client, "steps");
     let results = Table::new(&client, "results")?.version(1);
     for (id, seat, card) in [(1, "12A", "valid"), (2, "12B", "expired")] {
-        client.write(enqueue(&steps, &Order { id, seat: seat.into(), card: card.into(), step: Step::Reserve })?).await?;
+        client
+            .write(enqueue(
+                &steps,
+                &Order { id, seat: seat.into(), card: card.into(), step: Step::Reserve },
+            )?)
+            .await?;
     }
 
     let mut worker = Box::pin(work(&client, &steps, &results));

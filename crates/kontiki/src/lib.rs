@@ -1,6 +1,6 @@
-//! A replicated key-value store that runs inside your own process. Ordered byte keys are divided into partitions, each
-//! replicated by Raft and stored in RocksDB. A single node needs no setup. Three processes that embed a node form one store
-//! that survives the loss of any one of them.
+//! A replicated key-value store that runs inside your own process. Ordered byte keys are divided
+//! into partitions, each replicated by Raft and stored in RocksDB. A single node needs no setup.
+//! Three processes that embed a node form one store that survives the loss of any one of them.
 //!
 //! ```
 //! use kontiki::{ErrorKind, Node, ScanOptions, WriteBatch};
@@ -31,9 +31,10 @@
 //! # }
 //! ```
 //!
-//! An acknowledged write is durable on a quorum of replicas and is applied exactly once, however often the client had to retry
-//! it. A read sees every write that was acknowledged before it started, unless the caller requests a weaker [`ReadLevel`]. The
-//! [`ErrorKind`] of an [`Error`] says how to handle it. A write with an unknown outcome has a separate kind, `Ambiguous`. No
+//! An acknowledged write is durable on a quorum of replicas and is applied exactly once, however
+//! often the client had to retry it. A read sees every write that was acknowledged before it
+//! started, unless the caller requests a weaker [`ReadLevel`]. The [`ErrorKind`] of an [`Error`]
+//! says how to handle it. A write with an unknown outcome has a separate kind, `Ambiguous`. No
 //! error terminates the host process.
 //!
 //! | to | use |
@@ -48,27 +49,30 @@
 //! | serve metrics from your own endpoint | [`Node::metrics`] |
 //! | look at the cluster and its keys in a browser | the module `console`, with the feature of that name |
 //!
-//! [`Node::open`] listens on no port. For a cluster of three, give each node its `listen` address and the same
-//! [`NodeBuilder::member_addresses`]. A node that is not in that list joins the cluster. A program that only connects to a
-//! cluster needs just the crate `kontiki-client`. This crate re-exports the other Kontiki crates and has no code of its own.
+//! [`Node::open`] listens on no port. For a cluster of three, give each node its `listen` address
+//! and the same [`NodeBuilder::member_addresses`]. A node that is not in that list joins the
+//! cluster. A program that only connects to a cluster needs just the crate `kontiki-client`. This
+//! crate re-exports the other Kontiki crates and has no code of its own.
 //!
 //! The feature `etcd` lets a node serve etcd clients: see [`NodeBuilder::etcd`].
 //!
-//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Graviola. Enable it unless your
-//! program uses rustls with `ring`.
+//! The feature `aws-lc-rs` makes TLS use rustls's own crypto provider instead of Graviola. Enable
+//! it unless your program uses rustls with `ring`.
 //!
-//! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in memory for ordinary
-//! tests, and runs a whole cluster inside one test, with simulated time and fault injection.
+//! The feature `testing`, meant for `dev-dependencies`, adds the module `testing`. It has a node in
+//! memory for ordinary tests, and runs a whole cluster inside one test, with simulated time and
+//! fault injection.
 
 pub use kontiki_client::{
-    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey, Deletion, Dial, EncodeKey, Fence,
-    Io, Issued, Key, Lease, NodeStatus, Page, PageStream, PartitionStatus, Pem, ReplicaCheck, ScanOptions, ScanStream, Secret,
-    Seen, StopCheck, TcpDial, Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
+    AccessChanged, Certificates, ChangesOptions, ChangesPage, Client, ClientOptions, DecodeKey,
+    Deletion, Dial, EncodeKey, Fence, Io, Issued, Key, Lease, NodeStatus, Page, PageStream,
+    PartitionStatus, Pem, ReplicaCheck, ScanOptions, ScanStream, Secret, Seen, StopCheck, TcpDial,
+    Transaction, Update, UserToken, Watch, WatchOptions, WriteBatch, copied,
 };
 pub use kontiki_client::{Explanation, Propagator, TRACE_TARGET, explained, set_propagator};
 pub use kontiki_server::{
-    AdmissionOptions, EtcdOptions, HistoryOptions, LogOptions, LogRetention, Node, NodeBuilder, RaftOptions, RocksOptions, env,
-    offline,
+    AdmissionOptions, EtcdOptions, HistoryOptions, LogOptions, LogRetention, Node, NodeBuilder,
+    RaftOptions, RocksOptions, env, offline,
 };
 pub use kontiki_types::check::{CheckedSpan, Finding};
 pub use kontiki_types::counter::{AddRefusal, Increment, RefusedAdd};
@@ -76,7 +80,8 @@ pub use kontiki_types::lease::Ttl;
 pub use kontiki_types::lease::{LeaseId, LeaseStatus, Lifetime};
 pub use kontiki_types::namespace::{NamespaceChange, QuotaChange, Quotas};
 pub use kontiki_types::partitioning::{
-    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
+    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange,
+    SplitLimit,
 };
 pub use kontiki_types::problem::{Problem, Severity};
 pub use kontiki_types::replication::Replication;
@@ -85,9 +90,10 @@ pub use kontiki_types::reshape::{Reshaped, Seal};
 pub use kontiki_types::txn::{Branch, TxnStatus};
 pub use kontiki_types::watch::{Event, Mark};
 pub use kontiki_types::{
-    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error, ErrorKind, Fault, Incarnation,
-    KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState, OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica,
-    ReplicaId, RequestId, Retry, Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
+    Ambiguous, Bytes, CallError, Change, ClusterId, Denial, Denied, Descriptor, Epoch, Error,
+    ErrorKind, Fault, Incarnation, KeyRange, Level, NamespaceId, NodeId, NodeInfo, NodeState,
+    OpResult, PartitionId, PartitionMap, ReadLevel, Reject, Replica, ReplicaId, RequestId, Retry,
+    Role, Row, SessionId, StoreId, Token, Version, WriteReply, access, key, limits, namespace,
     pinned,
 };
 
@@ -95,7 +101,8 @@ pub use kontiki_types::{
 #[cfg(feature = "console")]
 pub use kontiki_console as console;
 
-/// Tables, locks, elections, a service registry, watched configuration and a queue, built on [`Client`].
+/// Tables, locks, elections, a service registry, watched configuration and a queue, built on
+/// [`Client`].
 #[cfg(feature = "recipes")]
 pub use kontiki_recipes as recipes;
 

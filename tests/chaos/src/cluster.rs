@@ -1,4 +1,5 @@
-//! The cluster under test: its machines on one virtual network (`Wire`), its nodes, and the clients' addresses.
+//! The cluster under test: its machines on one virtual network (`Wire`), its nodes, and the
+//! clients' addresses.
 //!
 //! ```text
 //!   10.77.1.2, .3, ...   nodes
@@ -6,8 +7,8 @@
 //!   10.77.0.2, .3, ...   client machines
 //! ```
 //!
-//! Without Linux network namespaces, the addresses begin with 127 and each node is behind a proxy. The operator (the harness's
-//! administrative client) is then 127.77.0.1.
+//! Without Linux network namespaces, the addresses begin with 127 and each node is behind a proxy.
+//! The operator (the harness's administrative client) is then 127.77.0.1.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -81,21 +82,35 @@ impl Cluster {
     pub fn start(shape: Shape, common: Common) -> Result<Self, String> {
         let links = Links::new(shape.seed);
         let wire = shape.on_wire.then(|| Wire::new(&links));
-        let mut cluster =
-            Self { nodes: BTreeMap::new(), links, wire, next_number: shape.nodes + 1, shape, common, ended: Vec::new() };
+        let mut cluster = Self {
+            nodes: BTreeMap::new(),
+            links,
+            wire,
+            next_number: shape.nodes + 1,
+            shape,
+            common,
+            ended: Vec::new(),
+        };
         if let Some(wire) = &cluster.wire {
-            let addresses: Vec<Ipv4Addr> =
-                (0..=cluster.shape.client_machines).map(|number| cluster.client_address(number)).collect();
+            let addresses: Vec<Ipv4Addr> = (0..=cluster.shape.client_machines)
+                .map(|number| cluster.client_address(number))
+                .collect();
             plug_in(wire, &addresses)?;
         }
 
-        let places: Vec<NodeResources> =
-            (1..=cluster.shape.nodes).map(|number| cluster.place(number)).collect::<Result<_, _>>()?;
-        let members =
-            places.iter().map(|place| format!("{}={}:{}", place.number, place.host, place.port)).collect::<Vec<_>>().join(",");
+        let places: Vec<NodeResources> = (1..=cluster.shape.nodes)
+            .map(|number| cluster.place(number))
+            .collect::<Result<_, _>>()?;
+        let members = places
+            .iter()
+            .map(|place| format!("{}={}:{}", place.number, place.host, place.port))
+            .collect::<Vec<_>>()
+            .join(",");
         for place in places {
             let number = place.number;
-            let mut args = ["--node-id", &number.to_string(), "--members", &members].map(str::to_owned).to_vec();
+            let mut args = ["--node-id", &number.to_string(), "--members", &members]
+                .map(str::to_owned)
+                .to_vec();
             if !cluster.shape.cuts.is_empty() {
                 args.extend(["--boundaries".to_owned(), cluster.shape.cuts.join(",")]);
             }
@@ -120,7 +135,8 @@ impl Cluster {
             let port = free_port();
             let http_port = free_port();
             let etcd_port = self.shape.serves_etcd.then(free_port);
-            let proxy = Proxy::open(&self.links, address, port).map_err(|error| format!("a proxy at {host}:{port}: {error}"))?;
+            let proxy = Proxy::open(&self.links, address, port)
+                .map_err(|error| format!("a proxy at {host}:{port}: {error}"))?;
             let here = Ipv4Addr::LOCALHOST.to_string();
             let machine = Machine::on_loopback()?;
             return Ok(NodeResources {
@@ -151,8 +167,8 @@ impl Cluster {
         })
     }
 
-    /// Starts another node, which joins through the existing ones, and returns its number. Does not wait for it to become
-    /// ready.
+    /// Starts another node, which joins through the existing ones, and returns its number. Does not
+    /// wait for it to become ready.
     ///
     /// # Errors
     /// If its machine, disk or process cannot be set up.
@@ -196,11 +212,13 @@ impl Cluster {
 
     /// Returns the IP address that identifies a node in `links`.
     pub fn address_of(&self, number: u64) -> Ipv4Addr {
-        // The number spans two octets, because a long run that keeps replacing nodes may use more than 250 node numbers.
+        // The number spans two octets, because a long run that keeps replacing nodes may use more
+        // than 250 node numbers.
         Ipv4Addr::new(self.network(), 77, 1 + (number / 250) as u8, (number % 250) as u8 + 1)
     }
 
-    /// Returns the address of a client machine. Client machines are numbered from 1, and 0 is the operator's machine.
+    /// Returns the address of a client machine. Client machines are numbered from 1, and 0 is the
+    /// operator's machine.
     fn client_address(&self, number: u64) -> Ipv4Addr {
         Ipv4Addr::new(self.network(), 77, 0, 1 + number as u8)
     }
@@ -214,24 +232,35 @@ impl Cluster {
     ///
     /// # Errors
     /// If no node responds in time.
-    pub fn client(&self, machine: u64, options: ClientOptions) -> impl Future<Output = Result<Client, String>> + use<> {
+    pub fn client(
+        &self,
+        machine: u64,
+        options: ClientOptions,
+    ) -> impl Future<Output = Result<Client, String>> + use<> {
         let from = DialFrom(self.client_address(machine));
         let options = ClientOptions { secret: self.common.secret.clone(), ..options };
         let addrs = self.addrs();
-        async move { Client::connect_by(Arc::new(from), addrs, options).await.map_err(|error| format!("no client: {error}")) }
+        async move {
+            Client::connect_by(Arc::new(from), addrs, options)
+                .await
+                .map_err(|error| format!("no client: {error}"))
+        }
     }
 
-    /// Returns a channel from a client machine to the etcd port of a random node. It connects on the first call.
+    /// Returns a channel from a client machine to the etcd port of a random node. It connects on
+    /// the first call.
     ///
     /// # Errors
     /// If that node does not serve the etcd API.
     pub fn etcd(&self, machine: u64, dice: &mut Dice) -> Result<Channel, String> {
         let nodes: Vec<&Node> = self.nodes.values().collect();
-        let addr = dice.pick(&nodes).etcd.clone().ok_or("the nodes do not serve clients of etcd")?;
+        let addr =
+            dice.pick(&nodes).etcd.clone().ok_or("the nodes do not serve clients of etcd")?;
         self.channel(machine, addr)
     }
 
-    /// Returns a channel from a client machine to the gRPC port of a random node. It connects on the first call.
+    /// Returns a channel from a client machine to the gRPC port of a random node. It connects on
+    /// the first call.
     ///
     /// # Errors
     /// If TLS cannot be set up.
@@ -241,16 +270,29 @@ impl Cluster {
 
     fn channel(&self, machine: u64, addr: String) -> Result<Channel, String> {
         let from = DialFrom(self.client_address(machine));
-        let credentials = self.common.secret.clone().map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
-        let guard = credentials.map(|credentials| from.guard(credentials)).transpose().map_err(|error| error.to_string())?;
-        Ok(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
-            let addr = addr.clone();
-            let guard = guard.clone();
-            async move {
-                let io = from.dial(addr.clone()).await?;
-                Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
-            }
-        })))
+        let credentials = self
+            .common
+            .secret
+            .clone()
+            .map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
+        let guard = credentials
+            .map(|credentials| from.guard(credentials))
+            .transpose()
+            .map_err(|error| error.to_string())?;
+        Ok(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(
+            move |_| {
+                let addr = addr.clone();
+                let guard = guard.clone();
+                async move {
+                    let io = from.dial(addr.clone()).await?;
+                    Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard {
+                        guard.connect(io, &addr).await?
+                    } else {
+                        io
+                    }))
+                }
+            },
+        )))
     }
 
     /// Returns the settings that all nodes share.
@@ -274,11 +316,15 @@ impl Cluster {
             self.nodes.values().find(|node| node.addr == *addr).map(|node| node.number)
         };
         let leaders = progress::leaders(&statuses);
-        Ok(leaders.into_iter().filter_map(|(partition, id)| Some((partition, number(&id)?))).collect())
+        Ok(leaders
+            .into_iter()
+            .filter_map(|(partition, id)| Some((partition, number(&id)?)))
+            .collect())
     }
 }
 
-/// Dials from a fixed source address, by which `links` identifies the machine when it applies network faults.
+/// Dials from a fixed source address, by which `links` identifies the machine when it applies
+/// network faults.
 #[derive(Clone, Copy, Debug)]
 struct DialFrom(Ipv4Addr);
 

@@ -1,6 +1,6 @@
-//! The random numbers of a run. Each stream derives from the seed and a name, so that drawing more numbers from one stream does
-//! not change the other streams. The kernel and the processes are not deterministic, so a seed reproduces the planned faults but
-//! not the exact execution.
+//! The random numbers of a run. Each stream derives from the seed and a name, so that drawing more
+//! numbers from one stream does not change the other streams. The kernel and the processes are not
+//! deterministic, so a seed reproduces the planned faults but not the exact execution.
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -14,7 +14,9 @@ impl Dice {
     pub fn of(seed: u64, name: &str) -> Self {
         // The FNV-1a hash is the same on every machine and in every release.
         let start = seed ^ 0xcbf2_9ce4_8422_2325;
-        let number = name.bytes().fold(start, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+        let number = name
+            .bytes()
+            .fold(start, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
         Self(SmallRng::seed_from_u64(number))
     }
 
@@ -55,8 +57,12 @@ mod tests {
 
     #[test]
     fn a_name_is_a_stream_of_its_own() {
-        let draw =
-            |seed, name| (0..20).map(|_| 0).scan(Dice::of(seed, name), |dice, _: u64| Some(dice.below(1000))).collect::<Vec<_>>();
+        let draw = |seed, name| {
+            (0..20)
+                .map(|_| 0)
+                .scan(Dice::of(seed, name), |dice, _: u64| Some(dice.below(1000)))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(draw(7, "faults"), draw(7, "faults"));
         assert_ne!(draw(7, "faults"), draw(7, "client 1"));
         assert_ne!(draw(7, "faults"), draw(8, "faults"));

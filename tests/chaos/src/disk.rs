@@ -1,5 +1,6 @@
-//! A node's disk: an ext4 file system in a file, mounted through a loop device. It can be filled, and its power can be cut.
-//! Only synced data survives a power cut, and ext4 then replays its journal, as after a real power failure.
+//! A node's disk: an ext4 file system in a file, mounted through a loop device. It can be filled,
+//! and its power can be cut. Only synced data survives a power cut, and ext4 then replays its
+//! journal, as after a real power failure.
 //!
 //! ```text
 //!   kontiki server ── ext4 ── loop device ── disk-1.img
@@ -36,8 +37,10 @@ impl Disk {
     /// # Errors
     /// If `mkfs.ext4` or `mount` fails.
     pub fn create(folder: PathBuf, size_mib: u64) -> Result<Self, String> {
-        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        let mut disk = Self { image: Some(folder.with_extension("img")), folder, size_mib, mounted: false };
+        std::fs::create_dir_all(&folder)
+            .map_err(|error| format!("{}: {error}", folder.display()))?;
+        let mut disk =
+            Self { image: Some(folder.with_extension("img")), folder, size_mib, mounted: false };
         disk.format()?;
         Ok(disk)
     }
@@ -47,11 +50,13 @@ impl Disk {
     /// # Errors
     /// If the directory cannot be created.
     pub fn plain(folder: PathBuf) -> Result<Self, String> {
-        std::fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        std::fs::create_dir_all(&folder)
+            .map_err(|error| format!("{}: {error}", folder.display()))?;
         Ok(Self { folder, image: None, size_mib: 0, mounted: false })
     }
 
-    /// Returns the data directory. It is not the root of the file system, because ext4 keeps `lost+found` there.
+    /// Returns the data directory. It is not the root of the file system, because ext4 keeps
+    /// `lost+found` there.
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
     }
@@ -87,7 +92,10 @@ impl Disk {
     /// If `mount` fails.
     pub fn mount(&mut self) -> Result<(), String> {
         if let (Some(image), false) = (&self.image, self.mounted) {
-            room::run("mount", &["-o", "loop", &image.to_string_lossy(), &self.folder.to_string_lossy()])?;
+            room::run(
+                "mount",
+                &["-o", "loop", &image.to_string_lossy(), &self.folder.to_string_lossy()],
+            )?;
             self.mounted = true;
         }
         Ok(())
@@ -104,12 +112,14 @@ impl Disk {
         Ok(())
     }
 
-    /// Simulates a power cut. No further write reaches the disk, and processes that use it get errors.
+    /// Simulates a power cut. No further write reaches the disk, and processes that use it get
+    /// errors.
     ///
     /// # Errors
     /// If the system call fails.
     pub fn cut_power(&self) -> Result<(), String> {
-        kernel::cut_power(&self.folder).map_err(|error| format!("cutting the power of {}: {error}", self.folder.display()))
+        kernel::cut_power(&self.folder)
+            .map_err(|error| format!("cutting the power of {}: {error}", self.folder.display()))
     }
 
     /// Fills the remaining free space.
@@ -120,7 +130,8 @@ impl Disk {
         let trouble = |error: String| format!("filling {}: {error}", self.folder.display());
         let free = statvfs(&self.folder).map_err(|error| trouble(error.to_string()))?;
         let bytes = (free.blocks_available() * free.fragment_size()).saturating_sub(LEFT_BYTES);
-        let ballast = File::create(self.folder.join(BALLAST)).map_err(|error| trouble(error.to_string()))?;
+        let ballast =
+            File::create(self.folder.join(BALLAST)).map_err(|error| trouble(error.to_string()))?;
         posix_fallocate(&ballast, 0, bytes as i64).map_err(|error| trouble(error.to_string()))
     }
 
@@ -143,8 +154,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Destroying the mount namespace would also unmount the disk, but a run without a mount namespace must free its loop
-        // devices itself.
+        // Destroying the mount namespace would also unmount the disk, but a run without a mount
+        // namespace must free its loop devices itself.
         let _ = self.unmount();
         if let Some(image) = &self.image {
             let _ = std::fs::remove_file(image);

@@ -1,5 +1,5 @@
-//! Network faults between the machines of a run, as one rule for each direction of each pair. The virtual network consults
-//! the rules for every packet, and a proxy for every chunk of a stream.
+//! Network faults between the machines of a run, as one rule for each direction of each pair. The
+//! virtual network consults the rules for every packet, and a proxy for every chunk of a stream.
 //!
 //! **Invariant:** a link without a rule delivers immediately, in order and without loss.
 
@@ -36,7 +36,8 @@ impl Links {
     /// Sets the rule for one direction between two addresses.
     pub fn set(&self, from: Ipv4Addr, to: Ipv4Addr, rule: Rule) {
         let seed = self.0.seed;
-        self.0.links.lock().entry((from, to)).or_insert_with(|| Link::new(seed, from, to)).rule = rule;
+        self.0.links.lock().entry((from, to)).or_insert_with(|| Link::new(seed, from, to)).rule =
+            rule;
         self.0.changed.send_replace(());
     }
 

@@ -1,8 +1,9 @@
-//! A simulated machine: a network namespace with one interface on the run's virtual network, and a thread inside that
-//! namespace. Processes that the thread starts inherit the namespace. Without namespaces, a machine is only the thread.
+//! A simulated machine: a network namespace with one interface on the run's virtual network, and a
+//! thread inside that namespace. Processes that the thread starts inherit the namespace. Without
+//! namespaces, a machine is only the thread.
 //!
-//! **Invariant:** a machine on the virtual network has no other interface except loopback, so all its traffic passes
-//! through `Wire`.
+//! **Invariant:** a machine on the virtual network has no other interface except loopback, so all
+//! its traffic passes through `Wire`.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -18,13 +19,14 @@ use crate::wire::Wire;
 
 /// The name of every machine's network interface.
 const CARD: &str = "wire";
-/// The maximum packet size in bytes. It equals Ethernet's MTU, so that packet loss has a realistic effect.
+/// The maximum packet size in bytes. It equals Ethernet's MTU, so that packet loss has a realistic
+/// effect.
 const MTU: &str = "1500";
 
 type Started = std::io::Result<Process>;
 
-/// A handle to the thread that starts a machine's processes. The thread must outlive the processes, because they are killed when
-/// the thread exits.
+/// A handle to the thread that starts a machine's processes. The thread must outlive the processes,
+/// because they are killed when the thread exits.
 #[derive(Debug)]
 pub struct Machine(Sender<(Command, Sender<Started>)>);
 
@@ -84,12 +86,14 @@ fn serve(jobs: &Receiver<(Command, Sender<Started>)>) {
     }
 }
 
-/// Connects this thread's network namespace to the virtual network, through an interface with these addresses.
+/// Connects this thread's network namespace to the virtual network, through an interface with these
+/// addresses.
 ///
 /// # Errors
 /// If the interface cannot be set up.
 pub fn plug_in(wire: &Wire, addresses: &[Ipv4Addr]) -> Result<(), String> {
-    let card = kernel::network_card(CARD).map_err(|error| format!("no network card (/dev/net/tun): {error}"))?;
+    let card = kernel::network_card(CARD)
+        .map_err(|error| format!("no network card (/dev/net/tun): {error}"))?;
     for address in addresses {
         room::run("ip", &["address", "add", &format!("{address}/16"), "dev", CARD])?;
     }

@@ -1,11 +1,13 @@
-//! The faults of a run: the kinds that a user can select, the faults drawn from them, and the code that injects them.
+//! The faults of a run: the kinds that a user can select, the faults drawn from them, and the code
+//! that injects them.
 //!
 //! ```text
 //!   Kind (--nemesis kill,partition) ── draw ── Fault, duration, quiet period ── act ── Window: from, to, targets
 //! ```
 //!
-//! Node faults (processes, disks, membership) and environment faults (links, clocks, leader transfers; see `is_around`)
-//! form two tracks of one plan. When both are selected, the tracks run concurrently, so their faults combine.
+//! Node faults (processes, disks, membership) and environment faults (links, clocks, leader
+//! transfers; see `is_around`) form two tracks of one plan. When both are selected, the tracks run
+//! concurrently, so their faults combine.
 
 pub mod act;
 pub mod draw;
@@ -25,7 +27,8 @@ pub enum Kind {
     Kill,
     /// SIGSTOP for longer than an election, then SIGCONT
     Pause,
-    /// Network partitions: majority from minority, one-way, bridged, leader isolated, or clients cut off from the leader
+    /// Network partitions: majority from minority, one-way, bridged, leader isolated, or clients
+    /// cut off from the leader
     Partition,
     /// The port of a node is closed to incoming connections, while its own connections work
     ClosedPort,
@@ -43,7 +46,8 @@ pub enum Kind {
     DiskHang,
     /// A disk whose syncs fail, or whose syncs and writes both fail
     DiskError,
-    /// A disk that dies under a running node: every call returns an error, and what was not synced is lost
+    /// A disk that dies under a running node: every call returns an error, and what was not synced
+    /// is lost
     DiskGone,
     /// The power of nodes and their disks is cut: what was not synced is lost
     PowerCut,
@@ -64,7 +68,10 @@ pub enum Kind {
 impl Kind {
     /// Whether this is a network fault.
     fn is_of_links(self) -> bool {
-        matches!(self, Self::Partition | Self::ClosedPort | Self::Delay | Self::Loss | Self::SlowLink)
+        matches!(
+            self,
+            Self::Partition | Self::ClosedPort | Self::Delay | Self::Loss | Self::SlowLink
+        )
     }
 
     /// Whether this fault requires each node to have its own file system.
@@ -72,7 +79,8 @@ impl Kind {
         matches!(self, Self::DiskFull | Self::DiskGone | Self::PowerCut)
     }
 
-    /// Whether this is an environment fault (network, clock or leader transfer), which may overlap with a node fault.
+    /// Whether this is an environment fault (network, clock or leader transfer), which may overlap
+    /// with a node fault.
     pub fn is_around(self) -> bool {
         self.is_of_links() || matches!(self, Self::Clock | Self::Transfer)
     }
@@ -127,10 +135,11 @@ pub enum Calls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Shape {
-    /// A majority of the nodes is cut off from a minority, and clients reach both sides. In a cluster of two, the nodes are cut
-    /// off from each other.
+    /// A majority of the nodes is cut off from a minority, and clients reach both sides. In a
+    /// cluster of two, the nodes are cut off from each other.
     Halves {
-        /// Whether the node that leads the most partitions is forced into the minority. Otherwise the sides are random.
+        /// Whether the node that leads the most partitions is forced into the minority. Otherwise
+        /// the sides are random.
         leader_in_minority: bool,
     },
     /// Packets between the leader and the other nodes are dropped in one direction.
@@ -160,7 +169,8 @@ pub enum Fault {
     ClosedPort(Whom),
     /// The rule applies to the links between these nodes and all other nodes and clients.
     Links(Whom, Rule),
-    /// The disks are full. Either they are really filled and the nodes restarted, or writes fail with an injected `ENOSPC`.
+    /// The disks are full. Either they are really filled and the nodes restarted, or writes fail
+    /// with an injected `ENOSPC`.
     DiskFull(Whom),
     /// Each sync is delayed by this many ms, and each write by a twentieth of that.
     DiskSlow(Whom, i64),
@@ -174,7 +184,8 @@ pub enum Fault {
     PowerCut(Whom),
     /// The wall clock is off by this many ms.
     ClockJump(Whom, i64),
-    /// The wall clock runs faster by this many parts per million, or slower if the number is negative.
+    /// The wall clock runs faster by this many parts per million, or slower if the number is
+    /// negative.
     ClockDrift(Whom, i64),
     /// One node is killed, and restarted with an empty disk.
     Wipe,
@@ -228,7 +239,9 @@ impl fmt::Display for Shape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Halves { leader_in_minority: false } => "partition: majority | minority",
-            Self::Halves { leader_in_minority: true } => "partition: majority | minority with leader",
+            Self::Halves { leader_in_minority: true } => {
+                "partition: majority | minority with leader"
+            }
             Self::OneWay { hears: true } => "partition: leader hears, is not heard",
             Self::OneWay { hears: false } => "partition: leader is heard, hears not",
             Self::Bridge => "partition: bridge",
@@ -238,7 +251,8 @@ impl fmt::Display for Shape {
     }
 }
 
-/// Formats the fault's name for the report's tables. Random parameters are omitted, so that similar faults share a name.
+/// Formats the fault's name for the report's tables. Random parameters are omitted, so that similar
+/// faults share a name.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -258,8 +272,12 @@ impl fmt::Display for Fault {
             Self::DiskError(whom, true) => write!(f, "writes fail: {whom}"),
             Self::DiskGone(whom) => write!(f, "disk dies: {whom}"),
             Self::PowerCut(whom) => write!(f, "power cut: {whom}"),
-            Self::ClockJump(whom, ms) => write!(f, "clock jumps {}: {whom}", if *ms < 0 { "back" } else { "ahead" }),
-            Self::ClockDrift(whom, ppm) => write!(f, "clock runs {}: {whom}", if *ppm < 0 { "slow" } else { "fast" }),
+            Self::ClockJump(whom, ms) => {
+                write!(f, "clock jumps {}: {whom}", if *ms < 0 { "back" } else { "ahead" })
+            }
+            Self::ClockDrift(whom, ppm) => {
+                write!(f, "clock runs {}: {whom}", if *ppm < 0 { "slow" } else { "fast" })
+            }
             Self::Wipe => f.write_str("a disk is wiped"),
             Self::RollingRestart => f.write_str("rolling restart"),
             Self::Churn => f.write_str("one joins, one leaves"),

@@ -1,4 +1,5 @@
-//! A node of the cluster: a `kontiki server` process with its machine, disk, log file and simulated faults.
+//! A node of the cluster: a `kontiki server` process with its machine, disk, log file and simulated
+//! faults.
 
 use std::path::PathBuf;
 
@@ -27,7 +28,8 @@ pub struct Common {
 /// A node of the cluster.
 #[derive(Debug)]
 pub struct Node {
-    /// The node's number in the run, from 1. This is not its node id, which changes when its disk is wiped.
+    /// The node's number in the run, from 1. This is not its node id, which changes when its disk
+    /// is wiped.
     pub number: u64,
     /// Its IP address.
     pub host: String,
@@ -41,7 +43,8 @@ pub struct Node {
     /// The command-line arguments that tell it which cluster to form or join.
     belongs: Vec<String>,
     common: Common,
-    // Declared before the machine and the disk, so that the process has exited when they are removed.
+    // Declared before the machine and the disk, so that the process has exited when they are
+    // removed.
     process: Option<Process>,
     machine: Machine,
     proxy: Option<Proxy>,
@@ -52,8 +55,8 @@ pub struct Node {
     pub suffering: Suffering,
     /// Whether it was sent SIGSTOP.
     pub paused: bool,
-    /// Whether the process is allowed to exit, because the harness is stopping it or started it during a fault that may prevent
-    /// startup.
+    /// Whether the process is allowed to exit, because the harness is stopping it or started it
+    /// during a fault that may prevent startup.
     may_end: bool,
     /// Unexpected exits of its process.
     ended: Vec<String>,
@@ -88,20 +91,41 @@ pub struct NodeResources {
 }
 
 impl Node {
-    /// Creates a node without starting it. `belongs` holds the command-line arguments that tell it which cluster to form or join.
+    /// Creates a node without starting it. `belongs` holds the command-line arguments that tell it
+    /// which cluster to form or join.
     ///
     /// # Errors
     /// If the control file for its simulated faults cannot be written.
-    pub fn new(place: NodeResources, belongs: Vec<String>, common: &Common) -> Result<Self, String> {
-        let NodeResources { number, host, serves_at, port, http_port, etcd_port, machine, proxy, disk } = place;
+    pub fn new(
+        place: NodeResources,
+        belongs: Vec<String>,
+        common: &Common,
+    ) -> Result<Self, String> {
+        let NodeResources {
+            number,
+            host,
+            serves_at,
+            port,
+            http_port,
+            etcd_port,
+            machine,
+            proxy,
+            disk,
+        } = place;
         let addr = format!("{host}:{port}");
         let listen = format!("{serves_at}:{port}");
         let http = format!("{serves_at}:{http_port}");
         let data = disk.data().to_string_lossy().into_owned();
-        let own = ["server", "--data", &data, "--listen", &listen, "--advertise", &addr, "--http", &http].map(str::to_owned);
-        let told = Told::create(disk.folder().with_extension("told")).map_err(|error| error.to_string())?;
+        let own =
+            ["server", "--data", &data, "--listen", &listen, "--advertise", &addr, "--http", &http]
+                .map(str::to_owned);
+        let told = Told::create(disk.folder().with_extension("told"))
+            .map_err(|error| error.to_string())?;
         let etcd = etcd_port.map(|port| format!("{serves_at}:{port}"));
-        let args = own.into_iter().chain(etcd.iter().flat_map(|addr| ["--etcd".to_owned(), addr.clone()])).collect();
+        let args = own
+            .into_iter()
+            .chain(etcd.iter().flat_map(|addr| ["--etcd".to_owned(), addr.clone()]))
+            .collect();
 
         let common = common.clone();
         let suffering = Suffering::default();
@@ -154,7 +178,8 @@ impl Node {
         if self.is_running() {
             return Ok(());
         }
-        let trouble = |error: std::io::Error| format!("node {} cannot be started: {error}", self.number);
+        let trouble =
+            |error: std::io::Error| format!("node {} cannot be started: {error}", self.number);
         let mut command = kontiki_launcher::command(&self.common.program);
         command
             .args(self.args.iter().chain(&self.belongs))
@@ -165,7 +190,9 @@ impl Node {
         // Allow unauthenticated HTTP, because the harness reads the metrics without a certificate.
         command.envs(self.common.secret.is_some().then_some(("KONTIKI_HTTP_OPEN", "true")));
         if self.proxy.is_some() {
-            command.env(preload::ADDRESS, &self.host).env(preload::PARENT, std::process::id().to_string());
+            command
+                .env(preload::ADDRESS, &self.host)
+                .env(preload::PARENT, std::process::id().to_string());
         }
         log_to(&mut command, &self.log()).map_err(trouble)?;
         self.process = Some(self.machine.start(command).map_err(trouble)?);
@@ -194,7 +221,11 @@ impl Node {
         };
         self.process = None;
         if !self.may_end {
-            self.ended.push(format!("node {} has ended by itself: {how}\n{}", self.number, self.log_tail(10)));
+            self.ended.push(format!(
+                "node {} has ended by itself: {how}\n{}",
+                self.number,
+                self.log_tail(10)
+            ));
         }
         false
     }
@@ -283,8 +314,17 @@ mod tests {
         let disk = Disk::plain(folder.path().join("disk")).expect("a folder");
         let host = "127.0.0.1".to_owned();
         let serves_at = "127.0.0.1".to_owned();
-        let place =
-            NodeResources { number: 7, host, serves_at, port: 1, http_port: 2, etcd_port: None, machine, proxy: None, disk };
+        let place = NodeResources {
+            number: 7,
+            host,
+            serves_at,
+            port: 1,
+            http_port: 2,
+            etcd_port: None,
+            machine,
+            proxy: None,
+            disk,
+        };
         let mut node = Node::new(place, Vec::new(), &common).expect("made");
         let ends = |node: &mut Node| {
             while node.is_running() {
@@ -295,7 +335,10 @@ mod tests {
 
         node.start().expect("started");
         let told = ends(&mut node);
-        assert!(told.len() == 1 && told[0].contains("node 7 has ended by itself: exit status: 1"), "{told:?}");
+        assert!(
+            told.len() == 1 && told[0].contains("node 7 has ended by itself: exit status: 1"),
+            "{told:?}"
+        );
 
         node.try_to_start().expect("started");
         assert_eq!(ends(&mut node), Vec::<String>::new());

@@ -1,9 +1,10 @@
-//! The operator is the harness's administrator: it starts, stops, kills and repairs nodes, and looks up leaders. Network faults
-//! never affect its address, because it is not one of the clients under test.
+//! The operator is the harness's administrator: it starts, stops, kills and repairs nodes, and
+//! looks up leaders. Network faults never affect its address, because it is not one of the clients
+//! under test.
 //!
-//! **Invariant:** the `Cluster` mutex is held only briefly and never during a wait, because faults of different kinds run
-//! concurrently. A node may therefore leave the cluster while another fault targets it. Operations on such a node succeed
-//! immediately and do nothing.
+//! **Invariant:** the `Cluster` mutex is held only briefly and never during a wait, because faults
+//! of different kinds run concurrently. A node may therefore leave the cluster while another fault
+//! targets it. Operations on such a node succeed immediately and do nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,10 +21,11 @@ use crate::node::Node;
 
 /// The time limit for a node to become ready or to exit.
 const WITHIN: Duration = Duration::from_secs(60);
-/// The text that follows a partition's name in the `/readyz` response while the node has yet to receive its replica of that
-/// partition.
+/// The text that follows a partition's name in the `/readyz` response while the node has yet to
+/// receive its replica of that partition.
 const LACKS_REPLICA: &str = "lacks a replica";
-/// How long a node may fail its liveness probe after its fault is healed, before the node is restarted.
+/// How long a node may fail its liveness probe after its fault is healed, before the node is
+/// restarted.
 const UNWELL_MAX: Duration = Duration::from_secs(5);
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(20);
@@ -58,10 +60,13 @@ impl Operator {
         self.cluster().await.nodes.keys().copied().collect()
     }
 
-    /// Returns the node that leads the most partitions, or `None` if the nodes do not respond in time.
+    /// Returns the node that leads the most partitions, or `None` if the nodes do not respond in
+    /// time.
     pub async fn leader(&self, dice: &mut Dice) -> Option<u64> {
         let client = self.client.with_timeout(ASK_WITHIN);
-        let leaders = tokio::time::timeout(ASK_WITHIN, async { self.cluster().await.leaders(&client).await }).await;
+        let leaders =
+            tokio::time::timeout(ASK_WITHIN, async { self.cluster().await.leaders(&client).await })
+                .await;
         let mut led: Vec<u64> = leaders.ok()?.ok()?.into_values().collect();
         dice.shuffle(&mut led);
         led.iter().copied().max_by_key(|node| led.iter().filter(|other| *other == node).count())
@@ -71,7 +76,11 @@ impl Operator {
     ///
     /// # Errors
     /// The first error that `act` returns.
-    pub async fn each(&self, numbers: &[u64], mut act: impl FnMut(&mut Node) -> Result<(), String>) -> Result<(), String> {
+    pub async fn each(
+        &self,
+        numbers: &[u64],
+        mut act: impl FnMut(&mut Node) -> Result<(), String>,
+    ) -> Result<(), String> {
         let mut cluster = self.cluster().await;
         for number in numbers {
             cluster.nodes.get_mut(number).map_or(Ok(()), &mut act)?;
@@ -93,7 +102,10 @@ impl Operator {
                     break;
                 }
                 if Instant::now() > until {
-                    return Err(format!("node {number} has not ended after {WITHIN:?}\n{}", node.log_tail(20)));
+                    return Err(format!(
+                        "node {number} has not ended after {WITHIN:?}\n{}",
+                        node.log_tail(20)
+                    ));
                 }
                 drop(cluster);
                 sleep(ASK_EVERY / 4).await;
@@ -111,8 +123,9 @@ impl Operator {
         self.ended(numbers).await
     }
 
-    /// Waits until a node reports that it is ready. The deadline is reset whenever the node reports a different missing replica,
-    /// because a wiped node receives its replicas one at a time, and a long run has over a hundred partitions.
+    /// Waits until a node reports that it is ready. The deadline is reset whenever the node reports
+    /// a different missing replica, because a wiped node receives its replicas one at a time, and a
+    /// long run has over a hundred partitions.
     ///
     /// # Errors
     /// If its process exits first or the deadline passes. The message includes the end of its log.
@@ -120,7 +133,10 @@ impl Operator {
         let mut until = Instant::now() + WITHIN;
         let mut reasons = BTreeSet::new();
         loop {
-            let Some(http) = self.cluster().await.nodes.get(&number).map(|node| node.http.clone()) else { return Ok(()) };
+            let Some(http) = self.cluster().await.nodes.get(&number).map(|node| node.http.clone())
+            else {
+                return Ok(());
+            };
             let said = match processes::get(&http, "/readyz").await {
                 Ok((200, _)) => return Ok(()),
                 Ok((code, body)) => format!("/readyz said {code}: {body}"),
@@ -133,7 +149,11 @@ impl Operator {
             let Some(node) = cluster.nodes.get_mut(&number) else { return Ok(()) };
             let ended = !node.is_running();
             if ended || Instant::now() > until {
-                let what = if ended { "has ended".to_owned() } else { format!("is not ready after {WITHIN:?}: {said}") };
+                let what = if ended {
+                    "has ended".to_owned()
+                } else {
+                    format!("is not ready after {WITHIN:?}: {said}")
+                };
                 return Err(format!("node {number} {what}\n{}", node.log_tail(20)));
             }
             drop(cluster);
@@ -153,8 +173,8 @@ impl Operator {
         Ok(())
     }
 
-    /// Restarts a node if it has exited or keeps failing its liveness probe, as an operator would once the cause is fixed.
-    /// Returns whether a restart was necessary.
+    /// Restarts a node if it has exited or keeps failing its liveness probe, as an operator would
+    /// once the cause is fixed. Returns whether a restart was necessary.
     ///
     /// # Errors
     /// If the node does not become ready.

@@ -1,5 +1,5 @@
-//! Controls a server's clock faults, disk faults and source address through the library that is preloaded into it
-//! (`preload/faults.c`).
+//! Controls a server's clock faults, disk faults and source address through the library that is
+//! preloaded into it (`preload/faults.c`).
 
 use std::fs::File;
 use std::io;
@@ -11,11 +11,11 @@ use std::time::SystemTime;
 const LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/faults.so"));
 /// The environment variable that names the library's control file.
 pub const VARIABLE: &str = "KONTIKI_CHAOS_SUFFERING";
-/// The environment variable that sets the source address of the server's loopback connections. Setting it also makes the server
-/// die when the harness exits.
+/// The environment variable that sets the source address of the server's loopback connections.
+/// Setting it also makes the server die when the harness exits.
 pub const ADDRESS: &str = "KONTIKI_CHAOS_ADDRESS";
-/// The environment variable that limits disk faults to files whose path contains its value. If it is unset, all files are
-/// affected.
+/// The environment variable that limits disk faults to files whose path contains its value. If it
+/// is unset, all files are affected.
 pub const FILES: &str = "KONTIKI_CHAOS_FILES";
 /// The environment variable that holds the harness's process id.
 pub const PARENT: &str = "KONTIKI_CHAOS_PARENT";
@@ -90,7 +90,8 @@ impl Told {
     /// # Errors
     /// If the file cannot be written.
     pub fn tell(&self, suffering: &Suffering) -> io::Result<()> {
-        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(io::Error::other)?;
+        let wall =
+            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(io::Error::other)?;
         self.file.write_all_at(&suffering.bytes(wall.as_nanos() as i64), 0)
     }
 }
@@ -124,14 +125,21 @@ mod tests {
             .env(VARIABLE, told.path())
             .output();
         let said = run.expect("it runs");
-        (said.status.success(), String::from_utf8_lossy(&said.stdout).into_owned() + &String::from_utf8_lossy(&said.stderr))
+        (
+            said.status.success(),
+            String::from_utf8_lossy(&said.stdout).into_owned()
+                + &String::from_utf8_lossy(&said.stderr),
+        )
     }
 
     #[test]
     fn a_wall_clock_is_another_one_and_only_that() {
         let hour = 3_600_000;
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
-        let read = |suffering| with(suffering, "date", &["+%s"]).1.trim().parse::<u64>().expect("a number");
+        let now =
+            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
+        let read = |suffering| {
+            with(suffering, "date", &["+%s"]).1.trim().parse::<u64>().expect("a number")
+        };
         assert!((now..now + 60).contains(&read(Suffering::default())));
         let ahead = read(Suffering { clock_offset_ms: hour, ..Suffering::default() });
         assert!((now + 3600..now + 3660).contains(&ahead), "{ahead} is not an hour after {now}");
@@ -158,12 +166,23 @@ mod tests {
     #[test]
     fn writes_and_syncs_fail_and_are_slow() {
         let sync = ["if=/dev/zero", "of=there", "bs=1k", "count=3", "conv=fdatasync"];
-        // `dd` writes to standard output, which faults do not affect, whereas `split` opens its own files.
+        // `dd` writes to standard output, which faults do not affect, whereas `split` opens its own
+        // files.
         let write = ["-c", "head -c 3072 /dev/zero > whole && split -b 1024 whole part-"];
-        assert!(with(Suffering::default(), "dd", &sync).0 && with(Suffering::default(), "sh", &write).0);
-        let (worked, said) = with(Suffering { sync_errno: i64::from(libc::EIO), ..Suffering::default() }, "dd", &sync);
+        assert!(
+            with(Suffering::default(), "dd", &sync).0 && with(Suffering::default(), "sh", &write).0
+        );
+        let (worked, said) = with(
+            Suffering { sync_errno: i64::from(libc::EIO), ..Suffering::default() },
+            "dd",
+            &sync,
+        );
         assert!(!worked && said.contains("fdatasync"), "{said}");
-        let (worked, said) = with(Suffering { write_errno: i64::from(libc::ENOSPC), ..Suffering::default() }, "sh", &write);
+        let (worked, said) = with(
+            Suffering { write_errno: i64::from(libc::ENOSPC), ..Suffering::default() },
+            "sh",
+            &write,
+        );
         assert!(!worked && said.contains("No space left"), "{said}");
         let begun = Instant::now();
         assert!(with(Suffering { sync_delay_ms: 100, ..Suffering::default() }, "dd", &sync).0);

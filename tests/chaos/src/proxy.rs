@@ -1,16 +1,18 @@
-//! The network of a run without Linux network namespaces. Every connection to a node passes through that node's proxy. The source
-//! address identifies the dialing machine, because the preloaded library binds each socket of a server to the server's own
-//! address.
+//! The network of a run without Linux network namespaces. Every connection to a node passes through
+//! that node's proxy. The source address identifies the dialing machine, because the preloaded
+//! library binds each socket of a server to the server's own address.
 //!
 //! ```text
 //!   node 1 ── from 127.77.1.2 ──> 127.77.1.3:p ── proxy ── 127.0.0.1:p   node 2
 //!   client ── from 127.77.0.2 ──>      (the address that it knows for node 2)
 //! ```
 //!
-//! Each direction of a connection is a `pump` that looks up in `Links` when a chunk may arrive. A cut link holds everything
-//! back, even the close of a connection, so the peers see silence rather than a reset.
+//! Each direction of a connection is a `pump` that looks up in `Links` when a chunk may arrive. A
+//! cut link holds everything back, even the close of a connection, so the peers see silence rather
+//! than a reset.
 //!
-//! **Invariant:** a stream arrives complete and in order, or it breaks at both ends. Faults only delay data.
+//! **Invariant:** a stream arrives complete and in order, or it breaks at both ends. Faults only
+//! delay data.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -30,7 +32,8 @@ use crate::links::link::{QUEUE_MAX, SEGMENT_BYTES};
 const PIECE_BYTES: usize = 8 * SEGMENT_BYTES;
 /// The maximum number of chunks in flight in one direction of a connection.
 const PIECES_MAX: usize = 256;
-/// The size of the socket's receive buffer. It is small, because otherwise a slow link would seem fast for a while.
+/// The size of the socket's receive buffer. It is small, because otherwise a slow link would seem
+/// fast for a while.
 const UNREAD_BYTES_MAX: u32 = 64 * 1024;
 /// The maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 256;
@@ -42,7 +45,8 @@ const AFTER_ERROR: Duration = Duration::from_millis(10);
 pub struct Proxy(JoinHandle<()>);
 
 impl Proxy {
-    /// Listens on `address`, and forwards to the same port on 127.0.0.1. Must be called inside a runtime.
+    /// Listens on `address`, and forwards to the same port on 127.0.0.1. Must be called inside a
+    /// runtime.
     ///
     /// # Errors
     /// If it cannot listen.
@@ -52,7 +56,12 @@ impl Proxy {
         socket.set_recv_buffer_size(UNREAD_BYTES_MAX)?;
         socket.bind((address, port).into())?;
         let listener = socket.listen(BACKLOG)?;
-        Ok(Self(tokio::spawn(accept(listener, links.clone(), address, (Ipv4Addr::LOCALHOST, port).into()))))
+        Ok(Self(tokio::spawn(accept(
+            listener,
+            links.clone(),
+            address,
+            (Ipv4Addr::LOCALHOST, port).into(),
+        ))))
     }
 }
 
@@ -83,8 +92,8 @@ async fn accept(listener: TcpListener, links: Links, address: Ipv4Addr, behind: 
 async fn carry(links: Links, ends: (Ipv4Addr, Ipv4Addr), mut near: TcpStream, behind: SocketAddr) {
     let (from, to) = ends;
 
-    // The TCP handshake needs both directions. The dialer is already connected to the proxy, but receives nothing while either
-    // direction is cut.
+    // The TCP handshake needs both directions. The dialer is already connected to the proxy, but
+    // receives nothing while either direction is cut.
     while links.is_cut(from, to) || links.is_cut(to, from) {
         links.opens(from, to).await;
         links.opens(to, from).await;
@@ -123,7 +132,8 @@ struct Broken {
     other: Ipv4Addr,
 }
 
-/// Forwards one direction until the stream ends. `port` is the one that was dialed, if the direction leads to it.
+/// Forwards one direction until the stream ends. `port` is the one that was dialed, if the
+/// direction leads to it.
 async fn pump(
     links: &Links,
     (from, to): (Ipv4Addr, Ipv4Addr),
@@ -135,18 +145,24 @@ async fn pump(
     let leave = async move {
         let mut piece = vec![0; PIECE_BYTES];
         loop {
-            let length = read.read(&mut piece).await.map_err(|_| Broken { end: from, other: to })?;
+            let length =
+                read.read(&mut piece).await.map_err(|_| Broken { end: from, other: to })?;
             links.opens(from, to).await;
             if let Some(port) = port {
                 links.port_opens(from, to, port).await;
             }
             let passage = links.carry(from, to, Instant::now(), length);
-            // If the send fails, the half of this pump that writes to the socket has failed, and that half returns the error.
-            if under_way.send((passage.arrives, piece[..length].to_vec())).await.is_err() || length == 0 {
+            // If the send fails, the half of this pump that writes to the socket has failed, and
+            // that half returns the error.
+            if under_way.send((passage.arrives, piece[..length].to_vec())).await.is_err()
+                || length == 0
+            {
                 return Ok(());
             }
             // Apply backpressure when a slow link's queue is full.
-            if let Some(full_until) = passage.leaves.checked_sub(QUEUE_MAX).filter(|until| *until > Instant::now()) {
+            if let Some(full_until) =
+                passage.leaves.checked_sub(QUEUE_MAX).filter(|until| *until > Instant::now())
+            {
                 sleep_until(full_until.into()).await;
             }
         }
@@ -158,7 +174,11 @@ async fn pump(
                 sleep_until(at.into()).await;
             }
             // An empty chunk marks the end of the stream.
-            let done = if piece.is_empty() { write.shutdown().await } else { write.write_all(&piece).await };
+            let done = if piece.is_empty() {
+                write.shutdown().await
+            } else {
+                write.write_all(&piece).await
+            };
             done.map_err(|_| Broken { end: to, other: from })?;
         }
         Ok(())

@@ -5,7 +5,8 @@
 //!                               └─ gaps (time without writes) ────┴─ page ── chart, lanes ── report.html
 //! ```
 //!
-//! **Invariant:** the page depends only on the recorded results of the run, so `kontiki-chaos judge` reproduces it.
+//! **Invariant:** the page depends only on the recorded results of the run, so
+//! `kontiki-chaos judge` reproduces it.
 
 mod chart;
 mod gaps;
@@ -48,31 +49,50 @@ mod tests {
             "partitions":1},"nemeses":["kill"],"disk_mib":64,"program":"kontiki"},"means":{"wire":true,"disks":false,"missing":["no <disks>"]},
             "windows":[],"healed_us":400,"stopped_us":500,"ended_us":600,"wrongs":[],"troubles":[],"ended":[],"notes":["a note"]}"#;
         let mut outcome: Outcome = serde_json::from_str(text).expect("parses");
-        let kill =
-            |from_us, to_us| Window { name: "SIGKILL: leader".into(), detail: "node 2".into(), from_us, to_us, is_around: false };
+        let kill = |from_us, to_us| Window {
+            name: "SIGKILL: leader".into(),
+            detail: "node 2".into(),
+            from_us,
+            to_us,
+            is_around: false,
+        };
         outcome.windows = vec![kill(100, 200), kill(300, 350)];
         outcome
     }
 
     #[test]
     fn a_failing_page_says_so_first_and_shows_the_calls() {
-        let history =
-            timeline::parse("p1 [put x 1 @5] [put x 2 @6]\np2                                 [get x 1 @5]").expect("lanes");
+        let history = timeline::parse(
+            "p1 [put x 1 @5] [put x 2 @6]\n\
+             p2                                 [get x 1 @5]",
+        )
+        .expect("lanes");
         let page = html(&outcome(), &history, &judge(&history, &Noticed::default()));
         let verdict = page.find("FAIL").expect("the verdict");
         let calls = page.find("<svg class=\"lanes\"").expect("lanes");
         assert!(verdict < calls);
-        assert!(page.contains("--seed 7") && page.contains("--nemesis kill"), "the command to run it again");
+        assert!(
+            page.contains("--seed 7") && page.contains("--nemesis kill"),
+            "the command to run it again"
+        );
         assert!(page.contains("no &lt;disks&gt;"), "what the machine lacks is told, and escaped");
         assert!(page.contains("SIGKILL: leader"));
-        assert!(!page.contains("<script") && !page.contains("http://") && !page.contains("https://"), "it needs nothing else");
+        assert!(
+            !page.contains("<script") && !page.contains("http://") && !page.contains("https://"),
+            "it needs nothing else"
+        );
     }
 
     #[test]
     fn a_good_page_has_no_anomaly() {
-        let history = timeline::parse("p1 [put x 1 @5]\np2                 [get x 1 @5]").expect("lanes");
+        let history =
+            timeline::parse("p1 [put x 1 @5]\np2                 [get x 1 @5]").expect("lanes");
         let page = html(&outcome(), &history, &judge(&history, &Noticed::default()));
-        assert!(page.contains("pass") && !page.contains("FAIL") && !page.contains("<svg class=\"lanes\""));
+        assert!(
+            page.contains("pass")
+                && !page.contains("FAIL")
+                && !page.contains("<svg class=\"lanes\"")
+        );
     }
 
     #[test]
@@ -80,7 +100,9 @@ mod tests {
         let mut outcome = Outcome { injected: [(Kind::Kill, 2)].into(), ..outcome() };
         outcome.order.nemeses.push(Kind::Pause);
         let page = html(&outcome, &[], &judge(&[], &outcome.noticed()));
-        assert!(page.contains("What went wrong: kill (2). Selected, but never injected and so not tested: pause."));
+        assert!(page.contains(
+            "What went wrong: kill (2). Selected, but never injected and so not tested: pause."
+        ));
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Splits and merges partitions at keys that the clients use, concurrently with all faults and for the whole run. The cluster may
-//! refuse a split or merge during faults, but splits and merges must work once all faults are healed.
+//! Splits and merges partitions at keys that the clients use, concurrently with all faults and for
+//! the whole run. The cluster may refuse a split or merge during faults, but splits and merges must
+//! work once all faults are healed.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -34,10 +35,19 @@ impl Reshaper {
     pub fn new(client: &Client, load: &Load, record: &Record, seed: u64) -> Self {
         let client = client.with_timeout(ATTEMPT);
         let dice = Dice::of(seed, "splits and merges");
-        Self { client, load: load.clone(), record: record.clone(), dice, splits: 0, merges: 0, failed: 0 }
+        Self {
+            client,
+            load: load.clone(),
+            record: record.clone(),
+            dice,
+            splits: 0,
+            merges: 0,
+            failed: 0,
+        }
     }
 
-    /// Keeps the number of partitions between the initial number and about twice that, until the future is dropped.
+    /// Keeps the number of partitions between the initial number and about twice that, until the
+    /// future is dropped.
     pub async fn run(&mut self) -> Infallible {
         loop {
             sleep(Duration::from_millis(self.dice.between(RESTS_MS.0, RESTS_MS.1))).await;
@@ -69,7 +79,10 @@ impl Reshaper {
             match both.await {
                 Ok(()) => return Ok(()),
                 Err(error) if Instant::now() > until => {
-                    return Err(format!("no split and merge within {within:?} after everything was repaired: {error}"));
+                    return Err(format!(
+                        "no split and merge within {within:?} after everything was repaired: \
+                         {error}"
+                    ));
                 }
                 Err(_) => sleep(Duration::from_millis(RESTS_MS.0)).await,
             }
@@ -84,7 +97,10 @@ impl Reshaper {
     /// Returns a summary of the splits, merges and failed attempts.
     pub fn note(&self) -> String {
         let Self { splits, merges, failed, .. } = self;
-        format!("the operator made {splits} splits and {merges} merges; {failed} attempts were refused or took too long")
+        format!(
+            "the operator made {splits} splits and {merges} merges; {failed} attempts were refused \
+             or took too long"
+        )
     }
 
     async fn split(&mut self, at: Bytes) -> Result<(), Error> {
@@ -100,7 +116,8 @@ impl Reshaper {
 
 /// Returns the user keys at which the partitions of the default namespace begin.
 fn cuts(map: &PartitionMap) -> Vec<Bytes> {
-    let starts = map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
+    let starts =
+        map.partitions.iter().filter_map(|partition| key::split_internal(&partition.range.start));
     starts
         .filter(|(id, user)| *id == NamespaceId::DEFAULT && !user.is_empty())
         .map(|(_, user)| Bytes::copy_from_slice(user))

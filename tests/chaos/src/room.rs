@@ -1,5 +1,6 @@
-//! A sandbox of kernel namespaces around a run, with the harness as process 1. When the harness exits for any reason, the kernel
-//! removes all processes, network interfaces and mounts in the sandbox.
+//! A sandbox of kernel namespaces around a run, with the harness as process 1. When the harness
+//! exits for any reason, the kernel removes all processes, network interfaces and mounts in the
+//! sandbox.
 //!
 //! ```text
 //!   outside   kontiki-chaos run ... ── waits, passes Ctrl-C on
@@ -27,8 +28,8 @@ pub const INSIDE: &str = "--inside";
 /// How long the sandboxed process may take to exit after Ctrl-C.
 const GRACE: Duration = Duration::from_secs(20);
 
-/// Creates the namespaces, and runs this program again inside them with the same arguments plus [`INSIDE`]. If this machine
-/// does not allow namespaces, the inner result holds the reason.
+/// Creates the namespaces, and runs this program again inside them with the same arguments plus
+/// [`INSIDE`]. If this machine does not allow namespaces, the inner result holds the reason.
 ///
 /// # Errors
 /// If the program cannot be started or waited for.
@@ -38,7 +39,8 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
     }
 
     let mut command = Command::new(std::env::current_exe()?);
-    // Use a separate process group, so that Ctrl-C reaches the child only once, through this process.
+    // Use a separate process group, so that Ctrl-C reaches the child only once, through this
+    // process.
     command.args(std::env::args_os().skip(1)).arg(INSIDE).process_group(0);
 
     let mut child = command.spawn()?;
@@ -74,7 +76,8 @@ pub fn run_inside() -> io::Result<Result<ExitStatus, String>> {
     })
 }
 
-/// Leaves the host's Linux namespaces (mount, network and PID). This process's children run in new namespaces.
+/// Leaves the host's Linux namespaces (mount, network and PID). This process's children run in new
+/// namespaces.
 fn leave() -> Result<(), String> {
     let own = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWPID;
     let user = Uid::current();
@@ -82,9 +85,11 @@ fn leave() -> Result<(), String> {
     if user.is_root() {
         return unshare(own).map_err(|error| format!("this machine gives no namespaces: {error}"));
     }
-    unshare(own | CloneFlags::CLONE_NEWUSER).map_err(|error| format!("not root, and no namespaces for users either: {error}"))?;
+    unshare(own | CloneFlags::CLONE_NEWUSER)
+        .map_err(|error| format!("not root, and no namespaces for users either: {error}"))?;
     let write = |file: &str, text: String| {
-        std::fs::write(format!("/proc/self/{file}"), text).map_err(|error| format!("/proc/self/{file}: {error}"))
+        std::fs::write(format!("/proc/self/{file}"), text)
+            .map_err(|error| format!("/proc/self/{file}: {error}"))
     };
     write("setgroups", "deny".to_owned())?;
     write("uid_map", format!("0 {user} 1"))?;
@@ -99,8 +104,10 @@ pub fn furnish() -> Result<(), String> {
     // If the outer process exits, everything in the sandbox must exit too.
     set_pdeathsig(Signal::SIGKILL).map_err(|error| error.to_string())?;
     let none = None::<&str>;
-    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).map_err(|error| format!("mounts of its own: {error}"))?;
-    mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), none).map_err(|error| format!("/proc: {error}"))?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
+        .map_err(|error| format!("mounts of its own: {error}"))?;
+    mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), none)
+        .map_err(|error| format!("/proc: {error}"))?;
     run("ip", &["link", "set", "lo", "up"])
 }
 
@@ -109,7 +116,10 @@ pub fn furnish() -> Result<(), String> {
 /// # Errors
 /// Its error output, if it fails.
 pub fn run(program: &str, args: &[&str]) -> Result<(), String> {
-    let said = Command::new(program).args(args).output().map_err(|error| format!("{program} cannot be started: {error}"))?;
+    let said = Command::new(program)
+        .args(args)
+        .output()
+        .map_err(|error| format!("{program} cannot be started: {error}"))?;
     if said.status.success() {
         return Ok(());
     }

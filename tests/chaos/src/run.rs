@@ -1,4 +1,5 @@
-//! One complete run: starts a cluster and clients, injects and heals faults, and finally reads all data.
+//! One complete run: starts a cluster and clients, injects and heals faults, and finally reads all
+//! data.
 //!
 //! ```text
 //!   start ── clients ──────────────────────────────────────── stop ── read everything
@@ -43,12 +44,13 @@ const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The time limit for callers to finish their last call.
 const STOP_WITHIN: Duration = Duration::from_secs(45);
-/// The time limit for a run that measures write outages. Such a run normally ends earlier, after its last planned fault.
+/// The time limit for a run that measures write outages. Such a run normally ends earlier, after
+/// its last planned fault.
 const MEASURED_WITHIN: Duration = Duration::from_secs(4 * 3600);
 /// The time limit for the final reads.
 const READ_WITHIN: Duration = Duration::from_secs(120);
-/// The message of an incorrect debug assertion in openraft. Chaos runs ignore this panic. See the workarounds in
-/// CONTRIBUTING.md.
+/// The message of an incorrect debug assertion in openraft. Chaos runs ignore this panic. See the
+/// workarounds in CONTRIBUTING.md.
 const LET_PASS: &str = "read_log_entries received reversed range";
 
 /// The settings of a run.
@@ -66,8 +68,8 @@ pub struct Order {
     pub load: Load,
     /// The kinds of faults to inject.
     pub nemeses: Vec<Kind>,
-    /// If set, the run measures write outages instead of injecting random faults. It injects each fault of `MEASURED` this many
-    /// times, however long that takes.
+    /// If set, the run measures write outages instead of injecting random faults. It injects each
+    /// fault of `MEASURED` this many times, however long that takes.
     #[serde(default)]
     pub measure: Option<usize>,
     /// Size of each node's disk.
@@ -79,8 +81,8 @@ pub struct Order {
 /// The kinds of fault injection that this machine supports.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Means {
-    /// Whether each node has its own network namespace on the virtual network. Otherwise all nodes use loopback, each
-    /// behind a proxy.
+    /// Whether each node has its own network namespace on the virtual network. Otherwise all nodes
+    /// use loopback, each behind a proxy.
     pub wire: bool,
     /// Whether each node has its own file system.
     pub disks: bool,
@@ -135,7 +137,9 @@ impl Outcome {
             troubles: self.troubles.clone(),
             ended: self.ended.clone(),
             workloads: self.order.load.kinds.clone(),
-            lacks_faults: !self.order.nemeses.is_empty() && self.injected.is_empty() && self.windows.is_empty(),
+            lacks_faults: !self.order.nemeses.is_empty()
+                && self.injected.is_empty()
+                && self.windows.is_empty(),
             lateness: self.lateness,
         }
     }
@@ -143,16 +147,32 @@ impl Outcome {
     /// Says which kinds of fault happened, and which were selected but did not.
     pub fn faults_in_words(&self) -> String {
         if self.injected.is_empty() {
-            let text = if self.windows.is_empty() { "No fault was injected." } else { "No kind of fault is recorded." };
+            let text = if self.windows.is_empty() {
+                "No fault was injected."
+            } else {
+                "No kind of fault is recorded."
+            };
             return text.to_owned();
         }
 
-        let happened: Vec<_> = self.injected.iter().map(|(kind, count)| format!("{} ({count})", kind.name())).collect();
-        let missing: Vec<_> =
-            self.order.nemeses.iter().filter(|kind| !self.injected.contains_key(kind)).map(|kind| kind.name()).collect();
+        let happened: Vec<_> = self
+            .injected
+            .iter()
+            .map(|(kind, count)| format!("{} ({count})", kind.name()))
+            .collect();
+        let missing: Vec<_> = self
+            .order
+            .nemeses
+            .iter()
+            .filter(|kind| !self.injected.contains_key(kind))
+            .map(|kind| kind.name())
+            .collect();
         let mut text = format!("What went wrong: {}.", happened.join(", "));
         if !missing.is_empty() {
-            text += &format!(" Selected, but never injected and so not tested: {}.", missing.join(", "));
+            text += &format!(
+                " Selected, but never injected and so not tested: {}.",
+                missing.join(", ")
+            );
         }
         text
     }
@@ -189,9 +209,16 @@ pub async fn run(
     std::fs::create_dir_all(&logs).map_err(text)?;
 
     // Half of all runs use TLS.
-    let secret = (order.seed % 2 == 1).then(Secret::generate).transpose().map_err(|error| error.to_string())?;
-    let common =
-        Common { program: order.program.clone(), library: preload::install(folder).map_err(text)?, logs: logs.clone(), secret };
+    let secret = (order.seed % 2 == 1)
+        .then(Secret::generate)
+        .transpose()
+        .map_err(|error| error.to_string())?;
+    let common = Common {
+        program: order.program.clone(),
+        library: preload::install(folder).map_err(text)?,
+        logs: logs.clone(),
+        secret,
+    };
 
     let shape = Shape {
         nodes: order.nodes,
@@ -203,12 +230,21 @@ pub async fn run(
         seed: order.seed,
         serves_etcd: order.load.kinds.contains(&workload::Kind::Etcd),
         // Half of all runs always spread leaders.
-        args: if order.seed % 4 >= 2 { vec!["--spread-leaders=true".to_owned()] } else { Vec::new() },
+        args: if order.seed % 4 >= 2 {
+            vec!["--spread-leaders=true".to_owned()]
+        } else {
+            Vec::new()
+        },
     };
     let cluster = Cluster::start(shape, common)?;
 
-    // The long timeout lets the operator's calls reach every node, even one that is just recovering from a fault.
-    let options = ClientOptions { timeout: HEALED_WITHIN, seed: Some(order.seed), ..ClientOptions::default() };
+    // The long timeout lets the operator's calls reach every node, even one that is just recovering
+    // from a fault.
+    let options = ClientOptions {
+        timeout: HEALED_WITHIN,
+        seed: Some(order.seed),
+        ..ClientOptions::default()
+    };
     let client = cluster.client(0, options).await?;
     let operator = Operator::new(Arc::new(Mutex::new(cluster)), client);
     for number in operator.numbers().await {
@@ -229,20 +265,28 @@ pub async fn run(
         injected: Arc::default(),
         troubles: Arc::default(),
         broken_disks: Arc::default(),
-        over: Instant::now() + if order.measure.is_some() { MEASURED_WITHIN } else { Duration::from_secs(order.time_s) },
+        over: Instant::now()
+            + if order.measure.is_some() {
+                MEASURED_WITHIN
+            } else {
+                Duration::from_secs(order.time_s)
+            },
         tell,
     };
 
-    let mut reshaper =
-        order.nemeses.contains(&Kind::Reshape).then(|| Reshaper::new(operator.client(), &order.load, &record, order.seed));
+    let mut reshaper = order
+        .nemeses
+        .contains(&Kind::Reshape)
+        .then(|| Reshaper::new(operator.client(), &order.load, &record, order.seed));
     if let Some(times) = order.measure {
         running.track(Plan::measuring(order.seed, times), false).await;
     } else {
-        let tracks = [false, true]
-            .into_iter()
-            .filter_map(|around| Plan::of(order.seed, &order.nemeses, around).map(|plan| (plan, around)));
+        let tracks = [false, true].into_iter().filter_map(|around| {
+            Plan::of(order.seed, &order.nemeses, around).map(|plan| (plan, around))
+        });
         let faults = async {
-            futures::future::join_all(tracks.map(|(plan, around)| running.track(plan, around))).await;
+            futures::future::join_all(tracks.map(|(plan, around)| running.track(plan, around)))
+                .await;
             if running.is_sound() {
                 sleep_until(running.over).await;
             }
@@ -250,12 +294,19 @@ pub async fn run(
 
         tokio::select! {
             () = faults => {}
-            Some(never) = OptionFuture::from(reshaper.as_mut().map(Reshaper::run)) => match never {},
+            Some(never) = OptionFuture::from(reshaper.as_mut().map(Reshaper::run)) => {
+                match never {}
+            }
         }
     }
 
     let mut injected = running.injected.lock().clone();
-    injected.extend(reshaper.as_ref().map(|reshaper| (Kind::Reshape, reshaper.changes())).filter(|(_, count)| *count > 0));
+    injected.extend(
+        reshaper
+            .as_ref()
+            .map(|reshaper| (Kind::Reshape, reshaper.changes()))
+            .filter(|(_, count)| *count > 0),
+    );
     let mut notes = running.heal().await;
     let healed_us = record.now_us();
     if let Some(reshaper) = &mut reshaper {
@@ -266,7 +317,8 @@ pub async fn run(
     let follower_reads = clients.follower_reads(&operator).await;
     let stopped_us = record.now_us();
     let lateness = Some(probe.finish());
-    let (stopped, mut testimonies) = tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
+    let (stopped, mut testimonies) =
+        tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
     testimonies.extend(follower_reads);
     running.troubles.lock().extend(stopped.err());
     tell(format!("{:6.1} s  clients have stopped; everything is read", seconds(record.now_us())));
@@ -310,13 +362,17 @@ fn not_recovered(history: &[Operation], windows: &[Window], stopped_us: u64) -> 
     let gaps = report::gaps(history, windows, stopped_us);
     let late = windows.iter().zip(gaps).filter_map(|(window, gap)| {
         let recovered_us = gap.recovery_us.map_or(stopped_us, |took| window.to_us + took);
-        // Measure recovery from the end of the last overlapping fault, which may have outlasted this one.
+        // Measure recovery from the end of the last overlapping fault, which may have outlasted
+        // this one.
         let beside = windows.iter().filter(|other| other.from_us <= window.to_us);
         let over_us = beside.map(|other| other.to_us).max().unwrap_or(window.to_us);
         let took = Duration::from_micros(recovered_us.saturating_sub(over_us));
         let Window { name, detail, .. } = window;
-        (took > RECOVERED_WITHIN)
-            .then(|| format!("{name} ({detail}): a partition took no write for {took:.1?} after it had ended"))
+        (took > RECOVERED_WITHIN).then(|| {
+            format!(
+                "{name} ({detail}): a partition took no write for {took:.1?} after it had ended"
+            )
+        })
     });
     late.collect()
 }
@@ -324,7 +380,10 @@ fn not_recovered(history: &[Operation], windows: &[Window], stopped_us: u64) -> 
 impl Running {
     fn tell(&self, text: &str) {
         let (calls, acknowledged) = self.record.counts();
-        (self.tell)(format!("{:6.1} s  {calls:>7} calls, {acknowledged:>7} acknowledged  {text}", seconds(self.record.now_us())));
+        (self.tell)(format!(
+            "{:6.1} s  {calls:>7} calls, {acknowledged:>7} acknowledged  {text}",
+            seconds(self.record.now_us())
+        ));
     }
 
     /// Returns whether no failure to recover or to serve has been recorded so far.
@@ -332,8 +391,8 @@ impl Running {
         self.troubles.lock().is_empty()
     }
 
-    /// Injects one sequence of faults (node or environment) until time is up. Stops early if a node fails to recover, because the
-    /// run has then failed.
+    /// Injects one sequence of faults (node or environment) until time is up. Stops early if a node
+    /// fails to recover, because the run has then failed.
     async fn track(&self, plan: Plan, is_around: bool) {
         for planned in plan {
             let rest = Duration::from_millis(planned.rests_ms);
@@ -375,8 +434,8 @@ impl Running {
         }
     }
 
-    /// Repairs everything as an operator would, and returns the interventions that were needed. Only a node whose disk failed is
-    /// allowed to need an intervention.
+    /// Repairs everything as an operator would, and returns the interventions that were needed.
+    /// Only a node whose disk failed is allowed to need an intervention.
     async fn heal(&self) -> Vec<String> {
         let mut notes = Vec::new();
         let numbers = self.operator.numbers().await;
@@ -395,21 +454,29 @@ impl Running {
             match self.operator.mend(number).await {
                 Ok(false) => {}
                 Ok(true) => {
-                    let what = format!("node {number} was started again at the end: it had ended, or said that it was broken");
+                    let what = format!(
+                        "node {number} was started again at the end: it had ended, or said that it \
+                         was broken"
+                    );
                     if self.broken_disks.lock().contains(&number) {
                         notes.push(what);
                     } else {
-                        self.troubles.lock().push(format!("{what}, although nothing was done to its disk"));
+                        self.troubles
+                            .lock()
+                            .push(format!("{what}, although nothing was done to its disk"));
                     }
                 }
-                Err(why) => self.troubles.lock().push(format!("node {number} does not come back: {why}")),
+                Err(why) => {
+                    self.troubles.lock().push(format!("node {number} does not come back: {why}"))
+                }
             }
         }
 
         notes
     }
 
-    /// Checks that splits and merges work after all faults are healed, and returns a note on how many were made.
+    /// Checks that splits and merges work after all faults are healed, and returns a note on how
+    /// many were made.
     async fn reshapes_again(&self, reshaper: &mut Reshaper) -> String {
         if self.is_sound() {
             let refused = reshaper.works_again(HEALED_WITHIN).await.err();
@@ -427,8 +494,13 @@ impl Running {
             async move {
                 match timeout(HEALED_WITHIN, client.put(key.clone(), "served")).await {
                     Ok(Ok(_)) => Ok(()),
-                    Ok(Err(error)) => Err(format!("`{key}` cannot be written after everything was repaired: {error}")),
-                    Err(_) => Err(format!("`{key}` cannot be written within {HEALED_WITHIN:?} after everything was repaired")),
+                    Ok(Err(error)) => Err(format!(
+                        "`{key}` cannot be written after everything was repaired: {error}"
+                    )),
+                    Err(_) => Err(format!(
+                        "`{key}` cannot be written within {HEALED_WITHIN:?} after everything was \
+                         repaired"
+                    )),
                 }
             }
         };
@@ -442,7 +514,9 @@ impl Running {
         let until = Instant::now() + if self.is_sound() { HEALED_WITHIN } else { Duration::ZERO };
         loop {
             let history = self.record.operations();
-            let writes = history.iter().filter(|call| call.start_us >= healed_us && call.is_ok() && call.call.changes());
+            let writes = history
+                .iter()
+                .filter(|call| call.start_us >= healed_us && call.is_ok() && call.call.changes());
             let served: BTreeSet<u64> = writes.filter_map(|call| call.group).collect();
             if served.len() as u64 >= load.partitions {
                 return;
@@ -450,7 +524,8 @@ impl Running {
 
             if Instant::now() > until {
                 let why = format!(
-                    "after everything was repaired, clients could write to {} of {} partitions within {HEALED_WITHIN:?}: {served:?}",
+                    "after everything was repaired, clients could write to {} of {} partitions \
+                     within {HEALED_WITHIN:?}: {served:?}",
                     served.len(),
                     load.partitions
                 );
@@ -465,10 +540,16 @@ impl Running {
 /// Returns the unexpected process exits, and the panics in the logs.
 fn ended_by_themselves(cluster: &mut Cluster, logs: &Path, notes: &mut Vec<String>) -> Vec<String> {
     let mut found = cluster.ended_by_themselves();
-    let files: BTreeMap<_, _> =
-        std::fs::read_dir(logs).into_iter().flatten().flatten().map(|file| (file.file_name(), file.path())).collect();
+    let files: BTreeMap<_, _> = std::fs::read_dir(logs)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|file| (file.file_name(), file.path()))
+        .collect();
     for (name, path) in files {
-        let text = std::fs::read(&path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
+        let text = std::fs::read(&path)
+            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+            .unwrap_or_default();
         found.extend(panics(&text).map(|panic| format!("{}: {panic}", name.to_string_lossy())));
         notes.push(format!("{}: {} lines", name.to_string_lossy(), text.lines().count()));
     }
@@ -478,7 +559,8 @@ fn ended_by_themselves(cluster: &mut Cluster, logs: &Path, notes: &mut Vec<Strin
 /// Returns the location and message of each panic in a log.
 fn panics(log: &str) -> impl Iterator<Item = String> {
     let lines = log.lines().zip(log.lines().skip(1).chain([""]));
-    let panics = lines.filter(|(line, said)| line.contains("panicked at") && !said.contains(LET_PASS));
+    let panics =
+        lines.filter(|(line, said)| line.contains("panicked at") && !said.contains(LET_PASS));
     panics.map(|(line, said)| format!("{line} {said}"))
 }
 
@@ -488,9 +570,20 @@ mod tests {
 
     #[test]
     fn a_panic_is_found_with_what_it_says_but_for_the_one_that_is_let_pass() {
-        let log = "INFO a node\nthread 'a' panicked at x.rs:1:\nindex out of bounds\nthread 'b' panicked at y.rs:2:\n\
-            assertion `left == right` failed: read_log_entries received reversed range: start(5) > end(4)\nthread 'c' panicked at z.rs:3:";
+        let log = "INFO a node\n\
+                   thread 'a' panicked at x.rs:1:\n\
+                   index out of bounds\n\
+                   thread 'b' panicked at y.rs:2:\n\
+                   assertion `left == right` failed: read_log_entries received reversed range: \
+                   start(5) > end(4)\n\
+                   thread 'c' panicked at z.rs:3:";
         let found: Vec<_> = panics(log).collect();
-        assert_eq!(found, ["thread 'a' panicked at x.rs:1: index out of bounds", "thread 'c' panicked at z.rs:3: "]);
+        assert_eq!(
+            found,
+            [
+                "thread 'a' panicked at x.rs:1: index out of bounds",
+                "thread 'c' panicked at z.rs:3: "
+            ]
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Measures whether the machine gave a run enough processor time. A starved run makes few calls during each fault, and misses
-//! deadlines through no fault of the cluster.
+//! Measures whether the machine gave a run enough processor time. A starved run makes few calls
+//! during each fault, and misses deadlines through no fault of the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +12,13 @@ use tokio::time::{Instant, sleep};
 use crate::record::Record;
 
 const TICK: Duration = Duration::from_millis(50);
-/// A run is starved if its clients stood still for this long at once, which is enough to cause an election.
+/// A run is starved if its clients stood still for this long at once, which is enough to cause an
+/// election.
 const STALL_US_MAX: u64 = 2_000_000;
 /// A run is also starved if they waited for this share of the time.
 const LATE_PERCENT_MAX: u64 = 33;
-/// A smaller share is enough if the run never reached half of its rate. The nodes may be short of processors before the clients are.
+/// A smaller share is enough if the run never reached half of its rate. The nodes may be short of
+/// processors before the clients are.
 const SLOW_LATE_PERCENT_MAX: u64 = 10;
 
 /// How late a timer fired on the threads that run the clients.
@@ -40,7 +42,8 @@ impl Lateness {
 
     /// Whether the delays are too long for the run to count.
     pub fn is_starved(&self) -> bool {
-        let percent_max = if self.peak_rate_percent < 50 { SLOW_LATE_PERCENT_MAX } else { LATE_PERCENT_MAX };
+        let percent_max =
+            if self.peak_rate_percent < 50 { SLOW_LATE_PERCENT_MAX } else { LATE_PERCENT_MAX };
         self.longest_us > STALL_US_MAX || self.percent() > percent_max
     }
 }
@@ -75,7 +78,8 @@ async fn measure_rate(lateness: Arc<Mutex<Lateness>>, record: Record, rate: u64)
         let (after, _) = record.counts();
 
         let mut lateness = lateness.lock();
-        lateness.peak_rate_percent = lateness.peak_rate_percent.max(100 * (after - before) / rate.max(1));
+        lateness.peak_rate_percent =
+            lateness.peak_rate_percent.max(100 * (after - before) / rate.max(1));
     }
 }
 

@@ -1,5 +1,6 @@
-//! The virtual network between the machines of a run. This process forwards IP packets from one machine's interface to
-//! another's, and drops, delays or throttles them according to the rules of the links. Both ends use the kernel's own TCP.
+//! The virtual network between the machines of a run. This process forwards IP packets from one
+//! machine's interface to another's, and drops, delays or throttles them according to the rules of
+//! the links. Both ends use the kernel's own TCP.
 //!
 //! ```text
 //!   node 1 ── card ─┐                                   ┌─ card ── node 2
@@ -7,11 +8,11 @@
 //!   clients ─ card ─┘             drop, delay, rate     └─ card ── node 3
 //! ```
 //!
-//! In the diagram and the code, a *card* is a TUN interface in its own network namespace. One thread reads each interface, and
-//! another thread delivers delayed packets.
+//! In the diagram and the code, a *card* is a TUN interface in its own network namespace. One
+//! thread reads each interface, and another thread delivers delayed packets.
 //!
-//! **Invariant:** a link without a rule delivers immediately, in order and without loss. Packets that are in flight when a
-//! rule changes are still delivered.
+//! **Invariant:** a link without a rule delivers immediately, in order and without loss. Packets
+//! that are in flight when a rule changes are still delivered.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -41,7 +42,8 @@ struct Inner {
     changed: Condvar,
 }
 
-/// A packet in flight: its arrival time, a sequence number that breaks ties, its destination and its bytes.
+/// A packet in flight: its arrival time, a sequence number that breaks ties, its destination and
+/// its bytes.
 type Delayed = Reverse<(Instant, u64, Ipv4Addr, Vec<u8>)>;
 
 /// The packets in flight.
@@ -72,7 +74,10 @@ impl Wire {
     /// If its file descriptor cannot be duplicated.
     pub fn connect(&self, card: File, addresses: &[Ipv4Addr]) -> std::io::Result<()> {
         let writing = Arc::new(card.try_clone()?);
-        self.0.cards.write().extend(addresses.iter().map(|address| (*address, Arc::clone(&writing))));
+        self.0
+            .cards
+            .write()
+            .extend(addresses.iter().map(|address| (*address, Arc::clone(&writing))));
         let wire = self.clone();
         thread::spawn(move || wire.carry_from(card));
         Ok(())
@@ -110,7 +115,8 @@ impl Wire {
     fn deliver(&self, to: Ipv4Addr, packet: &[u8]) {
         let card = self.0.cards.read().get(&to).cloned();
         if let Some(card) = card {
-            // Ignore errors: an interface that is down or has a full queue drops packets, as real hardware does.
+            // Ignore errors: an interface that is down or has a full queue drops packets, as real
+            // hardware does.
             let _ = (&*card).write(packet);
         }
     }
@@ -121,10 +127,14 @@ impl Wire {
             let next = waiting.packets.peek().map(|Reverse((at, ..))| *at);
             match next {
                 None => self.0.changed.wait(&mut waiting),
-                Some(at) if at > Instant::now() => drop(self.0.changed.wait_until(&mut waiting, at)),
+                Some(at) if at > Instant::now() => {
+                    drop(self.0.changed.wait_until(&mut waiting, at))
+                }
                 Some(_) => {
                     if let Some(Reverse((_, _, to, packet))) = waiting.packets.pop() {
-                        parking_lot::MutexGuard::unlocked(&mut waiting, || self.deliver(to, &packet));
+                        parking_lot::MutexGuard::unlocked(&mut waiting, || {
+                            self.deliver(to, &packet)
+                        });
                     }
                 }
             }
@@ -134,7 +144,9 @@ impl Wire {
 
 /// Returns the source and destination of an IPv4 packet.
 fn ends(packet: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
-    let address = |at: usize| packet.get(at..at + 4)?.try_into().ok().map(|bytes: [u8; 4]| Ipv4Addr::from(bytes));
+    let address = |at: usize| {
+        packet.get(at..at + 4)?.try_into().ok().map(|bytes: [u8; 4]| Ipv4Addr::from(bytes))
+    };
     let is_ipv4 = packet.first().is_some_and(|first| first >> 4 == 4);
     if is_ipv4 { Some((address(12)?, address(16)?)) } else { None }
 }

@@ -1,23 +1,24 @@
-//! The clients. Each process in the history is one caller, which makes one call at a time with the public client over gRPC.
-//! The calls are defined in `kontiki-workload`.
+//! The clients. Each process in the history is one caller, which makes one call at a time with the
+//! public client over gRPC. The calls are defined in `kontiki-workload`.
 //!
 //! ```text
 //!   machine of clients ── caller ── Client ── register, counter, exact, set, scan, session, txn
 //! ```
 //!
-//! Each caller has its own client, as separate processes would. A read-only caller therefore does not learn of a new leader
-//! from the failed writes of other callers. With the register workload, each client machine also has a reader that uses plain
-//! gRPC, to reach followers (`followers`).
+//! Each caller has its own client, as separate processes would. A read-only caller therefore does
+//! not learn of a new leader from the failed writes of other callers. With the register workload,
+//! each client machine also has a reader that uses plain gRPC, to reach followers (`followers`).
 //!
-//! The keys of partition `b` are `br/3-0` (a register of epoch 3), `bc/..` (counters), `be/..` (counters with one writer)
-//! and `bs/..` (sets, in which each element is a key). `b/0` to `b/9` are the registers for scans. They span two
-//! partitions, because there is a boundary at `b/5`.
+//! The keys of partition `b` are `br/3-0` (a register of epoch 3), `bc/..` (counters), `be/..`
+//! (counters with one writer) and `bs/..` (sets, in which each element is a key). `b/0` to `b/9`
+//! are the registers for scans. They span two partitions, because there is a boundary at `b/5`.
 //!
-//! For each key, the history records the partition that held it at the start, regardless of later splits and merges. Those
-//! initial key ranges are fixed for the whole run, so write outages can be measured for each range.
+//! For each key, the history records the partition that held it at the start, regardless of later
+//! splits and merges. Those initial key ranges are fixed for the whole run, so write outages can be
+//! measured for each range.
 //!
-//! Each epoch (a period of ten seconds) uses new keys, because a call with an unknown outcome slows the linearizability search
-//! for the rest of that key's history. All keys are read at the end.
+//! Each epoch (a period of ten seconds) uses new keys, because a call with an unknown outcome slows
+//! the linearizability search for the rest of that key's history. All keys are read at the end.
 
 mod followers;
 mod last;
@@ -49,18 +50,21 @@ const AFTER_ERROR: Duration = Duration::from_millis(50);
 const EPOCH_US: u64 = 10_000_000;
 /// The timeout of a workload's call, including retries.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// The number of registers that a scan covers. Half of them lie on each side of a partition boundary.
+/// The number of registers that a scan covers. Half of them lie on each side of a partition
+/// boundary.
 const SCANNED: u64 = 10;
 
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// Get, put, delete and compare-and-set on a few keys, and plain gRPC gets that reach followers: all are linearizable
+    /// Get, put, delete and compare-and-set on a few keys, and plain gRPC gets that reach
+    /// followers: all are linearizable
     Register,
     /// Many callers increment the same counters: no update is lost
     Counter,
-    /// Each counter has one writer, which never reads it: a retried increment is applied exactly once
+    /// Each counter has one writer, which never reads it: a retried increment is applied exactly
+    /// once
     Exact,
     /// Callers add elements to sets: every acknowledged element is present
     Set,
@@ -70,24 +74,33 @@ pub enum Kind {
     Session,
     /// Lists, accounts and write skew over several partitions: strictly serializable
     Txn,
-    /// Three extra clients watch all keys: each write arrives once, and each watcher's copy of the data matches a scan
+    /// Three extra clients watch all keys: each write arrives once, and each watcher's copy of the
+    /// data matches a scan
     Watch,
     /// Three extra clients write keys with leases and TTLs: the keys expire, and never early
     Lease,
-    /// Three extra clients compete for a lock and are sometimes paused: no guarded write succeeds after one by a later holder
+    /// Three extra clients compete for a lock and are sometimes paused: no guarded write succeeds
+    /// after one by a later holder
     Lock,
-    /// Three extra clients create and delete namespaces: each namespace holds its own writes and no others
+    /// Three extra clients create and delete namespaces: each namespace holds its own writes and no
+    /// others
     Namespace,
-    /// Three extra clients use the etcd API: compare-and-swap loses no update, and a watch misses none
+    /// Three extra clients use the etcd API: compare-and-swap loses no update, and a watch misses
+    /// none
     Etcd,
-    /// An extra client makes full and incremental backups: each restores the cluster's data as of the backup's version
+    /// An extra client makes full and incremental backups: each restores the cluster's data as of
+    /// the backup's version
     Backup,
 }
 
 impl Kind {
-    /// Whether this workload is run by witnesses (self-checking clients) rather than by callers that record the history.
+    /// Whether this workload is run by witnesses (self-checking clients) rather than by callers
+    /// that record the history.
     fn is_witness(self) -> bool {
-        matches!(self, Self::Watch | Self::Lease | Self::Lock | Self::Namespace | Self::Etcd | Self::Backup)
+        matches!(
+            self,
+            Self::Watch | Self::Lease | Self::Lock | Self::Namespace | Self::Etcd | Self::Backup
+        )
     }
 
     /// Its name on the command line.
@@ -99,13 +112,15 @@ impl Kind {
 /// The load of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Load {
-    /// The selected workloads. Those that witnesses do not run are assigned to the callers round-robin.
+    /// The selected workloads. Those that witnesses do not run are assigned to the callers
+    /// round-robin.
     pub kinds: Vec<Kind>,
     /// The number of callers.
     pub callers: u64,
     /// The total number of calls per second, over all callers.
     pub rate: u64,
-    /// The number of objects of each kind (registers, counters, sets and lists) per partition and epoch.
+    /// The number of objects of each kind (registers, counters, sets and lists) per partition and
+    /// epoch.
     pub keys: u64,
     /// The initial number of user partitions.
     pub partitions: u64,
@@ -127,8 +142,9 @@ impl Load {
         2 + self.cuts().iter().filter(|cut| cut.as_str() <= key).count() as u64
     }
 
-    /// Returns a random split key among the data in use at `now_us`. It is either a key that callers use, or a key that falls
-    /// between related keys, such as the elements of a set or the accounts of the transaction workload.
+    /// Returns a random split key among the data in use at `now_us`. It is either a key that
+    /// callers use, or a key that falls between related keys, such as the elements of a set or the
+    /// accounts of the transaction workload.
     pub fn used_key(&self, now_us: u64, dice: &mut Dice) -> String {
         let letter = *dice.pick(&self.letters());
         let epoch = now_us / EPOCH_US;
@@ -165,7 +181,12 @@ impl Clients {
     ///
     /// # Errors
     /// If a client cannot connect.
-    pub async fn start(operator: &Operator, load: &Load, seed: u64, record: &Record) -> Result<Self, String> {
+    pub async fn start(
+        operator: &Operator,
+        load: &Load,
+        seed: u64,
+        record: &Record,
+    ) -> Result<Self, String> {
         let scene = Scene {
             record: record.clone(),
             load: load.clone(),
@@ -180,18 +201,22 @@ impl Clients {
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
 
-        // Witnesses are not callers. If only witnesses are selected, run the register workload so that they have writes to
-        // observe.
-        let mut kinds: Vec<_> = load.kinds.iter().copied().filter(|kind| !kind.is_witness()).collect();
+        // Witnesses are not callers. If only witnesses are selected, run the register workload so
+        // that they have writes to observe.
+        let mut kinds: Vec<_> =
+            load.kinds.iter().copied().filter(|kind| !kind.is_witness()).collect();
         kinds.extend(kinds.is_empty().then_some(Kind::Register));
         for number in 0..load.callers {
             let kind = kinds[(number as usize) % kinds.len()];
-            let client = cluster.client(1 + number % machines, options(seed ^ number << 40)).await?;
+            let client =
+                cluster.client(1 + number % machines, options(seed ^ number << 40)).await?;
             let caller = Caller::new(&scene, client);
             match kind {
-                // Every second register caller only reads. It has no reason to switch nodes, so it would expose stale reads
-                // from a deposed leader.
-                Kind::Register if number / kinds.len() as u64 % 2 == 1 => running.spawn(register::run_reader(caller)),
+                // Every second register caller only reads. It has no reason to switch nodes, so it
+                // would expose stale reads from a deposed leader.
+                Kind::Register if number / kinds.len() as u64 % 2 == 1 => {
+                    running.spawn(register::run_reader(caller))
+                }
                 Kind::Register => running.spawn(register::run(caller)),
                 Kind::Counter => running.spawn(counter::run(caller)),
                 Kind::Exact => running.spawn(loops::counters_alone(caller)),
@@ -199,26 +224,38 @@ impl Clients {
                 Kind::Scan => running.spawn(loops::scans(caller)),
                 Kind::Txn => running.spawn(txn::run(caller)),
                 Kind::Session => running.spawn(session::run(caller)),
-                Kind::Watch | Kind::Lease | Kind::Lock | Kind::Namespace | Kind::Etcd | Kind::Backup => continue,
+                Kind::Watch
+                | Kind::Lease
+                | Kind::Lock
+                | Kind::Namespace
+                | Kind::Etcd
+                | Kind::Backup => continue,
             };
         }
 
         if kinds.contains(&Kind::Register) {
             for machine in 1..=machines {
-                // `Caller` requires a client, but these readers use plain gRPC and make no calls through it.
-                running.spawn(followers::read(Caller::new(&scene, operator.client().clone()), operator.clone(), machine));
+                // `Caller` requires a client, but these readers use plain gRPC and make no calls
+                // through it.
+                running.spawn(followers::read(
+                    Caller::new(&scene, operator.client().clone()),
+                    operator.clone(),
+                    machine,
+                ));
             }
             running.spawn(followers::sample(Arc::clone(&scene), operator.clone()));
         }
         Ok(Self { scene, running })
     }
 
-    /// Reports how many reads followers have served so far. Returns `None` if the readers in `followers` have sent no get.
+    /// Reports how many reads followers have served so far. Returns `None` if the readers in
+    /// `followers` have sent no get.
     pub async fn follower_reads(&self, operator: &Operator) -> Option<Testimony> {
         self.scene.tally.testimony(operator).await
     }
 
-    /// Asks the callers to stop, and waits for them. A call that does not return in time keeps an unknown outcome.
+    /// Asks the callers to stop, and waits for them. A call that does not return in time keeps an
+    /// unknown outcome.
     ///
     /// # Errors
     /// If a caller panicked, or did not stop in time.
@@ -231,7 +268,9 @@ impl Clients {
             Ok(())
         };
         let ended = tokio::time::timeout(within, all).await;
-        ended.unwrap_or_else(|_| Err(format!("a caller has not ended {within:?} after it was asked to: its call hangs")))
+        ended.unwrap_or_else(|_| {
+            Err(format!("a caller has not ended {within:?} after it was asked to: its call hangs"))
+        })
     }
 }
 
@@ -318,7 +357,8 @@ impl kontiki_workload::Caller for Caller {
     }
 
     fn begin(&self, mut operation: Operation) -> Ticket {
-        operation.group = (operation.call != Call::Snapshot).then(|| self.scene.load.first_partition(&operation.key));
+        operation.group = (operation.call != Call::Snapshot)
+            .then(|| self.scene.load.first_partition(&operation.key));
         self.scene.record.begin(operation)
     }
 

@@ -1,4 +1,5 @@
-//! A server that temporarily cannot write its RocksDB table (SST) files recovers by itself and loses no data.
+//! A server that temporarily cannot write its RocksDB table (SST) files recovers by itself and
+//! loses no data.
 #![allow(clippy::disallowed_methods, reason = "a test: it starts a server and waits for it")]
 
 use std::time::Duration;
@@ -27,7 +28,10 @@ async fn fails_and_goes_on(ill: Suffering) {
     server.set_env(preload::FILES, ".sst");
     server.start();
     server.ready().await.unwrap_or_else(|why| panic!("{why}"));
-    let client = Client::connect([server.addr()]).await.expect("it answers").with_timeout(Duration::from_secs(2));
+    let client = Client::connect([server.addr()])
+        .await
+        .expect("it answers")
+        .with_timeout(Duration::from_secs(2));
 
     told.tell(&ill).expect("written");
     let mut written = 0;
@@ -35,7 +39,9 @@ async fn fails_and_goes_on(ill: Suffering) {
         written += 1;
         assert!(written < VALUES_MAX, "the disk fails, and nothing comes of it");
     }
-    let unready = || async { ensure(server.http_get("/readyz").await.expect("it lives").0 == 503, "it takes no writes") };
+    let unready = || async {
+        ensure(server.http_get("/readyz").await.expect("it lives").0 == 503, "it takes no writes")
+    };
     eventually("it says that it is not ready", unready).await;
     let (code, body) = server.http_get("/livez").await.expect("it lives");
     assert_eq!(code, 200, "{body}");
@@ -44,14 +50,23 @@ async fn fails_and_goes_on(ill: Suffering) {
     eventually("the server works again", || client.put("after", "it works again")).await;
     server.ready().await.unwrap_or_else(|why| panic!("{why}"));
     for at in 0..written {
-        let row = client.get(key(at)).await.expect("got").unwrap_or_else(|| panic!("{} was acknowledged, and is gone", key(at)));
-        assert!(row.value.len() == VALUE_BYTES && row.value.iter().all(|byte| *byte == at as u8), "{} is another one", key(at));
+        let row = client
+            .get(key(at))
+            .await
+            .expect("got")
+            .unwrap_or_else(|| panic!("{} was acknowledged, and is gone", key(at)));
+        assert!(
+            row.value.len() == VALUE_BYTES && row.value.iter().all(|byte| *byte == at as u8),
+            "{} is another one",
+            key(at)
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_that_could_not_be_written_for_a_moment() {
-    fails_and_goes_on(Suffering { write_errno: i64::from(libc::EIO), ..Suffering::default() }).await;
+    fails_and_goes_on(Suffering { write_errno: i64::from(libc::EIO), ..Suffering::default() })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

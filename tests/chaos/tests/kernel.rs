@@ -1,6 +1,10 @@
-//! Tests the harness's faults against the real kernel: a cut link blocks traffic, and a power cut loses unsynced data. A harness
-//! whose faults did nothing would let any system pass.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test of real sockets and real file systems")]
+//! Tests the harness's faults against the real kernel: a cut link blocks traffic, and a power cut
+//! loses unsynced data. A harness whose faults did nothing would let any system pass.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test of real sockets and real file systems"
+)]
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -20,7 +24,8 @@ const HERE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const THERE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 const WITHIN: Duration = Duration::from_millis(700);
 
-/// Returns whether this machine supports what a test needs, and marks the test as skipped otherwise.
+/// Returns whether this machine supports what a test needs, and marks the test as skipped
+/// otherwise.
 fn possible(what: &str, tried: Result<(), String>) -> bool {
     if let Err(why) = &tried {
         kontiki_tests::skip::skip(format!("it needs {what}: {why}"));
@@ -52,11 +57,14 @@ fn a_wire_carries_cuts_delays_and_loses() {
     let (ready, is_ready) = channel();
     let there = wire.clone();
     thread::spawn(move || {
-        let listener = move_to(&there, THERE).and_then(|()| TcpListener::bind((THERE, 7000)).map_err(|error| error.to_string()));
+        let listener = move_to(&there, THERE)
+            .and_then(|()| TcpListener::bind((THERE, 7000)).map_err(|error| error.to_string()));
         let _ = ready.send(listener.as_ref().map(|_| ()).map_err(Clone::clone));
         for stream in listener.iter().flat_map(TcpListener::incoming) {
             let mut byte = [0];
-            let _ = stream.and_then(|mut stream| stream.read_exact(&mut byte).and_then(|()| stream.write_all(&byte)));
+            let _ = stream.and_then(|mut stream| {
+                stream.read_exact(&mut byte).and_then(|()| stream.write_all(&byte))
+            });
         }
     });
 
@@ -98,7 +106,10 @@ fn a_power_cut_loses_what_was_not_synced_and_only_that() {
     synced.sync_all().expect("synced");
     File::open(disk.folder()).expect("the folder").sync_all().expect("synced");
     synced.write_all(&[2; 5_000]).expect("written, not synced");
-    File::create(path(&disk, "unsynced")).expect("created").write_all(&[3; 10_000]).expect("written, not synced");
+    File::create(path(&disk, "unsynced"))
+        .expect("created")
+        .write_all(&[3; 10_000])
+        .expect("written, not synced");
     disk.cut_power().expect("cut");
     assert!(synced.sync_all().is_err(), "a sync after the cut fails");
     assert!(File::create(path(&disk, "later")).is_err());
@@ -109,8 +120,8 @@ fn a_power_cut_loses_what_was_not_synced_and_only_that() {
     assert!(!path(&disk, "unsynced").exists());
 
     disk.fill().expect("filled");
-    let full =
-        File::create(path(&disk, "more")).and_then(|mut more| more.write_all(&[0; 100_000]).and_then(|()| more.sync_all()));
+    let full = File::create(path(&disk, "more"))
+        .and_then(|mut more| more.write_all(&[0; 100_000]).and_then(|()| more.sync_all()));
     assert_eq!(full.expect_err("no room").kind(), std::io::ErrorKind::StorageFull);
     disk.empty().expect("emptied");
     std::fs::write(path(&disk, "more"), [0; 100_000]).expect("there is room again");

@@ -1,13 +1,15 @@
-//! Checks bounded-staleness reads. A read with staleness bound B must see every write that was acknowledged more than B before
-//! the read began. If the response reports its own staleness (`age_us`), that value is used as B. The check compares versions,
-//! which increase with each write to a key.
+//! Checks bounded-staleness reads. A read with staleness bound B must see every write that was
+//! acknowledged more than B before the read began. If the response reports its own staleness
+//! (`age_us`), that value is used as B. The check compares versions, which increase with each write
+//! to a key.
 
 use std::collections::HashMap;
 
 use crate::history::{Call, Operation, Outcome, Reply};
 use crate::session::{Report, Violation, Writes};
 
-/// Checks each stale read that has no session against the staleness that it reports, or against `bound_us` if it reports none.
+/// Checks each stale read that has no session against the staleness that it reports, or against
+/// `bound_us` if it reports none.
 pub fn check(operations: &[Operation], bound_us: u64) -> Report {
     let mut report = Report::default();
     let writes = Writes::gather(operations);
@@ -18,7 +20,8 @@ pub fn check(operations: &[Operation], bound_us: u64) -> Report {
         }
     }
 
-    let bounded = |read: &&Operation| read.call == Call::Get && read.stale && read.session.is_none();
+    let bounded =
+        |read: &&Operation| read.call == Call::Get && read.stale && read.session.is_none();
     for read in operations.iter().filter(bounded) {
         let found = match &read.outcome {
             Outcome::Ok { reply: Reply::Value(None), .. } => None,
@@ -30,11 +33,15 @@ pub fn check(operations: &[Operation], bound_us: u64) -> Report {
         let bound_us = read.age_us.unwrap_or(bound_us);
         let of_key = acknowledged.get(read.key.as_str()).into_iter().flatten();
         let before = of_key.filter(|(end_us, _, _)| end_us + bound_us < read.start_us);
-        let Some((end_us, known, write)) = before.copied().max_by_key(|(_, version, _)| *version) else { continue };
+        let Some((end_us, known, write)) = before.copied().max_by_key(|(_, version, _)| *version)
+        else {
+            continue;
+        };
         if found.map_or(!writes.deleted_since(&read.key, known, read), |found| found < known) {
             let ago_us = read.start_us - end_us;
             let what = format!(
-                "too old: `{read}` may be {bound_us} us old, and version {known} was acknowledged {ago_us} us before it was called"
+                "too old: `{read}` may be {bound_us} us old, and version {known} was acknowledged \
+                 {ago_us} us before it was called"
             );
             report.violations.push(Violation::new(what, [write, read]));
         }

@@ -1,15 +1,18 @@
-//! Checks cause and effect: each write gets a version above every version that its caller has read or written before, in any
-//! partition (Lamport's clock condition).
+//! Checks cause and effect: each write gets a version above every version that its caller has read
+//! or written before, in any partition (Lamport's clock condition).
 
 use std::collections::BTreeMap;
 
 use crate::history::{Operation, Outcome, Reply};
 use crate::session::{Report, Violation};
 
-/// Checks the calls that ended before `until_us`. The order is not promised once a clock is far ahead of another, so pass the
-/// time at which that first happened.
+/// Checks the calls that ended before `until_us`. The order is not promised once a clock is far
+/// ahead of another, so pass the time at which that first happened.
 pub fn check(operations: &[Operation], until_us: u64) -> Report {
-    let mut calls: Vec<_> = operations.iter().filter(|call| call.end_us.is_some_and(|end_us| end_us < until_us)).collect();
+    let mut calls: Vec<_> = operations
+        .iter()
+        .filter(|call| call.end_us.is_some_and(|end_us| end_us < until_us))
+        .collect();
     calls.sort_by_key(|call| call.start_us);
 
     let mut report = Report::default();
@@ -22,7 +25,10 @@ pub fn check(operations: &[Operation], until_us: u64) -> Report {
                 floors.insert(call.process, (version, call));
             }
             Some((_, cause)) if call.call.changes() => {
-                let what = format!("effect before cause: process {} sees `{cause}`, and then `{call}`", call.process);
+                let what = format!(
+                    "effect before cause: process {} sees `{cause}`, and then `{call}`",
+                    call.process
+                );
                 report.violations.push(Violation::new(what, [*cause, call]));
             }
             Some(_) => {}
@@ -34,7 +40,9 @@ pub fn check(operations: &[Operation], until_us: u64) -> Report {
 /// Returns the version of the newest write that a call made or saw.
 fn newest_version(call: &Operation) -> Option<u64> {
     match &call.outcome {
-        Outcome::Ok { reply: Reply::Rows(rows), .. } => rows.values().map(|(_, version)| *version).max(),
+        Outcome::Ok { reply: Reply::Rows(rows), .. } => {
+            rows.values().map(|(_, version)| *version).max()
+        }
         _ => call.version(),
     }
 }

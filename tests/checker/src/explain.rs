@@ -1,15 +1,15 @@
-//! Finds a minimal part of a history that shows why it is not linearizable, by delta debugging over operations (Zeller and
-//! Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
+//! Finds a minimal part of a history that shows why it is not linearizable, by delta debugging over
+//! operations (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
 //!
 //! ```text
 //!   all calls of the object ── drop a piece: may it be dropped, and does the rest still fail? ── smaller pieces ── lanes of text
 //! ```
 //!
-//! Calls cannot be dropped freely. If a write were dropped, a read of its value would appear to return a value from nowhere,
-//! which would be a false explanation.
+//! Calls cannot be dropped freely. If a write were dropped, a read of its value would appear to
+//! return a value from nowhere, which would be a false explanation.
 //!
-//! **Invariant:** calls are dropped only if dropping them would keep a linearizable history linearizable. A remainder that
-//! still fails is therefore part of the real violation.
+//! **Invariant:** calls are dropped only if dropping them would keep a linearizable history
+//! linearizable. A remainder that still fails is therefore part of the real violation.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -35,30 +35,40 @@ impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let calls = self.operations.len();
         let of = self.of;
-        let smallest = if self.smallest { "no one of them can be left out" } else { "perhaps fewer would do" };
+        let smallest =
+            if self.smallest { "no one of them can be left out" } else { "perhaps fewer would do" };
         writeln!(f, "{}", self.why)?;
         writeln!(f, "These {calls} of {of} calls show it ({smallest}):")?;
         write!(f, "{}", timeline::render(&self.operations))
     }
 }
 
-/// The maximum number of calls rechecked over all attempts, which is 10 to 20 s of work in the optimised build.
+/// The maximum number of calls rechecked over all attempts, which is 10 to 20 s of work in the
+/// optimised build.
 const WORK_MAX: usize = 10_000_000;
 
 /// Explains a violation that [`linear::check`] found in `history` with this budget.
 pub fn explain(history: &[Operation], violation: &Violation, budget: Budget) -> Explanation {
-    let mine = |operation: &&Operation| operation.key == violation.key && operation.call != Call::Snapshot;
+    let mine =
+        |operation: &&Operation| operation.key == violation.key && operation.call != Call::Snapshot;
     let all: Vec<&Operation> = history.iter().filter(mine).collect();
     let mut shrinking = Shrinking { all: &all, budget, work: WORK_MAX };
     let mut kept: Vec<usize> = (0..all.len()).collect();
-    // Calls that began after the impossible response are rarely part of the violation, so try dropping them first.
+    // Calls that began after the impossible response are rarely part of the violation, so try
+    // dropping them first.
     let until = violation.operations.iter().filter_map(|at| history[*at].end_us).max();
-    let early: Vec<usize> = kept.iter().copied().filter(|at| until.is_none_or(|until| all[*at].start_us <= until)).collect();
+    let early: Vec<usize> = kept
+        .iter()
+        .copied()
+        .filter(|at| until.is_none_or(|until| all[*at].start_us <= until))
+        .collect();
     if shrinking.still_fails(&early) {
         kept = early;
     }
-    // While a failed compare-and-swap is kept, no write can be dropped, so try dropping the failed compare-and-swaps first.
-    let held: Vec<usize> = kept.iter().copied().filter(|at| all[*at].outcome != Outcome::Refused).collect();
+    // While a failed compare-and-swap is kept, no write can be dropped, so try dropping the failed
+    // compare-and-swaps first.
+    let held: Vec<usize> =
+        kept.iter().copied().filter(|at| all[*at].outcome != Outcome::Refused).collect();
     if shrinking.still_fails(&held) {
         kept = held;
     }
@@ -76,7 +86,8 @@ struct Shrinking<'a> {
 }
 
 impl Shrinking<'_> {
-    /// Drops chunks of calls, starting with large ones. Returns whether it finished within the budget.
+    /// Drops chunks of calls, starting with large ones. Returns whether it finished within the
+    /// budget.
     fn shrink(&mut self, kept: &mut Vec<usize>) -> bool {
         let mut piece = kept.len().div_ceil(2);
         while piece > 0 {
@@ -95,7 +106,8 @@ impl Shrinking<'_> {
                     from = to;
                 }
             }
-            // Dropping one call may have made another droppable, so repeat the pass over single calls until it drops nothing.
+            // Dropping one call may have made another droppable, so repeat the pass over single
+            // calls until it drops nothing.
             piece = if piece == 1 && dropped { 1 } else { piece / 2 };
         }
         true
@@ -104,7 +116,8 @@ impl Shrinking<'_> {
     fn still_fails(&mut self, kept: &[usize]) -> bool {
         self.work = self.work.saturating_sub(self.all.len());
         let keeps: HashSet<usize> = kept.iter().copied().collect();
-        let dropped: Vec<&Operation> = (0..self.all.len()).filter(|at| !keeps.contains(at)).map(|at| self.all[at]).collect();
+        let dropped: Vec<&Operation> =
+            (0..self.all.len()).filter(|at| !keeps.contains(at)).map(|at| self.all[at]).collect();
         let kept: Vec<&Operation> = kept.iter().map(|at| self.all[*at]).collect();
         if !may_drop(&dropped, &kept) {
             return false;
@@ -115,27 +128,32 @@ impl Shrinking<'_> {
     }
 }
 
-/// Returns whether removing `dropped` from a linearizable history of one object leaves `kept` linearizable.
+/// Returns whether removing `dropped` from a linearizable history of one object leaves `kept`
+/// linearizable.
 ///
-/// A read can always be dropped. A write can be dropped if no kept call observed its effect, because the same order without that
-/// write then explains the same responses.
+/// A read can always be dropped. A write can be dropped if no kept call observed its effect,
+/// because the same order without that write then explains the same responses.
 pub fn may_drop(dropped: &[&Operation], kept: &[&Operation]) -> bool {
-    let dropped: Vec<&Operation> = dropped.iter().copied().filter(|operation| operation.may_have_applied()).collect();
+    let dropped: Vec<&Operation> =
+        dropped.iter().copied().filter(|operation| operation.may_have_applied()).collect();
     if dropped.is_empty() {
         return true;
     }
     let seen = Seen::by(kept);
     dropped.iter().all(|write| match &write.call {
-        // Keep every write if the condition of a kept call failed or expected a version of unknown origin, because any write may
-        // have caused that failure or produced that version.
+        // Keep every write if the condition of a kept call failed or expected a version of unknown
+        // origin, because any write may have caused that failure or produced that version.
         _ if write.written().is_some() && (seen.refused || seen.version_from_elsewhere) => false,
         Call::Delete => !seen.absent,
         Call::Put { value } | Call::Cas { value, .. } | Call::CasVersion { value, .. } => {
-            !seen.values.contains(value.as_str()) && write.version().is_none_or(|version| !seen.versions.contains(&version))
+            !seen.values.contains(value.as_str())
+                && write.version().is_none_or(|version| !seen.versions.contains(&version))
         }
         Call::Increment => seen.last_number_us.is_none_or(|last| write.start_us > last),
         Call::Add { element } => !seen.values.contains(element.as_str()),
-        Call::Append { list, element } => !seen.elements.contains(&(list.as_str(), element.as_str())),
+        Call::Append { list, element } => {
+            !seen.elements.contains(&(list.as_str(), element.as_str()))
+        }
         _ => true,
     })
 }
@@ -163,7 +181,9 @@ impl<'a> Seen<'a> {
             if operation.may_have_applied() {
                 match &operation.call {
                     Call::Cas { expected: Some(value), .. } => drop(seen.values.insert(value)),
-                    Call::Cas { expected: None, .. } | Call::CasVersion { expected: 0, .. } => seen.absent = true,
+                    Call::Cas { expected: None, .. } | Call::CasVersion { expected: 0, .. } => {
+                        seen.absent = true
+                    }
                     Call::CasVersion { expected, .. } => drop(seen.versions.insert(*expected)),
                     _ => {}
                 }
@@ -176,14 +196,17 @@ impl<'a> Seen<'a> {
                 Reply::Number(_) => seen.last_number_us = seen.last_number_us.max(operation.end_us),
                 Reply::Members(members) => seen.values.extend(members.iter().map(String::as_str)),
                 Reply::Lists(lists) => {
-                    let each = lists.iter().flat_map(|(list, all)| all.iter().map(|element| (list.as_str(), element.as_str())));
+                    let each = lists.iter().flat_map(|(list, all)| {
+                        all.iter().map(|element| (list.as_str(), element.as_str()))
+                    });
                     seen.elements.extend(each);
                 }
                 Reply::Done | Reply::Rows(_) => {}
             }
         }
 
-        let named: HashSet<u64> = operations.iter().filter_map(|operation| operation.version()).collect();
+        let named: HashSet<u64> =
+            operations.iter().filter_map(|operation| operation.version()).collect();
         seen.version_from_elsewhere = !seen.versions.is_subset(&named);
         seen
     }

@@ -1,5 +1,5 @@
-//! The calls of clients and their responses, as one [`Operation`] per call. Times come from one clock that all clients
-//! share, in microseconds since the history began.
+//! The calls of clients and their responses, as one [`Operation`] per call. Times come from one
+//! clock that all clients share, in microseconds since the history began.
 //!
 //! ```text
 //!   process 1   start_us |------ Put ------| end_us         Ok: it took effect once, somewhere between the two
@@ -7,11 +7,11 @@
 //!   process 3                  |--- Put ---|                Failed: never
 //! ```
 //!
-//! The outcomes correspond to Jepsen's `ok`, `fail` and `info`. The model is from Herlihy and Wing ("Linearizability: a
-//! correctness condition for concurrent objects", 1990).
+//! The outcomes correspond to Jepsen's `ok`, `fail` and `info`. The model is from Herlihy and Wing
+//! ("Linearizability: a correctness condition for concurrent objects", 1990).
 //!
-//! **Invariant:** outcomes are never inferred. A call whose outcome the client does not know stays `Unknown`, whatever is
-//! read later.
+//! **Invariant:** outcomes are never inferred. A call whose outcome the client does not know stays
+//! `Unknown`, whatever is read later.
 
 mod edn;
 mod json;
@@ -63,7 +63,8 @@ pub enum Call {
     },
     /// Reads all elements of a set.
     Members,
-    /// Appends an element to one list in a family (a group of lists under one key). No other call appends the same element.
+    /// Appends an element to one list in a family (a group of lists under one key). No other call
+    /// appends the same element.
     Append {
         /// The name of the list.
         list: String,
@@ -110,8 +111,8 @@ pub enum Outcome {
         /// The version of the write, of the value that was read, or of the snapshot, if known.
         version: Option<u64>,
     },
-    /// The condition of a compare-and-swap did not hold. The call changed nothing, but its failure reveals something about the
-    /// state.
+    /// The condition of a compare-and-swap did not hold. The call changed nothing, but its failure
+    /// reveals something about the state.
     Refused,
     /// The call failed and certainly had no effect.
     Failed {
@@ -138,27 +139,40 @@ pub struct Operation {
     pub outcome: Outcome,
     /// When the call began.
     pub start_us: u64,
-    /// When the process stopped waiting. `None` if the history ended first, in which case the outcome is unknown.
+    /// When the process stopped waiting. `None` if the history ended first, in which case the
+    /// outcome is unknown.
     pub end_us: Option<u64>,
     /// The key's partition, if known.
     pub group: Option<u64>,
     /// The session whose read token the call carried.
     pub session: Option<u64>,
-    /// Whether this read was allowed to be stale (a session read or a bounded-staleness read) rather than linearizable.
+    /// Whether this read was allowed to be stale (a session read or a bounded-staleness read)
+    /// rather than linearizable.
     pub stale: bool,
     /// The upper bound on staleness that the response to a bounded-staleness read reported.
     pub age_us: Option<u64>,
 }
 
 impl Operation {
-    /// Creates an operation whose outcome is not yet known. The caller sets the optional fields (`group`, `session`,
-    /// `stale`, `age_us`) directly.
+    /// Creates an operation whose outcome is not yet known. The caller sets the optional fields
+    /// (`group`, `session`, `stale`, `age_us`) directly.
     pub fn invoked(process: u64, key: impl Into<String>, call: Call) -> Self {
         let outcome = Outcome::Unknown { error: String::new() };
         let key = key.into();
         let group = None;
         let session = None;
-        Self { process, key, call, outcome, start_us: 0, end_us: None, group, session, stale: false, age_us: None }
+        Self {
+            process,
+            key,
+            call,
+            outcome,
+            start_us: 0,
+            end_us: None,
+            group,
+            session,
+            stale: false,
+            age_us: None,
+        }
     }
 
     /// Returns whether the call was acknowledged.
@@ -179,10 +193,13 @@ impl Operation {
         }
     }
 
-    /// Returns the value that the call writes to a register: `None` if it writes none, and `Some(None)` for a delete.
+    /// Returns the value that the call writes to a register: `None` if it writes none, and
+    /// `Some(None)` for a delete.
     pub fn written(&self) -> Option<Option<&str>> {
         match &self.call {
-            Call::Put { value } | Call::Cas { value, .. } | Call::CasVersion { value, .. } => Some(Some(value)),
+            Call::Put { value } | Call::Cas { value, .. } | Call::CasVersion { value, .. } => {
+                Some(Some(value))
+            }
             Call::Delete => Some(None),
             _ => None,
         }
@@ -201,15 +218,24 @@ impl Operation {
         if let Some(end) = self.end_us
             && end < self.start_us
         {
-            return Err(format!("`{self}` ends at {end} us, before it starts at {} us", self.start_us));
+            return Err(format!(
+                "`{self}` ends at {end} us, before it starts at {} us",
+                self.start_us
+            ));
         }
         if self.end_us.is_none() && !matches!(self.outcome, Outcome::Unknown { .. }) {
-            return Err(format!("`{self}` has no end, but an outcome: only what is unknown may stay open"));
+            return Err(format!(
+                "`{self}` has no end, but an outcome: only what is unknown may stay open"
+            ));
         }
         let fits = match &self.outcome {
             Outcome::Ok { reply, .. } => match (&self.call, reply) {
-                (Call::Get, Reply::Value(_)) | (Call::Count, Reply::Number(_)) | (Call::Increment, Reply::Number(_)) => true,
-                (Call::Members, Reply::Members(_)) | (Call::Lists, Reply::Lists(_)) | (Call::Snapshot, Reply::Rows(_)) => true,
+                (Call::Get, Reply::Value(_))
+                | (Call::Count, Reply::Number(_))
+                | (Call::Increment, Reply::Number(_)) => true,
+                (Call::Members, Reply::Members(_))
+                | (Call::Lists, Reply::Lists(_))
+                | (Call::Snapshot, Reply::Rows(_)) => true,
                 (call, Reply::Done) => call.changes(),
                 _ => false,
             },
@@ -239,10 +265,12 @@ pub fn validate(operations: &[Operation]) -> Result<(), String> {
     }
     for (process, calls) in &mut by_process {
         calls.sort_by_key(|operation| (operation.start_us, operation.end_us.unwrap_or(u64::MAX)));
-        let overlap = calls.windows(2).find(|pair| pair[0].end_us.is_none_or(|end| pair[1].start_us < end));
+        let overlap =
+            calls.windows(2).find(|pair| pair[0].end_us.is_none_or(|end| pair[1].start_us < end));
         if let Some([first, second]) = overlap {
             return Err(format!(
-                "process {process} calls `{second}` while it waits for `{first}`: give each caller its own number"
+                "process {process} calls `{second}` while it waits for `{first}`: give each caller \
+                 its own number"
             ));
         }
     }

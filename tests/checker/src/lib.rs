@@ -1,5 +1,5 @@
-//! History checkers: pure functions from what clients observed to a verdict. The simulator, the chaos harness and the
-//! end-to-end tests share them.
+//! History checkers: pure functions from what clients observed to a verdict. The simulator, the
+//! chaos harness and the end-to-end tests share them.
 //!
 //! ```text
 //!   history ── json, edn        the calls, their times and their results; also exported for other checkers
@@ -12,16 +12,21 @@
 //!      ├─ causal                whether each write's version exceeds all that its caller has seen
 //!      ├─ age                   whether stale reads respect their bounds
 //!      └─ availability          the longest time without a success, and the recovery time after a fault
-//!   watch                       whether each watch delivers every write once, and reports a true age
+//!   watch                       whether each watch delivers every write once, and reports a true
+//!                               age
 //!   expiry                      whether leases and keys with a TTL expire on time, and never early
-//!   turns                       whether a lock has one holder, and a queue completes each job once and in order
+//!   turns                       whether a lock has one holder, and a queue completes each job once
+//!                               and in order
 //! ```
 //!
-//! **Invariant:** this crate uses no other Kontiki crate, so that it cannot share a bug with the code that it checks.
+//! **Invariant:** this crate uses no other Kontiki crate, so that it cannot share a bug with the
+//! code that it checks.
 //!
-//! **Invariant:** it uses no clock, randomness or files, so the same history always gives the same verdict and text.
+//! **Invariant:** it uses no clock, randomness or files, so the same history always gives the same
+//! verdict and text.
 //!
-//! **Invariant:** "undecided" is a separate verdict. A history that a checker gave up on or could not read never passes.
+//! **Invariant:** "undecided" is a separate verdict. A history that a checker gave up on or could
+//! not read never passes.
 
 pub mod age;
 pub mod availability;

@@ -1,19 +1,22 @@
-//! Checks whether a history is linearizable. That means that its calls can be put into one order in which each takes effect
-//! between its invocation and its return, and each response matches the specification.
+//! Checks whether a history is linearizable. That means that its calls can be put into one order in
+//! which each takes effect between its invocation and its return, and each response matches the
+//! specification.
 //!
 //! ```text
 //!   operations ── by key: one object each ── read by its model ── search ── Report
 //! ```
 //!
-//! Objects are checked one at a time. This misses no violation, because a history is linearizable if and only if the history of
-//! each object is (locality: Herlihy and Wing 1990, theorem 1).
+//! Objects are checked one at a time. This misses no violation, because a history is linearizable
+//! if and only if the history of each object is (locality: Herlihy and Wing 1990, theorem 1).
 //!
-//! As a rough guide, on one core in the test build, a million operations by ten clients on 1000 registers take 1.7 s and 300 MB
-//! including the history, with or without versions. 100,000 operations on one register take 0.7 s with versions. Without
-//! versions, the search must keep every order of the writes that overlap on one key. Ten concurrent writes give a thousand search
+//! As a rough guide, on one core in the test build, a million operations by ten clients on 1000
+//! registers take 1.7 s and 300 MB including the history, with or without versions. 100,000
+//! operations on one register take 0.7 s with versions. Without versions, the search must keep
+//! every order of the writes that overlap on one key. Ten concurrent writes give a thousand search
 //! states (configurations), and each further write doubles that.
 //!
-//! **Invariant:** a search that exhausts its budget is undecided, and is never reported as linearizable.
+//! **Invariant:** a search that exhausts its budget is undecided, and is never reported as
+//! linearizable.
 
 mod search;
 
@@ -30,8 +33,8 @@ use crate::model::{Conflict, Model, Object, Placed};
 /// The limit on the search for one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// The maximum number of configurations to explore. A configuration is an object state plus the pending calls that were
-    /// linearized to reach it. Each takes about 100 bytes and 1 us.
+    /// The maximum number of configurations to explore. A configuration is an object state plus the
+    /// pending calls that were linearized to reach it. Each takes about 100 bytes and 1 us.
     pub configurations: u64,
 }
 
@@ -58,8 +61,8 @@ pub enum Verdict {
 pub struct Violation {
     /// The object.
     pub key: String,
-    /// The history indexes of the operations that show the violation: one whose response is impossible, or several that
-    /// contradict each other.
+    /// The history indexes of the operations that show the violation: one whose response is
+    /// impossible, or several that contradict each other.
     pub operations: Vec<usize>,
     /// What is wrong, and which states the object could have had.
     pub why: String,
@@ -117,7 +120,9 @@ impl fmt::Display for Report {
             write!(f, "; {left_out} stale reads and snapshots are not judged here")?;
         }
         self.violations.iter().try_for_each(|violation| write!(f, "\n  {}", violation.why))?;
-        self.undecided.iter().try_for_each(|undecided| write!(f, "\n  {}: {}", undecided.key, undecided.why))
+        self.undecided
+            .iter()
+            .try_for_each(|undecided| write!(f, "\n  {}: {}", undecided.key, undecided.why))
     }
 }
 
@@ -131,11 +136,15 @@ enum Kind {
 }
 
 impl Kind {
-    /// Returns the kind of object that a call operates on, or `None` for a snapshot, which spans objects and is checked by
-    /// [`crate::cut`].
+    /// Returns the kind of object that a call operates on, or `None` for a snapshot, which spans
+    /// objects and is checked by [`crate::cut`].
     fn of(call: &Call) -> Option<Self> {
         match call {
-            Call::Get | Call::Put { .. } | Call::Delete | Call::Cas { .. } | Call::CasVersion { .. } => Some(Self::Register),
+            Call::Get
+            | Call::Put { .. }
+            | Call::Delete
+            | Call::Cas { .. }
+            | Call::CasVersion { .. } => Some(Self::Register),
             Call::Increment | Call::Count => Some(Self::Counter),
             Call::Add { .. } | Call::Members => Some(Self::Set),
             Call::Append { .. } | Call::Lists => Some(Self::Lists),
@@ -144,7 +153,8 @@ impl Kind {
     }
 }
 
-/// Checks a history for linearizability. Stale reads and snapshots are left to [`crate::session`] and [`crate::cut`].
+/// Checks a history for linearizability. Stale reads and snapshots are left to [`crate::session`]
+/// and [`crate::cut`].
 pub fn check(operations: &[Operation], budget: Budget) -> Report {
     let mut report = Report::default();
     if let Err(why) = history::validate(operations) {
@@ -169,7 +179,9 @@ pub fn check(operations: &[Operation], budget: Budget) -> Report {
     for (key, (kind, calls)) in &objects {
         report.objects += 1;
         match kind {
-            Kind::Register => judge(key, Register::read(key, calls), operations, budget, &mut report),
+            Kind::Register => {
+                judge(key, Register::read(key, calls), operations, budget, &mut report)
+            }
             Kind::Counter => judge(key, Counter::read(key, calls), operations, budget, &mut report),
             Kind::Set => judge(key, Set::read(key, calls), operations, budget, &mut report),
             Kind::Lists => judge(key, Lists::read(key, calls), operations, budget, &mut report),
@@ -190,7 +202,9 @@ fn judge<M: Model>(
     let object = match object {
         Ok(object) => object,
         Err(Conflict::Unusable { why }) => return report.undecided.push(Undecided { key, why }),
-        Err(Conflict::Contradiction { operations, why }) => return report.violations.push(Violation { key, operations, why }),
+        Err(Conflict::Contradiction { operations, why }) => {
+            return report.violations.push(Violation { key, operations, why });
+        }
     };
     report.calls += object.entries.len();
 
@@ -200,14 +214,19 @@ fn judge<M: Model>(
         search::End::Ordered => {}
         search::End::Budget => {
             let why = format!(
-                "more than {} configurations: give it a larger budget, record versions, or let fewer calls share a key",
+                "more than {} configurations: give it a larger budget, record versions, or let \
+                 fewer calls share a key",
                 budget.configurations
             );
             report.undecided.push(Undecided { key, why });
         }
         search::End::Stuck { operation, possible } => {
             let call = &operations[operation];
-            let why = format!("no order explains `{call}` of process {}: before it, {}", call.process, possible.join(", or "));
+            let why = format!(
+                "no order explains `{call}` of process {}: before it, {}",
+                call.process,
+                possible.join(", or ")
+            );
             report.violations.push(Violation { key, operations: vec![operation], why });
         }
     }

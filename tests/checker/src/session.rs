@@ -1,11 +1,13 @@
-//! Checks the guarantees that a session's read token provides on any replica: read your writes, monotonic reads and monotonic
-//! writes (Terry et al., "Session guarantees for weakly consistent replicated data", 1994). It also checks that every read,
-//! however stale, returns a value that a client wrote.
+//! Checks the guarantees that a session's read token provides on any replica: read your writes,
+//! monotonic reads and monotonic writes (Terry et al., "Session guarantees for weakly consistent
+//! replicated data", 1994). It also checks that every read, however stale, returns a value that a
+//! client wrote.
 //!
-//! The order is given by Kontiki's versions, which increase with each write to a key, and across all keys of one partition.
+//! The order is given by Kontiki's versions, which increase with each write to a key, and across
+//! all keys of one partition.
 //!
-//! **Invariant:** a read without a version cannot be checked, but does not pass unnoticed, because [`Report::checked`] shows how
-//! many responses were checked.
+//! **Invariant:** a read without a version cannot be checked, but does not pass unnoticed, because
+//! [`Report::checked`] shows how many responses were checked.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -15,7 +17,8 @@ use crate::history::{Operation, Outcome, Reply};
 /// The result of the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The number of responses checked: values and absences that were read, and versions that were written.
+    /// The number of responses checked: values and absences that were read, and versions that were
+    /// written.
     pub checked: u64,
     /// The violations found.
     pub violations: Vec<Violation>,
@@ -85,7 +88,8 @@ pub fn check(operations: &[Operation]) -> Report {
 
 fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, report: &mut Report) {
     calls.sort_by_key(|operation| operation.start_us);
-    let mut ended: Vec<&Operation> = calls.iter().copied().filter(|operation| operation.is_ok()).collect();
+    let mut ended: Vec<&Operation> =
+        calls.iter().copied().filter(|operation| operation.is_ok()).collect();
     ended.sort_by_key(|operation| operation.end_us);
 
     let mut ended = ended.into_iter().peekable();
@@ -100,14 +104,23 @@ fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, re
         for (key, version) in reads(operation, &floors) {
             let floor = floors.get(key).copied().unwrap_or_default();
             report.checked += 1;
-            let absent_is_wrong = |floor: u64| version.is_none() && !writes.deleted_since(key, floor, operation);
-            for (Known { version: known, from }, name) in [(floor.written, "read your writes"), (floor.read, "monotonic reads")] {
-                if known > 0 && (version.is_some_and(|version| version < known) || absent_is_wrong(known)) {
-                    let found = version.map_or("it absent".to_owned(), |version| format!("version {version}"));
+            let absent_is_wrong =
+                |floor: u64| version.is_none() && !writes.deleted_since(key, floor, operation);
+            for (Known { version: known, from }, name) in
+                [(floor.written, "read your writes"), (floor.read, "monotonic reads")]
+            {
+                if known > 0
+                    && (version.is_some_and(|version| version < known) || absent_is_wrong(known))
+                {
+                    let found = version
+                        .map_or("it absent".to_owned(), |version| format!("version {version}"));
                     let what = format!(
-                        "{name}: session {session} knows version {known} of `{key}`, and then `{operation}` finds {found}"
+                        "{name}: session {session} knows version {known} of `{key}`, and then \
+                         `{operation}` finds {found}"
                     );
-                    report.violations.push(Violation::new(what, from.into_iter().chain([*operation])));
+                    report
+                        .violations
+                        .push(Violation::new(what, from.into_iter().chain([*operation])));
                 }
             }
         }
@@ -116,11 +129,15 @@ fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, re
             report.checked += 1;
             let of_key = floors.get(operation.key.as_str()).map(|floor| floor.written);
             let of_group = operation.group.and_then(|group| groups.get(&group)).copied();
-            let Known { version: floor, from } =
-                of_key.into_iter().chain(of_group).max_by_key(|known| known.version).unwrap_or_default();
+            let Known { version: floor, from } = of_key
+                .into_iter()
+                .chain(of_group)
+                .max_by_key(|known| known.version)
+                .unwrap_or_default();
             if version <= floor {
                 let what = format!(
-                    "monotonic writes: session {session} has written version {floor}, and then `{operation}` gets version {version}"
+                    "monotonic writes: session {session} has written version {floor}, and then \
+                     `{operation}` gets version {version}"
                 );
                 report.violations.push(Violation::new(what, from.into_iter().chain([*operation])));
             }
@@ -128,7 +145,11 @@ fn check_session(session: u64, calls: &mut [&Operation], writes: &Writes<'_>, re
     }
 }
 
-fn remember<'a>(operation: &'a Operation, floors: &mut BTreeMap<&'a str, Floor<'a>>, groups: &mut HashMap<u64, Known<'a>>) {
+fn remember<'a>(
+    operation: &'a Operation,
+    floors: &mut BTreeMap<&'a str, Floor<'a>>,
+    groups: &mut HashMap<u64, Known<'a>>,
+) {
     if let (Some(version), true) = (operation.version(), operation.written().is_some()) {
         floors.entry(&operation.key).or_default().written.learn(version, operation);
         if let Some(group) = operation.group {
@@ -146,7 +167,9 @@ fn remember<'a>(operation: &'a Operation, floors: &mut BTreeMap<&'a str, Floor<'
 fn answers(operation: &Operation) -> Vec<(&str, Option<u64>)> {
     match &operation.outcome {
         Outcome::Ok { reply: Reply::Value(None), .. } => vec![(operation.key.as_str(), None)],
-        Outcome::Ok { reply: Reply::Value(Some(_)), version: Some(version) } => vec![(operation.key.as_str(), Some(*version))],
+        Outcome::Ok { reply: Reply::Value(Some(_)), version: Some(version) } => {
+            vec![(operation.key.as_str(), Some(*version))]
+        }
         Outcome::Ok { reply: Reply::Rows(rows), .. } => {
             rows.iter().map(|(key, (_, version))| (key.as_str(), Some(*version))).collect()
         }
@@ -154,11 +177,17 @@ fn answers(operation: &Operation) -> Vec<(&str, Option<u64>)> {
     }
 }
 
-/// Like [`answers`], but also reports a key as absent if the session has seen it and a snapshot lacks it.
-fn reads<'a>(operation: &'a Operation, floors: &BTreeMap<&'a str, Floor<'a>>) -> Vec<(&'a str, Option<u64>)> {
+/// Like [`answers`], but also reports a key as absent if the session has seen it and a snapshot
+/// lacks it.
+fn reads<'a>(
+    operation: &'a Operation,
+    floors: &BTreeMap<&'a str, Floor<'a>>,
+) -> Vec<(&'a str, Option<u64>)> {
     let mut reads = answers(operation);
     if let Outcome::Ok { reply: Reply::Rows(rows), .. } = &operation.outcome {
-        let known = floors.keys().filter(|key| key.starts_with(&operation.key) && !rows.contains_key(**key));
+        let known = floors
+            .keys()
+            .filter(|key| key.starts_with(&operation.key) && !rows.contains_key(**key));
         reads.extend(known.map(|key| (*key, None)));
     }
     reads
@@ -181,7 +210,12 @@ impl<'a> Writes<'a> {
     }
 
     /// Returns the writes of `value` to `key` that began before `read` ended.
-    fn before<'b>(&'b self, key: &'b str, value: Option<&'b str>, read: &Operation) -> impl Iterator<Item = &'b &'a Operation> {
+    fn before<'b>(
+        &'b self,
+        key: &'b str,
+        value: Option<&'b str>,
+        read: &Operation,
+    ) -> impl Iterator<Item = &'b &'a Operation> {
         let end_us = read.end_us;
         let writes = self.of.get(&(key, value)).into_iter().flatten();
         writes.filter(move |write| end_us.is_none_or(|end| write.start_us <= end))
@@ -189,15 +223,22 @@ impl<'a> Writes<'a> {
 
     /// Returns whether a delete at or after version `floor` can explain why `read` finds nothing.
     pub(crate) fn deleted_since(&self, key: &str, floor: u64, read: &Operation) -> bool {
-        self.before(key, None, read).any(|delete| delete.version().is_none_or(|version| version >= floor))
+        self.before(key, None, read)
+            .any(|delete| delete.version().is_none_or(|version| version >= floor))
     }
 
     fn check_source(&self, read: &Operation, report: &mut Report) {
-        let Outcome::Ok { reply: Reply::Value(Some(value)), version } = &read.outcome else { return };
+        let Outcome::Ok { reply: Reply::Value(Some(value)), version } = &read.outcome else {
+            return;
+        };
         report.checked += 1;
-        let fits = |write: &&Operation| version.is_none() || write.version().is_none() || write.version() == *version;
+        let fits = |write: &&Operation| {
+            version.is_none() || write.version().is_none() || write.version() == *version
+        };
         if !self.before(&read.key, Some(value), read).any(fits) {
-            let what = format!("read from nowhere: `{read}`, but no write that may have applied wrote that before");
+            let what = format!(
+                "read from nowhere: `{read}`, but no write that may have applied wrote that before"
+            );
             report.violations.push(Violation::new(what, [read]));
         }
     }

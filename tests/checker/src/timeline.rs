@@ -6,9 +6,10 @@
 //!   p3                      [del x)
 //! ```
 //!
-//! `[` starts a call, and the character after its text ends it: `]` if it was acknowledged, `)` if it failed without
-//! effect, and `?` if the process stopped waiting with an unknown outcome. Two calls overlap if their columns do, and each
-//! column is 10 us. The text is the call's name, its key, and its arguments or results:
+//! `[` starts a call, and the character after its text ends it: `]` if it was acknowledged, `)` if
+//! it failed without effect, and `?` if the process stopped waiting with an unknown outcome. Two
+//! calls overlap if their columns do, and each column is 10 us. The text is the call's name, its
+//! key, and its arguments or results:
 //!
 //! | call | text | | call | text |
 //! |---|---|---|---|---|
@@ -17,9 +18,9 @@
 //! | compare-and-swap | `cas x 1 2`, by version: `cas x =7 2` | | snapshot | `snapshot r/ r/a=1@3 r/b=2@4 @5` |
 //! | counter | `inc n`, `inc n 4`, `count n 4` | | | |
 //!
-//! Optional suffixes are `@7` for the version, `#7` for the session, `%7` for the partition, and `no` for a condition that did
-//! not hold. `get~` is a read that may be stale, and its suffix `<7` is the upper bound on staleness that it reported, in
-//! microseconds.
+//! Optional suffixes are `@7` for the version, `#7` for the session, `%7` for the partition, and
+//! `no` for a condition that did not hold. `get~` is a read that may be stale, and its suffix `<7`
+//! is the upper bound on staleness that it reported, in microseconds.
 
 mod parse;
 mod render;

@@ -1,5 +1,5 @@
-//! Checks the distributed lock and the job queue of `kontiki-recipes`. A guarded write is conditional on holding the lock, and
-//! jobs with the same order key must be processed in order.
+//! Checks the distributed lock and the job queue of `kontiki-recipes`. A guarded write is
+//! conditional on holding the lock, and jobs with the same order key must be processed in order.
 //!
 //! | rule | meaning |
 //! |---|---|
@@ -17,7 +17,8 @@ use crate::expiry::Upsets;
 /// The input of the checks.
 #[derive(Clone, Debug, Default)]
 pub struct Turns {
-    /// For each fencing token, the period from acquisition until its holder stopped relying on the lock.
+    /// For each fencing token, the period from acquisition until its holder stopped relying on the
+    /// lock.
     pub holders_us: BTreeMap<u64, Range<u64>>,
     /// The fencing tokens of the waiters that a lock holder has removed from the wait queue.
     pub removed: BTreeSet<u64>,
@@ -25,8 +26,8 @@ pub struct Turns {
     pub guarded: BTreeSet<(u64, u64)>,
     /// The jobs whose push was acknowledged.
     pub pushed: BTreeSet<u128>,
-    /// For each job result, in version order: the job's order key (jobs that share one run in order) and its id. `None` if the
-    /// results were not read.
+    /// For each job result, in version order: the job's order key (jobs that share one run in
+    /// order) and its id. `None` if the results were not read.
     pub results: Option<Vec<(String, u128)>>,
 }
 
@@ -36,17 +37,29 @@ impl Turns {
     /// # Errors
     /// A description of the first violation.
     pub fn check_lock(&self, upsets: &Upsets) -> Result<usize, String> {
-        if let Some(number) = self.removed.iter().find(|number| self.holders_us.contains_key(number)) {
-            return Err(format!("locks: {number} was removed from the line before its turn, and is given the lock"));
+        if let Some(number) =
+            self.removed.iter().find(|number| self.holders_us.contains_key(number))
+        {
+            return Err(format!(
+                "locks: {number} was removed from the line before its turn, and is given the lock"
+            ));
         }
-        for ((one, first), (next, second)) in self.holders_us.iter().zip(self.holders_us.iter().skip(1)) {
+        for ((one, first), (next, second)) in
+            self.holders_us.iter().zip(self.holders_us.iter().skip(1))
+        {
             if first.end > second.start + upsets.lead_us(&(first.start..second.start)) {
-                return Err(format!("locks: two holders: {one} during {first:?} us, {next} during {second:?} us"));
+                return Err(format!(
+                    "locks: two holders: {one} during {first:?} us, {next} during {second:?} us"
+                ));
             }
         }
         let mut writes = self.guarded.iter().zip(self.guarded.iter().skip(1));
-        if let Some(((_, newer), (version, older))) = writes.find(|((_, one), (_, next))| next < one) {
-            return Err(format!("locks: holder {older} writes at {version}, after holder {newer} has"));
+        if let Some(((_, newer), (version, older))) =
+            writes.find(|((_, one), (_, next))| next < one)
+        {
+            return Err(format!(
+                "locks: holder {older} writes at {version}, after holder {newer} has"
+            ));
         }
         Ok(self.holders_us.len())
     }
@@ -67,10 +80,9 @@ impl Turns {
                 return Err(format!("queue: job {job} of {order_key} ends after job {later}"));
             }
         }
-        self.pushed
-            .difference(&done)
-            .next()
-            .map_or(Ok(done.len()), |job| Err(format!("queue: job {job} is gone, without a result")))
+        self.pushed.difference(&done).next().map_or(Ok(done.len()), |job| {
+            Err(format!("queue: job {job} is gone, without a result"))
+        })
     }
 }
 
@@ -95,10 +107,18 @@ mod tests {
     fn each_broken_rule_is_named() {
         assert_eq!(verdict(|_| {}), "");
         assert!(verdict(|turns| turns.removed.extend([3])).contains("removed"));
-        assert!(verdict(|turns| turns.holders_us.extend([(4, 25_000..40_000)])).contains("two holders"));
+        assert!(
+            verdict(|turns| turns.holders_us.extend([(4, 25_000..40_000)])).contains("two holders")
+        );
         assert!(verdict(|turns| turns.guarded.extend([(8, 1)])).contains("after holder 3"));
         assert!(verdict(|turns| turns.pushed.extend([3])).contains("without a result"));
-        assert!(verdict(|turns| turns.results.iter_mut().for_each(|all| all.extend_from_within(1..))).contains("twice"));
-        assert!(verdict(|turns| turns.results.iter_mut().for_each(|all| all.reverse())).contains("ends after"));
+        assert!(
+            verdict(|turns| turns.results.iter_mut().for_each(|all| all.extend_from_within(1..)))
+                .contains("twice")
+        );
+        assert!(
+            verdict(|turns| turns.results.iter_mut().for_each(|all| all.reverse()))
+                .contains("ends after")
+        );
     }
 }

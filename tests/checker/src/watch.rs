@@ -1,4 +1,5 @@
-//! Checks the events that watches delivered. A write is known if it was acknowledged, or if any watch delivered it.
+//! Checks the events that watches delivered. A write is known if it was acknowledged, or if any
+//! watch delivered it.
 //!
 //! | rule | meaning |
 //! |---|---|
@@ -11,7 +12,8 @@
 
 use std::collections::BTreeMap;
 
-/// The slack for comparing times, because the machines' clocks and the history's clock may differ by one simulation step.
+/// The slack for comparing times, because the machines' clocks and the history's clock may differ
+/// by one simulation step.
 const STEP_US: u64 = 2_000;
 
 /// A put or a delete.
@@ -39,7 +41,8 @@ pub struct Written {
 /// A watch's resume token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
-    /// The start of each key range, and the version up to which that range has been delivered, in key order.
+    /// The start of each key range, and the version up to which that range has been delivered, in
+    /// key order.
     pub steps: Vec<(String, u64)>,
     /// The first key that the initial snapshot has yet to cover.
     pub rows_from: Option<String>,
@@ -47,7 +50,11 @@ pub struct Mark {
 
 impl Mark {
     fn at(&self, key: &str) -> u64 {
-        self.steps.iter().rev().find(|(from, _)| from.as_str() <= key).map_or(0, |(_, version)| *version)
+        self.steps
+            .iter()
+            .rev()
+            .find(|(from, _)| from.as_str() <= key)
+            .map_or(0, |(_, version)| *version)
     }
 }
 
@@ -60,7 +67,8 @@ pub struct Update {
     pub events: Vec<(Change, Option<u64>)>,
     /// The resume token that was delivered with the events.
     pub mark: Mark,
-    /// The staleness that the update reports. Its resume token must cover all writes acknowledged longer ago than this.
+    /// The staleness that the update reports. Its resume token must cover all writes acknowledged
+    /// longer ago than this.
     pub age_us: Option<u64>,
     /// Whether the update begins a new initial snapshot.
     pub restarts: bool,
@@ -77,7 +85,8 @@ pub struct Watched {
     pub end: String,
     /// When the client started the watch.
     pub called_us: u64,
-    /// The resume token that the watch continues from, or `None` if the watch starts at the current time.
+    /// The resume token that the watch continues from, or `None` if the watch starts at the current
+    /// time.
     pub after: Option<Mark>,
     /// Whether versions must increase across all keys.
     pub in_order: bool,
@@ -92,16 +101,25 @@ pub struct Watched {
 /// The values of the known writes, by key and version.
 type Known<'a> = BTreeMap<(&'a str, u64), &'a Option<String>>;
 
-/// Checks all watches, and returns the number of events delivered. `written` must be in order of acknowledgement.
+/// Checks all watches, and returns the number of events delivered. `written` must be in order of
+/// acknowledgement.
 ///
 /// # Errors
 /// A description of the first violation.
 pub fn check(watches: &[Watched], written: &[Written]) -> Result<usize, String> {
-    let told = || watches.iter().flat_map(|watch| &watch.updates).flat_map(|update| &update.events).map(|(change, _)| change);
+    let told = || {
+        watches
+            .iter()
+            .flat_map(|watch| &watch.updates)
+            .flat_map(|update| &update.events)
+            .map(|(change, _)| change)
+    };
     let mut known = Known::new();
     for Change { key, version, value } in written.iter().map(|write| &write.change).chain(told()) {
         if let Some(other) = known.insert((key, *version), value).filter(|other| *other != value) {
-            return Err(format!("watchers: {key} at {version} is told as {value:?}, and is known as {other:?}"));
+            return Err(format!(
+                "watchers: {key} at {version} is told as {value:?}, and is known as {other:?}"
+            ));
         }
     }
     for watch in watches {
@@ -136,7 +154,10 @@ impl Watched {
         for update in &self.updates {
             let checked = self.check_mark(stretch.last, &update.mark).and_then(|()| {
                 if update.restarts {
-                    self.check_whole(&std::mem::replace(&mut stretch, Stretch::new(&update.mark)), known)?;
+                    self.check_whole(
+                        &std::mem::replace(&mut stretch, Stretch::new(&update.mark)),
+                        known,
+                    )?;
                 }
                 self.take(&mut stretch, update)
             });
@@ -149,13 +170,17 @@ impl Watched {
         if self.in_order && now.steps.len() > 1 {
             return Err(format!("a mark in order has several versions: {now:?}"));
         }
-        let back = before.steps.iter().chain(&now.steps).any(|(key, _)| now.at(key) < before.at(key));
+        let back =
+            before.steps.iter().chain(&now.steps).any(|(key, _)| now.at(key) < before.at(key));
         if back { Err(format!("the mark goes back from {before:?} to {now:?}")) } else { Ok(()) }
     }
 
     fn take<'a>(&self, stretch: &mut Stretch<'a>, update: &'a Update) -> Result<(), String> {
         let are_rows = update.restarts || stretch.last.rows_from.is_some();
-        if self.in_order && !are_rows && !update.events.is_sorted_by_key(|(change, _)| change.version) {
+        if self.in_order
+            && !are_rows
+            && !update.events.is_sorted_by_key(|(change, _)| change.version)
+        {
             return Err("the versions of an update do not rise".to_owned());
         }
 
@@ -166,13 +191,21 @@ impl Watched {
             let last_row = told.last().map(|(version, is_put)| is_put.then_some(*version));
             let wrong = [
                 (!self.covers(key), "is not watched"),
-                (told.last().is_some_and(|(last, _)| last >= version || are_rows), "comes twice, or behind a newer version"),
+                (
+                    told.last().is_some_and(|(last, _)| last >= version || are_rows),
+                    "comes twice, or behind a newer version",
+                ),
                 (!are_rows && *version <= before, "is at or below an earlier mark"),
                 (*version > now, "is above its own mark"),
-                (self.with_previous && last_row.is_some_and(|row| row != *previous), "names another row before it than was told"),
+                (
+                    self.with_previous && last_row.is_some_and(|row| row != *previous),
+                    "names another row before it than was told",
+                ),
             ];
             if let Some((_, why)) = wrong.iter().find(|(is_so, _)| *is_so) {
-                return Err(format!("{key} at {version} {why}; the mark moves from {before} to {now}"));
+                return Err(format!(
+                    "{key} at {version} {why}; the mark moves from {before} to {now}"
+                ));
             }
             told.push((*version, value.is_some()));
         }
@@ -185,9 +218,15 @@ impl Watched {
         for (key, version) in known.keys().filter(|(key, _)| self.covers(key)) {
             let first = stretch.first.at(key);
             let last = stretch.last.at(key);
-            let stands_for_it = |(told, _): &(u64, bool)| told == version || (self.newest_only && told > version);
-            if first < *version && *version <= last && !stretch.told.get(key).is_some_and(|told| told.iter().any(stands_for_it)) {
-                return Err(format!("a gap: {key} at {version} was not told between the marks {first} and {last}"));
+            let stands_for_it =
+                |(told, _): &(u64, bool)| told == version || (self.newest_only && told > version);
+            if first < *version
+                && *version <= last
+                && !stretch.told.get(key).is_some_and(|told| told.iter().any(stands_for_it))
+            {
+                return Err(format!(
+                    "a gap: {key} at {version} was not told between the marks {first} and {last}"
+                ));
             }
         }
         Ok(())
@@ -197,17 +236,29 @@ impl Watched {
         for Written { change: Change { key, version, .. }, sent_us, answered_us } in written {
             let Some(first) = self.updates.first().filter(|_| self.covers(key)) else { continue };
             let is_behind = first.mark.at(key) >= *version;
-            if self.after.is_none() && if is_behind { *sent_us > first.at_us } else { *answered_us < self.called_us } {
-                return Err(format!("it begins on the wrong side of {key} at {version}: {:?}", first.mark));
-            }
-            // Resume tokens never go back, so it is enough to check the first update whose reported staleness implies that it
-            // covers the write.
-            let later = &self.updates[self.updates.partition_point(|update| update.at_us < *answered_us)..];
-            let vouches = |update: &&Update| update.age_us.is_some_and(|age| answered_us + STEP_US + age < update.at_us);
-            if let Some(update) = later.iter().find(vouches).filter(|update| update.mark.at(key) < *version) {
-                let [at, age, answered] = [update.at_us, update.age_us.unwrap_or(0), *answered_us].map(|us| us / 1000);
+            if self.after.is_none()
+                && if is_behind { *sent_us > first.at_us } else { *answered_us < self.called_us }
+            {
                 return Err(format!(
-                    "at {at} ms it states an age of {age} ms, and lacks {key} at {version}, answered at {answered} ms"
+                    "it begins on the wrong side of {key} at {version}: {:?}",
+                    first.mark
+                ));
+            }
+            // Resume tokens never go back, so it is enough to check the first update whose reported
+            // staleness implies that it covers the write.
+            let later =
+                &self.updates[self.updates.partition_point(|update| update.at_us < *answered_us)..];
+            let vouches = |update: &&Update| {
+                update.age_us.is_some_and(|age| answered_us + STEP_US + age < update.at_us)
+            };
+            if let Some(update) =
+                later.iter().find(vouches).filter(|update| update.mark.at(key) < *version)
+            {
+                let [at, age, answered] =
+                    [update.at_us, update.age_us.unwrap_or(0), *answered_us].map(|us| us / 1000);
+                return Err(format!(
+                    "at {at} ms it states an age of {age} ms, and lacks {key} at {version}, \
+                     answered at {answered} ms"
                 ));
             }
         }
@@ -224,7 +275,10 @@ mod tests {
     }
 
     fn update(at_ms: u64, mark: u64, events: &[(&str, u64, Option<u64>)]) -> Update {
-        let events = events.iter().map(|(key, version, previous)| (change(key, *version), *previous)).collect();
+        let events = events
+            .iter()
+            .map(|(key, version, previous)| (change(key, *version), *previous))
+            .collect();
         let mark = Mark { steps: vec![(String::new(), mark)], rows_from: None };
         Update { at_us: at_ms * 1000, events, mark, age_us: Some(50_000), restarts: false }
     }
@@ -233,7 +287,8 @@ mod tests {
     fn verdict(spoil: fn(&mut Watched)) -> String {
         let first = update(100, 5, &[("a", 3, None), ("b", 4, None)]);
         let updates = vec![update(0, 1, &[]), first, update(200, 9, &[("a", 7, Some(3))])];
-        let mut watch = Watched { in_order: true, with_previous: true, updates, ..Watched::default() };
+        let mut watch =
+            Watched { in_order: true, with_previous: true, updates, ..Watched::default() };
         spoil(&mut watch);
         let written = [(3, 10_000), (7, 90_000)].map(|(version, us)| Written {
             change: change("a", version),
@@ -248,7 +303,9 @@ mod tests {
         assert_eq!(verdict(|_| {}), "");
         assert!(verdict(|watch| watch.updates[2].events.clear()).contains("a gap"));
         assert!(verdict(|watch| watch.updates[2].events[0].0.version = 3).contains("twice"));
-        assert!(verdict(|watch| watch.updates[2].events[0].0 = change("c", 5)).contains("earlier mark"));
+        assert!(
+            verdict(|watch| watch.updates[2].events[0].0 = change("c", 5)).contains("earlier mark")
+        );
         assert!(verdict(|watch| watch.updates[2].events[0].0.version = 10).contains("own mark"));
         assert!(verdict(|watch| watch.updates[2].events[0].0.value = None).contains("is known as"));
         assert!(verdict(|watch| watch.updates[2].events[0].1 = None).contains("another row"));

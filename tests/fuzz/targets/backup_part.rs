@@ -1,7 +1,12 @@
-//! Reads a part of a backup whose blocks have been given correct checksums. The entries that it yields must survive being written
-//! and read again.
+//! Reads a part of a backup whose blocks have been given correct checksums. The entries that it
+//! yields must survive being written and read again.
 #![cfg_attr(fuzzing, no_main)]
-#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
+#![allow(
+    warnings,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "it uses a part of the included files"
+)]
 
 #[path = "../../../crates/kontiki-backup/src"]
 mod backup {
@@ -26,7 +31,14 @@ const HEADER_BYTES: usize = 52;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some(header) = header_of(input) else { return };
-    let listed = Part { file: String::new(), bytes: input.len() as u64, rows: 0, timed: 0, removed: 0, crc32: 0 };
+    let listed = Part {
+        file: String::new(),
+        bytes: input.len() as u64,
+        rows: 0,
+        timed: 0,
+        removed: 0,
+        crc32: 0,
+    };
     let Ok(reader) = open(resealed(input), &listed, header) else { return };
     let entries: Vec<Entry> = reader.map_while(Result::ok).collect();
 
@@ -49,7 +61,12 @@ fn header_of(file: &[u8]) -> Option<Header> {
     let mut fields = file.get(12..HEADER_BYTES)?;
     let number = fields.get_u32_le();
     let cluster = ClusterId(fields.get_u128().to_be_bytes());
-    Some(Header { number, cluster, after: Version(fields.get_u64_le()), version: Version(fields.get_u64_le()) })
+    Some(Header {
+        number,
+        cluster,
+        after: Version(fields.get_u64_le()),
+        version: Version(fields.get_u64_le()),
+    })
 }
 
 fn resealed(input: &[u8]) -> Vec<u8> {

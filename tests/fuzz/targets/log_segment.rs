@@ -1,5 +1,5 @@
-//! Salvages and recovers a Raft log of one segment, whose header and frames have been given correct checksums. A log that opens
-//! must open again with the same contents.
+//! Salvages and recovers a Raft log of one segment, whose header and frames have been given correct
+//! checksums. A log that opens must open again with the same contents.
 #![cfg_attr(fuzzing, no_main)]
 
 use std::sync::Arc;
@@ -15,7 +15,9 @@ const FRAME_HEADER_BYTES: usize = 24;
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((id, segment)) = resealed(input) else { return };
     let disk = SimulatedDisk::new(0);
-    disk.open(&format!("{id:010}.segment"), true).and_then(|file| file.write_at(0, &segment)).expect("writes");
+    disk.open(&format!("{id:010}.segment"), true)
+        .and_then(|file| file.write_at(0, &segment))
+        .expect("writes");
     let store = StoreId(segment[72..88].try_into().expect("it has 16 bytes"));
 
     if let Ok(salvaged) = SalvagedLog::read(&disk, store) {
@@ -29,7 +31,11 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let open = || Log::open(Arc::new(disk.clone()), store, options.clone());
     let Ok((mut log, before)) = open() else { return };
     let entries = |log: &Log| -> Vec<_> {
-        before.groups.keys().map(|group| log.reader().read(*group, 0..u64::MAX, usize::MAX).ok()).collect()
+        before
+            .groups
+            .keys()
+            .map(|group| log.reader().read(*group, 0..u64::MAX, usize::MAX).ok())
+            .collect()
     };
     let expected = entries(&log);
 
@@ -43,7 +49,8 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     assert_eq!(entries(&log), expected);
 });
 
-/// Returns the id of the segment, and its bytes with a correct size and correct checksums. It needs no earlier segment.
+/// Returns the id of the segment, and its bytes with a correct size and correct checksums. It needs
+/// no earlier segment.
 fn resealed(input: &[u8]) -> Option<(u64, Vec<u8>)> {
     let header_bytes = input.get(12..16)?.get_u32_le() as usize;
     let mut segment = input.to_vec();
@@ -56,7 +63,9 @@ fn resealed(input: &[u8]) -> Option<(u64, Vec<u8>)> {
 
     while let Some(mut length) = rest.get(4..8) {
         let length = FRAME_HEADER_BYTES + length.get_u32_le() as usize;
-        let Some((frame, after)) = rest.split_at_mut_checked(length.next_multiple_of(8)) else { break };
+        let Some((frame, after)) = rest.split_at_mut_checked(length.next_multiple_of(8)) else {
+            break;
+        };
         let checksum = crc32fast::hash(&[&id.to_le_bytes(), &frame[4..length]].concat());
         frame[..4].copy_from_slice(&checksum.to_le_bytes());
         rest = after;

@@ -1,7 +1,12 @@
-//! Splits the body of a multiplexed stream into calls. Where the frames end must not matter, the calls must be those that the
-//! protobuf decoder finds, and no memory may stay reserved.
+//! Splits the body of a multiplexed stream into calls. Where the frames end must not matter, the
+//! calls must be those that the protobuf decoder finds, and no memory may stay reserved.
 #![cfg_attr(fuzzing, no_main)]
-#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
+#![allow(
+    warnings,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "it uses a part of the included files"
+)]
 
 #[path = "../../../crates/kontiki-server/src/services/metered/calls.rs"]
 mod calls;
@@ -46,8 +51,10 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
 
 /// Returns the calls of a body, a refused one as its id, or `None` if the body is rejected.
 fn split(body: &[u8], frame_bytes: usize) -> Option<Vec<Result<StreamCall, u64>>> {
-    let frames: Vec<_> =
-        body.chunks(frame_bytes).map(|bytes| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(bytes)))).collect();
+    let frames: Vec<_> = body
+        .chunks(frame_bytes)
+        .map(|bytes| Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(bytes))))
+        .collect();
     let body = Undecoded::new(Body::new(StreamBody::new(futures::stream::iter(frames))));
     let pool = Buffers::new(POOL_BYTES, POOL_BYTES).requests;
     let mut calls = Calls::new(&body, Some((pool.clone(), 1)), true);
@@ -55,14 +62,17 @@ fn split(body: &[u8], frame_bytes: usize) -> Option<Vec<Result<StreamCall, u64>>
     let mut found = Vec::new();
     let is_accepted = loop {
         match block_on(poll_fn(|cx| calls.poll_next(cx))) {
-            Ok(Some(Arrival { call, admitted })) => found.push(if admitted.is_ok() { Ok(call) } else { Err(call.id) }),
+            Ok(Some(Arrival { call, admitted })) => {
+                found.push(if admitted.is_ok() { Ok(call) } else { Err(call.id) })
+            }
             Ok(None) => break true,
             Err(_) => break false,
         }
     };
 
     drop(calls);
-    let _whole_pool = [2, 3].map(|account| pool.admit(account, POOL_BYTES / 2).expect("the pool is empty"));
+    let _whole_pool =
+        [2, 3].map(|account| pool.admit(account, POOL_BYTES / 2).expect("the pool is empty"));
     is_accepted.then_some(found)
 }
 

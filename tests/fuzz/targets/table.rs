@@ -1,12 +1,19 @@
-//! Reads a damaged RocksDB manifest and table, as `recover` does. Every block that the scan accepts must be readable afterwards.
+//! Reads a damaged RocksDB manifest and table, as `recover` does. Every block that the scan accepts
+//! must be readable afterwards.
 //!
 //! ```text
 //!   input   length of the manifest:2 │ manifest │ table
 //! ```
 //!
-//! The manifest gets correct checksums. So does the start of the table, up to the first bytes that do not have the form of a block.
+//! The manifest gets correct checksums. So does the start of the table, up to the first bytes that
+//! do not have the form of a block.
 #![cfg_attr(fuzzing, no_main)]
-#![allow(warnings, clippy::disallowed_methods, clippy::disallowed_types, reason = "it uses a part of the included files")]
+#![allow(
+    warnings,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "it uses a part of the included files"
+)]
 
 #[path = "../../../crates/kontiki-cli/src/commands/recover/tables"]
 mod tables {
@@ -68,7 +75,8 @@ fn resealed_table(input: &[u8]) -> Vec<u8> {
         let correction = (salt ^ offset as u32).wrapping_sub(block.salt ^ offset as u32);
         offset += block.size_bytes;
 
-        let checksum = table[..offset].last_chunk_mut::<4>().expect("a block ends with its checksum");
+        let checksum =
+            table[..offset].last_chunk_mut::<4>().expect("a block ends with its checksum");
         *checksum = u32::from_le_bytes(*checksum).wrapping_add(correction).to_le_bytes();
     }
     table

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 /// The timeout for old versions to be garbage-collected. The first collection runs much sooner.
 const FORGETS_WITHIN: Duration = Duration::from_secs(30);
 
-/// A test case's client and key prefix. The cluster is split at `<prefix>h` and `<prefix>p`, so key names starting with `a`, `h`
-/// and `p` are in three different partitions.
+/// A test case's client and key prefix. The cluster is split at `<prefix>h` and `<prefix>p`, so key
+/// names starting with `a`, `h` and `p` are in three different partitions.
 #[derive(Clone, Debug)]
 pub struct Case {
     /// The client under test.
@@ -50,8 +50,9 @@ impl Case {
         row.map(|row| String::from_utf8(row.value.to_vec()).expect("text"))
     }
 
-    /// Writes to each of the three partitions, without leaving a key. Each then has a leader and a recent clock, so the first
-    /// garbage collection does not discard a version that the test reads at.
+    /// Writes to each of the three partitions, without leaving a key. Each then has a leader and a
+    /// recent clock, so the first garbage collection does not discard a version that the test reads
+    /// at.
     pub async fn warm_up(&self) {
         self.client.refresh_map().await.expect("the map");
         for name in ["a/warm", "k/warm", "q/warm"] {
@@ -66,7 +67,12 @@ impl Case {
 
     /// The keys of a scan, without the prefix.
     pub async fn names(&self, options: ScanOptions) -> Vec<String> {
-        let name = |row: Row| String::from_utf8_lossy(&row.key).strip_prefix(self.prefix).expect("own keys").to_owned();
+        let name = |row: Row| {
+            String::from_utf8_lossy(&row.key)
+                .strip_prefix(self.prefix)
+                .expect("own keys")
+                .to_owned()
+        };
         self.rows(options).await.into_iter().map(name).collect()
     }
 
@@ -92,18 +98,22 @@ pub fn is_like(pattern: &str, text: &str) -> bool {
     open_end || rest.is_empty()
 }
 
-/// Asserts that a call failed with this error kind and message. In the message, `*` matches the parts that vary between
-/// runs.
+/// Asserts that a call failed with this error kind and message. In the message, `*` matches the
+/// parts that vary between runs.
 #[track_caller]
-pub fn refused<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, sentence: &str) -> Error {
+pub fn refused<T: std::fmt::Debug>(
+    result: Result<T, Error>,
+    kind: ErrorKind,
+    sentence: &str,
+) -> Error {
     let error = result.expect_err("this must be refused");
     assert_eq!(error.kind(), kind, "{error}");
     assert!(is_like(sentence, error.message()), "expected: {sentence}\n   found: {error}");
     error
 }
 
-/// Repeats a call until it fails, or returns the last response after a timeout. This is needed because old versions are
-/// garbage-collected periodically, and by each replica separately.
+/// Repeats a call until it fails, or returns the last response after a timeout. This is needed
+/// because old versions are garbage-collected periodically, and by each replica separately.
 pub async fn until_refused<T, E>(mut call: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let until = Instant::now() + FORGETS_WITHIN;
     loop {

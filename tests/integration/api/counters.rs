@@ -7,7 +7,8 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Machine, Outcome};
 use kontiki::{
-    AddRefusal, Branch, Bytes, ErrorKind, Increment, Level, OpResult, QuotaChange, Ttl, WatchOptions, WriteBatch, WriteReply,
+    AddRefusal, Branch, Bytes, ErrorKind, Increment, Level, OpResult, QuotaChange, Ttl,
+    WatchOptions, WriteBatch, WriteReply,
 };
 use kontiki_proto::error;
 use kontiki_proto::v1::leases_client::LeasesClient;
@@ -27,8 +28,8 @@ fn numbers(reply: &WriteReply) -> Vec<i64> {
     reply.results.iter().filter_map(OpResult::number).collect()
 }
 
-/// Runs callers that add 1 to one or both of two counters, while replies are lost, leaders are killed, and a split separates the
-/// counters.
+/// Runs callers that add 1 to one or both of two counters, while replies are lost, leaders are
+/// killed, and a split separates the counters.
 async fn count_under_faults(cluster: Cluster) -> Outcome {
     let client = cluster.client().await?.with_timeout(120 * SECOND);
     client.add("ready", 1).await?;
@@ -37,7 +38,9 @@ async fn count_under_faults(cluster: Cluster) -> Outcome {
     let returned = RefCell::new(Vec::new());
     let caller = async |keys: &[&'static str]| {
         while !is_over.get() {
-            let reply = client.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
+            let reply = client
+                .write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1)))
+                .await?;
             returned.borrow_mut().extend(keys.iter().copied().zip(numbers(&reply)));
             sleep(SECOND / 50).await;
         }
@@ -62,7 +65,10 @@ async fn count_under_faults(cluster: Cluster) -> Outcome {
             cluster.partition_one_way(cluster.nodes(), [Machine::Test]).await?;
             sleep(SECOND / 2).await;
 
-            let row = cluster.on(leader, move |node| async move { node.client().get(key).await }).await??.ok_or("no row")?;
+            let row = cluster
+                .on(leader, move |node| async move { node.client().get(key).await })
+                .await??
+                .ok_or("no row")?;
             unanswered += str::from_utf8(&row.value)?.parse::<usize>()? - count(key);
             cluster.crash(leader).await?;
             cluster.heal().await;
@@ -79,7 +85,12 @@ async fn count_under_faults(cluster: Cluster) -> Outcome {
     let callers: [&[&str]; 4] = [&["a"], &["z"], &["a", "z"], &["z", "a"]];
     tokio::try_join!(try_join_all(callers.into_iter().map(&caller)), faults)?;
     for key in ["a", "z"] {
-        let mut values: Vec<_> = returned.borrow().iter().filter(|(own, _)| *own == key).map(|(_, value)| *value).collect();
+        let mut values: Vec<_> = returned
+            .borrow()
+            .iter()
+            .filter(|(own, _)| *own == key)
+            .map(|(_, value)| *value)
+            .collect();
         values.sort_unstable();
         assert_eq!(values, (1..=client.add(key, 0).await?).collect::<Vec<_>>(), "{key}");
     }
@@ -96,7 +107,8 @@ fn n_adds_return_exactly_1_to_n_under_faults() {
 #[test]
 fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
     Cluster::builder().run(|cluster| async move {
-        let client = cluster.client().await?.create_namespace("shop", QuotaChange::default()).await?;
+        let client =
+            cluster.client().await?.create_namespace("shop", QuotaChange::default()).await?;
         client.split_at("m").await?;
         let cases = [
             ("text", Increment::by(1), AddRefusal::NotANumber),
@@ -105,25 +117,42 @@ fn a_refused_add_refuses_its_whole_write_and_names_the_key() {
             ("1", Increment::by(-2).at_least(0), AddRefusal::OutOfBounds),
         ];
         for (value, increment, reason) in cases {
-            // Test three positions of the counter: in a single-partition write, in the partition that coordinates a transaction,
-            // and in a participant's partition.
+            // Test three positions of the counter: in a single-partition write, in the partition
+            // that coordinates a transaction, and in a participant's partition.
             for (key, other) in [("a", "b"), ("a", "y"), ("z", "b")] {
                 client.put(key, value).await?;
-                let error = client.write(WriteBatch::new().put(other, "").add(key, increment)).await.expect_err("refused");
+                let error = client
+                    .write(WriteBatch::new().put(other, "").add(key, increment))
+                    .await
+                    .expect_err("refused");
                 assert_eq!(error.kind(), ErrorKind::Invalid);
-                assert_eq!(error.refused_add().map(|add| (add.key.clone(), add.reason)), Some((key.into(), reason)), "{error}");
+                assert_eq!(
+                    error.refused_add().map(|add| (add.key.clone(), add.reason)),
+                    Some((key.into(), reason)),
+                    "{error}"
+                );
                 assert_eq!(client.get(other).await?, None);
             }
         }
         // An add that would be refused causes no error if its branch is not taken.
         let then = WriteBatch::new().if_absent("a").add("z", i64::MAX);
-        let (branch, reply) = client.write_or_else(then, WriteBatch::new().put("b", "").add("z", -3)).await?;
+        let (branch, reply) =
+            client.write_or_else(then, WriteBatch::new().put("b", "").add("z", -3)).await?;
         assert_eq!((branch, numbers(&reply)), (Branch::Else, vec![-2]));
 
-        let error = client.add("k".repeat(9000), Increment::by(1).at_most(0)).await.expect_err("refused");
+        let error =
+            client.add("k".repeat(9000), Increment::by(1).at_most(0)).await.expect_err("refused");
         assert_eq!(error.refused_add().map(|add| add.key.len()), Some(2048));
-        refused(client.add("a", Increment::by(1).at_least(2).at_most(1)).await, ErrorKind::Invalid, "*minimum 2 *maximum 1*");
-        refused(client.add("a", Increment::by(1).ttl(Duration::ZERO)).await, ErrorKind::Invalid, "*the TTL is 0 ms*");
+        refused(
+            client.add("a", Increment::by(1).at_least(2).at_most(1)).await,
+            ErrorKind::Invalid,
+            "*minimum 2 *maximum 1*",
+        );
+        refused(
+            client.add("a", Increment::by(1).ttl(Duration::ZERO)).await,
+            ErrorKind::Invalid,
+            "*the TTL is 0 ms*",
+        );
         Ok(())
     });
 }
@@ -134,14 +163,26 @@ fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
         let client = cluster.client().await?;
         let hit = Increment::by(1).ttl(6 * SECOND);
         let lease = client.lease("a", 60 * SECOND).await?;
-        let before = client.write(WriteBatch::new().put_with(&lease, "a", "1").put("b", "1")).await?.version;
+        let before =
+            client.write(WriteBatch::new().put_with(&lease, "a", "1").put("b", "1")).await?.version;
         assert_eq!(client.add("z", hit).await?, 1);
         sleep(3 * SECOND).await;
         client.write(WriteBatch::new().put_keeping_ttl("z", "10")).await?;
-        assert_eq!(numbers(&client.write(WriteBatch::new().add("z", hit).add("a", hit).add("b", hit)).await?), [11, 2, 2]);
+        assert_eq!(
+            numbers(
+                &client.write(WriteBatch::new().add("z", hit).add("a", hit).add("b", hit)).await?
+            ),
+            [11, 2, 2]
+        );
         let left = client.ttl("z").await?;
-        assert!(matches!(left, Some(Ttl::Remaining(left)) if left > 2 * SECOND && left < 4 * SECOND), "{left:?}");
-        assert_eq!([client.ttl("a").await?, client.ttl("b").await?], [Some(Ttl::Leased(lease.id())), Some(Ttl::Unlimited)]);
+        assert!(
+            matches!(left, Some(Ttl::Remaining(left)) if left > 2 * SECOND && left < 4 * SECOND),
+            "{left:?}"
+        );
+        assert_eq!(
+            [client.ttl("a").await?, client.ttl("b").await?],
+            [Some(Ttl::Leased(lease.id())), Some(Ttl::Unlimited)]
+        );
         lease.end().await?;
         sleep(5 * SECOND).await;
         assert_eq!([client.ttl("a").await?, client.ttl("z").await?], [None, None]);
@@ -150,9 +191,21 @@ fn a_ttl_starts_at_creation_and_a_lease_is_kept() {
         let mut watch = client.watch(WatchOptions::key("z").after_version(before));
         let mut values = Vec::new();
         while values.len() < 5 {
-            values.extend(watch.try_next().await?.ok_or("it has ended")?.events.into_iter().map(|event| event.value));
+            values.extend(
+                watch
+                    .try_next()
+                    .await?
+                    .ok_or("it has ended")?
+                    .events
+                    .into_iter()
+                    .map(|event| event.value),
+            );
         }
-        assert_eq!(values, [Some("1"), Some("10"), Some("11"), None, Some("1")].map(|value| value.map(Bytes::from)));
+        assert_eq!(
+            values,
+            [Some("1"), Some("10"), Some("11"), None, Some("1")]
+                .map(|value| value.map(Bytes::from))
+        );
         Ok(())
     });
 }
@@ -187,12 +240,21 @@ fn keeping_a_ttl_never_creates_a_key() {
             assert_eq!(client.get(key).await?, None);
         }
 
-        // A rejected request stays rejected once the key exists, whether it was a plain write or a transaction.
+        // A rejected request stays rejected once the key exists, whether it was a plain write or a
+        // transaction.
         let session = client.open_session("z").await?.value;
         let request = |sequence| Some(RequestId { session, sequence, acknowledged_below: 0 });
         for expected in [Branch::Then, Branch::Else] {
-            refused(client.write_with(keep(), request(1)).await, ErrorKind::ConditionFailed, sentence);
-            refused(client.write_with(keep().put("a", ""), request(2)).await, ErrorKind::ConditionFailed, sentence);
+            refused(
+                client.write_with(keep(), request(1)).await,
+                ErrorKind::ConditionFailed,
+                sentence,
+            );
+            refused(
+                client.write_with(keep().put("a", ""), request(2)).await,
+                ErrorKind::ConditionFailed,
+                sentence,
+            );
 
             let create = batch().if_absent("z").put_for(60 * SECOND, "z", "new");
             assert_eq!(client.write_or_else(create, keep().put("a", "")).await?.0, expected);
@@ -207,9 +269,16 @@ fn a_touch_replaces_the_expiry_and_revives_nothing() {
     Cluster::builder().boundaries(["m"]).run(|cluster| async move {
         let client = cluster.client().await?;
         let lease = client.lease("a", 60 * SECOND).await?;
-        client.write(WriteBatch::new().put_with(&lease, "a", "1").put_for(2 * SECOND, "z", "2")).await?;
+        client
+            .write(WriteBatch::new().put_with(&lease, "a", "1").put_for(2 * SECOND, "z", "2"))
+            .await?;
         let seen = client.transact(async |tx| {
-            tx.also(WriteBatch::new().touch("a", 6 * SECOND).touch("z", 6 * SECOND).touch("absent", SECOND));
+            tx.also(
+                WriteBatch::new()
+                    .touch("a", 6 * SECOND)
+                    .touch("z", 6 * SECOND)
+                    .touch("absent", SECOND),
+            );
             Ok([tx.get("z").await?, tx.get("absent").await?].map(|row| row.map(|row| row.value)))
         });
         assert_eq!(seen.await?, [Some("2".into()), None]);
@@ -231,14 +300,23 @@ fn a_touch_replaces_the_expiry_and_revives_nothing() {
 
 #[test]
 fn a_cluster_below_level_18_refuses_a_touch() {
-    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(|cluster| async move {
-        refused(cluster.client().await?.touch("a", SECOND).await, ErrorKind::Unavailable, "*need cluster level 18*");
-        Ok(())
-    });
+    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(
+        |cluster| async move {
+            refused(
+                cluster.client().await?.touch("a", SECOND).await,
+                ErrorKind::Unavailable,
+                "*need cluster level 18*",
+            );
+            Ok(())
+        },
+    );
 }
 
 fn write(ops: impl IntoIterator<Item = Op>) -> v1::WriteRequest {
-    v1::WriteRequest { ops: ops.into_iter().map(|op| v1::Op { op: Some(op) }).collect(), ..Default::default() }
+    v1::WriteRequest {
+        ops: ops.into_iter().map(|op| v1::Op { op: Some(op) }).collect(),
+        ..Default::default()
+    }
 }
 
 fn add(key: &'static str, delta: i64) -> Op {
@@ -268,31 +346,63 @@ async fn plain_grpc_has_results_reasons_ttls_and_clocks() -> Outcome {
     let absent = kv.write(write([text.clone()])).await.expect_err("there is no TTL to keep");
     assert_eq!(info(&absent).reason, "CONDITION_FAILED");
     node.client().put("b", "").await?;
-    let written = kv.write(write([text, add("z", -4), Op::DeletePrefix(v1::DeletePrefixOp { prefix: "c".into() })])).await?;
-    let results: Vec<_> = written.into_inner().results.into_iter().filter_map(|result| result.result).collect();
-    assert_eq!(results, [Put(v1::PutResult {}), Add(v1::AddResult { value: -4 }), DeleteRange(Default::default())]);
+    let written = kv
+        .write(write([
+            text,
+            add("z", -4),
+            Op::DeletePrefix(v1::DeletePrefixOp { prefix: "c".into() }),
+        ]))
+        .await?;
+    let results: Vec<_> =
+        written.into_inner().results.into_iter().filter_map(|result| result.result).collect();
+    assert_eq!(
+        results,
+        [Put(v1::PutResult {}), Add(v1::AddResult { value: -4 }), DeleteRange(Default::default())]
+    );
 
-    for (key, delta, reason) in [("b", 1, "NOT_A_NUMBER"), ("z", i64::MIN, "OVERFLOW"), ("z", 14, "OUT_OF_BOUNDS")] {
+    for (key, delta, reason) in
+        [("b", 1, "NOT_A_NUMBER"), ("z", i64::MIN, "OVERFLOW"), ("z", 14, "OUT_OF_BOUNDS")]
+    {
         let status = kv.write(write([add(key, delta)])).await.expect_err("refused");
-        assert!(info(&status).reason == reason && status.message().contains(&format!("add to `{key}`")), "{status}");
+        assert!(
+            info(&status).reason == reason && status.message().contains(&format!("add to `{key}`")),
+            "{status}"
+        );
     }
-    let life = Some(v1::Life { end: Some(v1::life::End::Lease(v1::LeaseRef { id: 1, at: "a".into() })) });
+    let life =
+        Some(v1::Life { end: Some(v1::life::End::Lease(v1::LeaseRef { id: 1, at: "a".into() })) });
     let leased = Op::PutFor(v1::PutForOp { key: "a".into(), value: Bytes::new(), life });
     let ended = info(&kv.write(write([leased])).await.expect_err("there is no such lease"));
     assert_eq!([&ended.reason, &ended.metadata["cause"]], ["CONDITION_FAILED", "LEASE_ENDED"]);
 
-    let ttl = LeasesClient::new(connect(node.addr()).await).ttl(v1::TtlRequest { key: "z".into(), ..Default::default() }).await?;
-    assert!(matches!(ttl.get_ref().end, Some(v1::ttl_response::End::LeftMs(3_000_000..=3_600_000))), "{ttl:?}");
+    let ttl = LeasesClient::new(connect(node.addr()).await)
+        .ttl(v1::TtlRequest { key: "z".into(), ..Default::default() })
+        .await?;
+    assert!(
+        matches!(ttl.get_ref().end, Some(v1::ttl_response::End::LeftMs(3_000_000..=3_600_000))),
+        "{ttl:?}"
+    );
 
-    // Given the `clock` that a read of a key returned, `Validate` reports that key as unchanged until the key is written, whether
-    // or not the read found a value.
+    // Given the `clock` that a read of a key returned, `Validate` reports that key as unchanged
+    // until the key is written, whether or not the read found a value.
     let keys = ["b", "i", "z"].map(Bytes::from).to_vec();
     node.client().write(WriteBatch::new().put("i", "").delete("i")).await?;
-    let lookups = kv.batch_get(v1::BatchGetRequest { keys: keys.clone(), ..Default::default() }).await?.into_inner().lookups;
+    let lookups = kv
+        .batch_get(v1::BatchGetRequest { keys: keys.clone(), ..Default::default() })
+        .await?
+        .into_inner()
+        .lookups;
     for (key, lookup) in keys.into_iter().zip(lookups) {
         for expected in [true, false] {
-            let reads = vec![v1::ReadRange { start: key.clone(), end: None, since_version: lookup.clock }];
-            assert_eq!(kv.validate(v1::ValidateRequest { reads, ..Default::default() }).await?.into_inner().unchanged, expected);
+            let reads =
+                vec![v1::ReadRange { start: key.clone(), end: None, since_version: lookup.clock }];
+            assert_eq!(
+                kv.validate(v1::ValidateRequest { reads, ..Default::default() })
+                    .await?
+                    .into_inner()
+                    .unchanged,
+                expected
+            );
             node.client().put(key.clone(), "").await?;
         }
     }

@@ -1,4 +1,5 @@
-//! A range delete removes all that it is asked to, or nothing: in simulated clusters, and over plain gRPC.
+//! A range delete removes all that it is asked to, or nothing: in simulated clusters, and over
+//! plain gRPC.
 
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ const KEYS: usize = DELETE_RANGE_KEYS_MAX + 1;
 
 /// Puts one key more under `k/` than a write may delete.
 async fn fill(client: &Client) -> Result<(), Error> {
-    client.write((1..KEYS).fold(WriteBatch::new(), |batch, at| batch.put(format!("k/{at:04}"), ""))).await?;
+    client
+        .write((1..KEYS).fold(WriteBatch::new(), |batch, at| batch.put(format!("k/{at:04}"), "")))
+        .await?;
     client.put("k/0000", "").await.map(drop)
 }
 
@@ -49,15 +52,24 @@ fn a_batch_deletes_its_whole_range_or_nothing_wherever_the_cuts_are() {
             let held = Lock::new(&client, "lock").acquire().await?;
             let erase = || WriteBatch::new().delete_prefix("k/");
             for batch in [erase(), erase().guard(&held), erase().put("a", "").put("z", "")] {
-                is_refused(&client, batch, "keys counted so far in a range * is 4097, the limit is 4096; *`delete_range`*").await;
+                is_refused(
+                    &client,
+                    batch,
+                    "keys counted so far in a range * is 4097, the limit is 4096; *`delete_range`*",
+                )
+                .await;
             }
             held.release().await?;
             assert_eq!(count(&client).await?, KEYS);
 
             // The batch's own puts do not count towards the limit.
             client.delete("k/0000").await?;
-            let written = client.write(WriteBatch::new().put("k/own", "").and(erase()).put("z", "")).await?;
-            assert_eq!((written.results[1].number(), count(&client).await?), (Some(KEYS as i64), 1));
+            let written =
+                client.write(WriteBatch::new().put("k/own", "").and(erase()).put("z", "")).await?;
+            assert_eq!(
+                (written.results[1].number(), count(&client).await?),
+                (Some(KEYS as i64), 1)
+            );
             Ok(())
         });
     }
@@ -70,7 +82,8 @@ fn a_job_whose_batch_deletes_too_much_fails() {
         fill(&client).await?;
         let queue = Queue::new(&client, "jobs");
         queue.push("customer", "erase").await?;
-        let work = queue.work(1, async |_| Ok(WriteBatch::new().delete_prefix("k/").put("erased", "")));
+        let work =
+            queue.work(1, async |_| Ok(WriteBatch::new().delete_prefix("k/").put("erased", "")));
         timeout(Duration::from_secs(3), work).await.expect_err("the worker goes on");
 
         assert_eq!(client.get("erased").await?, None);
@@ -84,7 +97,16 @@ fn an_empty_bound_deletes_nothing() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let batch = WriteBatch::new;
-        client.write(batch().put("a", "").put("b/1", "").put("c", "").put("d", "").put(&b"\xff\xff"[..], "")).await?;
+        client
+            .write(
+                batch()
+                    .put("a", "")
+                    .put("b/1", "")
+                    .put("c", "")
+                    .put("d", "")
+                    .put(&b"\xff\xff"[..], ""),
+            )
+            .await?;
 
         for (alone, in_batch, what) in [
             (client.delete_range("b", "").await, batch().delete_range("b", ""), "end"),
@@ -96,7 +118,11 @@ fn an_empty_bound_deletes_nothing() {
             refused(alone, ErrorKind::Invalid, &sentence);
             is_refused(&client, in_batch.clone(), &sentence).await;
             is_refused(&client, batch().put("receipt", "").and(in_batch.clone()), &sentence).await;
-            refused(client.write_or_else(batch().if_absent("a"), in_batch).await, ErrorKind::Invalid, &sentence);
+            refused(
+                client.write_or_else(batch().if_absent("a"), in_batch).await,
+                ErrorKind::Invalid,
+                &sentence,
+            );
         }
 
         assert_eq!(client.delete_prefix(&b"\xff"[..]).await?, 1);
@@ -112,7 +138,14 @@ async fn plain_grpc_deletes_part_of_a_range_only_on_request() -> Outcome {
     let folder = tempfile::tempdir()?;
     let (node, mut kv) = start(folder.path()).await?;
     fill(&node.client()).await?;
-    let range = |paged| Op::DeleteRange(v1::DeleteRangeOp { start: "k/".into(), end: "k0".into(), paged, unbounded: false });
+    let range = |paged| {
+        Op::DeleteRange(v1::DeleteRangeOp {
+            start: "k/".into(),
+            end: "k0".into(),
+            paged,
+            unbounded: false,
+        })
+    };
     let endless = Op::DeleteRange(v1::DeleteRangeOp { start: "k/4".into(), ..Default::default() });
     let receipt = || Op::Put(v1::PutOp { key: "l".into(), value: "".into() });
     let write = |ops: Vec<Op>| v1::WriteRequest {
@@ -127,13 +160,19 @@ async fn plain_grpc_deletes_part_of_a_range_only_on_request() -> Outcome {
         (vec![endless], "the end of the range to delete is empty"),
     ] {
         let status = kv.write(write(ops)).await.expect_err("refused");
-        assert!(status.code() == Code::InvalidArgument && status.message().contains(words), "{status}");
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().contains(words),
+            "{status}"
+        );
     }
 
     let page = kv.write(write(vec![range(true)])).await?.into_inner().results.remove(0).result;
     assert_eq!(
         page,
-        Some(op_result::Result::DeleteRange(v1::DeleteRangeResult { deleted: 4096, resume: Some("k/4096".into()) }))
+        Some(op_result::Result::DeleteRange(v1::DeleteRangeResult {
+            deleted: 4096,
+            resume: Some("k/4096".into())
+        }))
     );
     assert_eq!(count(&node.client()).await?, 1);
     node.stop().await;

@@ -14,7 +14,10 @@ async fn put_get_delete(case: &Case) {
     assert_eq!(case.client.get(key.clone()).await.expect("get"), None);
     let first = case.put("a/one", "1").await;
     let row = case.client.get(key.clone()).await.expect("get").expect("it was put");
-    assert_eq!((row.key.as_ref(), row.value.as_ref(), row.version), (key.as_bytes(), &b"1"[..], first));
+    assert_eq!(
+        (row.key.as_ref(), row.value.as_ref(), row.version),
+        (key.as_bytes(), &b"1"[..], first)
+    );
     let second = case.put("a/one", "2").await;
     assert!(second > first, "{second} follows {first}");
     assert_eq!(case.get("a/one").await.as_deref(), Some("2"));
@@ -48,7 +51,8 @@ async fn any_bytes(case: &Case) {
     assert_eq!(rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), sorted);
 }
 
-/// A batch get across partitions returns rows in request order, and handles absent and repeated keys.
+/// A batch get across partitions returns rows in request order, and handles absent and repeated
+/// keys.
 async fn batch_get(case: &Case) {
     for name in ["c/1", "j/1", "r/1"] {
         case.put(name, format!("value of {name}")).await;
@@ -59,20 +63,28 @@ async fn batch_get(case: &Case) {
     for (at, name) in asked.iter().enumerate() {
         match &rows[at] {
             Some(row) => {
-                assert_eq!((row.key.clone(), row.value.clone()), (keys[at].clone(), Bytes::from(format!("value of {name}"))))
+                assert_eq!(
+                    (row.key.clone(), row.value.clone()),
+                    (keys[at].clone(), Bytes::from(format!("value of {name}")))
+                )
             }
             None => assert_eq!(*name, "c/none"),
         }
     }
     assert_eq!(rows.len(), asked.len());
-    let error = case.client.batch_get([""; 0], ReadLevel::Linearizable).await.expect_err("nothing asked");
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"), "{error}");
+    let error =
+        case.client.batch_get([""; 0], ReadLevel::Linearizable).await.expect_err("nothing asked");
+    assert!(
+        error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"),
+        "{error}"
+    );
 
     // A read at a version sees no later write in any partition.
     let seen = case.client.batch_get_with(&keys, ReadLevel::Linearizable).await.expect("batch get");
     assert_eq!(seen.token.seen.len(), 3, "three partitions answered: {:?}", seen.token);
     let before = rows.iter().flatten().map(|row| row.version).max().expect("rows");
-    // The first read at this version advances the partitions' clocks to it, so that no later write can change the snapshot.
+    // The first read at this version advances the partitions' clocks to it, so that no later write
+    // can change the snapshot.
     let fixed = case.client.batch_get(&keys, ReadLevel::Snapshot(before)).await.expect("snapshot");
     assert_eq!(fixed, rows);
     case.put("c/1", "newer").await;
@@ -83,19 +95,28 @@ async fn batch_get(case: &Case) {
 
 /// Range deletes respect exact bounds, span partitions, and handle more keys than one page holds.
 async fn delete_range(case: &Case) {
-    let names: Vec<String> = ["d", "i", "s"].iter().flat_map(|part| (0..20).map(move |at| format!("{part}/{at:03}"))).collect();
+    let names: Vec<String> = ["d", "i", "s"]
+        .iter()
+        .flat_map(|part| (0..20).map(move |at| format!("{part}/{at:03}")))
+        .collect();
     for name in &names {
         case.put(name, "x").await;
     }
     let range = |start: &str, end: &str| (case.key(start), case.key(end));
     let (start, end) = range("d/005", "s/003");
-    assert_eq!(case.client.delete_range(start.clone(), end.clone()).await.expect("delete range"), 15 + 20 + 3);
+    assert_eq!(
+        case.client.delete_range(start.clone(), end.clone()).await.expect("delete range"),
+        15 + 20 + 3
+    );
     assert_eq!(case.client.delete_range(start, end).await.expect("again"), 0);
     let mut left = case.names(case.starting("d/")).await;
     left.extend(case.names(case.starting("i/")).await);
     left.extend(case.names(case.starting("s/")).await);
-    let expected: Vec<String> =
-        names.iter().filter(|name| name.as_str() < "d/005" || name.as_str() >= "s/003").cloned().collect();
+    let expected: Vec<String> = names
+        .iter()
+        .filter(|name| name.as_str() < "d/005" || name.as_str() >= "s/003")
+        .cloned()
+        .collect();
     assert_eq!(left, expected);
     let (same, _) = range("d/000", "");
     assert_eq!(case.client.delete_range(same.clone(), same).await.expect("an empty range"), 0);
@@ -109,7 +130,10 @@ async fn delete_range(case: &Case) {
         case.client.write(batch).await.expect("1500 puts in one write");
     }
     let (start, end) = range("e/", "e0");
-    assert_eq!(case.client.delete_range(start.clone(), end.clone()).await.expect("two pages"), 4500);
+    assert_eq!(
+        case.client.delete_range(start.clone(), end.clone()).await.expect("two pages"),
+        4500
+    );
     let options = ScanOptions::range(start, end);
     assert_eq!(case.rows(options).await, vec![]);
 }

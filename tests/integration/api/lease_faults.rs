@@ -1,5 +1,5 @@
-//! Tests when keys expire in simulated clusters whose partitions split and merge, and whose nodes are killed, replaced or
-//! unreachable.
+//! Tests when keys expire in simulated clusters whose partitions split and merge, and whose nodes
+//! are killed, replaced or unreachable.
 
 use std::time::Duration;
 
@@ -19,14 +19,16 @@ async fn keys(client: &Client) -> Outcome<String> {
     Ok(rows.iter().map(|row| String::from_utf8_lossy(&row.key)).collect::<Vec<_>>().join(" "))
 }
 
-/// Creates a lease that is stored in the partition of `b` (its home key), and attaches the keys `a` and `z` to it.
+/// Creates a lease that is stored in the partition of `b` (its home key), and attaches the keys `a`
+/// and `z` to it.
 async fn held(client: &Client) -> Outcome<Lease> {
     let lease = client.new_lease("b", TTL);
     client.write(WriteBatch::new().put_with(&lease, "a", "v").put_with(&lease, "z", "v")).await?;
     Ok(lease)
 }
 
-/// Checks that the keys of [`held`] remain while the lease is renewed, and expire on time when it is not.
+/// Checks that the keys of [`held`] remain while the lease is renewed, and expire on time when it
+/// is not.
 async fn stays_and_ends(client: &Client, lease: Lease) -> Outcome {
     sleep(TTL * 3).await;
     assert_eq!((keys(client).await?.as_str(), lease.is_in_doubt()), ("a z", false));
@@ -44,8 +46,15 @@ fn timed_keys_end_on_time_whatever_wall_clocks_say() {
         let client = cluster.client().await?;
         client.lease("b", TTL).await?;
         let sent = Instant::now();
-        let lives = [("a", 1), ("b", 5), ("c", 70), ("d", 200)].map(|(key, seconds)| (key, Duration::from_secs(seconds)));
-        client.write(lives.iter().fold(WriteBatch::new(), |batch, (key, ttl)| batch.put_for(*ttl, *key, "v"))).await?;
+        let lives = [("a", 1), ("b", 5), ("c", 70), ("d", 200)]
+            .map(|(key, seconds)| (key, Duration::from_secs(seconds)));
+        client
+            .write(
+                lives
+                    .iter()
+                    .fold(WriteBatch::new(), |batch, (key, ttl)| batch.put_for(*ttl, *key, "v")),
+            )
+            .await?;
         for node in cluster.nodes() {
             cluster.jump_clock(node, 3_600_000).await?;
         }
@@ -62,7 +71,8 @@ fn timed_keys_end_on_time_whatever_wall_clocks_say() {
 #[test]
 fn leases_and_timed_keys_outlive_splits_and_merges() {
     for steps in [&[true][..], &[true, false], &[false], &[false, true]] {
-        let cluster = if steps[0] { Cluster::builder() } else { Cluster::builder().boundaries(["m"]) };
+        let cluster =
+            if steps[0] { Cluster::builder() } else { Cluster::builder().boundaries(["m"]) };
         cluster.run(move |cluster| async move {
             let client = cluster.client().await?.with_timeout(PATIENCE);
             let operator = cluster.client().await?.with_timeout(PATIENCE);
@@ -79,7 +89,14 @@ fn leases_and_timed_keys_outlive_splits_and_merges() {
             drop(right);
 
             for is_split in steps {
-                assert!(if *is_split { operator.split_at("m").await } else { operator.merge_at("m").await }?.changed);
+                assert!(
+                    if *is_split {
+                        operator.split_at("m").await
+                    } else {
+                        operator.merge_at("m").await
+                    }?
+                    .changed
+                );
             }
 
             sleep_until(sent + TTL * 2 - Duration::from_millis(100)).await;
@@ -154,7 +171,8 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
             cluster.ready().await?;
             client.remove_node(old, true).await?;
             let is_replaced = |held: &Descriptor| {
-                held.replica_on(old).is_none() && held.replica_on(new).is_some_and(|replica| replica.role == Role::Voter)
+                held.replica_on(old).is_none()
+                    && held.replica_on(new).is_some_and(|replica| replica.role == Role::Voter)
             };
             while !client.refresh_map().await?.partitions.iter().all(is_replaced) {
                 assert!(sent.elapsed() < PATIENCE, "{}", cluster.situation().await);
@@ -165,8 +183,8 @@ fn leases_and_timed_keys_outlive_the_replacement_of_all_nodes() {
         sleep_until(sent + ttl - Duration::from_millis(100)).await;
         assert_eq!(keys(&client).await?, "a timed z");
 
-        // The Raft log records the lease clock, which measures TTLs, once a minute. A new node continues from the last recorded
-        // value.
+        // The Raft log records the lease clock, which measures TTLs, once a minute. A new node
+        // continues from the last recorded value.
         sleep(Duration::from_secs(60) + LATE).await;
         stays_and_ends(&client, lease).await?;
         Ok(cluster.converged().await?)

@@ -1,8 +1,10 @@
-//! Tests limits. The largest allowed request is served, and anything larger is refused with a message that gives the size,
-//! the limit and advice.
+//! Tests limits. The largest allowed request is served, and anything larger is refused with a
+//! message that gives the size, the limit and advice.
 
 use kontiki_client::{ScanOptions, WriteBatch};
-use kontiki_types::limits::{BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
+use kontiki_types::limits::{
+    BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
+};
 use kontiki_types::{Bytes, Error, ErrorKind, ReadLevel, Version};
 
 use super::case::{Case, refused};
@@ -12,7 +14,8 @@ use futures::TryStreamExt as _;
 with_every_client!(keys, values, requests, counts, ranges);
 
 const EMPTY_KEY: &str = "invalid request: the key is empty; a key has 1 byte or more";
-const LONG_KEY: &str = "key size in bytes is 16385, the limit is 16384; split it or make it smaller";
+const LONG_KEY: &str =
+    "key size in bytes is 16385, the limit is 16384; split it or make it smaller";
 
 fn long(case: &Case, bytes: usize) -> Bytes {
     let mut key = case.key("a/long/").into_bytes();
@@ -58,11 +61,22 @@ async fn keys(case: &Case) {
 async fn values(case: &Case) {
     let largest = Bytes::from(vec![7; VALUE_BYTES_MAX]);
     case.client.put(case.key("i/large"), largest.clone()).await.expect("the largest value");
-    assert_eq!(case.client.get(case.key("i/large")).await.expect("get").expect("it was put").value, largest);
-    case.client.write(WriteBatch::new().if_value(case.key("i/large"), largest)).await.expect("it is compared whole");
+    assert_eq!(
+        case.client.get(case.key("i/large")).await.expect("get").expect("it was put").value,
+        largest
+    );
+    case.client
+        .write(WriteBatch::new().if_value(case.key("i/large"), largest))
+        .await
+        .expect("it is compared whole");
     let too_large = Bytes::from(vec![7; VALUE_BYTES_MAX + 1]);
-    let sentence = "value size in bytes is 1048577, the limit is 1048576; split it or make it smaller";
-    refused(case.client.put(case.key("i/large"), too_large.clone()).await, ErrorKind::Invalid, sentence);
+    let sentence =
+        "value size in bytes is 1048577, the limit is 1048576; split it or make it smaller";
+    refused(
+        case.client.put(case.key("i/large"), too_large.clone()).await,
+        ErrorKind::Invalid,
+        sentence,
+    );
     let condition = WriteBatch::new().if_value(case.key("i/large"), too_large);
     refused(case.client.write(condition).await, ErrorKind::Invalid, sentence);
     case.client.put(case.key("i/large"), "small again").await.expect("put");
@@ -75,7 +89,8 @@ async fn requests(case: &Case) {
     let overhead: usize = (0..5).map(|at| name(at).len() + 4).sum();
     let values = |spare: usize| {
         let last = REQUEST_BYTES_MAX - overhead - 4 * 1_000_000 - spare;
-        let batch = (0..4).fold(WriteBatch::new(), |batch, at| batch.put(name(at), vec![at as u8; 1_000_000]));
+        let batch = (0..4)
+            .fold(WriteBatch::new(), |batch, at| batch.put(name(at), vec![at as u8; 1_000_000]));
         batch.put(name(4), vec![4; last])
     };
     let reply = case.client.write(values(0)).await.expect("the largest request");
@@ -84,9 +99,15 @@ async fn requests(case: &Case) {
     assert_eq!(rows.iter().map(|row| row.value.len()).sum::<usize>() + overhead, REQUEST_BYTES_MAX);
     let more = values(0).put(name(0), Bytes::new());
     let size = REQUEST_BYTES_MAX + name(0).len() + 4;
-    let sentence = format!("request size in bytes is {size}, the limit is 4194304; split it or make it smaller");
+    let sentence = format!(
+        "request size in bytes is {size}, the limit is 4194304; split it or make it smaller"
+    );
     refused(case.client.write(more).await, ErrorKind::Invalid, &sentence);
-    assert_eq!(case.rows(case.starting("j/request/").keys_only()).await, keys_of(&rows), "a refused request changes nothing");
+    assert_eq!(
+        case.rows(case.starting("j/request/").keys_only()).await,
+        keys_of(&rows),
+        "a refused request changes nothing"
+    );
     case.client.delete_range(name(0), name(9)).await.expect("tidied");
 }
 
@@ -96,21 +117,31 @@ fn keys_of(rows: &[kontiki_types::Row]) -> Vec<kontiki_types::Row> {
 
 /// Tests the limits on the operations, conditions, range deletes and keys in one request.
 async fn counts(case: &Case) {
-    let puts = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.put(case.key("k/count"), "v"));
-    assert_eq!(case.client.write(puts(8192)).await.expect("the most operations").results.len(), 8192);
-    let sentence =
-        "operations of one write (the largest share under `*`) is 8193, the limit is 8192; split it or make it smaller";
+    let puts = |count: usize| {
+        (0..count).fold(WriteBatch::new(), |batch, _| batch.put(case.key("k/count"), "v"))
+    };
+    assert_eq!(
+        case.client.write(puts(8192)).await.expect("the most operations").results.len(),
+        8192
+    );
+    let sentence = "operations of one write (the largest share under `*`) is 8193, the limit is \
+                    8192; split it or make it smaller";
     refused(case.client.write(puts(8193)).await, ErrorKind::Invalid, sentence);
 
-    let conditions = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.if_exists(case.key("k/count")));
+    let conditions = |count: usize| {
+        (0..count).fold(WriteBatch::new(), |batch, _| batch.if_exists(case.key("k/count")))
+    };
     case.client.write(conditions(9216)).await.expect("the most conditions");
-    let sentence =
-        "conditions of one write (the largest share under `*`) is 9217, the limit is 9216; split it or make it smaller";
+    let sentence = "conditions of one write (the largest share under `*`) is 9217, the limit is \
+                    9216; split it or make it smaller";
     refused(case.client.write(conditions(9217)).await, ErrorKind::Invalid, sentence);
 
     let start = case.key("k/count/");
     let end = case.key("k/count0");
-    let ranges = |count: usize| (0..count).fold(WriteBatch::new(), |batch, _| batch.delete_range(start.clone(), end.clone()));
+    let ranges = |count: usize| {
+        (0..count)
+            .fold(WriteBatch::new(), |batch, _| batch.delete_range(start.clone(), end.clone()))
+    };
     case.client.write(ranges(4)).await.expect("the most range deletes");
     let sentence = "range deletes of one write is 5, the limit is 4; split it or make it smaller";
     refused(case.client.write(ranges(5)).await, ErrorKind::Invalid, sentence);
@@ -119,32 +150,64 @@ async fn counts(case: &Case) {
     refused(case.client.write(WriteBatch::new()).await, ErrorKind::Invalid, sentence);
 
     let keys = |count: usize| vec![Bytes::from(case.key("k/count")); count];
-    let rows = case.client.batch_get(keys(BATCH_GET_KEYS_MAX), ReadLevel::Linearizable).await.expect("the most keys");
+    let rows = case
+        .client
+        .batch_get(keys(BATCH_GET_KEYS_MAX), ReadLevel::Linearizable)
+        .await
+        .expect("the most keys");
     assert!(rows.len() == BATCH_GET_KEYS_MAX && rows.iter().all(Option::is_some));
     let sentence = "keys of one batch get is 4097, the limit is 4096; split it or make it smaller";
     let more = case.client.batch_get(keys(BATCH_GET_KEYS_MAX + 1), ReadLevel::Linearizable).await;
     refused(more, ErrorKind::Invalid, sentence);
 }
 
-/// A reversed range is refused with its bounds in the message, and a bound may be one byte longer than the longest key.
+/// A reversed range is refused with its bounds in the message, and a bound may be one byte longer
+/// than the longest key.
 async fn ranges(case: &Case) {
     let start = case.key("b");
     let end = case.key("a");
-    let reversed = format!("invalid request: the range is reversed: start `{start}` lies after end `{end}`");
+    let reversed =
+        format!("invalid request: the range is reversed: start `{start}` lies after end `{end}`");
     let scan = |options: ScanOptions| {
         let stream = case.client.scan(options);
         async move { stream.try_collect::<Vec<_>>().await }
     };
-    refused(scan(ScanOptions::range(start.clone(), end.clone())).await, ErrorKind::Invalid, &reversed);
-    refused(scan(ScanOptions::range(start.clone(), end.clone()).reverse()).await, ErrorKind::Invalid, &reversed);
-    refused(case.client.delete_range(start.clone(), end.clone()).await, ErrorKind::Invalid, &reversed);
-    refused(case.client.write(WriteBatch::new().delete_range(start, end)).await, ErrorKind::Invalid, &reversed);
+    refused(
+        scan(ScanOptions::range(start.clone(), end.clone())).await,
+        ErrorKind::Invalid,
+        &reversed,
+    );
+    refused(
+        scan(ScanOptions::range(start.clone(), end.clone()).reverse()).await,
+        ErrorKind::Invalid,
+        &reversed,
+    );
+    refused(
+        case.client.delete_range(start.clone(), end.clone()).await,
+        ErrorKind::Invalid,
+        &reversed,
+    );
+    refused(
+        case.client.write(WriteBatch::new().delete_range(start, end)).await,
+        ErrorKind::Invalid,
+        &reversed,
+    );
 
     let longest = long(case, KEY_BYTES_MAX + 1);
     let too_long = long(case, KEY_BYTES_MAX + 2);
-    let past: Result<_, Error> = scan(ScanOptions::range(longest.clone(), case.key("a/long0"))).await;
+    let past: Result<_, Error> =
+        scan(ScanOptions::range(longest.clone(), case.key("a/long0"))).await;
     assert_eq!(past.expect("a bound just behind the longest key"), vec![]);
-    let sentence = "range bound size in bytes is 16390, the limit is 16389; split it or make it smaller";
-    refused(scan(ScanOptions::range(too_long.clone(), case.key("a/long0"))).await, ErrorKind::Invalid, sentence);
-    refused(case.client.delete_range(too_long, case.key("a/long0")).await, ErrorKind::Invalid, sentence);
+    let sentence =
+        "range bound size in bytes is 16390, the limit is 16389; split it or make it smaller";
+    refused(
+        scan(ScanOptions::range(too_long.clone(), case.key("a/long0"))).await,
+        ErrorKind::Invalid,
+        sentence,
+    );
+    refused(
+        case.client.delete_range(too_long, case.key("a/long0")).await,
+        ErrorKind::Invalid,
+        sentence,
+    );
 }

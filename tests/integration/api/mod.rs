@@ -1,6 +1,7 @@
-//! One API suite, run through every kind of client: an embedded client (of a single node, and of one of three), a client over
-//! gRPC, a client in a simulated cluster, and gRPC calls that name no partition (no route). Those go both to the leader and to a
-//! follower, which must forward them. Further tests cover what is visible only at the gRPC level.
+//! One API suite, run through every kind of client: an embedded client (of a single node, and of
+//! one of three), a client over gRPC, a client in a simulated cluster, and gRPC calls that name no
+//! partition (no route). Those go both to the leader and to a follower, which must forward them.
+//! Further tests cover what is visible only at the gRPC level.
 //!
 //! ```text
 //!   case ── keys, together, conditions, scans, levels, ...        the suite: functions of a client and its key prefix
@@ -22,9 +23,14 @@
 //! ```
 #![allow(
     unreachable_pub,
-    reason = "nothing of a program is reached from outside; `pub` marks what a module offers to the others"
+    reason = "nothing of a program is reached from outside; `pub` marks what a module offers to \
+              the others"
 )]
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it opens sockets of its own to send garbage")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test: it opens sockets of its own to send garbage"
+)]
 
 mod case;
 mod changes;
@@ -75,7 +81,16 @@ async fn leadership_moves_to_the_requested_node_and_writes_continue() {
         client.transfer_leader(partition, NodeId(to)).await.expect("it is handed over");
         case.put("a", format!("written under {to}")).await;
     }
-    let sentence = "invalid request: partition p999 is not on the map; `partitions` lists those that are";
-    refused(client.transfer_leader(PartitionId(999), NodeId(1)).await, ErrorKind::Invalid, sentence);
-    refused(client.transfer_leader(partition, NodeId(77)).await, ErrorKind::Invalid, "invalid request: *n77*");
+    let sentence =
+        "invalid request: partition p999 is not on the map; `partitions` lists those that are";
+    refused(
+        client.transfer_leader(PartitionId(999), NodeId(1)).await,
+        ErrorKind::Invalid,
+        sentence,
+    );
+    refused(
+        client.transfer_leader(partition, NodeId(77)).await,
+        ErrorKind::Invalid,
+        "invalid request: *n77*",
+    );
 }

@@ -55,7 +55,11 @@ impl Decoder for RawCodec {
 }
 
 /// One unary call.
-pub async fn unary(channel: Channel, path: &'static str, codec: RawCodec) -> Result<Response<Bytes>, Status> {
+pub async fn unary(
+    channel: Channel,
+    path: &'static str,
+    codec: RawCodec,
+) -> Result<Response<Bytes>, Status> {
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.map_err(|error| Status::unknown(error.to_string()))?;
     grpc.unary(Request::new(()), path.parse().expect("a path"), codec).await

@@ -1,4 +1,5 @@
-//! Tests splits and merges with nodes that are unreachable, down or restarted, in simulated clusters.
+//! Tests splits and merges with nodes that are unreachable, down or restarted, in simulated
+//! clusters.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Hang, Outcome};
 use kontiki::{
-    Client, ErrorKind, NamespaceId, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange, SplitLimit, WriteBatch,
+    Client, ErrorKind, NamespaceId, NodeId, ReadLevel, RequestId, ScanOptions, SettingsChange,
+    SplitLimit, WriteBatch,
 };
 use kontiki_tests::progress;
 use kontiki_types::KeyRange;
@@ -25,13 +27,24 @@ async fn values(client: &Client) -> Outcome<Vec<kontiki::Bytes>> {
 fn bounds_settings_and_answers_outlive_a_blackout() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
-        let change = SettingsChange::default().split_size(SplitLimit::At(1 << 30)).split_load(SplitLimit::Off).merge(false);
+        let change = SettingsChange::default()
+            .split_size(SplitLimit::At(1 << 30))
+            .split_load(SplitLimit::Off)
+            .merge(false);
         let settings = client.change_partition_settings(change).await?;
-        let request = Some(RequestId { session: client.open_session("z").await?.value, sequence: 1, acknowledged_below: 0 });
+        let request = Some(RequestId {
+            session: client.open_session("z").await?.value,
+            sequence: 1,
+            acknowledged_below: 0,
+        });
         let once = || client.write_with(WriteBatch::new().put("z", "once"), request);
         let first = once().await?.value;
         for (value, partitions) in [("split", 3), ("merged", 2)] {
-            let done = if value == "split" { client.split_at("m").await? } else { client.merge_at("m").await? };
+            let done = if value == "split" {
+                client.split_at("m").await?
+            } else {
+                client.merge_at("m").await?
+            };
             client.write(WriteBatch::new().put("a", value).put("z", value)).await?;
             cluster.blackout().await;
             cluster.restart_all().await;
@@ -40,7 +53,10 @@ fn bounds_settings_and_answers_outlive_a_blackout() {
             assert_eq!(once().await?.value, first);
             assert_eq!(values(&new).await?, [value; 2]);
             let map = new.refresh_map().await?;
-            assert_eq!((map.partitions.len(), &map.partitions[1..]), (partitions, &done.partitions[..]));
+            assert_eq!(
+                (map.partitions.len(), &map.partitions[1..]),
+                (partitions, &done.partitions[..])
+            );
             assert_eq!(new.partition_settings().await?, settings);
         }
         Ok(())
@@ -49,23 +65,35 @@ fn bounds_settings_and_answers_outlive_a_blackout() {
 
 #[test]
 fn partitions_on_different_nodes_are_brought_together_and_merged() {
-    let cluster = Cluster::builder().nodes(5).boundaries(["g", "m"]).configure(|node| node.balance(false));
+    let cluster =
+        Cluster::builder().nodes(5).boundaries(["g", "m"]).configure(|node| node.balance(false));
     cluster.run(|cluster| async move {
         let client = cluster.client().await?.with_timeout(PATIENCE);
         client.write(WriteBatch::new().put("a", "1").put("h", "2").put("z", "3")).await?;
         for at in ["g", "m"] {
             let map = client.refresh_map().await?;
             let (left, right) = (&map.partitions[1], &map.partitions[2]);
-            assert!(right.replicas.iter().any(|replica| left.replica_on(replica.node).is_none()), "they share all nodes");
+            assert!(
+                right.replicas.iter().any(|replica| left.replica_on(replica.node).is_none()),
+                "they share all nodes"
+            );
             assert_eq!(client.merge_at(at).await?.gone, Some(right.id));
             let reports = client.replica_reports().await?;
-            let unsealed: Vec<_> = reports.iter().filter(|of| of.descriptor.id == right.id && of.seal.is_none()).collect();
+            let unsealed: Vec<_> = reports
+                .iter()
+                .filter(|of| of.descriptor.id == right.id && of.seal.is_none())
+                .collect();
             assert!(unsealed.is_empty(), "a former replica still answers reads: {unsealed:?}");
         }
         assert_eq!(values(&client).await?, ["1", "2", "3"]);
         // Expect three replicas each of the remaining partition and of the system partition.
-        let held =
-            || cluster.nodes().into_iter().map(|node| cluster.status(node).unwrap().unwrap().partitions.len()).sum::<usize>();
+        let held = || {
+            cluster
+                .nodes()
+                .into_iter()
+                .map(|node| cluster.status(node).unwrap().unwrap().partitions.len())
+                .sum::<usize>()
+        };
         while held() != 6 {
             sleep(Duration::from_millis(100)).await;
         }
@@ -77,13 +105,15 @@ fn partitions_on_different_nodes_are_brought_together_and_merged() {
 fn a_split_needs_a_majority_and_a_merge_all_replicas() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let whole = client.refresh_map().await?.partitions.last().expect("a user partition").range.clone();
+        let whole =
+            client.refresh_map().await?.partitions.last().expect("a user partition").range.clone();
         cluster.crash(NodeId(3)).await?;
         assert!(client.with_timeout(PATIENCE).split_at("m").await?.changed);
         refused(client.merge_at("m").await, ErrorKind::Unavailable, "*n3*");
         client.write(WriteBatch::new().put("a", "1").put("z", "1")).await?;
         cluster.restart(NodeId(3)).await?;
-        // The last attempt of the failed call may still be running, and may perform the merge before this call does.
+        // The last attempt of the failed call may still be running, and may perform the merge
+        // before this call does.
         let merged = client.with_timeout(PATIENCE).merge_at("m").await?.partitions;
         assert_eq!(Vec::from_iter(merged.iter().map(|joint| &joint.range)), [&whole]);
         assert_eq!(values(&client).await?, ["1"; 2]);
@@ -100,7 +130,11 @@ fn a_replica_that_has_missed_the_split_does_not_answer_a_token_of_the_child() {
 
         let read = |key: &'static str, token| {
             cluster.on(NodeId(3), move |node| async move {
-                let seen = node.client().with_timeout(Duration::from_secs(5)).get_with(key, ReadLevel::AtLeast(token)).await;
+                let seen = node
+                    .client()
+                    .with_timeout(Duration::from_secs(5))
+                    .get_with(key, ReadLevel::AtLeast(token))
+                    .await;
                 seen.map(|seen| seen.value.map(|row| row.value))
             })
         };
@@ -163,7 +197,8 @@ fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() 
         let client = cluster.client().await?.with_timeout(PATIENCE);
         progress::level_risen(&client, PATIENCE).await?;
 
-        // Pinning a namespace to its own partition takes two splits. The second waits until all replicas have applied the first.
+        // Pinning a namespace to its own partition takes two splits. The second waits until all
+        // replicas have applied the first.
         cluster.hang_disk(3, Hang::Sync).await?;
         assert!(client.with_timeout(Duration::from_secs(10)).pin_namespace("first").await.is_err());
         cluster.repair_disk(3).await?;
@@ -171,7 +206,10 @@ fn a_namespace_is_pinned_although_another_split_has_cut_off_its_reserved_keys() 
         let reserved = NamespaceId(second.namespace_id().0 - 1);
         let keys = KeyRange::namespace(reserved);
         let map = client.refresh_map().await?;
-        assert!(map.lookup(&keys.start).is_some_and(|own| own.range == keys && !own.is_pinned()), "{map:?}");
+        assert!(
+            map.lookup(&keys.start).is_some_and(|own| own.range == keys && !own.is_pinned()),
+            "{map:?}"
+        );
 
         let first = client.pin_namespace("first").await?;
         assert!(first.is_pinned().await?);
@@ -188,8 +226,14 @@ enum Pausing {
     LeadershipTransfer,
 }
 
-/// Hangs a node's disk shortly after the operation has begun, and returns how long writes then take to resume.
-async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang), after: Duration) -> Outcome<Duration> {
+/// Hangs a node's disk shortly after the operation has begun, and returns how long writes then take
+/// to resume.
+async fn outage(
+    cluster: &Cluster,
+    operation: Pausing,
+    (node, hang): (u64, Hang),
+    after: Duration,
+) -> Outcome<Duration> {
     let client = cluster.client().await?.with_timeout(PATIENCE);
     progress::level_risen(&client, PATIENCE).await?;
     client.put("z", "before").await?;
@@ -197,7 +241,11 @@ async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang)
     let right = client.refresh_map().await?.partitions[2].id;
     let last_index = || {
         let status = cluster.status(leader).expect("the node exists").expect("it runs");
-        status.partitions.iter().find(|partition| partition.id == right).map(|partition| partition.last_index)
+        status
+            .partitions
+            .iter()
+            .find(|partition| partition.id == right)
+            .map(|partition| partition.last_index)
     };
     let before = last_index();
 
@@ -206,11 +254,14 @@ async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang)
             Pausing::Merge => drop(client.merge_at("m").await.expect("the retry merges")),
             Pausing::Split => drop(client.split_at("t").await.expect("the retry splits")),
             // The transfer may be refused.
-            Pausing::LeadershipTransfer => drop(client.transfer_leader(right, cluster.others(leader)[0]).await),
+            Pausing::LeadershipTransfer => {
+                drop(client.transfer_leader(right, cluster.others(leader)[0]).await)
+            }
         }
     };
     let write = async {
-        // Wait for the next log entry, which either freezes the partition for the merge (`Seal`) or splits it.
+        // Wait for the next log entry, which either freezes the partition for the merge (`Seal`) or
+        // splits it.
         while !matches!(operation, Pausing::LeadershipTransfer) && last_index() == before {
             sleep(Duration::from_millis(1)).await;
         }
@@ -229,15 +280,23 @@ async fn outage(cluster: &Cluster, operation: Pausing, (node, hang): (u64, Hang)
 }
 
 #[test]
-fn writes_resume_within_three_seconds_when_a_disk_hangs_during_a_merge_split_or_leadership_transfer() {
+fn writes_resume_within_three_seconds_when_a_disk_hangs_during_a_merge_split_or_leadership_transfer()
+ {
     for operation in [Pausing::Merge, Pausing::Split, Pausing::LeadershipTransfer] {
         let hangs = (1..=3).flat_map(|node| [(node, Hang::Sync), (node, Hang::Write)]);
-        for (hang, after) in hangs.flat_map(|hang| [0, 3].map(|ms| (hang, Duration::from_millis(ms)))) {
-            Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(move |cluster| async move {
-                let took = outage(&cluster, operation, hang, after).await?;
-                assert!(took < Duration::from_secs(3), "{operation:?}, {hang:?} after {after:?}: {took:?}");
-                Ok(())
-            });
+        for (hang, after) in
+            hangs.flat_map(|hang| [0, 3].map(|ms| (hang, Duration::from_millis(ms))))
+        {
+            Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(
+                move |cluster| async move {
+                    let took = outage(&cluster, operation, hang, after).await?;
+                    assert!(
+                        took < Duration::from_secs(3),
+                        "{operation:?}, {hang:?} after {after:?}: {took:?}"
+                    );
+                    Ok(())
+                },
+            );
         }
     }
 }
@@ -247,16 +306,16 @@ fn a_node_reports_the_cluster_level_right_after_a_blackout() {
     Cluster::builder().partitions(2).run(|cluster| async move {
         let level = progress::level_risen(&cluster.client().await?, PATIENCE).await?;
         cluster.blackout().await;
-        // Restart only one node. Without a quorum, that node cannot reapply the log entries whose effects its storage engine has
-        // lost.
+        // Restart only one node. Without a quorum, that node cannot reapply the log entries whose
+        // effects its storage engine has lost.
         cluster.restart(1).await?;
         assert_eq!(cluster.client().await?.refresh_map().await?.level, level);
         Ok(())
     });
 }
 
-/// Splits 15 times while callers put keys on the given sides of the split key. Returns the latency of the slowest put to each new
-/// partition, sorted.
+/// Splits 15 times while callers put keys on the given sides of the split key. Returns the latency
+/// of the slowest put to each new partition, sorted.
 async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Duration>> {
     let client = cluster.client().await?;
     let mut stalls = Vec::new();
@@ -290,15 +349,21 @@ async fn stalls_at_splits(cluster: Cluster, sides: &[&str]) -> Outcome<Vec<Durat
     Ok(stalls)
 }
 
-/// An ordinary put takes about 9 ms on these disks. The first case writes only to the new partition, so no later log entry tells
-/// the old partition's followers that the split is committed.
+/// An ordinary put takes about 9 ms on these disks. The first case writes only to the new
+/// partition, so no later log entry tells the old partition's followers that the split is
+/// committed.
 #[test]
 fn a_split_holds_up_a_put_to_its_child_for_a_few_commits() {
     for sides in [&["right"][..], &["left", "right", "left", "right"]] {
-        let cluster = Cluster::builder().fsync(Duration::from_millis(8)).configure(|node| node.balance(false));
+        let cluster = Cluster::builder()
+            .fsync(Duration::from_millis(8))
+            .configure(|node| node.balance(false));
         let stalls = cluster.run(move |cluster| stalls_at_splits(cluster, sides));
         let median = stalls[stalls.len() / 2];
         let worst = stalls[stalls.len() - 1];
-        assert!(median < Duration::from_millis(48) && worst < Duration::from_millis(70), "{sides:?}: {stalls:?}");
+        assert!(
+            median < Duration::from_millis(48) && worst < Duration::from_millis(70),
+            "{sides:?}: {stalls:?}"
+        );
     }
 }

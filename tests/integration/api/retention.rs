@@ -35,15 +35,24 @@ fn the_version_of_a_scan_before_the_first_write_stays_readable_for_the_retention
         // Several rounds of garbage collection pass.
         sleep(RETENTION / 4).await;
 
-        let at_zero =
-            async || client.scan(ScanOptions::all().level(ReadLevel::Snapshot(Version::ZERO))).try_collect::<Vec<_>>().await;
+        let at_zero = async || {
+            client
+                .scan(ScanOptions::all().level(ReadLevel::Snapshot(Version::ZERO)))
+                .try_collect::<Vec<_>>()
+                .await
+        };
         assert_eq!(at_zero().await?, []);
-        let mut reader = Reader::begin(&client, WatchOptions::all().after_version(Version::ZERO)).await;
+        let mut reader =
+            Reader::begin(&client, WatchOptions::all().after_version(Version::ZERO)).await;
         assert_eq!(told("", reader.take(3).await), ["a=1", "a=2", "z=1"]);
         drop(reader);
 
         sleep(RETENTION).await;
-        refused(at_zero().await, ErrorKind::Version, "version 0 is older than the oldest one kept*");
+        refused(
+            at_zero().await,
+            ErrorKind::Version,
+            "version 0 is older than the oldest one kept*",
+        );
         Ok(())
     });
 }
@@ -58,9 +67,13 @@ async fn every_node_refuses_a_version_older_than_the_retention() {
     client.put("a", "1").await.expect("put");
 
     let sentence = "version 1 is older than the oldest one kept, *; read at a newer version";
-    let get = until_refused(async || client.get_with("a", ReadLevel::Snapshot(Version(1))).await).await;
+    let get =
+        until_refused(async || client.get_with("a", ReadLevel::Snapshot(Version(1))).await).await;
     refused(get, ErrorKind::Version, sentence);
-    let changes = until_refused(async || client.changes(ChangesOptions::after(Version(1))).try_collect::<Vec<_>>().await).await;
+    let changes = until_refused(async || {
+        client.changes(ChangesOptions::after(Version(1))).try_collect::<Vec<_>>().await
+    })
+    .await;
     refused(changes, ErrorKind::Version, sentence);
     let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(1)) });
     let request = v1::GetRequest { key: "a".into(), level, ..Default::default() };

@@ -1,4 +1,5 @@
-//! Scans: both directions, pages, limits, keys only, and one version over all partitions whatever is written meanwhile.
+//! Scans: both directions, pages, limits, keys only, and one version over all partitions whatever
+//! is written meanwhile.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Page, ScanOptions, WriteBatch};
@@ -7,9 +8,17 @@ use kontiki_types::{ErrorKind, ReadLevel, Row, Version};
 use super::case::{Case, refused};
 use super::setups::with_every_client;
 
-with_every_client!(directions_and_pages, limits_and_keys_only, nothing, resume, after_a_key, one_version);
+with_every_client!(
+    directions_and_pages,
+    limits_and_keys_only,
+    nothing,
+    resume,
+    after_a_key,
+    one_version
+);
 
-/// Writes `each` rows in each of the three partitions, with a tag in their names. Returns the names in order.
+/// Writes `each` rows in each of the three partitions, with a tag in their names. Returns the names
+/// in order.
 async fn fill(case: &Case, tag: &str, each: usize) -> Vec<String> {
     let mut names = Vec::new();
     for part in ["a", "k", "q"] {
@@ -42,16 +51,35 @@ fn backwards(names: &[String]) -> Vec<String> {
 /// Scans return the same rows forward and in reverse, with pages limited by rows or by bytes.
 async fn directions_and_pages(case: &Case) {
     let names = fill(case, "pages", 120).await;
-    for (rows, bytes) in [(16_384, 1 << 20), (7, 1 << 20), (120, 1 << 20), (1000, 100), (1000, 4000)] {
+    for (rows, bytes) in
+        [(16_384, 1 << 20), (7, 1 << 20), (120, 1 << 20), (1000, 100), (1000, 4000)]
+    {
         let options = whole(case, "pages").page(rows, bytes);
-        assert_eq!(scanned(case, "pages", options.clone()).await, names, "pages of {rows} rows, {bytes} bytes");
-        assert_eq!(scanned(case, "pages", options.reverse()).await, backwards(&names), "{rows} rows, {bytes} bytes, reverse");
+        assert_eq!(
+            scanned(case, "pages", options.clone()).await,
+            names,
+            "pages of {rows} rows, {bytes} bytes"
+        );
+        assert_eq!(
+            scanned(case, "pages", options.reverse()).await,
+            backwards(&names),
+            "{rows} rows, {bytes} bytes, reverse"
+        );
     }
     // A page always makes progress, even if no row fits.
     for (rows, bytes) in [(1, 1 << 20), (1000, 1)] {
-        let few = ScanOptions::range(case.key("k/pages/"), case.key("k/pages/0020")).page(rows, bytes);
-        assert_eq!(case.names(few.clone()).await, names[120..140], "pages of {rows} rows, {bytes} bytes");
-        assert_eq!(case.names(few.reverse()).await, backwards(&names[120..140]), "{rows} rows, {bytes} bytes, reverse");
+        let few =
+            ScanOptions::range(case.key("k/pages/"), case.key("k/pages/0020")).page(rows, bytes);
+        assert_eq!(
+            case.names(few.clone()).await,
+            names[120..140],
+            "pages of {rows} rows, {bytes} bytes"
+        );
+        assert_eq!(
+            case.names(few.reverse()).await,
+            backwards(&names[120..140]),
+            "{rows} rows, {bytes} bytes, reverse"
+        );
     }
 }
 
@@ -74,10 +102,16 @@ async fn limits_and_keys_only(case: &Case) {
     assert_eq!(most.len(), between - 1, "a limit counts over all partitions");
 
     let keys = case.rows(own("k").keys_only()).await;
-    assert!(keys.len() == 100 && keys.iter().all(|row| row.value.is_empty() && row.version > Version::ZERO));
-    let value = |row: &Row| format!("value {}", &String::from_utf8_lossy(&row.key)[case.prefix.len()..]);
+    assert!(
+        keys.len() == 100
+            && keys.iter().all(|row| row.value.is_empty() && row.version > Version::ZERO)
+    );
+    let value =
+        |row: &Row| format!("value {}", &String::from_utf8_lossy(&row.key)[case.prefix.len()..]);
     let rows = case.rows(own("k")).await;
-    assert!(rows.len() == 100 && rows.iter().all(|row| row.value.as_ref() == value(row).as_bytes()));
+    assert!(
+        rows.len() == 100 && rows.iter().all(|row| row.value.as_ref() == value(row).as_bytes())
+    );
 }
 
 /// Scans return nothing for an empty range, an unused prefix, a limit of 0, and deleted keys.
@@ -93,7 +127,8 @@ async fn nothing(case: &Case) {
     assert_eq!(case.rows(case.starting("k/gone/").reverse().page(3, 1 << 20)).await, vec![]);
 }
 
-/// An interrupted scan resumes from a page's `resume` key at its version, without a gap or a duplicate.
+/// An interrupted scan resumes from a page's `resume` key at its version, without a gap or a
+/// duplicate.
 async fn resume(case: &Case) {
     let names = fill(case, "resume", 30).await;
     let mut start = case.key("a/resume/").into_bytes();
@@ -107,12 +142,14 @@ async fn resume(case: &Case) {
         };
 
         // Only the first page of each stream is used.
-        let page: Page = case.client.scan_pages(options).next().await.expect("a page").expect("no error");
+        let page: Page =
+            case.client.scan_pages(options).next().await.expect("a page").expect("no error");
         let name = |row: &Row| String::from_utf8_lossy(&row.key)[case.prefix.len()..].to_owned();
         found.extend(page.rows.iter().map(name).filter(|name| name.contains("/resume/")));
         version = Some(page.version);
 
-        // This key is in the part that the scan has not read yet, but is newer than the scan's snapshot.
+        // This key is in the part that the scan has not read yet, but is newer than the scan's
+        // snapshot.
         case.put("q/resume/0000a", "between the pages").await;
         match page.resume {
             Some(next) => start = next.to_vec(),
@@ -128,18 +165,27 @@ async fn after_a_key(case: &Case) {
     let range = || whole(case, "after");
     for (options, expected) in [(range(), names.clone()), (range().reverse(), backwards(&names))] {
         let mut found = Vec::new();
-        let mut page = case.client.scan(options.clone().limit(4)).fetch().await.expect("the first page");
+        let mut page =
+            case.client.scan(options.clone().limit(4)).fetch().await.expect("the first page");
         while let Some(last) = page.last() {
-            found.extend(page.iter().map(|row| row.key_str().expect("text")[case.prefix.len()..].to_owned()));
+            found.extend(
+                page.iter().map(|row| row.key_str().expect("text")[case.prefix.len()..].to_owned()),
+            );
             assert!(found.len() <= expected.len(), "{found:?}");
-            page = case.client.scan(options.clone().limit(4).after(&last.key)).fetch().await.expect("the next page");
+            page = case
+                .client
+                .scan(options.clone().limit(4).after(&last.key))
+                .fetch()
+                .await
+                .expect("the next page");
         }
         assert_eq!(found, expected);
     }
 
     let middle = case.key(&names[3]);
     assert_eq!(case.names(range().after(&middle).reverse()).await, backwards(&names[..3]));
-    let in_transaction = case.client.transact(async |tx| tx.scan(range().after(&middle)).await).await;
+    let in_transaction =
+        case.client.transact(async |tx| tx.scan(range().after(&middle)).await).await;
     assert_eq!(in_transaction.expect("a scan"), case.rows(range()).await[4..]);
 
     let inner = || case.starting("k/after/");
@@ -149,11 +195,21 @@ async fn after_a_key(case: &Case) {
     assert_eq!(case.rows(inner().after(case.key("z"))).await, vec![]);
 
     let reversed = ScanOptions::range(case.key("q"), case.key("a")).after(&middle);
-    refused(case.client.scan(reversed).fetch().await, ErrorKind::Invalid, "*the range is reversed*");
+    refused(
+        case.client.scan(reversed).fetch().await,
+        ErrorKind::Invalid,
+        "*the range is reversed*",
+    );
 }
 
-/// Repeatedly increments `first` and then `last`, which are in different partitions, until `stopped` fires.
-async fn count_up(case: Case, first: &str, last: &str, mut stopped: tokio::sync::oneshot::Receiver<()>) {
+/// Repeatedly increments `first` and then `last`, which are in different partitions, until
+/// `stopped` fires.
+async fn count_up(
+    case: Case,
+    first: &str,
+    last: &str,
+    mut stopped: tokio::sync::oneshot::Receiver<()>,
+) {
     for number in 1_u64.. {
         case.put(first, number.to_string()).await;
         case.put(last, number.to_string()).await;
@@ -163,8 +219,8 @@ async fn count_up(case: Case, first: &str, last: &str, mut stopped: tokio::sync:
     }
 }
 
-/// A scan sees one version across all partitions. `last <= first <= last + 1` always holds, forward and in reverse, however
-/// many pages it takes.
+/// A scan sees one version across all partitions. `last <= first <= last + 1` always holds, forward
+/// and in reverse, however many pages it takes.
 async fn one_version(case: &Case) {
     // The rows between the two counters make each scan take many pages.
     fill(case, "between", 14).await;
@@ -176,7 +232,8 @@ async fn one_version(case: &Case) {
     let writer = tokio::spawn(count_up(case.clone(), "g/first", "v/last", stopped));
     let mut sums = Vec::new();
     for round in 0..40 {
-        let options = ScanOptions::range(case.key("g/"), case.key("v0")).page(1 + round % 3 * 4, 1 << 20);
+        let options =
+            ScanOptions::range(case.key("g/"), case.key("v0")).page(1 + round % 3 * 4, 1 << 20);
         let options = if round % 2 == 0 { options } else { options.reverse() };
         let mut scan = case.client.scan(options);
         let mut rows: Vec<Row> = Vec::new();
@@ -189,16 +246,28 @@ async fn one_version(case: &Case) {
         }
 
         let version = scan.version().expect("a version");
-        assert!(rows.is_sorted_by(|row, next| row.key < next.key), "not strictly ascending: {rows:?}");
-        assert!(rows.iter().all(|row| row.version <= version), "a row is above the snapshot {version:?}: {rows:?}");
+        assert!(
+            rows.is_sorted_by(|row, next| row.key < next.key),
+            "not strictly ascending: {rows:?}"
+        );
+        assert!(
+            rows.iter().all(|row| row.version <= version),
+            "a row is above the snapshot {version:?}: {rows:?}"
+        );
 
         let number = |name: &str| -> u64 {
-            let row = rows.iter().find(|row| row.key.as_ref() == case.key(name).as_bytes()).expect("it was put");
+            let row = rows
+                .iter()
+                .find(|row| row.key.as_ref() == case.key(name).as_bytes())
+                .expect("it was put");
             String::from_utf8_lossy(&row.value).parse().expect("a number")
         };
         let first = number("g/first");
         let last = number("v/last");
-        assert!(last <= first && first <= last + 1, "round {round}: first is {first}, last is {last}: not one version");
+        assert!(
+            last <= first && first <= last + 1,
+            "round {round}: first is {first}, last is {last}: not one version"
+        );
         sums.push(first + last);
     }
 

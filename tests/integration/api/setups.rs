@@ -1,5 +1,6 @@
-//! The clusters and clients that a case runs with. The macros declare one test for each case and kind of cluster, such as
-//! `api::keys::any_bytes::over_grpc`. Every test has a new cluster, so no case depends on another.
+//! The clusters and clients that a case runs with. The macros declare one test for each case and
+//! kind of cluster, such as `api::keys::any_bytes::over_grpc`. Every test has a new cluster, so no
+//! case depends on another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,8 +57,8 @@ macro_rules! with_every_client {
     )+};
 }
 
-/// Declares the tests of functions that need watches or leases, which [`Unrouted`] does not offer. Each function accepts a
-/// [`Case`], and optionally a second client.
+/// Declares the tests of functions that need watches or leases, which [`Unrouted`] does not offer.
+/// Each function accepts a [`Case`], and optionally a second client.
 macro_rules! with_streaming_clients {
     ($($name:ident($case:ident $(, $other:ident)?)),+) => {$(
         mod $name {
@@ -110,7 +111,8 @@ fn boundaries(prefixes: &[&str]) -> Vec<String> {
     keys
 }
 
-/// Prepares a test case. It prints the prefix, so that the output of a failed test shows which client was in use.
+/// Prepares a test case. It prints the prefix, so that the output of a failed test shows which
+/// client was in use.
 async fn case(client: Client, prefix: &'static str) -> Case {
     println!("with the client of `{prefix}`");
     let case = Case { client, prefix };
@@ -118,15 +120,26 @@ async fn case(client: Client, prefix: &'static str) -> Case {
     case
 }
 
-/// Waits until the three nodes lead the same number of partitions, give or take one, so that the cluster makes no more leadership
-/// transfers. Returns the leaders.
+/// Waits until the three nodes lead the same number of partitions, give or take one, so that the
+/// cluster makes no more leadership transfers. Returns the leaders.
 pub async fn settle(client: &Client) -> BTreeMap<u64, u64> {
-    let partitions: Vec<u64> = client.refresh_map().await.expect("the map").partitions.iter().map(|each| each.id.0).collect();
+    let partitions: Vec<u64> = client
+        .refresh_map()
+        .await
+        .expect("the map")
+        .partitions
+        .iter()
+        .map(|each| each.id.0)
+        .collect();
     let fair = partitions.len() / 3..=partitions.len().div_ceil(3);
     let until = Instant::now() + DEADLINE;
     loop {
-        let leaders = progress::all_led(client, &partitions, DEADLINE).await.expect("every partition has a leader");
-        if (1..=3).all(|node| fair.contains(&leaders.values().filter(|leader| **leader == node).count())) {
+        let leaders = progress::all_led(client, &partitions, DEADLINE)
+            .await
+            .expect("every partition has a leader");
+        if (1..=3)
+            .all(|node| fair.contains(&leaders.values().filter(|leader| **leader == node).count()))
+        {
             return leaders;
         }
         assert!(Instant::now() < until, "the leaders are not balanced: {leaders:?}");
@@ -137,7 +150,11 @@ pub async fn settle(client: &Client) -> BTreeMap<u64, u64> {
 /// Runs a case with the client of a single node.
 pub async fn embedded(check: Check) {
     let folder = tempfile::tempdir().expect("a folder");
-    let node = Node::builder(folder.path()).boundaries(cuts("alone/")).start().await.expect("the node starts");
+    let node = Node::builder(folder.path())
+        .boundaries(cuts("alone/"))
+        .start()
+        .await
+        .expect("the node starts");
     check(&case(node.client(), "alone/").await).await;
     node.stop().await;
 }
@@ -161,24 +178,28 @@ pub async fn embedded_in_one_of_three(check: Check) {
     }
 }
 
-/// Runs a test case against three processes: with a client that routes its own calls, with unrouted calls to the leader and to a
-/// follower, and in a second namespace.
+/// Runs a test case against three processes: with a client that routes its own calls, with unrouted
+/// calls to the leader and to a follower, and in a second namespace.
 pub async fn over_grpc(check: Check) {
-    let cluster = Cluster::start_spread(3, Cuts::At(boundaries(&["follower/", "leader/", "smart/"]))).await;
+    let cluster =
+        Cluster::start_spread(3, Cuts::At(boundaries(&["follower/", "leader/", "smart/"]))).await;
     let addrs = cluster.addrs();
     // One address is enough: the client finds the other nodes by itself.
     let client = Client::connect([addrs[2].clone()]).await.expect("a node answers");
     check(&case(client.clone(), "smart/").await).await;
     let leaders = settle(&client).await;
     for (role, prefix) in [(Role::Leader, "leader/"), (Role::Follower, "follower/")] {
-        check(&case(Unrouted::client(&client.map(), &addrs, &leaders, role).await, prefix).await).await;
+        check(&case(Unrouted::client(&client.map(), &addrs, &leaders, role).await, prefix).await)
+            .await;
     }
     check(&case(second_namespace(&client, "second/").await, "second/").await).await;
 }
 
 /// Runs a case in a simulated cluster.
 pub fn in_simulation(check: Check) {
-    let cluster = kontiki::testing::Cluster::builder().boundaries(cuts("sim/")).within(Duration::from_secs(1800));
+    let cluster = kontiki::testing::Cluster::builder()
+        .boundaries(cuts("sim/"))
+        .within(Duration::from_secs(1800));
     cluster.run(move |cluster| async move {
         check(&case(cluster.client().await?, "sim/").await).await;
         Ok(())
@@ -188,8 +209,12 @@ pub fn in_simulation(check: Check) {
 /// Runs a test case with the embedded client of a single node, and a second client over gRPC.
 pub async fn pair_embedded(check: PairCheck) {
     let folder = tempfile::tempdir().expect("a folder");
-    let node =
-        Node::builder(folder.path()).listen("127.0.0.1:0").boundaries(cuts("alone/")).start().await.expect("the node starts");
+    let node = Node::builder(folder.path())
+        .listen("127.0.0.1:0")
+        .boundaries(cuts("alone/"))
+        .start()
+        .await
+        .expect("the node starts");
     let other = Client::connect([node.addr()]).await.expect("it answers");
     check(&case(node.client().with_timeout(DEADLINE), "alone/").await, &other).await;
     node.stop().await;
@@ -208,14 +233,19 @@ pub async fn pair_over_grpc(check: PairCheck) {
 /// Runs a case with two clients of a simulated cluster.
 pub fn pair_in_simulation(check: PairCheck) {
     kontiki::testing::Cluster::builder().boundaries(cuts("sim/")).run(move |cluster| async move {
-        check(&case(cluster.client().await?.with_timeout(DEADLINE), "sim/").await, &cluster.client().await?).await;
+        check(
+            &case(cluster.client().await?.with_timeout(DEADLINE), "sim/").await,
+            &cluster.client().await?,
+        )
+        .await;
         Ok(())
     });
 }
 
 /// Runs a case against the leader of a partition, and then against a follower.
 pub async fn at_both_doors(check: DoorCheck) {
-    let cluster = Cluster::start_spread(3, Cuts::At(boundaries(&["wire-follower/", "wire-leader/"]))).await;
+    let cluster =
+        Cluster::start_spread(3, Cuts::At(boundaries(&["wire-follower/", "wire-leader/"]))).await;
     let client = cluster.client().await;
     for (leads, prefix) in [(true, "wire-leader/"), (false, "wire-follower/")] {
         let case = case(client.clone(), prefix).await;
@@ -225,8 +255,8 @@ pub async fn at_both_doors(check: DoorCheck) {
     }
 }
 
-/// Creates a namespace with the split keys for a test case with this prefix, and returns its client. The namespace shares
-/// partitions with two other namespaces that have similar keys.
+/// Creates a namespace with the split keys for a test case with this prefix, and returns its
+/// client. The namespace shares partitions with two other namespaces that have similar keys.
 async fn second_namespace(client: &Client, prefix: &str) -> Client {
     let second = client.create_namespace("second", QuotaChange::default()).await.expect("created");
     let third = client.create_namespace("third", QuotaChange::default()).await.expect("created");

@@ -1,5 +1,5 @@
-//! Tests `Kv.Stream` as any gRPC caller sees it, both with calls that name their partition (a route) and with calls that do not.
-//! Every call gets the same response as a unary call would.
+//! Tests `Kv.Stream` as any gRPC caller sees it, both with calls that name their partition (a
+//! route) and with calls that do not. Every call gets the same response as a unary call would.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,8 @@ struct Talk {
 impl Talk {
     async fn begin(door: &Door) -> Self {
         let (calls, messages) = unbounded();
-        let answers = kv(connect(&door.addr).await).stream(messages).await.expect("a stream").into_inner();
+        let answers =
+            kv(connect(&door.addr).await).stream(messages).await.expect("a stream").into_inner();
         Self { calls, answers }
     }
 
@@ -45,14 +46,17 @@ impl Talk {
     }
 
     fn send_raw(&self, calls: impl IntoIterator<Item = v1::StreamCall>) {
-        self.calls.unbounded_send(v1::StreamRequest { calls: calls.into_iter().collect() }).expect("the stream is open");
+        self.calls
+            .unbounded_send(v1::StreamRequest { calls: calls.into_iter().collect() })
+            .expect("the stream is open");
     }
 
     /// Returns the next `count` responses, by call id.
     async fn answers(&mut self, count: usize) -> BTreeMap<u64, Answer> {
         let mut found = BTreeMap::new();
         while found.len() < count {
-            let message = timeout(WITHIN, self.answers.message()).await.expect("in time").expect("no error");
+            let message =
+                timeout(WITHIN, self.answers.message()).await.expect("in time").expect("no error");
             for answer in message.expect("it goes on").answers {
                 let known = found.insert(answer.id, answer.response.expect("a response"));
                 assert!(known.is_none(), "{} was answered twice", answer.id);
@@ -71,7 +75,8 @@ impl Talk {
     /// Closes the caller's side, and checks that the stream ends cleanly.
     async fn end(mut self) {
         drop(self.calls);
-        let end = timeout(WITHIN, self.answers.message()).await.expect("in time").expect("no error");
+        let end =
+            timeout(WITHIN, self.answers.message()).await.expect("in time").expect("no error");
         assert_eq!(end, None);
     }
 }
@@ -88,7 +93,11 @@ fn put(key: &Bytes, value: impl Into<Bytes>) -> v1::PutRequest {
 fn invalid(answer: &Answer, sentence: &str) {
     let Answer::Failure(failure) = answer else { panic!("this must be refused: {answer:?}") };
     assert_eq!(Code::from(failure.code), Code::InvalidArgument, "{failure:?}");
-    assert!(is_like(sentence, &failure.message), "expected: {sentence}\n   found: {}", failure.message);
+    assert!(
+        is_like(sentence, &failure.message),
+        "expected: {sentence}\n   found: {}",
+        failure.message
+    );
 }
 
 at_leader_and_follower! {
@@ -105,11 +114,16 @@ async fn every_call(door: &Door, case: &Case) {
     let mut talk = Talk::begin(door).await;
     let key = Bytes::from(case.key("a/stream"));
     let other = Bytes::from(case.key("q/stream"));
-    let Answer::Put(written) = talk.answer(Question::Put(put(&key, "1"))).await else { panic!("a put") };
+    let Answer::Put(written) = talk.answer(Question::Put(put(&key, "1"))).await else {
+        panic!("a put")
+    };
     assert_eq!(written.header.expect("a header").node_id, door.node);
 
-    let op = v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key: other.clone(), value: "2".into() })) };
-    let Answer::Write(second) = talk.answer(Question::Write(v1::WriteRequest { ops: vec![op], ..Default::default() })).await
+    let op =
+        v1::Op { op: Some(v1::op::Op::Put(v1::PutOp { key: other.clone(), value: "2".into() })) };
+    let Answer::Write(second) = talk
+        .answer(Question::Write(v1::WriteRequest { ops: vec![op], ..Default::default() }))
+        .await
     else {
         panic!("a write")
     };
@@ -123,17 +137,23 @@ async fn every_call(door: &Door, case: &Case) {
 
     let answers = talk.answers(3).await;
     let Answer::Get(one) = &answers[&7] else { panic!("a get") };
-    assert_eq!(one.row.as_ref().map(|row| (row.value.as_ref(), row.version)), Some((&b"1"[..], written.version)));
+    assert_eq!(
+        one.row.as_ref().map(|row| (row.value.as_ref(), row.version)),
+        Some((&b"1"[..], written.version))
+    );
 
     let Answer::BatchGet(three) = &answers[&3] else { panic!("a batch get") };
-    let found: Vec<_> = three.lookups.iter().map(|lookup| lookup.row.as_ref().map(|row| row.version)).collect();
+    let found: Vec<_> =
+        three.lookups.iter().map(|lookup| lookup.row.as_ref().map(|row| row.version)).collect();
     assert_eq!(found, [Some(written.version), Some(second.version), None]);
     let Answer::Clock(clock) = &answers[&u64::MAX] else { panic!("a clock") };
     assert!(clock.header.as_ref().expect("a header").clock >= second.version);
 
     for key in [&key, &other] {
         let request = v1::DeleteRequest { key: key.clone(), ..Default::default() };
-        let Answer::Delete(deleted) = talk.answer(Question::Delete(request)).await else { panic!("a delete") };
+        let Answer::Delete(deleted) = talk.answer(Question::Delete(request)).await else {
+            panic!("a delete")
+        };
         assert!(deleted.existed);
     }
     talk.end().await;
@@ -152,7 +172,10 @@ async fn same_errors(door: &Door, case: &Case) {
         put(&Bytes::new(), "x"),
         put(&key, vec![0; 1_048_577]),
         v1::PutRequest { route: Some(convert::route_to(stale)), ..put(&key, "x") },
-        v1::PutRequest { route: Some(v1::Route { partition_id: 999, epoch: None }), ..put(&key, "x") },
+        v1::PutRequest {
+            route: Some(v1::Route { partition_id: 999, epoch: None }),
+            ..put(&key, "x")
+        },
     ];
 
     let mut pairs: Vec<(Status, Answer)> = Vec::new();
@@ -161,15 +184,20 @@ async fn same_errors(door: &Door, case: &Case) {
         pairs.push((status, talk.answer(Question::Put(wrong)).await));
     }
 
-    let condition = v1::Condition { key: key.clone(), test: Some(v1::condition::Test::Exists(true)) };
+    let condition =
+        v1::Condition { key: key.clone(), test: Some(v1::condition::Test::Exists(true)) };
     let failing = v1::WriteRequest { conditions: vec![condition], ..Default::default() };
     let status = kv.write(failing.clone()).await.expect_err("it is absent");
     pairs.push((status, talk.answer(Question::Write(failing)).await));
 
     if !door.leads {
         let route = Some(convert::route_to(Route { partition: home.id, epoch: home.epoch }));
-        let status = kv.get(v1::GetRequest { route, ..get(&key) }).await.expect_err("it does not lead");
-        pairs.push((status, talk.answer(Question::Get(v1::GetRequest { route, ..get(&key) })).await));
+        let status =
+            kv.get(v1::GetRequest { route, ..get(&key) }).await.expect_err("it does not lead");
+        pairs.push((
+            status,
+            talk.answer(Question::Get(v1::GetRequest { route, ..get(&key) })).await,
+        ));
     }
 
     for (status, answer) in pairs {
@@ -191,12 +219,17 @@ async fn nonsense(door: &Door, case: &Case) {
     talk.send([(0, Question::Put(put(&key, "never")))]);
     invalid(&talk.answers(1).await[&0], "invalid request: a call has no number; *");
     talk.send_raw([v1::StreamCall { id: 4, timeout_ms: 0, request: None, ..Default::default() }]);
-    invalid(&talk.answers(1).await[&4], "invalid request: the call has no request that this node knows; *");
+    invalid(
+        &talk.answers(1).await[&4],
+        "invalid request: the call has no request that this node knows; *",
+    );
     talk.send([(5, Question::Put(put(&key, "first"))), (5, Question::Put(put(&key, "second")))]);
     let answers = talk.answers(2).await;
     invalid(&answers[&0], "invalid request: a call with the number 5 is under way already, *");
     assert!(matches!(&answers[&5], Answer::Put(_)), "{answers:?}");
-    let Answer::Get(response) = talk.answer(Question::Get(get(&key))).await else { panic!("a get") };
+    let Answer::Get(response) = talk.answer(Question::Get(get(&key))).await else {
+        panic!("a get")
+    };
     assert_eq!(response.row.expect("it was put").value, "first", "the other was not looked at");
     // A call id can be reused once its call has returned.
     assert!(matches!(talk.answer(Question::Put(put(&key, "third"))).await, Answer::Put(_)));
@@ -207,25 +240,37 @@ async fn nonsense(door: &Door, case: &Case) {
 async fn times(door: &Door, case: &Case) {
     let mut talk = Talk::begin(door).await;
     let key = Bytes::from(case.key("a/stream"));
-    let clock = case.client.clock(key.clone(), kontiki_types::ReadLevel::Linearizable).await.expect("clock").value;
+    let clock = case
+        .client
+        .clock(key.clone(), kontiki_types::ReadLevel::Linearizable)
+        .await
+        .expect("clock")
+        .value;
     // A version one minute in the future, which no partition's clock reaches during this test.
     let ahead = clock.0 + (60_000 << 16);
     let seen = [(case.partition("a/stream").0, ahead)].into();
     let level = v1::read_level::Level::AtLeast(v1::Token { seen, ..Default::default() });
     let waits = v1::GetRequest { level: Some(v1::ReadLevel { level: Some(level) }), ..get(&key) };
     let since = Instant::now();
-    talk.send_raw([v1::StreamCall { id: 1, timeout_ms: 1500, request: Some(Question::Get(waits)), ..Default::default() }]);
+    talk.send_raw([v1::StreamCall {
+        id: 1,
+        timeout_ms: 1500,
+        request: Some(Question::Get(waits)),
+        ..Default::default()
+    }]);
     talk.send([(2, Question::Get(get(&key)))]);
     assert!(matches!(talk.answers(1).await[&2], Answer::Get(_)), "the second is answered first");
     let answers = talk.answers(1).await;
-    let Answer::Failure(failure) = &answers[&1] else { panic!("no replica has seen that: {answers:?}") };
+    let Answer::Failure(failure) = &answers[&1] else {
+        panic!("no replica has seen that: {answers:?}")
+    };
     assert_eq!(Code::from(failure.code), Code::Unavailable, "{failure:?}");
     assert!(since.elapsed() < Duration::from_secs(8), "{:?}", since.elapsed());
     talk.end().await;
 }
 
-/// A caller that does not read its responses blocks no other caller. That caller's writes, which use sequence numbers of the
-/// node's own session, still complete.
+/// A caller that does not read its responses blocks no other caller. That caller's writes, which
+/// use sequence numbers of the node's own session, still complete.
 async fn unread(door: &Door, case: &Case) {
     let talk = Talk::begin(door).await;
     let kv = kv(connect(&door.addr).await);
@@ -271,8 +316,11 @@ async fn many_and_large(door: &Door, case: &Case) {
         assert_eq!(response.row.expect("it was put").value.len(), large.len());
     }
 
-    let range =
-        v1::DeleteRangeRequest { start: case.key("a/stream").into(), end: case.key("a/stream0").into(), ..Default::default() };
+    let range = v1::DeleteRangeRequest {
+        start: case.key("a/stream").into(),
+        end: case.key("a/stream0").into(),
+        ..Default::default()
+    };
     kv(connect(&door.addr).await).delete_range(range).await.expect("cleared up");
     talk.end().await;
 }

@@ -1,11 +1,11 @@
-//! When a name is reassigned from one namespace to another (its successor), callers that use the name cannot carry sessions,
-//! versions or resume tokens over to the new namespace.
+//! When a name is reassigned from one namespace to another (its successor), callers that use the
+//! name cannot carry sessions, versions or resume tokens over to the new namespace.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{
-    Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, ReadLevel, RequestId, ScanOptions, Version, WatchOptions,
-    WriteBatch,
+    Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, ReadLevel, RequestId,
+    ScanOptions, Version, WatchOptions, WriteBatch,
 };
 use kontiki_client::ChangesOptions;
 use kontiki_proto::v1;
@@ -33,7 +33,8 @@ fn kind<T>(result: Result<T, Error>) -> Option<ErrorKind> {
 /// Makes every call that accepts a version, and returns the error kind of each.
 async fn errors_at(client: &Client, version: Version) -> Outcome<[Option<ErrorKind>; 6]> {
     let level = || ReadLevel::Snapshot(version);
-    let older_mark = Mark::new(client.cluster().ok_or("it is connected")?, Frontier::even(version), None);
+    let older_mark =
+        Mark::new(client.cluster().ok_or("it is connected")?, Frontier::even(version), None);
     Ok([
         kind(client.get_with("k", level()).await),
         kind(client.batch_get(["k"], level()).await),
@@ -62,10 +63,14 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
             let copy = root.create_namespace("copy", QuotaChange::default()).await?;
             copy.put("k", "copied").await?;
             if seed % 2 == 0 {
-                // Move the namespace `copy`, which will take over the name, to its own partition, and advance the old namespace's
-                // clock far ahead.
+                // Move the namespace `copy`, which will take over the name, to its own partition,
+                // and advance the old namespace's clock far ahead.
                 copy.split_at("a").await?;
-                old.advance_clock("", Version::from_ms(old.snapshot_version().await?.ms() + 600_000)).await?;
+                old.advance_clock(
+                    "",
+                    Version::from_ms(old.snapshot_version().await?.ms() + 600_000),
+                )
+                .await?;
             }
             let put = async |client: &Client, session| {
                 let request = RequestId { session, sequence: 1, acknowledged_below: 1 };
@@ -80,15 +85,22 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
 
             for is_restarted in [false, true] {
                 let new = root.namespace(NAME).await?;
-                assert_eq!(errors_at(&new, new.snapshot_version().await?).await?, [None; 6], "its own versions are valid");
+                assert_eq!(
+                    errors_at(&new, new.snapshot_version().await?).await?,
+                    [None; 6],
+                    "its own versions are valid"
+                );
                 let refused = [TooOld, TooOld, TooOld, TooOld, HistoryChanged, HistoryChanged];
                 assert_eq!(errors_at(&new, version).await?, refused.map(Some));
                 assert_eq!(put(&new, session).await, Some(Session));
                 assert_eq!(new.get("once").await?.is_some(), is_restarted);
                 assert_eq!(put(&new, new.open_session("once").await?.value).await, None);
-                // An incremental backup of the whole cluster selects the namespace by id, and reads the changes since its base
-                // backup's version.
-                root.in_namespace(new.namespace_id()).changes(ChangesOptions::after(version)).try_next().await?;
+                // An incremental backup of the whole cluster selects the namespace by id, and reads
+                // the changes since its base backup's version.
+                root.in_namespace(new.namespace_id())
+                    .changes(ChangesOptions::after(version))
+                    .try_next()
+                    .await?;
                 if !is_restarted {
                     cluster.blackout().await;
                     cluster.restart_all().await;
@@ -104,7 +116,8 @@ fn a_successor_refuses_the_versions_and_sessions_of_the_former_owner_of_its_name
 fn a_namespace_that_gets_its_own_name_back_keeps_its_versions() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let root = cluster.client().await?.with_timeout(DEADLINE);
-        let version = root.create_namespace(NAME, QuotaChange::default()).await?.put("k", "v").await?;
+        let version =
+            root.create_namespace(NAME, QuotaChange::default()).await?.put("k", "v").await?;
         for change in [rename(NAME, "away"), rename("away", NAME)] {
             root.change_namespace(change).await?;
         }
@@ -124,39 +137,66 @@ async fn plain_grpc_calls_by_name_do_not_continue_in_a_replacement() -> Outcome 
     let open = v1::OpenSessionRequest { namespace: NAME.into(), ..Default::default() };
     let put = |session| {
         let request_id = Some(v1::RequestId { session, sequence: 1, acknowledged_below: 1 });
-        v1::PutRequest { key: "k".into(), value: "first".into(), request_id, namespace: NAME.into(), ..Default::default() }
+        v1::PutRequest {
+            key: "k".into(),
+            value: "first".into(),
+            request_id,
+            namespace: NAME.into(),
+            ..Default::default()
+        }
     };
     let scan = |version| {
-        let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(version)) });
+        let level =
+            Some(v1::ReadLevel { level: Some(v1::read_level::Level::SnapshotVersion(version)) });
         v1::ScanRequest { prefix: "k".into(), level, namespace: NAME.into(), ..Default::default() }
     };
     let session = kv.open_session(open.clone()).await?.into_inner().session;
     let version = kv.put(put(session)).await?.into_inner().version;
-    // Give the namespace `copy` its own partition, which never sees the session that is opened next.
+    // Give the namespace `copy` its own partition, which never sees the session that is opened
+    // next.
     let copy = root.create_namespace("copy", QuotaChange::default()).await?;
     copy.split_at("a").await?;
     copy.put("k", "second").await?;
-    let retried = put(kv.open_session(v1::OpenSessionRequest { key: "k".into(), ..open.clone() }).await?.into_inner().session);
+    let retried = put(kv
+        .open_session(v1::OpenSessionRequest { key: "k".into(), ..open.clone() })
+        .await?
+        .into_inner()
+        .session);
     kv.put(retried.clone()).await?;
     root.change_namespace(replace()).await?;
 
     assert_eq!(kv.put(retried).await.map(drop).map_err(|status| status.code()), Err(Code::Aborted));
     assert_eq!(copy.get("k").await?.ok_or("it is there")?.value, "second");
-    let changes = v1::ChangesRequest { after_version: version, namespace: NAME.into(), ..Default::default() };
+    let changes =
+        v1::ChangesRequest { after_version: version, namespace: NAME.into(), ..Default::default() };
     let reads = vec![v1::ReadRange { start: "absent".into(), end: None, since_version: version }];
     let validate = v1::ValidateRequest { reads, namespace: NAME.into(), ..Default::default() };
-    let answers =
-        [kv.scan(scan(version)).await.map(drop), kv.changes(changes).await.map(drop), kv.validate(validate).await.map(drop)];
-    assert_eq!(answers.map(|answer| answer.map_err(|status| status.code())), [Err(Code::OutOfRange); 3]);
+    let answers = [
+        kv.scan(scan(version)).await.map(drop),
+        kv.changes(changes).await.map(drop),
+        kv.validate(validate).await.map(drop),
+    ];
+    assert_eq!(
+        answers.map(|answer| answer.map_err(|status| status.code())),
+        [Err(Code::OutOfRange); 3]
+    );
     let from = Some(v1::create_watch::From::AfterVersion(version));
-    let create = v1::watch_request::Request::Create(v1::CreateWatch { from, namespace: NAME.into(), ..Default::default() });
-    let requests = stream::iter([v1::WatchRequest { id: 1, request: Some(create), stamp_ms: 0 }]).chain(stream::pending());
+    let create = v1::watch_request::Request::Create(v1::CreateWatch {
+        from,
+        namespace: NAME.into(),
+        ..Default::default()
+    });
+    let requests = stream::iter([v1::WatchRequest { id: 1, request: Some(create), stamp_ms: 0 }])
+        .chain(stream::pending());
     let first = WatchClient::new(channel).stream(requests).await?.into_inner().message().await?;
     assert!(first.ok_or("an answer")?.failure.is_some());
 
     let next = kv.open_session(open).await?.into_inner().session;
     let version = kv.put(put(next)).await?.into_inner().version;
-    assert_eq!(kv.scan(scan(version)).await?.into_inner().message().await?.ok_or("a page")?.rows.len(), 1);
+    assert_eq!(
+        kv.scan(scan(version)).await?.into_inner().message().await?.ok_or("a page")?.rows.len(),
+        1
+    );
     drop(kv);
     node.stop().await;
     Ok(())

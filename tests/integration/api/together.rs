@@ -16,7 +16,11 @@ const ROUNDS: usize = 5;
 /// Each caller gets its own responses and its own errors.
 async fn each_its_own(case: &Case) {
     join_all((0..CALLERS).map(|caller| one(case, caller))).await;
-    assert_eq!(case.names(case.starting("a/together/")).await, Vec::<String>::new(), "all have cleared up");
+    assert_eq!(
+        case.names(case.starting("a/together/")).await,
+        Vec::<String>::new(),
+        "all have cleared up"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,10 +42,18 @@ async fn one(case: &Case, caller: usize) {
         let value = format!("{round} of {caller}");
         let version = case.put(&name, value.clone()).await;
         let row = case.client.get(key.clone()).await.expect("get").expect("it was put");
-        assert_eq!((row.key.as_ref(), row.value.as_ref(), row.version), (key.as_bytes(), value.as_bytes(), version));
-        let taken = case.client.write(WriteBatch::new().if_absent(key.clone()).put(key.clone(), "never")).await;
-        let sentence =
-            format!("condition 0 on key `{key}` failed: the key has version {version}; read it again and decide again");
+        assert_eq!(
+            (row.key.as_ref(), row.value.as_ref(), row.version),
+            (key.as_bytes(), value.as_bytes(), version)
+        );
+        let taken = case
+            .client
+            .write(WriteBatch::new().if_absent(key.clone()).put(key.clone(), "never"))
+            .await;
+        let sentence = format!(
+            "condition 0 on key `{key}` failed: the key has version {version}; read it again and \
+             decide again"
+        );
         refused(taken, ErrorKind::ConditionFailed, &sentence);
     }
     assert!(case.client.delete(key).await.expect("delete").existed);

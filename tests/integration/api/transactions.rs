@@ -1,17 +1,28 @@
-//! Tests writes across several partitions, and `transact`. Keys that start with `a`, `h` and `p` are in three different
-//! partitions.
+//! Tests writes across several partitions, and `transact`. Keys that start with `a`, `h` and `p`
+//! are in three different partitions.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki::{Branch, Bytes, Error, ErrorKind, OpResult, ReadLevel, RequestId, Row, ScanOptions, Version, WriteBatch};
+use kontiki::{
+    Branch, Bytes, Error, ErrorKind, OpResult, ReadLevel, RequestId, Row, ScanOptions, Version,
+    WriteBatch,
+};
 
 use super::case::{Case, refused};
 use super::setups::with_every_client;
 
-with_every_client!(any_keys, conditions_anywhere, own_writes, own_errors, conflicts, contended, at_the_limits);
+with_every_client!(
+    any_keys,
+    conditions_anywhere,
+    own_writes,
+    own_errors,
+    conflicts,
+    contended,
+    at_the_limits
+);
 
 fn puts(case: &Case, names: &[&str], value: &'static str) -> WriteBatch {
     names.iter().fold(WriteBatch::new(), |batch, name| batch.put(case.key(name), value))
@@ -27,18 +38,36 @@ async fn any_keys(case: &Case) {
     let batch = puts(case, &["q", "b", "i"], "1").if_absent(case.key("q"));
     let first = case.client.write_with(batch.clone(), request).await.expect("any keys");
     assert_eq!(first.token.seen.values().collect::<Vec<_>>(), [&first.value.version; 3]);
-    assert!(case.client.get_with(case.key("q"), ReadLevel::AtLeast(first.token.clone())).await.expect("get").value.is_some());
+    assert!(
+        case.client
+            .get_with(case.key("q"), ReadLevel::AtLeast(first.token.clone()))
+            .await
+            .expect("get")
+            .value
+            .is_some()
+    );
     assert_eq!(case.client.write_with(batch.clone(), request).await.expect("a repeat"), first);
-    refused(case.client.write_with(batch.put(case.key("r"), ""), request).await, ErrorKind::Session, "*a different request*");
-    assert_eq!(case.rows(everything(case)).await.iter().map(|row| row.version).collect::<Vec<_>>(), [first.value.version; 3]);
+    refused(
+        case.client.write_with(batch.put(case.key("r"), ""), request).await,
+        ErrorKind::Session,
+        "*a different request*",
+    );
+    assert_eq!(
+        case.rows(everything(case)).await.iter().map(|row| row.version).collect::<Vec<_>>(),
+        [first.value.version; 3]
+    );
 
     let batch = WriteBatch::new()
         .delete(case.key("x"))
         .put(case.key("j"), "")
         .delete_range(case.key("a"), case.key("z"))
         .put(case.key("q"), "2");
-    let results =
-        [OpResult::Deleted { existed: false }, OpResult::Put, OpResult::DeletedRange { count: 4, resume: None }, OpResult::Put];
+    let results = [
+        OpResult::Deleted { existed: false },
+        OpResult::Put,
+        OpResult::DeletedRange { count: 4, resume: None },
+        OpResult::Put,
+    ];
     assert_eq!(case.client.write(batch).await.expect("in order").results, results);
     assert_eq!(case.names(everything(case)).await, ["q"]);
 }
@@ -47,25 +76,56 @@ async fn conditions_anywhere(case: &Case) {
     let client = &case.client;
     let version = case.put("q", "0").await;
     let both = || puts(case, &["b", "i"], "1");
-    let failing = both().if_absent(case.key("i")).if_version_above(case.key("q"), version).if_exists(case.key("b"));
-    refused(client.write(failing.clone()).await, ErrorKind::ConditionFailed, "condition 1 on key `*q` failed*");
-    let (branch, reply) = client.write_or_else(failing, puts(case, &["j"], "else")).await.expect("the else branch");
+    let failing = both()
+        .if_absent(case.key("i"))
+        .if_version_above(case.key("q"), version)
+        .if_exists(case.key("b"));
+    refused(
+        client.write(failing.clone()).await,
+        ErrorKind::ConditionFailed,
+        "condition 1 on key `*q` failed*",
+    );
+    let (branch, reply) =
+        client.write_or_else(failing, puts(case, &["j"], "else")).await.expect("the else branch");
     assert_eq!((branch, reply.results.len()), (Branch::Else, 1));
     assert_eq!(case.names(everything(case)).await, ["j", "q"]);
 
-    let unchanged =
-        |since| both().if_unchanged(case.key("a"), case.key("z"), since).if_version_below(case.key("q"), reply.version);
-    refused(client.write(unchanged(version)).await, ErrorKind::ConditionFailed, "condition 0 on key `*j` failed*");
-    assert_eq!(client.write_or_else(unchanged(reply.version), puts(case, &["r"], "")).await.expect("it holds").0, Branch::Then);
+    let unchanged = |since| {
+        both()
+            .if_unchanged(case.key("a"), case.key("z"), since)
+            .if_version_below(case.key("q"), reply.version)
+    };
+    refused(
+        client.write(unchanged(version)).await,
+        ErrorKind::ConditionFailed,
+        "condition 0 on key `*j` failed*",
+    );
+    assert_eq!(
+        client
+            .write_or_else(unchanged(reply.version), puts(case, &["r"], ""))
+            .await
+            .expect("it holds")
+            .0,
+        Branch::Then
+    );
     let alone = WriteBatch::new().if_absent(case.key("b"));
-    assert_eq!(client.write_or_else(alone.clone(), puts(case, &["c"], "")).await.expect("one partition").0, Branch::Else);
+    assert_eq!(
+        client.write_or_else(alone.clone(), puts(case, &["c"], "")).await.expect("one partition").0,
+        Branch::Else
+    );
     assert_eq!(case.names(everything(case)).await, ["b", "c", "i", "j", "q"]);
-    refused(client.write_or_else(both(), alone).await, ErrorKind::Invalid, "*the else branch cannot have conditions*");
+    refused(
+        client.write_or_else(both(), alone).await,
+        ErrorKind::Invalid,
+        "*the else branch cannot have conditions*",
+    );
 }
 
 async fn own_writes(case: &Case) {
     case.client.write(puts(case, &["b", "c", "i", "q"], "old")).await.expect("written");
-    let names = |rows: Vec<Row>| rows.iter().map(|row| char::from(row.key[case.prefix.len()])).collect::<String>();
+    let names = |rows: Vec<Row>| {
+        rows.iter().map(|row| char::from(row.key[case.prefix.len()])).collect::<String>()
+    };
     let given_up: Result<(), _> = case
         .client
         .transact(async |tx| {
@@ -73,7 +133,10 @@ async fn own_writes(case: &Case) {
             tx.put(case.key("j"), "new");
             tx.put(case.key("q"), "new");
             assert_eq!(tx.get(case.key("b")).await?, None);
-            assert_eq!(tx.get(case.key("q")).await?.map(|row| (row.value, row.version)), Some(("new".into(), Version::ZERO)));
+            assert_eq!(
+                tx.get(case.key("q")).await?.map(|row| (row.value, row.version)),
+                Some(("new".into(), Version::ZERO))
+            );
             assert_eq!(names(tx.scan(everything(case)).await?), "cijq");
             assert_eq!(names(tx.scan(everything(case).limit(1)).await?), "c");
             assert_eq!(names(tx.scan(everything(case).reverse().limit(2)).await?), "qj");
@@ -100,7 +163,11 @@ async fn own_errors(case: &Case) {
 
     case.put("i", &b"ok\xff"[..]).await;
     let row = case.client.get(case.key("i")).await.expect("read").expect("present");
-    refused(row.value_str(), ErrorKind::Invalid, "the value of `*i` is not UTF-8 at byte 2; use it as bytes");
+    refused(
+        row.value_str(),
+        ErrorKind::Invalid,
+        "the value of `*i` is not UTF-8 at byte 2; use it as bytes",
+    );
 }
 
 async fn conflicts(case: &Case) {
@@ -116,11 +183,14 @@ async fn conflicts(case: &Case) {
     });
     assert_eq!((counted.await.expect("the second run"), runs.swap(0, Relaxed)), (1, 2));
 
-    // The closure never sees half of an atomic write, here a delete. It is retried even if it swallows the conflict error.
+    // The closure never sees half of an atomic write, here a delete. It is retried even if it
+    // swallows the conflict error.
     let seen = case.client.transact(async |tx| {
         let first = tx.get(case.key("b")).await?.is_some();
         if runs.fetch_add(1, Relaxed) == 0 {
-            case.client.write(WriteBatch::new().delete(case.key("b")).delete(case.key("r"))).await?;
+            case.client
+                .write(WriteBatch::new().delete(case.key("b")).delete(case.key("r")))
+                .await?;
         }
         assert_ne!(tx.get(case.key("r")).await.ok().map(|row| row.is_some()), Some(!first));
         Ok(first)
@@ -140,7 +210,8 @@ async fn contended(case: &Case) {
             client
                 .transact(async |tx| {
                     for key in &keys {
-                        let old = tx.get(key.clone()).await?.map(|row| row.value).unwrap_or_default();
+                        let old =
+                            tx.get(key.clone()).await?.map(|row| row.value).unwrap_or_default();
                         tx.put(key.clone(), [&old[..], b"+"].concat());
                     }
                     Ok(())
@@ -148,24 +219,36 @@ async fn contended(case: &Case) {
                 .await
         })
     });
-    join_all(callers).await.into_iter().for_each(|ended| ended.expect("no panic").expect("committed"));
+    join_all(callers)
+        .await
+        .into_iter()
+        .for_each(|ended| ended.expect("no panic").expect("committed"));
     let rows = case.client.batch_get(keys, ReadLevel::Linearizable).await.expect("read");
     assert_eq!(rows.iter().flatten().map(|row| row.value.len()).collect::<Vec<_>>(), [12; 3]);
 }
 
 async fn at_the_limits(case: &Case) {
-    let many = (1..4096).fold(puts(case, &["b"], ""), |batch, at| batch.put(case.key(&format!("q{at}")), vec![0; 900]));
+    let many = (1..4096).fold(puts(case, &["b"], ""), |batch, at| {
+        batch.put(case.key(&format!("q{at}")), vec![0; 900])
+    });
     case.client.write(many).await.expect("the largest transaction");
     let since = case.client.write(puts(case, &["r", "s"], "")).await.expect("two more").version;
     let start = case.key("a");
     let end = case.key("z");
     let sentence = "keys counted so far in a range * is 4097, the limit is 4096*";
-    let all_or_nothing =
-        case.client.write_or_else(WriteBatch::new().delete_range(start.clone(), end.clone()), puts(case, &["i"], ""));
+    let all_or_nothing = case.client.write_or_else(
+        WriteBatch::new().delete_range(start.clone(), end.clone()),
+        puts(case, &["i"], ""),
+    );
     refused(all_or_nothing.await, ErrorKind::Invalid, sentence);
     let unchanged = WriteBatch::new().if_unchanged(start.clone(), end.clone(), since);
-    refused(case.client.write(unchanged.clone().delete_range(start, end)).await, ErrorKind::Invalid, sentence);
+    refused(
+        case.client.write(unchanged.clone().delete_range(start, end)).await,
+        ErrorKind::Invalid,
+        sentence,
+    );
     case.client.write(unchanged).await.expect("a condition alone may cover more keys");
-    let read = case.client.transact(async |tx| tx.scan(everything(case)).await).await.expect("read");
+    let read =
+        case.client.transact(async |tx| tx.scan(everything(case)).await).await.expect("read");
     assert_eq!(read.len(), 4096 + 2);
 }

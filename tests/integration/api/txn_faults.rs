@@ -1,4 +1,5 @@
-//! Tests transactions in a simulated cluster, where the test decides which nodes die and which clocks are wrong.
+//! Tests transactions in a simulated cluster, where the test decides which nodes die and which
+//! clocks are wrong.
 
 use std::time::Duration;
 
@@ -15,19 +16,26 @@ use super::case::refused;
 
 /// Runs a test where n1 leads the keys below `m`, and n2 the others.
 fn run<R: Future<Output = Outcome<()>> + 'static>(test: fn(Cluster, Client) -> R) {
-    Cluster::builder().seed(3).boundaries(["m"]).configure(|node| node.balance(false)).run(move |cluster| async move {
-        let client = cluster.client().await?;
-        for node in [1, 2] {
-            client.transfer_leader(PartitionId(node + 1), NodeId(node)).await?;
-        }
-        client.write(WriteBatch::new().put("a", "0").put("z", "0")).await?;
-        settled(&client).await?;
-        test(cluster, client).await
-    });
+    Cluster::builder().seed(3).boundaries(["m"]).configure(|node| node.balance(false)).run(
+        move |cluster| async move {
+            let client = cluster.client().await?;
+            for node in [1, 2] {
+                client.transfer_leader(PartitionId(node + 1), NodeId(node)).await?;
+            }
+            client.write(WriteBatch::new().put("a", "0").put("z", "0")).await?;
+            settled(&client).await?;
+            test(cluster, client).await
+        },
+    );
 }
 
 async fn settled(client: &Client) -> Outcome<()> {
-    while client.transactions().await?.into_iter().any(|(_, listed)| listed.is_ok_and(|listed| !listed.is_empty())) {
+    while client
+        .transactions()
+        .await?
+        .into_iter()
+        .any(|(_, listed)| listed.is_ok_and(|listed| !listed.is_empty()))
+    {
         sleep(Duration::from_millis(10)).await;
     }
     Ok(())
@@ -38,11 +46,18 @@ fn a_dead_coordinator_frees_its_keys_after_about_a_second() {
     run(|cluster, client| async move {
         abandoned::prepare(&client, "a", "z", "1").await?;
         let (_, listed) = client.transactions().await?.remove(1);
-        assert!(matches!(&listed?[..], [held] if held.anchor == "a" && held.locks == 1 && held.committed.is_none()));
+        assert!(matches!(
+            &listed?[..],
+            [held] if held.anchor == "a" && held.locks == 1 && held.committed.is_none()
+        ));
         cluster.power_cut(NodeId(1)).await?;
         let died = cluster.now();
         client.put("y", "other keys are free").await?;
-        refused(client.with_timeout(Duration::from_millis(300)).get("z").await, ErrorKind::Unavailable, "*");
+        refused(
+            client.with_timeout(Duration::from_millis(300)).get("z").await,
+            ErrorKind::Unavailable,
+            "*",
+        );
         client.write(WriteBatch::new().if_value("z", "0").put("z", "2")).await?;
         let waited = cluster.now() - died;
         assert!((900..1600).contains(&waited.as_millis()), "{waited:?}");
@@ -75,7 +90,10 @@ fn no_scan_shows_an_effect_without_its_cause() {
         client.put("a", "1").await?;
         told.merge_token(&client.token())?;
         let effect = told.put("z", "1").await?;
-        let rows: Vec<_> = stranger.scan(ScanOptions::all().level(kontiki::ReadLevel::Snapshot(effect))).try_collect().await?;
+        let rows: Vec<_> = stranger
+            .scan(ScanOptions::all().level(kontiki::ReadLevel::Snapshot(effect)))
+            .try_collect()
+            .await?;
         assert_eq!(rows.iter().map(|row| &row.value).collect::<Vec<_>>(), ["1", "", "1"]);
 
         told.merge_token(&Token { seen: [(PartitionId(2), Version::MAX)].into(), cluster: None })?;
@@ -106,7 +124,8 @@ fn reading_alone_makes_no_log_entry_and_agrees_with_real_time() {
         assert_eq!(client.transact(async |tx| tx.scan(ScanOptions::all()).await).await?.len(), 3);
         assert_eq!(clocks(), before);
 
-        // The later write gets the lower version, so only the final validation of the reads detects the conflict.
+        // The later write gets the lower version, so only the final validation of the reads detects
+        // the conflict.
         let seen = client.transact(async |tx| {
             let a = tx.get("a").await?.map(|row| row.value);
             if a == Some("0".into()) {
@@ -131,7 +150,8 @@ fn endless_conflicts_end_with_the_time() {
         refused(
             lost.await,
             ErrorKind::Conflict,
-            "other writes changed what the transaction read, in each of * runs within *, last at `z`; *",
+            "other writes changed what the transaction read, in each of * runs within *, last at \
+             `z`; *",
         );
         assert_eq!(client.get("b").await?, None);
         Ok(())
@@ -145,17 +165,25 @@ fn a_key_that_many_transactions_read_can_be_written() {
         tokio::spawn(async move {
             loop {
                 let client = reader.clone();
-                tokio::spawn(async move { client.write(WriteBatch::new().if_exists("z").put("b", "")).await });
+                tokio::spawn(async move {
+                    client.write(WriteBatch::new().if_exists("z").put("b", "")).await
+                });
                 sleep(Duration::from_millis(1)).await;
             }
         });
-        // Write `z` on its own, then with its partition as a transaction's participant, and then with its partition as the
-        // coordinator.
-        for batch in [WriteBatch::new(), WriteBatch::new().put("a", ""), WriteBatch::new().if_exists("a")] {
+        // Write `z` on its own, then with its partition as a transaction's participant, and then
+        // with its partition as the coordinator.
+        for batch in
+            [WriteBatch::new(), WriteBatch::new().put("a", ""), WriteBatch::new().if_exists("a")]
+        {
             sleep(Duration::from_millis(300)).await;
             let since = cluster.now();
             client.write(batch.put("z", "new")).await?;
-            assert!(cluster.now() - since < Duration::from_millis(500), "{:?}", cluster.now() - since);
+            assert!(
+                cluster.now() - since < Duration::from_millis(500),
+                "{:?}",
+                cluster.now() - since
+            );
         }
         Ok(())
     });
@@ -184,10 +212,20 @@ fn a_long_transaction_sees_one_state() {
 fn an_attempt_that_one_coordinator_has_given_up_is_not_committed_by_another() {
     run(|_, client| async move {
         let mut late = abandoned::prepare(&client, "a", "z", "holds the lock").await?;
-        let request = Some(RequestId { session: late.txn.session, sequence: 2, acknowledged_below: 0 });
-        let ops = [b"a", b"z"].map(|user| Op::Put { key: key::internal(NamespaceId::DEFAULT, user), value: "1".into() }).into();
+        let request =
+            Some(RequestId { session: late.txn.session, sequence: 2, acknowledged_below: 0 });
+        let ops = [b"a", b"z"]
+            .map(|user| Op::Put {
+                key: key::internal(NamespaceId::DEFAULT, user),
+                value: "1".into(),
+            })
+            .into();
         let write = Write { epoch: Epoch::default(), request, conditions: vec![], ops };
-        client.with_timeout(Duration::from_millis(400)).write_with(write.clone().into(), request).await.expect_err("locked");
+        client
+            .with_timeout(Duration::from_millis(400))
+            .write_with(write.clone().into(), request)
+            .await
+            .expect_err("locked");
 
         late.txn.sequence = 2;
         late.txn.fingerprint = fingerprint_txn(&write.clone().into());

@@ -1,9 +1,9 @@
-//! A client for the suite whose gRPC calls name no partition (no route). They go either to the partition's leader or to a
-//! follower, which must forward them.
+//! A client for the suite whose gRPC calls name no partition (no route). They go either to the
+//! partition's leader or to a follower, which must forward them.
 //!
-//! The suite uses a [`Client`], which would normally route to the leader itself. This endpoint therefore gives the client a
-//! map in which one node holds everything, and acts as that node. It strips the route from each call, and sends the call to
-//! a node with the chosen `Role`.
+//! The suite uses a [`Client`], which would normally route to the leader itself. This endpoint
+//! therefore gives the client a map in which one node holds everything, and acts as that node. It
+//! strips the route from each call, and sends the call to a node with the chosen `Role`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use kontiki_types::limits::MESSAGE_BYTES_MAX;
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::txn::{Branch, ReadRange, Txn};
 use kontiki_types::{
-    Bytes, CallError, Descriptor, NodeId, NodeInfo, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version,
-    Write, WriteReply, key,
+    Bytes, CallError, Descriptor, NodeId, NodeInfo, PartitionId, PartitionMap, Read, ReadLevel,
+    ReadReply, SessionId, Version, Write, WriteReply, key,
 };
 use tonic::Request;
 use tonic::transport::Channel;
@@ -51,8 +51,14 @@ struct Shared {
 const EVERYTHING: NodeId = NodeId(1);
 
 impl Unrouted {
-    /// Returns a client that sends all calls without a route to nodes with this role. `addrs` is ordered by node id, from 1.
-    pub async fn client(real: &PartitionMap, addrs: &[String], leaders: &BTreeMap<u64, u64>, role: Role) -> Client {
+    /// Returns a client that sends all calls without a route to nodes with this role. `addrs` is
+    /// ordered by node id, from 1.
+    pub async fn client(
+        real: &PartitionMap,
+        addrs: &[String],
+        leaders: &BTreeMap<u64, u64>,
+        role: Role,
+    ) -> Client {
         let mut nodes = Vec::new();
         for (id, addr) in (1..).zip(addrs) {
             nodes.push((id, connect(addr).await));
@@ -63,9 +69,17 @@ impl Unrouted {
             ..Descriptor::new(partition.id, partition.range.clone(), &[EVERYTHING])
         });
         let this = NodeInfo { id: EVERYTHING, addr: addrs[0].clone(), ..NodeInfo::default() };
-        let map = PartitionMap { level: real.level, ..PartitionMap::new(partitions.collect(), vec![this]) };
+        let map = PartitionMap {
+            level: real.level,
+            ..PartitionMap::new(partitions.collect(), vec![this])
+        };
         let shared = Arc::new(Shared { role, nodes, leaders: leaders.clone(), map });
-        Client::embedded(EVERYTHING, Arc::new(Self { shared }), Arc::new(TcpDial), ClientOptions::default())
+        Client::embedded(
+            EVERYTHING,
+            Arc::new(Self { shared }),
+            Arc::new(TcpDial),
+            ClientOptions::default(),
+        )
     }
 }
 
@@ -98,28 +112,56 @@ impl Shared {
         kv(self.channel(partition))
     }
 
-    /// Returns the first user key of a partition. A call that names no partition is routed by its key.
+    /// Returns the first user key of a partition. A call that names no partition is routed by its
+    /// key.
     fn first_key(&self, partition: PartitionId) -> Bytes {
-        let start = self.map.get(partition).map(|descriptor| descriptor.range.start.clone()).unwrap_or_default();
-        key::split_internal(&start).map_or_else(Bytes::new, |(_, user)| Bytes::copy_from_slice(user))
+        let start = self
+            .map
+            .get(partition)
+            .map(|descriptor| descriptor.range.start.clone())
+            .unwrap_or_default();
+        key::split_internal(&start)
+            .map_or_else(Bytes::new, |(_, user)| Bytes::copy_from_slice(user))
     }
 
-    async fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Result<ReadReply, CallError> {
+    async fn read(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        timeout: Duration,
+    ) -> Result<ReadReply, CallError> {
         let failed = |status: tonic::Status| from_status(&status, false);
         let mut kv = self.kv(route.partition);
         match read {
             Read::Get { keys } if keys.len() == 1 => {
-                let request = v1::GetRequest { route: None, ..convert::get_request(route, &level, &keys[0])? };
-                convert::reply_of_get(kv.get(timed(request, timeout)).await.map_err(failed)?.into_inner())
+                let request = v1::GetRequest {
+                    route: None,
+                    ..convert::get_request(route, &level, &keys[0])?
+                };
+                convert::reply_of_get(
+                    kv.get(timed(request, timeout)).await.map_err(failed)?.into_inner(),
+                )
             }
             Read::Get { keys } => {
-                let request = v1::BatchGetRequest { route: None, ..convert::batch_get_request(route, &level, &keys)? };
-                convert::reply_of_batch_get(kv.batch_get(timed(request, timeout)).await.map_err(failed)?.into_inner())
+                let request = v1::BatchGetRequest {
+                    route: None,
+                    ..convert::batch_get_request(route, &level, &keys)?
+                };
+                convert::reply_of_batch_get(
+                    kv.batch_get(timed(request, timeout)).await.map_err(failed)?.into_inner(),
+                )
             }
             Read::Clock => {
                 let key = self.first_key(route.partition);
-                let request = v1::ClockRequest { route: None, key, ..convert::clock_request(route, &level, Version::ZERO) };
-                convert::reply_of_clock(kv.clock(timed(request, timeout)).await.map_err(failed)?.into_inner())
+                let request = v1::ClockRequest {
+                    route: None,
+                    key,
+                    ..convert::clock_request(route, &level, Version::ZERO)
+                };
+                convert::reply_of_clock(
+                    kv.clock(timed(request, timeout)).await.map_err(failed)?.into_inner(),
+                )
             }
             Read::Scan(scan) => self.page(route, &level, scan, timeout).await,
             Read::Changes(changes) => self.changes(route, &level, changes, timeout).await,
@@ -127,28 +169,56 @@ impl Shared {
     }
 
     /// Reads changes through an unrouted stream, and returns all of them as one page.
-    async fn changes(&self, route: Route, level: &ReadLevel, asked: Changes, time: Duration) -> Result<ReadReply, CallError> {
+    async fn changes(
+        &self,
+        route: Route,
+        level: &ReadLevel,
+        asked: Changes,
+        time: Duration,
+    ) -> Result<ReadReply, CallError> {
         let failed = |status: tonic::Status| from_status(&status, false);
-        let ReadLevel::Snapshot(at) = level else { return Err(CallError::unavailable("changes are read at a version")) };
-        let request = v1::ChangesRequest { route: None, ..convert::changes_request(route, *at, &asked)? };
-        let mut pages = self.kv(route.partition).changes(timed(request, time)).await.map_err(failed)?.into_inner();
+        let ReadLevel::Snapshot(at) = level else {
+            return Err(CallError::unavailable("changes are read at a version"));
+        };
+        let request =
+            v1::ChangesRequest { route: None, ..convert::changes_request(route, *at, &asked)? };
+        let mut pages = self
+            .kv(route.partition)
+            .changes(timed(request, time))
+            .await
+            .map_err(failed)?
+            .into_inner();
         let mut changes = Vec::new();
         let mut clock = Version::ZERO;
         while let Some(page) = pages.message().await.map_err(failed)? {
             let one = convert::reply_of_changes(page)?;
             clock = clock.max(one.clock);
-            let ReadData::Changes { changes: more, .. } = one.data else { unreachable!("changes are asked for") };
+            let ReadData::Changes { changes: more, .. } = one.data else {
+                unreachable!("changes are asked for")
+            };
             changes.extend(more);
         }
         Ok(ReadReply { clock, age_ms: 0, data: ReadData::Changes { changes, resume: None } })
     }
 
-    /// Emulates a request for one page by running a complete scan with the page's row limit. Scans that name no partition have no
-    /// paging, and stream rows until their limit.
-    async fn page(&self, route: Route, level: &ReadLevel, scan: Scan, timeout: Duration) -> Result<ReadReply, CallError> {
+    /// Emulates a request for one page by running a complete scan with the page's row limit. Scans
+    /// that name no partition have no paging, and stream rows until their limit.
+    async fn page(
+        &self,
+        route: Route,
+        level: &ReadLevel,
+        scan: Scan,
+        timeout: Duration,
+    ) -> Result<ReadReply, CallError> {
         let failed = |status: tonic::Status| from_status(&status, false);
-        let request = v1::ScanRequest { route: None, ..convert::scan_request(route, level, &scan)? };
-        let mut pages = self.kv(route.partition).scan(timed(request, timeout)).await.map_err(failed)?.into_inner();
+        let request =
+            v1::ScanRequest { route: None, ..convert::scan_request(route, level, &scan)? };
+        let mut pages = self
+            .kv(route.partition)
+            .scan(timed(request, timeout))
+            .await
+            .map_err(failed)?
+            .into_inner();
         let mut rows = Vec::new();
         let mut clock = Version::ZERO;
         let mut age_ms = 0;
@@ -156,7 +226,9 @@ impl Shared {
             let one = convert::reply_of_scan(page)?;
             clock = clock.max(one.clock);
             age_ms = age_ms.max(one.age_ms);
-            let ReadData::Page { rows: more, .. } = one.data else { unreachable!("a scan gives pages") };
+            let ReadData::Page { rows: more, .. } = one.data else {
+                unreachable!("a scan gives pages")
+            };
             rows.extend(more);
         }
         let full = rows.len() >= scan.rows_max as usize;
@@ -177,17 +249,27 @@ impl Endpoint for Unrouted {
             let request = v1::WriteRequest { route: None, ..convert::txn_request(route, &txn)? };
             let answer = shared.kv(route.partition).write(timed(request, timeout)).await;
             let answer = answer.map_err(|status| from_status(&status, true))?.into_inner();
-            Ok((if answer.took_else { Branch::Else } else { Branch::Then }, convert::write_reply(answer)?))
+            Ok((
+                if answer.took_else { Branch::Else } else { Branch::Then },
+                convert::write_reply(answer)?,
+            ))
         }
         .boxed()
     }
 
-    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+    fn validate(
+        &self,
+        route: Route,
+        reads: Vec<ReadRange>,
+        timeout: Duration,
+    ) -> Answer<Option<Version>> {
         let shared = Arc::clone(&self.shared);
         async move {
-            let request = v1::ValidateRequest { route: None, ..convert::validate_request(route, &reads)? };
+            let request =
+                v1::ValidateRequest { route: None, ..convert::validate_request(route, &reads)? };
             let answer = shared.kv(route.partition).validate(timed(request, timeout)).await;
-            let unchanged = answer.map_err(|status| from_status(&status, false))?.into_inner().unchanged;
+            let unchanged =
+                answer.map_err(|status| from_status(&status, false))?.into_inner().unchanged;
             Ok(reads.iter().map(|read| read.since).min().filter(|_| unchanged))
         }
         .boxed()
@@ -196,17 +278,31 @@ impl Endpoint for Unrouted {
     fn open_session(&self, route: Route, timeout: Duration) -> Answer<SessionId> {
         let shared = Arc::clone(&self.shared);
         async move {
-            let request = v1::OpenSessionRequest { key: shared.first_key(route.partition), route: None, ..Default::default() };
+            let request = v1::OpenSessionRequest {
+                key: shared.first_key(route.partition),
+                route: None,
+                ..Default::default()
+            };
             let answer = shared.kv(route.partition).open_session(timed(request, timeout)).await;
-            let session = answer.map_err(|status| from_status(&status, false))?.into_inner().session;
+            let session =
+                answer.map_err(|status| from_status(&status, false))?.into_inner().session;
             let session = convert::session(session)?;
-            assert_eq!(session.partition, route.partition, "a session is opened where its key lies");
+            assert_eq!(
+                session.partition, route.partition,
+                "a session is opened where its key lies"
+            );
             Ok(session)
         }
         .boxed()
     }
 
-    fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
+    fn read(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        timeout: Duration,
+    ) -> Answer<ReadReply> {
         let shared = Arc::clone(&self.shared);
         async move { shared.read(route, level, read, timeout).await }.boxed()
     }
@@ -215,7 +311,11 @@ impl Endpoint for Unrouted {
         let shared = Arc::clone(&self.shared);
         async move {
             let key = shared.first_key(route.partition);
-            let request = v1::ClockRequest { route: None, key, ..convert::clock_request(route, &ReadLevel::Linearizable, to) };
+            let request = v1::ClockRequest {
+                route: None,
+                key,
+                ..convert::clock_request(route, &ReadLevel::Linearizable, to)
+            };
             let answer = shared.kv(route.partition).clock(timed(request, timeout)).await;
             let answer = answer.map_err(|status| from_status(&status, false))?.into_inner();
             Ok(convert::reply_of_clock(answer)?.clock)
@@ -241,8 +341,14 @@ impl Endpoint for Unrouted {
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()> {
         let shared = Arc::clone(&self.shared);
         async move {
-            let request = v1::TransferLeaderRequest { partition_id: partition.0, to_node_id: to.0, local_only: false };
-            let answer = ClusterClient::new(shared.channel(partition)).transfer_leader(timed(request, timeout)).await;
+            let request = v1::TransferLeaderRequest {
+                partition_id: partition.0,
+                to_node_id: to.0,
+                local_only: false,
+            };
+            let answer = ClusterClient::new(shared.channel(partition))
+                .transfer_leader(timed(request, timeout))
+                .await;
             answer.map(|_| ()).map_err(|status| from_status(&status, false))
         }
         .boxed()

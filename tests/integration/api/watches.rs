@@ -1,10 +1,12 @@
-//! Tests watches through every kind of client: where they start, what they deliver, and what they refuse.
+//! Tests watches through every kind of client: where they start, what they deliver, and what they
+//! refuse.
 
 use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
 use kontiki::{
-    Bytes, Client, Error, ErrorKind, Event, Mark, ScanOptions, Update, Version, Watch, WatchOptions, WriteBatch, limits,
+    Bytes, Client, Error, ErrorKind, Event, Mark, ScanOptions, Update, Version, Watch,
+    WatchOptions, WriteBatch, limits,
 };
 use kontiki_tests::abandoned;
 use kontiki_tests::processes::DEADLINE;
@@ -32,30 +34,56 @@ impl Reader {
         let mut watch = client.watch(options);
         let first = watch.next().await.expect("a first update").expect("it begins");
         let copy = first.events.iter().map(|event| (event.key.clone(), event.clone())).collect();
-        Self { watch, waiting: first.events, copy, mark: first.mark, restarts: first.restarts.into() }
+        Self {
+            watch,
+            waiting: first.events,
+            copy,
+            mark: first.mark,
+            restarts: first.restarts.into(),
+        }
     }
 
     /// The next update, or the error that ends the watch.
     pub async fn update(&mut self) -> Result<Update, Error> {
-        let update = timeout(DEADLINE, self.watch.next()).await.expect("an update each second").expect("no end without error")?;
+        let update = timeout(DEADLINE, self.watch.next())
+            .await
+            .expect("an update each second")
+            .expect("no end without error")?;
         if update.restarts {
             self.restarts += 1;
             self.copy.clear();
         }
         for event in &update.events {
             let marked = self.mark.version_of(&event.key);
-            assert!(update.restarts || event.version > marked, "{:?} at {} is below the mark {marked}", event.key, event.version);
-            assert!(event.version <= update.mark.version_of(&event.key), "{:?} is above its own mark", event.key);
+            assert!(
+                update.restarts || event.version > marked,
+                "{:?} at {} is below the mark {marked}",
+                event.key,
+                event.version
+            );
+            assert!(
+                event.version <= update.mark.version_of(&event.key),
+                "{:?} is above its own mark",
+                event.key
+            );
             let before = self.copy.insert(event.key.clone(), event.clone());
-            assert!(before.is_none_or(|before| before.version < event.version), "{:?} goes back or repeats", event.key);
+            assert!(
+                before.is_none_or(|before| before.version < event.version),
+                "{:?} goes back or repeats",
+                event.key
+            );
         }
-        assert!(update.restarts || update.mark.version() >= self.mark.version(), "the mark goes back");
+        assert!(
+            update.restarts || update.mark.version() >= self.mark.version(),
+            "the mark goes back"
+        );
         self.waiting.extend(update.events.iter().cloned());
         self.mark = update.mark.clone();
         Ok(update)
     }
 
-    /// Collects events until the watch's reported staleness shows that every write acknowledged before this call was delivered.
+    /// Collects events until the watch's reported staleness shows that every write acknowledged
+    /// before this call was delivered.
     pub async fn caught_up(&mut self) -> Vec<Event> {
         let called = Instant::now();
         loop {
@@ -63,7 +91,11 @@ impl Reader {
             if age.is_some_and(|age| age + SLACK < called.elapsed()) {
                 return std::mem::take(&mut self.waiting);
             }
-            assert!(called.elapsed() < DEADLINE, "it does not catch up: {age:?}, {} events", self.waiting.len());
+            assert!(
+                called.elapsed() < DEADLINE,
+                "it does not catch up: {age:?}, {} events",
+                self.waiting.len()
+            );
         }
     }
 
@@ -94,15 +126,22 @@ impl Reader {
         let rows: Vec<_> = client.scan(scan).try_collect().await.expect("a scan");
         let copy: Vec<_> = self.copy.values().filter(|event| event.value.is_some()).collect();
         let scanned: Vec<_> = rows.iter().map(|row| (&row.key, row.version)).collect();
-        assert_eq!(copy.iter().map(|event| (&event.key, event.version)).collect::<Vec<_>>(), scanned);
-        assert!(copy.iter().zip(&rows).all(|(event, row)| event.value.as_ref() == Some(&row.value)), "values differ");
+        assert_eq!(
+            copy.iter().map(|event| (&event.key, event.version)).collect::<Vec<_>>(),
+            scanned
+        );
+        assert!(
+            copy.iter().zip(&rows).all(|(event, row)| event.value.as_ref() == Some(&row.value)),
+            "values differ"
+        );
     }
 }
 
 /// The tolerance for the delay between the creation of an update and its check.
 const SLACK: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// Formats events as `key=value`, `key deleted` or `key expired`, sorted by key and then in delivery order.
+/// Formats events as `key=value`, `key deleted` or `key expired`, sorted by key and then in
+/// delivery order.
 pub fn told(prefix: &str, mut events: Vec<Event>) -> Vec<String> {
     events.sort_by(|a, b| a.key.cmp(&b.key));
     let text = |event: &Event| {
@@ -141,7 +180,8 @@ async fn from_now(case: &Case) {
     case.put("a", "before").await;
     let mut all = Reader::begin(&case.client, case.everything()).await;
     let mut one = Reader::begin(&case.client, WatchOptions::key(case.key("k"))).await;
-    let mut some = Reader::begin(&case.client, WatchOptions::range(case.key("b"), case.key("q"))).await;
+    let mut some =
+        Reader::begin(&case.client, WatchOptions::range(case.key("b"), case.key("q"))).await;
     let version = case.put("k", "1").await;
     for (name, value) in [("k", "2"), ("k0", ""), ("q", "3")] {
         case.put(name, value).await;
@@ -154,11 +194,16 @@ async fn from_now(case: &Case) {
     assert_eq!(told(case.prefix, events), ["k=1", "k=2"]);
     assert_eq!(told(case.prefix, some.caught_up().await), ["k=1", "k=2", "k0="]);
     case.clear().await;
-    let expected = ["a deleted", "k=1", "k=2", "k deleted", "k0=", "k0 deleted", "q=3", "q deleted"];
-    assert_eq!((told(case.prefix, all.caught_up().await), all.restarts), (expected.map(String::from).to_vec(), 0));
+    let expected =
+        ["a deleted", "k=1", "k=2", "k deleted", "k0=", "k0 deleted", "q=3", "q deleted"];
+    assert_eq!(
+        (told(case.prefix, all.caught_up().await), all.restarts),
+        (expected.map(String::from).to_vec(), 0)
+    );
 }
 
-/// The initial snapshot is consistent at one version, even if another client resumes reading it after more writes.
+/// The initial snapshot is consistent at one version, even if another client resumes reading it
+/// after more writes.
 async fn rows_first(case: &Case, other: &Client) {
     for (name, value) in [("a", "0"), ("a", "1"), ("k", "1"), ("q", "1"), ("r", "1")] {
         case.put(name, value).await;
@@ -167,7 +212,9 @@ async fn rows_first(case: &Case, other: &Client) {
     let among_the_rows = reader.mark.clone();
     assert_eq!((reader.restarts, among_the_rows.version()), (1, Version::ZERO));
     case.client
-        .write(WriteBatch::new().put(case.key("a"), "2").put(case.key("q"), "2").delete(case.key("r")))
+        .write(
+            WriteBatch::new().put(case.key("a"), "2").put(case.key("q"), "2").delete(case.key("r")),
+        )
         .await
         .expect("write");
     let expected = ["a=1", "a=2", "k=1", "q=1", "q=2", "r=1", "r deleted"];
@@ -189,9 +236,13 @@ async fn behind_a_mark(case: &Case, other: &Client) {
         case.put(name, value).await;
     }
     let after = case.everything().after(kept.parse().expect("a mark"));
-    assert_eq!(told(case.prefix, Reader::begin(other, after.clone()).await.caught_up().await), ["a=2", "a=3", "q=1"]);
+    assert_eq!(
+        told(case.prefix, Reader::begin(other, after.clone()).await.caught_up().await),
+        ["a=2", "a=3", "q=1"]
+    );
     for after in [after.clone(), after.unordered()] {
-        let newest = told(case.prefix, Reader::begin(other, after.newest_only()).await.caught_up().await);
+        let newest =
+            told(case.prefix, Reader::begin(other, after.newest_only()).await.caught_up().await);
         assert!(newest.ends_with(&["a=3".into(), "q=1".into()]), "{newest:?}");
     }
     let mut behind_the_scan = Reader::begin(other, case.everything().after_version(scanned)).await;
@@ -200,9 +251,19 @@ async fn behind_a_mark(case: &Case, other: &Client) {
 
 /// Tests each filter, both with a live watcher and with one that reads the history later.
 async fn filters(case: &Case) {
-    let from = case.everything().after_version(case.client.snapshot_version().await.expect("a version"));
-    let asked = [from.clone().keys_only(), from.clone().without_puts(), from.clone().without_deletes(), from.with_previous()];
-    let begin = || futures::future::join_all(asked.iter().map(|options| Reader::begin(&case.client, options.clone())));
+    let from =
+        case.everything().after_version(case.client.snapshot_version().await.expect("a version"));
+    let asked = [
+        from.clone().keys_only(),
+        from.clone().without_puts(),
+        from.clone().without_deletes(),
+        from.with_previous(),
+    ];
+    let begin = || {
+        futures::future::join_all(
+            asked.iter().map(|options| Reader::begin(&case.client, options.clone())),
+        )
+    };
     let mut live = begin().await;
     futures::future::join_all(live.iter_mut().map(Reader::caught_up)).await;
     let first = case.put("k", "1").await;
@@ -214,19 +275,25 @@ async fn filters(case: &Case) {
         assert_eq!(told(case.prefix, events[0].clone()), ["k=", "k=", "k deleted", "k="]);
         assert_eq!(told(case.prefix, events[1].clone()), ["k deleted"]);
         assert_eq!(told(case.prefix, events[2].clone()), ["k=1", "k=2", "k=3"]);
-        let previous: Vec<_> = events[3].iter().map(|event| event.previous.clone().map(|row| (row.value, row.version))).collect();
+        let previous: Vec<_> = events[3]
+            .iter()
+            .map(|event| event.previous.clone().map(|row| (row.value, row.version)))
+            .collect();
         assert_eq!(previous, [None, Some(("1".into(), first)), Some(("2".into(), second)), None]);
     }
 }
 
-/// Versions increase across three partitions, and a transaction arrives in one update, both live and from history.
+/// Versions increase across three partitions, and a transaction arrives in one update, both live
+/// and from history.
 async fn in_order(case: &Case) {
     let mut live = Reader::begin(&case.client, case.everything()).await;
     let began = live.mark.clone();
     let writer = async |names: &[&str]| {
         let mut written = Vec::new();
         for round in 0..10 {
-            let batch = names.iter().fold(WriteBatch::new(), |batch, name| batch.put(case.key(name), round.to_string()));
+            let batch = names.iter().fold(WriteBatch::new(), |batch, name| {
+                batch.put(case.key(name), round.to_string())
+            });
             let version = case.client.write(batch).await.expect("write").version;
             written.extend(names.iter().map(|name| (version, Bytes::from(case.key(name)))));
         }
@@ -238,19 +305,33 @@ async fn in_order(case: &Case) {
         let until = Instant::now() + DEADLINE;
         while seen.len() < 60 {
             let events = reader.update().await.expect("it goes on").events;
-            assert!(events.is_sorted_by_key(|event| event.version) && Instant::now() < until, "{seen:?}, then {events:?}");
-            assert!(events.first().zip(seen.last()).is_none_or(|(next, last)| next.version > last.0), "a version was cut");
+            assert!(
+                events.is_sorted_by_key(|event| event.version) && Instant::now() < until,
+                "{seen:?}, then {events:?}"
+            );
+            assert!(
+                events.first().zip(seen.last()).is_none_or(|(next, last)| next.version > last.0),
+                "a version was cut"
+            );
             seen.extend(events.into_iter().map(|event| (event.version, event.key)));
         }
         seen.sort();
         seen
     };
 
-    let (three, two, one, seen) = tokio::join!(writer(&["a", "k", "q"]), writer(&["b", "r"]), writer(&["l"]), read(&mut live));
+    let (three, two, one, seen) = tokio::join!(
+        writer(&["a", "k", "q"]),
+        writer(&["b", "r"]),
+        writer(&["l"]),
+        read(&mut live)
+    );
     let mut written = [three, two, one].concat();
     written.sort();
     assert_eq!(seen, written);
-    assert_eq!(read(&mut Reader::begin(&case.client, case.everything().after(began)).await).await, written);
+    assert_eq!(
+        read(&mut Reader::begin(&case.client, case.everything().after(began)).await).await,
+        written
+    );
 
     live.caught_up().await;
     case.put("a", "beside idle partitions").await;
@@ -261,7 +342,9 @@ async fn in_order(case: &Case) {
 async fn prepared(case: &Case) {
     let mut reader = Reader::begin(&case.client, WatchOptions::prefix(case.key("q"))).await;
     reader.caught_up().await;
-    abandoned::commit(&case.client, &case.key("a"), &case.key("q1"), "late").await.expect("committed");
+    abandoned::commit(&case.client, &case.key("a"), &case.key("q1"), "late")
+        .await
+        .expect("committed");
     case.put("q2", "soon").await;
     assert_eq!(told(case.prefix, reader.caught_up().await), ["q1=late", "q2=soon"]);
 }
@@ -276,9 +359,16 @@ async fn large_version(case: &Case) {
     let mut live = Reader::begin(&case.client, asked.clone()).await;
     live.caught_up().await;
     let later = asked.after(live.mark.clone());
-    case.client.write(WriteBatch::new().delete_range(case.key("k"), case.key("l"))).await.expect("deleted");
+    case.client
+        .write(WriteBatch::new().delete_range(case.key("k"), case.key("l")))
+        .await
+        .expect("deleted");
     for mut reader in [live, Reader::begin(&case.client, later).await] {
-        let previous = reader.take(1).await.into_iter().map(|event| event.previous.expect("there was a row").value);
+        let previous = reader
+            .take(1)
+            .await
+            .into_iter()
+            .map(|event| event.previous.expect("there was a row").value);
         let expected: Vec<_> = (0..count).map(|at| (at as u8, limits::VALUE_BYTES_MAX)).collect();
         assert_eq!(previous.map(|value| (value[0], value.len())).collect::<Vec<_>>(), expected);
     }
@@ -290,14 +380,21 @@ async fn bad_input(case: &Case) {
     for (options, sentence) in [
         (case.everything().without_puts().without_deletes(), contradicts),
         (case.everything().without_puts().rows_first(), contradicts),
-        (WatchOptions::range("b", "b"), "invalid request: the range of the watch is empty; give an end above its start"),
+        (
+            WatchOptions::range("b", "b"),
+            "invalid request: the range of the watch is empty; give an end above its start",
+        ),
         (WatchOptions::range("b", "a"), "invalid request: *"),
         (WatchOptions::prefix(vec![b'k'; 20_000]), "*20*"),
     ] {
         refused(first(options).await, ErrorKind::Invalid, sentence);
     }
     let among_rows = first(case.everything().rows_first()).await.expect("it begins").mark;
-    refused(first(WatchOptions::key("other").after(among_rows.clone())).await, ErrorKind::Invalid, "*a watch of other keys*");
+    refused(
+        first(WatchOptions::key("other").after(among_rows.clone())).await,
+        ErrorKind::Invalid,
+        "*a watch of other keys*",
+    );
     let foreign = Mark::new(kontiki_types::ClusterId([7; 16]), among_rows.into_parts().1, None);
     refused(first(case.everything().after(foreign)).await, ErrorKind::HistoryChanged, "*");
 }

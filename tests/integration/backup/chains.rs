@@ -1,4 +1,5 @@
-//! Tests backup jobs: a backup that is reported as complete can be restored, and a failed run does not block the next.
+//! Tests backup jobs: a backup that is reported as complete can be restored, and a failed run does
+//! not block the next.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -30,7 +31,10 @@ pub(crate) async fn start(retention: &'static str) -> (Cluster, Client) {
 /// Runs a command in the cluster's folder.
 pub(crate) async fn run(cluster: &Cluster, line: &str) -> Said {
     let mut command = program::command(line.split(' '));
-    command.current_dir(cluster.folder()).env("KONTIKI_ENDPOINTS", cluster.addrs().join(",")).env("KONTIKI_OUTPUT", "json");
+    command
+        .current_dir(cluster.folder())
+        .env("KONTIKI_ENDPOINTS", cluster.addrs().join(","))
+        .env("KONTIKI_OUTPUT", "json");
     program::end(command).await
 }
 
@@ -38,7 +42,10 @@ pub(crate) async fn run(cluster: &Cluster, line: &str) -> Said {
 async fn until_too_old(client: &Client, version: Version) {
     let until = Instant::now() + DEADLINE;
     let read = async || {
-        futures::TryStreamExt::try_collect::<Vec<_>>(client.scan(ScanOptions::all().level(ReadLevel::Snapshot(version)))).await
+        futures::TryStreamExt::try_collect::<Vec<_>>(
+            client.scan(ScanOptions::all().level(ReadLevel::Snapshot(version))),
+        )
+        .await
     };
     while !read().await.is_err_and(|error| error.kind() == ErrorKind::Version) {
         assert!(Instant::now() < until, "{version} is still kept");
@@ -51,17 +58,24 @@ async fn until_too_old(client: &Client, version: Version) {
 async fn an_increment_follows_an_idle_base_over_a_restart_and_a_split() {
     let (mut cluster, client) = start("30s").await;
     let last_write = client.put("a", "2").await.expect("put");
-    // The cluster must be idle for longer than its retention period, and only a real wait achieves that.
+    // The cluster must be idle for longer than its retention period, and only a real wait achieves
+    // that.
     sleep_until(Instant::now() + Duration::from_secs(31)).await;
     let full = version(&json(run(&cluster, "backup --to full").await));
-    assert!(full.ms() > last_write.ms() + 30_000, "the version of a backup is of the time at which it is made");
+    assert!(
+        full.ms() > last_write.ms() + 30_000,
+        "the version of a backup is of the time at which it is made"
+    );
     client.put("z", "3").await.expect("put");
     client.split_at("m").await.expect("split");
     cluster.node(1).stop().await;
     cluster.node(1).start();
     until_too_old(&client, last_write).await;
     json(run(&cluster, "backup --to next --base full").await);
-    assert!(json(run(&cluster, "restore --from next --data restored").await)["rows"].as_u64() >= Some(2));
+    assert!(
+        json(run(&cluster, "restore --from next --data restored").await)["rows"].as_u64()
+            >= Some(2)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,7 +85,9 @@ async fn an_increment_on_a_pruned_or_damaged_chain_is_refused() {
     json(run(&cluster, "backup --to 0").await);
     json(run(&cluster, "backup --to 1 --base 0").await);
     let refused = async |words: &str| {
-        run(&cluster, "backup --to 2 --base 1").await.expect_failure(STORAGE, &[words, "make a full one"]);
+        run(&cluster, "backup --to 2 --base 1")
+            .await
+            .expect_failure(STORAGE, &[words, "make a full one"]);
         assert!(!at("2").exists());
     };
     let part = at("0/parts/000001");
@@ -86,7 +102,10 @@ async fn an_increment_on_a_pruned_or_damaged_chain_is_refused() {
     fs::rename(at("0"), at("archive")).expect("moved");
     refused("which is not in").await;
     json(run(&cluster, "backup --to 2 --base 1 --skip-chain-check").await);
-    assert_eq!(json(run(&cluster, "restore --from 2 --base archive --data restored").await)["rows"], 1);
+    assert_eq!(
+        json(run(&cluster, "restore --from 2 --base archive --data restored").await)["rows"],
+        1
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,7 +133,8 @@ async fn the_root_of_a_volume_takes_a_backup() {
     assert_eq!(json(run(&cluster, "restore --from volume --data restored").await)["rows"], 1);
 }
 
-/// Runs a backup that pauses after its first page while a command runs. Returns its summary and its notes.
+/// Runs a backup that pauses after its first page while a command runs. Returns its summary and its
+/// notes.
 async fn backup_around(cluster: &Cluster, backup: Backup, line: &str) -> (Summary, String) {
     let (paused, is_paused) = oneshot::channel();
     let (go_on, may_go_on) = oneshot::channel();
@@ -139,14 +159,22 @@ async fn backup_around(cluster: &Cluster, backup: Backup, line: &str) -> (Summar
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_starts_over_for_a_replaced_namespace_and_leaves_out_a_deleted_one() {
     let (cluster, client) = start("1h").await;
-    for line in ["namespace create orders", "-n orders put o 1", "-n orders backup --to orders", "backup --to base"] {
+    for line in [
+        "namespace create orders",
+        "-n orders put o 1",
+        "-n orders backup --to orders",
+        "backup --to base",
+    ] {
         run(&cluster, line).await.expect_ok();
     }
     // The backups pause in the namespace `default`, before they reach the namespace `orders`.
     fill(&client, 1200).await;
     let to = |name: &str| Backup::new(&client, cluster.folder().join(name));
-    for (backup, rows) in [(to("full"), 1202), (to("next").base(cluster.folder().join("base")), 1201)] {
-        let (made, notes) = backup_around(&cluster, backup, "restore --from orders --into orders --replace").await;
+    for (backup, rows) in
+        [(to("full"), 1202), (to("next").base(cluster.folder().join("base")), 1201)]
+    {
+        let (made, notes) =
+            backup_around(&cluster, backup, "restore --from orders --into orders --replace").await;
         assert!(notes.contains("was replaced") && notes.contains("starting over"), "{notes}");
         assert_eq!(made.namespaces, ["default", "orders"]);
         assert_eq!(made.rows, rows);

@@ -1,5 +1,6 @@
-//! Full and incremental backups of a cluster under load are consistent snapshots of the history that its clients observed.
-//! Clients then keep working with the restored cluster while it grows to three nodes.
+//! Full and incremental backups of a cluster under load are consistent snapshots of the history
+//! that its clients observed. Clients then keep working with the restored cluster while it grows to
+//! three nodes.
 
 use kontiki_checker::history::Operation;
 use kontiki_tests::callers::History;
@@ -12,7 +13,8 @@ use super::{fill, goes_on, interrupted, json, text, version};
 
 /// The number of extra rows, which make a backup take long enough to be interrupted.
 const FILL: u64 = 3000;
-/// The minimum number of writes on each side of a backup's version. The test awaits more, since those in flight may be on either.
+/// The minimum number of writes on each side of a backup's version. The test awaits more, since
+/// those in flight may be on either.
 const ENOUGH: usize = 100;
 
 /// Returns a backup's version, and the time interval in which its commands ran.
@@ -26,10 +28,18 @@ fn check(operations: &[Operation], rows: &Rows, made: &Cut) {
     let is_in = |write: &Operation| write.version().is_some_and(|version| version <= made.version);
     violations.extend(counts(operations, rows, made.version));
     none(&violations);
-    // The check proves little unless there are many writes both before and after the backup's version.
-    let (before, after): (Vec<_>, Vec<_>) =
-        operations.iter().filter(|operation| operation.is_acknowledged_write()).partition(|write| is_in(write));
-    println!("version {}: {} acknowledged writes are in it, {} are not", made.version, before.len(), after.len());
+    // The check proves little unless there are many writes both before and after the backup's
+    // version.
+    let (before, after): (Vec<_>, Vec<_>) = operations
+        .iter()
+        .filter(|operation| operation.is_acknowledged_write())
+        .partition(|write| is_in(write));
+    println!(
+        "version {}: {} acknowledged writes are in it, {} are not",
+        made.version,
+        before.len(),
+        after.len()
+    );
     assert!(before.len() > ENOUGH && after.len() > ENOUGH);
 }
 
@@ -53,7 +63,10 @@ fn without(fill: &Rows, mut rows: Rows) -> Rows {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn what_a_backup_restores_is_one_cut_of_what_the_clients_saw() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let filled = fill(&cluster.client().await.with_timeout(DEADLINE), FILL).await;

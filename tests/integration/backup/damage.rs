@@ -1,4 +1,5 @@
-//! Tests the way out for nodes with damaged data: `recover` saves what is readable, and lists every key that may be wrong.
+//! Tests the way out for nodes with damaged data: `recover` saves what is readable, and lists every
+//! key that may be wrong.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -72,17 +73,29 @@ impl Store {
         self.cluster.all_ready().await;
     }
 
-    /// Recovers a damaged copy of the stopped node's directory, and checks that every wrong key is listed. Returns the number of
-    /// wrong keys, and the listed ranges.
+    /// Recovers a damaged copy of the stopped node's directory, and checks that every wrong key is
+    /// listed. Returns the number of wrong keys, and the listed ranges.
     async fn recover(&self, case: &str, damage: fn(&Path)) -> (usize, Vec<Value>) {
         let from = self.cluster.folder().join(case);
         let to = from.with_extension("new");
-        let copied = Command::new("cp").arg("-a").arg(self.cluster.nodes()[0].data()).arg(&from).status();
+        let copied =
+            Command::new("cp").arg("-a").arg(self.cluster.nodes()[0].data()).arg(&from).status();
         assert!(copied.expect("cp runs").success());
         damage(&from);
 
-        let said =
-            json(program::run(["-o", "json", "recover", "--accept-loss", "--from", &text(&from), "--to", &text(&to)]).await);
+        let said = json(
+            program::run([
+                "-o",
+                "json",
+                "recover",
+                "--accept-loss",
+                "--from",
+                &text(&from),
+                "--to",
+                &text(&to),
+            ])
+            .await,
+        );
         let listed = said["damaged"].as_array().expect("a list").clone();
         let found = rows(&to);
         if self.rows.contains_key(TIMED.as_bytes())
@@ -94,10 +107,17 @@ impl Store {
         let is_wrong = |key: &Bytes| found.get(key).map(|(value, _)| value) != self.rows.get(key);
         let wrong: Vec<Bytes> = (0..KEYS).map(key).chain([TIMED.into()]).filter(is_wrong).collect();
         for key in &wrong {
-            assert!(listed.iter().any(|range| contains(range, key)), "{case}: {key:?} is wrong and not listed in {said}");
+            assert!(
+                listed.iter().any(|range| contains(range, key)),
+                "{case}: {key:?} is wrong and not listed in {said}"
+            );
         }
         for range in &listed {
-            assert_eq!(range["rows_kept"], found.keys().filter(|key| contains(range, key)).count(), "{case}: {range}");
+            assert_eq!(
+                range["rows_kept"],
+                found.keys().filter(|key| contains(range, key)).count(),
+                "{case}: {range}"
+            );
         }
         (wrong.len(), listed)
     }
@@ -111,16 +131,28 @@ fn contains(range: &Value, key: &[u8]) -> bool {
 /// Reads the rows of a stopped node.
 fn rows(dir: &Path) -> BTreeMap<Bytes, (Bytes, Option<Lifetime>)> {
     let survivor = Survivor::open(&Env::production(), dir).expect("opens");
-    let partitions = survivor.partitions().expect("lists").into_iter().filter(|partition| *partition != PartitionId::SYSTEM);
-    let rows = partitions.flat_map(|partition| survivor.replay(partition).expect("replays").rows().with_lifetimes());
-    rows.map(|row| row.expect("reads")).map(|(key, value, lifetime)| (key, (value, lifetime))).collect()
+    let partitions = survivor
+        .partitions()
+        .expect("lists")
+        .into_iter()
+        .filter(|partition| *partition != PartitionId::SYSTEM);
+    let rows = partitions
+        .flat_map(|partition| survivor.replay(partition).expect("replays").rows().with_lifetimes());
+    rows.map(|row| row.expect("reads"))
+        .map(|(key, value, lifetime)| (key, (value, lifetime)))
+        .collect()
 }
 
 /// Returns the files of a folder that hold many rows, oldest first.
 fn large_files(dir: &Path, folder: &str, extension: &str) -> Vec<PathBuf> {
-    let files = fs::read_dir(dir.join(folder)).expect("readable").map(|entry| entry.expect("readable").path());
+    let files = fs::read_dir(dir.join(folder))
+        .expect("readable")
+        .map(|entry| entry.expect("readable").path());
     let is_large = |file: &PathBuf| fs::metadata(file).expect("exists").len() > 50_000;
-    let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|own| own == extension)).filter(is_large).collect();
+    let mut files: Vec<_> = files
+        .filter(|file| file.extension().is_some_and(|own| own == extension))
+        .filter(is_large)
+        .collect();
     files.sort();
     files
 }
@@ -129,7 +161,8 @@ fn table(dir: &Path, number: usize) -> PathBuf {
     large_files(dir, "data", "sst").remove(number)
 }
 
-/// Merges the tables of a stopped node. That empties level 0, so the next few flushes start no compaction.
+/// Merges the tables of a stopped node. That empties level 0, so the next few flushes start no
+/// compaction.
 fn compact(dir: &Path) {
     let engine = RocksEngine::open(&dir.join("data"), RocksOptions::default()).expect("opens");
     engine.compact(&[], &[]).expect("compacts");
@@ -155,13 +188,17 @@ fn flip_in_log(dir: &Path, number: usize) {
     File::open(&segment).and_then(|file| file.read_exact_at(&mut written, 0)).expect("reads");
 
     let key = key(number);
-    let offset = written.windows(key.len()).rposition(|window| window == key).expect("the key is in the log");
+    let offset = written
+        .windows(key.len())
+        .rposition(|window| window == key)
+        .expect("the key is in the log");
     flip_at(&segment, offset as u64);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recover_saves_what_is_readable_and_lists_every_key_that_may_be_wrong() {
-    // An old table has all keys, a newer one overwrites and deletes some, and the last writes are only in the log.
+    // An old table has all keys, a newer one overwrites and deletes some, and the last writes are
+    // only in the log.
     let mut store = Store::start().await;
     store.restart(compact).await;
     store.put((0..KEYS).step_by(2)).await;
@@ -169,7 +206,10 @@ async fn recover_saves_what_is_readable_and_lists_every_key_that_may_be_wrong() 
     store.rows.retain(|key, _| !deleted.clone().any(|gone| gone == key));
     let client = store.client().await;
     client.write(deleted.fold(WriteBatch::new(), WriteBatch::delete)).await.expect("deletes");
-    client.write(WriteBatch::new().put_for(Duration::from_secs(3600), TIMED, "v")).await.expect("writes");
+    client
+        .write(WriteBatch::new().put_for(Duration::from_secs(3600), TIMED, "v"))
+        .await
+        .expect("writes");
     store.rows.insert(TIMED.into(), "v".into());
     store.restart(|_| ()).await;
     store.put(300..360).await;
@@ -200,32 +240,51 @@ async fn a_damaged_node_keeps_serving_and_names_a_remedy_that_works() {
     let mut store = Store::start().await;
     store.restart(|dir| flip(&table(dir, 0), &[500])).await;
     let addrs = store.cluster.addrs();
-    let [exported, backup, new] = ["rows", "backup", "new"].map(|name| text(&store.cluster.folder().join(name)));
+    let [exported, backup, new] =
+        ["rows", "backup", "new"].map(|name| text(&store.cluster.folder().join(name)));
 
     // The range delete is the first to meet the damage.
     let hasty = store.client().await.with_timeout(Duration::from_secs(1));
-    let delete = async || hasty.write(WriteBatch::new().delete_range("k", "l")).await.expect_err("the range cannot be read");
+    let delete = async || {
+        hasty
+            .write(WriteBatch::new().delete_range("k", "l"))
+            .await
+            .expect_err("the range cannot be read")
+    };
     let mut refused = delete().await;
-    // The client retries until its deadline. If that passes during an attempt, the outcome is unknown, and no reason is given.
+    // The client retries until its deadline. If that passes during an attempt, the outcome is
+    // unknown, and no reason is given.
     for _ in 0..3 {
         if refused.kind() == ErrorKind::Ambiguous {
             refused = delete().await;
         }
     }
-    assert!(refused.kind() == ErrorKind::Unavailable && refused.message().contains(Fault::DAMAGE_ADVICE), "{refused}");
-    let points = (KEYS / 2 - 20..KEYS / 2 + 20).map(key).fold(WriteBatch::new(), WriteBatch::delete);
+    assert!(
+        refused.kind() == ErrorKind::Unavailable
+            && refused.message().contains(Fault::DAMAGE_ADVICE),
+        "{refused}"
+    );
+    let points =
+        (KEYS / 2 - 20..KEYS / 2 + 20).map(key).fold(WriteBatch::new(), WriteBatch::delete);
     hasty.write(points).await.expect_err("some of the keys cannot be read");
     store.client().await.delete(key(0)).await.expect("the partition still serves");
 
     let export = ["--timeout", "1s", "export", &exported];
     let back_up = ["--timeout", "1s", "backup", "--to", &backup];
-    for said in join_all([program::run_at(&addrs, &export), program::run_at(&addrs, &back_up)]).await {
+    for said in
+        join_all([program::run_at(&addrs, &export), program::run_at(&addrs, &back_up)]).await
+    {
         assert!(said.code != Some(0) && said.err.contains(Fault::DAMAGE_ADVICE), "{said:?}");
     }
 
     store.cluster.node(1).stop().await;
     let old = text(store.cluster.node(1).data());
-    let printed = Fault::DAMAGE_ADVICE.split('`').nth(1).expect("a command").replace("DATA_DIR", &old).replace("NEW_DIR", &new);
+    let printed = Fault::DAMAGE_ADVICE
+        .split('`')
+        .nth(1)
+        .expect("a command")
+        .replace("DATA_DIR", &old)
+        .replace("NEW_DIR", &new);
     let command = || printed.split(' ').skip(1);
     program::run(command()).await.expect_failure(STORAGE, &["FIRST KEY", "\"k0", "--accept-loss"]);
     let said = program::run(command().chain(["--accept-loss"])).await.expect_ok();
@@ -233,7 +292,8 @@ async fn a_damaged_node_keeps_serving_and_names_a_remedy_that_works() {
     assert!((KEYS - 1 - BLOCK_ROWS_MAX..KEYS - 1).contains(&rows(Path::new(&new)).len()));
 }
 
-/// Changes the end of a value in a stopped node's engine, with valid checksums, as bad memory would.
+/// Changes the end of a value in a stopped node's engine, with valid checksums, as bad memory
+/// would.
 fn falsify(dir: &Path, old: &str, new: &str) {
     let engine = RocksEngine::open(&dir.join("data"), RocksOptions::default()).expect("opens");
     let view = engine.view();
@@ -259,7 +319,13 @@ async fn recover_does_not_pass_off_a_replica_that_has_failed_a_check_as_sound() 
     cluster.all_ready().await;
     let addrs = cluster.addrs();
     let check = async || program::run_at(&addrs, &["--timeout", "60s", "check"]).await;
-    cluster.client().await.with_timeout(DEADLINE).put("balance", "amount 100").await.expect("writes");
+    cluster
+        .client()
+        .await
+        .with_timeout(DEADLINE)
+        .put("balance", "amount 100")
+        .await
+        .expect("writes");
     // A check also waits until every replica has applied the write.
     check().await.expect_ok();
 
@@ -275,8 +341,11 @@ async fn recover_does_not_pass_off_a_replica_that_has_failed_a_check_as_sound() 
 
     let [first, second, third] = [0, 1, 2].map(|at| text(cluster.nodes()[at].data()));
     let to = text(&cluster.folder().join("new"));
-    let recover = ["recover", "--force", "--from", &first, "--from", &second, "--from", &third, "--to", &to];
-    program::run(recover).await.expect_failure(STORAGE, &["the replica of p2 on", "has failed a check", "--accept-loss"]);
+    let recover =
+        ["recover", "--force", "--from", &first, "--from", &second, "--from", &third, "--to", &to];
+    program::run(recover)
+        .await
+        .expect_failure(STORAGE, &["the replica of p2 on", "has failed a check", "--accept-loss"]);
     let said = program::run(recover.into_iter().chain(["--accept-loss"])).await.expect_ok();
     assert!(said.contains("ANYTHING: it has failed a check"), "{said}");
 }

@@ -1,4 +1,5 @@
-//! A copy of a store never makes an expiring key permanent. Keys keep the time that they had left, and leased keys are left out.
+//! A copy of a store never makes an expiring key permanent. Keys keep the time that they had left,
+//! and leased keys are left out.
 
 use std::path::Path;
 use std::time::Duration;
@@ -39,7 +40,8 @@ async fn rows(client: &Client) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
-    let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &Cuts::At(vec!["m".to_owned()]))]);
+    let mut cluster =
+        Cluster::of(|folder| vec![Server::alone_with(folder, &Cuts::At(vec!["m".to_owned()]))]);
     cluster.start_all();
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
@@ -47,15 +49,32 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
     let folder = tempfile::tempdir().expect("a folder");
     let at = |name: &str| text(&folder.path().join(name));
     let lease = client.new_lease("b", HOUR);
-    let first = WriteBatch::new().put("a", "1").put("b", "1").put_for(HOUR, "c", "1").put_with(&lease, "d", "1");
+    let first = WriteBatch::new()
+        .put("a", "1")
+        .put("b", "1")
+        .put_for(HOUR, "c", "1")
+        .put_with(&lease, "d", "1");
     client.write(first.put_for(HOUR, "x", "1").put_with(&lease, "y", "1")).await.expect("written");
     json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &at("full")]).await);
     // Each key switches between being permanent, having a TTL and having a lease.
-    let second = WriteBatch::new().put_with(&lease, "a", "2").put_for(HOUR * 2, "b", "2").put("c", "2").put("d", "2");
+    let second = WriteBatch::new()
+        .put_with(&lease, "a", "2")
+        .put_for(HOUR * 2, "b", "2")
+        .put("c", "2")
+        .put("d", "2");
     client.write(second.put_with(&lease, "z", "2")).await.expect("written");
-    json(program::run_at(&addrs, &["-o", "json", "backup", "--to", &at("next"), "--base", &at("full")]).await);
+    json(
+        program::run_at(
+            &addrs,
+            &["-o", "json", "backup", "--to", &at("next"), "--base", &at("full")],
+        )
+        .await,
+    );
     let exported = program::run_at(&addrs, &["export", &at("rows.jsonl")]).await.expect_ok();
-    assert!(exported.contains("exported 4 rows") && exported.contains("without 3 rows under leases"), "{exported}");
+    assert!(
+        exported.contains("exported 4 rows") && exported.contains("without 3 rows under leases"),
+        "{exported}"
+    );
     cluster.kill_all().await;
 
     let now = ["b=2 for 2h", "c=2", "d=2", "x=1 for 1h"];
@@ -64,10 +83,20 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
         program::run(["restore", "--from", &at(from), "--data", &data]).await.expect_ok();
         assert_eq!(held(Path::new(&data)).await, expected, "{from}");
     }
-    program::run(["recover", "--force", "--from", &text(cluster.node(1).data()), "--to", &at("recovered")]).await.expect_ok();
+    program::run([
+        "recover",
+        "--force",
+        "--from",
+        &text(cluster.node(1).data()),
+        "--to",
+        &at("recovered"),
+    ])
+    .await
+    .expect_ok();
     assert_eq!(held(Path::new(&at("recovered"))).await, now);
 
-    let node = Node::builder(at("imported")).listen("127.0.0.1:0").start().await.expect("it starts");
+    let node =
+        Node::builder(at("imported")).listen("127.0.0.1:0").start().await.expect("it starts");
     let addrs = [node.addr().to_owned()];
     program::run_at(&addrs, &["import", &at("rows.jsonl")]).await.expect_ok();
     assert_eq!(rows(&node.client()).await, now);
@@ -86,7 +115,8 @@ async fn left_ms(client: &Client) -> u64 {
     }
 }
 
-/// Waits until the key `k` has used up three more seconds, and returns the time that it then has left.
+/// Waits until the key `k` has used up three more seconds, and returns the time that it then has
+/// left.
 async fn aged(client: &Client) -> u64 {
     let until_ms = left_ms(client).await - 3000;
     while left_ms(client).await > until_ms {
@@ -110,14 +140,20 @@ async fn each_kind_of_copy_has_the_time_that_was_left() {
     let had_first = aged(&client).await;
     program::run_at(&addrs, &["backup", "--to", &at("full")]).await.expect_ok();
     let had_later = aged(&client).await;
-    program::run_at(&addrs, &["backup", "--to", &at("next"), "--base", &at("full")]).await.expect_ok();
+    program::run_at(&addrs, &["backup", "--to", &at("next"), "--base", &at("full")])
+        .await
+        .expect_ok();
     program::run_at(&addrs, &["backup", "verify", &at("next"), "--compare"]).await.expect_ok();
     program::run_at(&addrs, &["export", &at("rows")]).await.expect_ok();
     cluster.node(1).stop().await;
 
     let allowed = |had_ms| 3_600_000 - since.elapsed().as_millis() as u64..had_ms + SLACK_MS;
-    let exported: serde_json::Value = serde_json::from_slice(&std::fs::read(at("rows")).expect("readable")).expect("one row");
-    assert!(allowed(had_later).contains(&exported["ttl_ms"].as_u64().expect("a TTL")), "{exported}");
+    let exported: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(at("rows")).expect("readable")).expect("one row");
+    assert!(
+        allowed(had_later).contains(&exported["ttl_ms"].as_u64().expect("a TTL")),
+        "{exported}"
+    );
 
     let source = text(cluster.node(1).data());
     for (had_ms, [command, from, option]) in [
@@ -127,11 +163,19 @@ async fn each_kind_of_copy_has_the_time_that_was_left() {
     ] {
         let data = format!("{from}-copy");
         let force = (command == "recover").then_some("--force");
-        program::run([command, "--from", from, option, &data].into_iter().chain(force)).await.expect_ok();
+        program::run([command, "--from", from, option, &data].into_iter().chain(force))
+            .await
+            .expect_ok();
         let node = Node::builder(&data).start().await.expect("it opens");
         let client = node.client().with_timeout(DEADLINE);
-        let rows = client.lifetimes("", "", client.snapshot_version().await.expect("a version")).await.expect("lifetimes");
-        let is_right = matches!(rows[0].lifetime, Lifetime::Timed { ttl_ms } if allowed(had_ms).contains(&ttl_ms));
+        let rows = client
+            .lifetimes("", "", client.snapshot_version().await.expect("a version"))
+            .await
+            .expect("lifetimes");
+        let is_right = matches!(
+            rows[0].lifetime,
+            Lifetime::Timed { ttl_ms } if allowed(had_ms).contains(&ttl_ms)
+        );
         assert!(is_right, "{from} had {had_ms} ms left: {rows:?}");
         node.stop().await;
     }
@@ -146,13 +190,17 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     let left = cluster.addrs().split_off(2);
     let export = ["export", "--level", "stale:600000"];
 
-    // A replica rejects stale reads until it has learned its staleness from a leader. A read that names its partition (a route)
-    // makes this replica ask the leader.
-    let route =
-        client.map().lookup(&key::internal(NamespaceId::DEFAULT, b"k")).map(|partition| convert::route_to(partition.route()));
+    // A replica rejects stale reads until it has learned its staleness from a leader. A read that
+    // names its partition (a route) makes this replica ask the leader.
+    let route = client
+        .map()
+        .lookup(&key::internal(NamespaceId::DEFAULT, b"k"))
+        .map(|partition| convert::route_to(partition.route()));
     let level = Some(v1::ReadLevel { level: Some(v1::read_level::Level::BoundedStaleMs(600_000)) });
     let get = v1::GetRequest { key: "k".into(), level, route, ..Default::default() };
-    let mut last = KvClient::new(Endpoint::from_shared(format!("http://{}", left[0])).expect("an address").connect_lazy());
+    let mut last = KvClient::new(
+        Endpoint::from_shared(format!("http://{}", left[0])).expect("an address").connect_lazy(),
+    );
     let knows_its_age = async {
         while last.get(get.clone()).await.is_err() {
             sleep(Duration::from_millis(20)).await;
@@ -165,5 +213,8 @@ async fn a_stale_export_knows_the_ends_without_a_majority() {
     cluster.kill_together(&[2]).await;
     let exported = program::run_at(&left, &export).await.expect_ok();
     let row: serde_json::Value = serde_json::from_str(&exported).expect("one row");
-    assert!(row["ttl_ms"].as_u64().is_some_and(|ttl_ms| (3_000_000..=3_600_000).contains(&ttl_ms)), "{exported}");
+    assert!(
+        row["ttl_ms"].as_u64().is_some_and(|ttl_ms| (3_000_000..=3_600_000).contains(&ttl_ms)),
+        "{exported}"
+    );
 }

@@ -7,8 +7,9 @@ use futures::TryStreamExt as _;
 use kontiki::env::Env;
 use kontiki::offline::{Loader, Survivor};
 use kontiki::{
-    Bytes, ChangesOptions, Client, Error, ErrorKind, Event, Level, NamespaceId, Node, PartitionMap, QuotaChange, ReadLevel, Role,
-    Row, ScanOptions, SettingsChange, SplitLimit, Ttl, Version, WatchOptions, key, limits,
+    Bytes, ChangesOptions, Client, Error, ErrorKind, Event, Level, NamespaceId, Node, PartitionMap,
+    QuotaChange, ReadLevel, Role, Row, ScanOptions, SettingsChange, SplitLimit, Ttl, Version,
+    WatchOptions, key, limits,
 };
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::small_disk::SmallDisk;
@@ -36,7 +37,14 @@ async fn create(client: &Client, name: &str) -> NamespaceId {
 
 /// Returns rows whose keys start with each of the ten digits.
 fn rows(count: usize, value_bytes: usize) -> State {
-    (0..count).map(|at| (Bytes::from(format!("{}/{at:05}", at % 10)), Bytes::from(format!("{at:0value_bytes$}")))).collect()
+    (0..count)
+        .map(|at| {
+            (
+                Bytes::from(format!("{}/{at:05}", at % 10)),
+                Bytes::from(format!("{at:0value_bytes$}")),
+            )
+        })
+        .collect()
 }
 
 fn open(data: &Path) -> Result<Loader, Error> {
@@ -63,8 +71,13 @@ async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
 
 /// Returns the rows that have changed after a version.
 async fn changed_after(client: &Client, version: Version) -> State {
-    let pages: Vec<_> = client.changes(ChangesOptions::after(version)).try_collect().await.expect("changes");
-    pages.into_iter().flat_map(|page| page.changes).map(|change| (change.key, change.value.expect("a put"))).collect()
+    let pages: Vec<_> =
+        client.changes(ChangesOptions::after(version)).try_collect().await.expect("changes");
+    pages
+        .into_iter()
+        .flat_map(|page| page.changes)
+        .map(|change| (change.key, change.value.expect("a put")))
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,7 +96,9 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     let expected = rows(5000, 8);
     let mut loader = open(folder.path()).expect("opens");
     put_all(&mut loader, plain, &expected);
-    for (key, ttl) in [("brief", Some(Duration::from_millis(500))), ("for ever", None), ("long", Some(HOUR))] {
+    for (key, ttl) in
+        [("brief", Some(Duration::from_millis(500))), ("for ever", None), ("long", Some(HOUR))]
+    {
         loader.put(timed, key.as_bytes(), b"v", ttl).expect("a row");
     }
     loader.finish().expect("finishes");
@@ -110,7 +125,12 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
         }
     };
     timeout(DEADLINE, watching).await.expect("all events arrive");
-    assert!(events.iter().map(|event| (&event.key, event.version)).eq(found.iter().map(|row| (&row.key, row.version))));
+    assert!(
+        events
+            .iter()
+            .map(|event| (&event.key, event.version))
+            .eq(found.iter().map(|row| (&row.key, row.version)))
+    );
     drop(watch);
 
     assert!(plain.put(found[0].key.clone(), "new").await.expect("put") > last);
@@ -121,12 +141,16 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
     let timed = timed.namespace_id();
     node.stop().await;
 
-    // Restart at the newest cluster level, because the earlier level does not support reading a remaining TTL.
+    // Restart at the newest cluster level, because the earlier level does not support reading a
+    // remaining TTL.
     let (node, client) = start(folder.path(), Level::NEWEST).await;
     let timed = client.in_namespace(timed);
     assert!(matches!(timed.ttl("for ever").await.expect("ttl"), Some(Ttl::Unlimited)));
     let left = timed.ttl("long").await.expect("ttl");
-    assert!(matches!(left, Some(Ttl::Remaining(left)) if HOUR / 2 < left && left < HOUR), "{left:?}");
+    assert!(
+        matches!(left, Some(Ttl::Remaining(left)) if HOUR / 2 < left && left < HOUR),
+        "{left:?}"
+    );
     node.stop().await;
 }
 
@@ -134,7 +158,11 @@ async fn loaded_rows_have_versions_history_and_ttls_at_the_oldest_level_of_a_res
 async fn quotas_and_automatic_splits_count_loaded_rows() {
     let folder = tempfile::tempdir().expect("a folder");
     let (node, client) = start(folder.path(), Level::NEWEST).await;
-    let full = client.create_namespace("full", QuotaChange::default().bytes(1 << 20)).await.expect("created").namespace_id();
+    let full = client
+        .create_namespace("full", QuotaChange::default().bytes(1 << 20))
+        .await
+        .expect("created")
+        .namespace_id();
     let change = SettingsChange::default().split_size(SplitLimit::At(2 << 20));
     client.change_partition_settings(change).await.expect("changed");
     let partitions = client.refresh_map().await.expect("a map").partitions.len();
@@ -147,12 +175,17 @@ async fn quotas_and_automatic_splits_count_loaded_rows() {
 
     let (node, client) = start(folder.path(), Level::NEWEST).await;
     let full = client.in_namespace(full);
-    until("a split", async || client.refresh_map().await.is_ok_and(|map| map.partitions.len() > partitions)).await;
+    until("a split", async || {
+        client.refresh_map().await.is_ok_and(|map| map.partitions.len() > partitions)
+    })
+    .await;
     assert!(state(&full, ReadLevel::Linearizable).await == expected);
     let mut attempts = 0;
     let is_refused = async || {
         attempts += 1;
-        full.put(format!("more/{attempts}"), "v").await.is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded)
+        full.put(format!("more/{attempts}"), "v")
+            .await
+            .is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded)
     };
     until("the quota is reached", is_refused).await;
     node.stop().await;
@@ -175,23 +208,33 @@ async fn nodes_that_join_later_and_a_recovery_get_the_loaded_rows() {
         let survivor = Survivor::open(&Env::production(), &data(id)).expect("opens");
         let mut found = State::new();
         for partition in survivor.partitions().expect("lists") {
-            found.extend(survivor.replay(partition).expect("replays").rows().map(|row| row.expect("a row")));
+            found.extend(
+                survivor.replay(partition).expect("replays").rows().map(|row| row.expect("a row")),
+            );
         }
         found
     };
     assert!(recovered(1) == expected);
 
     let (first, client) = start(&data(1), Level::NEWEST).await;
-    assert!(first.groups().expect("it runs").all().iter().all(|group| group.membership().trimmed), "a log is complete");
+    assert!(
+        first.groups().expect("it runs").all().iter().all(|group| group.membership().trimmed),
+        "a log is complete"
+    );
     let mut nodes = vec![first];
     for id in [2, 3] {
         let joining = Node::builder(data(id)).listen("127.0.0.1:0").join([nodes[0].addr()]);
         nodes.push(joining.start().await.expect("it joins"));
     }
     let is_redundant = |map: &PartitionMap| {
-        map.partitions.iter().all(|held| held.replicas.len() == 3 && held.replicas.iter().all(|one| one.role == Role::Voter))
+        map.partitions.iter().all(|held| {
+            held.replicas.len() == 3 && held.replicas.iter().all(|one| one.role == Role::Voter)
+        })
     };
-    until("three replicas", async || client.refresh_map().await.is_ok_and(|map| is_redundant(&map))).await;
+    until("three replicas", async || {
+        client.refresh_map().await.is_ok_and(|map| is_redundant(&map))
+    })
+    .await;
     let mut check = client.check_replicas();
     let mut records = 0;
     while let Some(span) = check.next().await.expect("checked") {
@@ -228,7 +271,10 @@ async fn what_a_killed_node_had_only_in_its_log_comes_before_the_loaded_rows() {
     assert_eq!(state(&client.in_namespace(other), ReadLevel::Linearizable).await, expected);
     let cut = key::internal(other, b"5");
     until("the split", async || {
-        client.refresh_map().await.is_ok_and(|map| map.partitions.iter().any(|one| one.range.start == cut))
+        client
+            .refresh_map()
+            .await
+            .is_ok_and(|map| map.partitions.iter().any(|one| one.range.start == cut))
     })
     .await;
 }
@@ -250,11 +296,23 @@ async fn a_directory_in_use_and_bad_rows_are_refused() {
     let mut loader = open(folder.path()).expect("opens");
     let invalid = ErrorKind::Invalid;
     loader.put(DEFAULT, b"b", b"v", None).expect("a row");
-    refused(loader.put(DEFAULT, b"a", b"v", None), invalid, "does not come after the previous key `b`");
+    refused(
+        loader.put(DEFAULT, b"a", b"v", None),
+        invalid,
+        "does not come after the previous key `b`",
+    );
     refused(loader.put(DEFAULT, b"b", b"w", None), invalid, "give each key once");
     refused(loader.put(DEFAULT, b"", b"v", None), invalid, "the key is empty");
-    refused(loader.put(DEFAULT, &vec![b'c'; limits::KEY_BYTES_MAX + 1], b"v", None), invalid, "key size in bytes is 16385");
-    refused(loader.put(DEFAULT, b"c", &vec![0; limits::VALUE_BYTES_MAX + 1], None), invalid, "value size in bytes is 1048577");
+    refused(
+        loader.put(DEFAULT, &vec![b'c'; limits::KEY_BYTES_MAX + 1], b"v", None),
+        invalid,
+        "key size in bytes is 16385",
+    );
+    refused(
+        loader.put(DEFAULT, b"c", &vec![0; limits::VALUE_BYTES_MAX + 1], None),
+        invalid,
+        "value size in bytes is 1048577",
+    );
     refused(loader.put(DEFAULT, b"c", b"v", Some(Duration::ZERO)), invalid, "the TTL is 0 ms");
     refused(loader.put(pinned, b"c", b"v", None), invalid, "is pinned");
     for missing in [NamespaceId::SYSTEM, NamespaceId(99)] {
@@ -266,7 +324,10 @@ async fn a_directory_in_use_and_bad_rows_are_refused() {
     loader.finish().expect("finishes");
 
     let (node, client) = start(folder.path(), Level::NEWEST).await;
-    assert_eq!(state(&client, ReadLevel::Linearizable).await.into_keys().collect::<Vec<_>>(), ["b", "c"]);
+    assert_eq!(
+        state(&client, ReadLevel::Linearizable).await.into_keys().collect::<Vec<_>>(),
+        ["b", "c"]
+    );
     node.stop().await;
 }
 
@@ -277,7 +338,9 @@ async fn a_full_disk_fails_a_load_and_leaves_none_of_it() {
     start(&data, Level::NEWEST).await.0.stop().await;
     let mut value = vec![0; 64 * 1024];
     SmallRng::seed_from_u64(1).fill_bytes(&mut value);
-    let fill = |loader: &mut Loader| (0..200_u32).try_for_each(|row| loader.put(DEFAULT, &row.to_be_bytes(), &value, None));
+    let fill = |loader: &mut Loader| {
+        (0..200_u32).try_for_each(|row| loader.put(DEFAULT, &row.to_be_bytes(), &value, None))
+    };
 
     let mut loader = open(&data).expect("opens");
     let (total, free) = disk.mib();

@@ -24,11 +24,17 @@ async fn a_second_restore_removes_only_what_the_first_has_left() {
     fs::rename(at("volume/IDENTITY"), at("volume/restoring/node/IDENTITY")).expect("moved");
 
     fs::rename(at("full"), at("volume/full")).expect("moved");
-    run(&cluster, "restore --from volume/full --data volume").await.expect_failure(STORAGE, &["it holds the source"]);
+    run(&cluster, "restore --from volume/full --data volume")
+        .await
+        .expect_failure(STORAGE, &["it holds the source"]);
     fs::rename(at("volume/full"), at("full")).expect("it is still there");
     fs::write(at("volume/notes"), "mine").expect("written");
-    run(&cluster, "restore --from full --data volume").await.expect_failure(STORAGE, &["it holds `notes`"]);
-    run(&cluster, "recover --from full --to volume").await.expect_failure(STORAGE, &["it holds `notes`"]);
+    run(&cluster, "restore --from full --data volume")
+        .await
+        .expect_failure(STORAGE, &["it holds `notes`"]);
+    run(&cluster, "recover --from full --to volume")
+        .await
+        .expect_failure(STORAGE, &["it holds `notes`"]);
     fs::remove_file(at("volume/notes")).expect("it is still there");
     assert_eq!(json(run(&cluster, "restore --from full --data volume").await)["rows"], 1);
 }
@@ -42,13 +48,16 @@ async fn a_restored_or_recovered_node_starts_with_the_level_max_that_it_was_buil
     let recover = "recover --force --from node-1 --to recovered/node-1";
     for (line, folder) in [(restore, "restored"), (recover, "recovered")] {
         let folder = cluster.folder().join(folder);
-        run(&cluster, &format!("{line} --level-max 16")).await.expect_failure(2, &["give a level from 17 to"]);
+        run(&cluster, &format!("{line} --level-max 16"))
+            .await
+            .expect_failure(2, &["give a level from 17 to"]);
         assert!(!folder.exists());
         run(&cluster, &format!("{line} --level-max 17")).await.expect_ok();
         let mut server = Server::alone(&folder).with("--level-max", "17");
         server.start();
         server.ready().await.expect("it starts");
-        let client = Client::connect([server.addr()]).await.expect("it answers").with_timeout(DEADLINE);
+        let client =
+            Client::connect([server.addr()]).await.expect("it answers").with_timeout(DEADLINE);
         assert_eq!(client.get("a").await.expect("get").expect("there").value, "1");
         assert_eq!(client.map().level, Level(17));
         server.stop().await;
@@ -78,8 +87,12 @@ async fn a_backup_whose_versions_are_a_year_ahead_is_restored_above_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_restore_into_a_namespace_leaves_no_draft() {
     let (cluster, _client) = start("1h").await;
-    for line in ["namespace create orders", "namespace create replaced-ns2", "-n orders put o 1", "-n orders backup --to orders"]
-    {
+    for line in [
+        "namespace create orders",
+        "namespace create replaced-ns2",
+        "-n orders put o 1",
+        "-n orders backup --to orders",
+    ] {
         run(&cluster, line).await.expect_ok();
     }
     let leaves_no_draft = async |line: &str, words: &[&str]| {
@@ -92,10 +105,19 @@ async fn a_failed_restore_into_a_namespace_leaves_no_draft() {
     run(&cluster, "namespace rename replaced-ns2 other").await.expect_ok();
     run(&cluster, replace).await.expect_ok();
 
-    // Make the restore fail late: it sets the quotas after all rows are written, and a quota weight of 0 is rejected.
+    // Make the restore fail late: it sets the quotas after all rows are written, and a quota weight
+    // of 0 is rejected.
     let path = cluster.folder().join("orders/MANIFEST");
     let manifest = fs::read_to_string(&path).expect("readable");
-    let body = manifest.rsplit_once("crc32 ").expect("a checksum").0.replace("\"weight\": 1", "\"weight\": 0");
+    let body = manifest
+        .rsplit_once("crc32 ")
+        .expect("a checksum")
+        .0
+        .replace("\"weight\": 1", "\"weight\": 0");
     fs::write(&path, format!("{body}crc32 {:08x}\n", crc32(body.as_bytes()))).expect("writable");
-    leaves_no_draft("restore --from orders --into copy", &["the weight is 0", "nothing is restored"]).await;
+    leaves_no_draft(
+        "restore --from orders --into copy",
+        &["the weight is 0", "nothing is restored"],
+    )
+    .await;
 }

@@ -1,4 +1,5 @@
-//! A restored cluster holds the data that the old cluster's sessions wrote, but not the responses that they stored for retries.
+//! A restored cluster holds the data that the old cluster's sessions wrote, but not the responses
+//! that they stored for retries.
 
 use kontiki::{ErrorKind, RequestId, WriteBatch};
 use kontiki_client::Client;
@@ -16,7 +17,11 @@ async fn a_retry_from_before_the_backup_is_not_applied_again() {
     let session = old.open_session("a").await.expect("a session").value;
     let put = async |client: &Client, session, sequence, key: &'static str| {
         let request = RequestId { session, sequence, acknowledged_below: 0 };
-        client.write_with(WriteBatch::new().put(key, "first"), Some(request)).await.map(drop).map_err(|error| error.kind())
+        client
+            .write_with(WriteBatch::new().put(key, "first"), Some(request))
+            .await
+            .map(drop)
+            .map_err(|error| error.kind())
     };
     for (sequence, key) in [(1, "a"), (2, "z")] {
         assert_eq!(put(&old, session, sequence, key).await, Ok(()));

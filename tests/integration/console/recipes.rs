@@ -1,4 +1,5 @@
-//! The pages for tables, queues and locks, with what the recipes themselves have written. The user may only read `shop/`.
+//! The pages for tables, queues and locks, with what the recipes themselves have written. The user
+//! may only read `shop/`.
 
 use std::time::Duration;
 
@@ -52,7 +53,10 @@ async fn rows_are_found_by_key_and_index() {
     assert_eq!(listed(&console, table).await, ids);
     assert_eq!(listed(&console, "?page=keys&key=shop/users/.rows/").await, ids);
     assert_eq!(listed(&console, &format!("{table}&find=55")).await, ["55"]);
-    assert_eq!(listed(&console, &format!("{table}&index=name&find=user7")).await, ["&quot;user7&quot;", "7"]);
+    assert_eq!(
+        listed(&console, &format!("{table}&index=name&find=user7")).await,
+        ["&quot;user7&quot;", "7"]
+    );
     assert_says(&page(&console, table, 200).await, &[ESCAPED, "<dd>60</dd>"]);
 
     // The search and its direction carry over to the next page.
@@ -63,8 +67,14 @@ async fn rows_are_found_by_key_and_index() {
     let found = page(&console, &format!("{table}&find=47"), 200).await;
     let row = page(&console, &links(&found, "<td><a")[0], 200).await;
     assert_says(&row, &[ESCAPED, ", row <code class=\"key\">47<"]);
-    assert_says(&page(&console, &format!("{table}&index=%3Cscript%3E"), 200).await, &["choose one of group, name"]);
-    assert_says(&page(&console, &format!("{table}&find=%5B%3Cscript%3E"), 200).await, &["is not a key of a table"]);
+    assert_says(
+        &page(&console, &format!("{table}&index=%3Cscript%3E"), 200).await,
+        &["choose one of group, name"],
+    );
+    assert_says(
+        &page(&console, &format!("{table}&find=%5B%3Cscript%3E"), 200).await,
+        &["is not a key of a table"],
+    );
     assert_says(&page(&console, "?page=table&key=shop/none", 404).await, &["no such table"]);
     page(&console, "?page=table&key=hidden/table", 403).await;
 }
@@ -75,8 +85,13 @@ async fn a_dead_job_shows_its_error() {
     let client = node.client();
     let mail = Queue::new(&client, "shop/mail");
     let dead = mail.push("anna", "welcome").await.unwrap();
-    let has_died = until("the job is dead", async || mail.stats().await.is_ok_and(|stats| stats.dead == 1));
-    mail.work_until(has_died, Duration::ZERO, 1, async |_| Err(JobFailure::permanent(MARKUP).into())).await.unwrap();
+    let has_died =
+        until("the job is dead", async || mail.stats().await.is_ok_and(|stats| stats.dead == 1));
+    mail.work_until(has_died, Duration::ZERO, 1, async |_| {
+        Err(JobFailure::permanent(MARKUP).into())
+    })
+    .await
+    .unwrap();
 
     mail.pause().await.unwrap();
     mail.push_after(Duration::from_secs(3600), "bo", MARKUP).await.unwrap();
@@ -88,13 +103,19 @@ async fn a_dead_job_shows_its_error() {
     let console = clerk(&client).await;
     assert_says(&page(&console, "?page=queues", 200).await, &["shop/mail"]);
     let queue = "?page=queue&key=shop/mail";
-    assert_says(&page(&console, queue, 200).await, &["is paused", "Dead jobs", &dead.to_string(), "welcome", ESCAPED, ">30<"]);
+    assert_says(
+        &page(&console, queue, 200).await,
+        &["is paused", "Dead jobs", &dead.to_string(), "welcome", ESCAPED, ">30<"],
+    );
     assert_says(&page(&console, &format!("{queue}&state=delayed"), 200).await, &[">bo<", ESCAPED]);
 
     let mut due = listed(&console, &format!("{queue}&state=due")).await;
     due.sort();
     assert_eq!(due, Vec::from_iter((0..30).map(|number| format!("customer{number:02}"))));
-    assert_says(&page(&console, &format!("{queue}&state=%3Cscript%3E"), 400).await, &["is not a state of jobs"]);
+    assert_says(
+        &page(&console, &format!("{queue}&state=%3Cscript%3E"), 400).await,
+        &["is not a state of jobs"],
+    );
     assert_says(&page(&console, "?page=queue&key=shop/none", 404).await, &["no such queue"]);
     page(&console, "?page=queue&key=hidden/queue", 403).await;
 }
@@ -106,16 +127,26 @@ async fn a_lock_shows_its_holder_and_waiters() {
     let ttl = Duration::from_secs(3600);
     let held = Lock::new(&client, "shop/report").ttl(ttl).label(MARKUP).acquire().await.unwrap();
     let _hidden = Lock::new(&client, "hidden/lock").acquire().await.unwrap();
-    let _term = Election::new(&client, "shop/leader").ttl(ttl).campaign("10.0.0.7:80").await.unwrap();
+    let _term =
+        Election::new(&client, "shop/leader").ttl(ttl).campaign("10.0.0.7:80").await.unwrap();
     let rival = Lock::new(&client, "shop/report").ttl(ttl).label("the rival");
     let waiting = tokio::spawn(async move { rival.acquire().await.map(drop) });
-    until("the rival waits", async || client.scan(ScanOptions::prefix("shop/report/")).count().await == 2).await;
+    until("the rival waits", async || {
+        client.scan(ScanOptions::prefix("shop/report/")).count().await == 2
+    })
+    .await;
 
     let console = clerk(&client).await;
     let token = held.number().to_string();
-    assert_says(&page(&console, "?page=locks", 200).await, &[ESCAPED, &token, "10.0.0.7:80", "<td class=\"number\">1<"]);
+    assert_says(
+        &page(&console, "?page=locks", 200).await,
+        &[ESCAPED, &token, "10.0.0.7:80", "<td class=\"number\">1<"],
+    );
     assert_eq!(listed(&console, "?page=locks&typed=shop/r").await, ["shop/report"]);
-    assert_says(&page(&console, "?page=lock&key=shop/report", 200).await, &[ESCAPED, "waiter 1", "the rival"]);
+    assert_says(
+        &page(&console, "?page=lock&key=shop/report", 200).await,
+        &[ESCAPED, "waiter 1", "the rival"],
+    );
     assert_says(&page(&console, "?page=lock&key=shop/free", 404).await, &["Nobody holds"]);
     page(&console, "?page=lock&key=hidden/lock", 403).await;
     waiting.abort();

@@ -23,7 +23,11 @@ async fn run(builder: NodeBuilder) {
 
 async fn admits_strangers(node: &Node) -> bool {
     let options = ClientOptions { timeout: DEADLINE, ..ClientOptions::default() };
-    match async { Client::connect_with([node.addr()], options).await?.put("stranger", "was here").await }.await {
+    match async {
+        Client::connect_with([node.addr()], options).await?.put("stranger", "was here").await
+    }
+    .await
+    {
         Ok(_) => true,
         Err(error) if error.kind() == ErrorKind::Denied => false,
         Err(error) => panic!("{error}"),
@@ -31,7 +35,11 @@ async fn admits_strangers(node: &Node) -> bool {
 }
 
 async fn set_mode(node: &Node, mode: Mode) -> Result<(), Error> {
-    node.client().with_timeout(DEADLINE).change_access(AccessChange::SetMode { mode, force: false }).await.map(drop)
+    node.client()
+        .with_timeout(DEADLINE)
+        .change_access(AccessChange::SetMode { mode, force: false })
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,7 +67,8 @@ async fn an_open_store_is_closed_by_a_secret_and_so_is_its_backup() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_insecure_node_with_a_secret_admits_strangers_until_the_cluster_is_closed() -> Result<(), Error> {
+async fn an_insecure_node_with_a_secret_admits_strangers_until_the_cluster_is_closed()
+-> Result<(), Error> {
     let folder = tempfile::tempdir().unwrap();
     let both = || listening(folder.path()).secret(secret()).insecure();
 
@@ -79,7 +88,12 @@ async fn an_insecure_node_with_a_secret_admits_strangers_until_the_cluster_is_cl
 async fn a_new_insecure_node_with_a_secret_joins_members_without_tls() -> Result<(), Error> {
     let folder = tempfile::tempdir().unwrap();
     let first = listening(&folder.path().join("first")).start().await?;
-    let second = listening(&folder.path().join("second")).secret(secret()).insecure().join([first.addr()]).start().await?;
+    let second = listening(&folder.path().join("second"))
+        .secret(secret())
+        .insecure()
+        .join([first.addr()])
+        .start()
+        .await?;
     second.ready(DEADLINE).await?;
     assert!(admits_strangers(&second).await);
     Ok(())
@@ -89,7 +103,10 @@ async fn a_new_insecure_node_with_a_secret_joins_members_without_tls() -> Result
 async fn an_empty_listen_address_is_a_mistake() {
     let folder = tempfile::tempdir().unwrap();
     let error = Node::builder(folder.path()).listen("").start().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Config && error.message().contains("listen is empty"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Config && error.message().contains("listen is empty"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
-//! A cluster whose nodes are embedded in services, each with a runtime of its own, as in separate processes.
+//! A cluster whose nodes are embedded in services, each with a runtime of its own, as in separate
+//! processes.
 
 use std::time::Duration;
 
@@ -50,8 +51,16 @@ impl Hosts {
         let nodes = block_on(futures::future::try_join_all(starts)).expect("no panic");
         let hosts = Self { nodes, runtimes, _folder: folder };
         hosts.on(0, async |client| {
-            for partition in hosts.nodes[0].status().partitions.iter().filter(|replica| replica.leader != Some(NodeId(1))) {
-                eventually("the first node leads", || client.transfer_leader(partition.id, NodeId(1))).await;
+            for partition in hosts.nodes[0]
+                .status()
+                .partitions
+                .iter()
+                .filter(|replica| replica.leader != Some(NodeId(1)))
+            {
+                eventually("the first node leads", || {
+                    client.transfer_leader(partition.id, NodeId(1))
+                })
+                .await;
             }
         });
         hosts

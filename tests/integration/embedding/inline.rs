@@ -1,4 +1,5 @@
-//! Cached reads of a single node finish in the caller's task. A future that is ready at its first poll has changed no thread.
+//! Cached reads of a single node finish in the caller's task. A future that is ready at its first
+//! poll has changed no thread.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -45,7 +46,10 @@ async fn gets_short_scans_and_index_queries_wait_for_no_other_task() {
 
         let few = ScanOptions::prefix("few/");
         assert!(at_once("a get", client.get("few/1")).await.is_some());
-        assert_eq!(at_once("a scan with a limit", client.scan(few.clone().limit(10)).fetch()).await.len(), 10);
+        assert_eq!(
+            at_once("a scan with a limit", client.scan(few.clone().limit(10)).fetch()).await.len(),
+            10
+        );
         assert_eq!(at_once("a scan without a limit", client.scan(few).fetch()).await.len(), 10);
         assert_eq!(at_once("an index query", index.find(&7).fetch()).await, [(1, 7)]);
         node.stop().await;
@@ -74,7 +78,11 @@ async fn a_loop_of_scans_yields_to_the_other_tasks_of_its_thread() {
         tokio::spawn(async move { in_task.store(true, Relaxed) });
 
         for _ in 0..scans_max {
-            node.client().scan(ScanOptions::prefix(prefix).limit(1000)).fetch().await.expect("read");
+            node.client()
+                .scan(ScanOptions::prefix(prefix).limit(1000))
+                .fetch()
+                .await
+                .expect("read");
         }
         assert!(has_run.load(Relaxed), "{scans_max} scans of {prefix} have not yielded");
     }

@@ -53,7 +53,10 @@ fn a_key_of_other_types_is_named_in_the_error() {
     ] {
         let error = users.decode_suffix::<u8>(&key).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert!(error.message().contains(why) && error.message().contains(&key.to_string()), "{error}");
+        assert!(
+            error.message().contains(why) && error.message().contains(&key.to_string()),
+            "{error}"
+        );
     }
 }
 
@@ -61,7 +64,11 @@ fn check_order<T: EncodeKey + DecodeKey + Ord + Debug>(values: &[T]) {
     for a in values {
         assert_eq!(&Key::decode::<T>(Key::tuple(a)).expect("it was just encoded"), a);
         for b in values {
-            assert_eq!(Bytes::from(Key::tuple(a)).cmp(&Key::tuple(b).into()), a.cmp(b), "{a:?}, {b:?}");
+            assert_eq!(
+                Bytes::from(Key::tuple(a)).cmp(&Key::tuple(b).into()),
+                a.cmp(b),
+                "{a:?}, {b:?}"
+            );
         }
     }
 }
@@ -75,11 +82,14 @@ fn check_canonical<T: EncodeKey + DecodeKey>(bytes: &[u8]) {
 #[test]
 fn integers_sort_at_every_change_of_length() {
     let edges = (0..16).flat_map(|bytes| [-1, 0, 1].map(|offset| (1_i128 << (8 * bytes)) + offset));
-    check_order(&edges.flat_map(|edge| [edge, -edge]).chain([i128::MIN, i128::MAX]).collect::<Vec<_>>());
+    check_order(
+        &edges.flat_map(|edge| [edge, -edge]).chain([i128::MIN, i128::MAX]).collect::<Vec<_>>(),
+    );
     check_order(&[0, u64::MAX.into(), 1 << 127, u128::MAX]);
 }
 
-/// Short strings of the bytes that the encoding treats specially, so that common prefixes are frequent.
+/// Short strings of the bytes that the encoding treats specially, so that common prefixes are
+/// frequent.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     vec(select(&[0, 1, 0xff][..]), 0..3)
 }
@@ -93,7 +103,10 @@ proptest! {
     fn byte_order_equals_ord(
         flat in vec((TEXT, bytes(), any::<bool>(), any::<i64>()), 4),
         numbers in vec((-2..2_i8, any::<u64>(), any::<[u8; 2]>()), 4),
-        nested in vec((option::of((option::of(bytes()), option::of(Just(())))), option::of(TEXT)), 4),
+        nested in vec(
+            (option::of((option::of(bytes()), option::of(Just(())))), option::of(TEXT)),
+            4
+        ),
     ) {
         check_order(&flat);
         check_order(&numbers);
@@ -101,7 +114,11 @@ proptest! {
     }
 
     #[test]
-    fn a_range_holds_exactly_the_tuples_with_its_prefix(prefix in TEXT, first in TEXT, rest in option::of(bytes())) {
+    fn a_range_holds_exactly_the_tuples_with_its_prefix(
+        prefix in TEXT,
+        first in TEXT,
+        rest in option::of(bytes())
+    ) {
         let (start, end) = Key::tuple((&prefix,)).range();
         for key in [Key::tuple((&first,)), Key::tuple((&first, &rest))].map(Bytes::from) {
             prop_assert_eq!(start <= key && key < end, first == prefix);

@@ -1,4 +1,5 @@
-//! Checks that busy hosts do not slow their nodes, and that a test node starts quickly. `make drill NAME=busy-hosts` runs it.
+//! Checks that busy hosts do not slow their nodes, and that a test node starts quickly.
+//! `make drill NAME=busy-hosts` runs it.
 #![allow(clippy::disallowed_methods, reason = "the hosts block their threads on purpose")]
 
 use std::time::Duration;
@@ -28,7 +29,8 @@ async fn puts(client: Client, time: Duration) -> Vec<f64> {
 #[ignore = "it needs an idle machine"]
 fn puts_beside_busy_hosts() {
     let hosts = Hosts::start(3, |builder| builder);
-    let leases = [0, 1].map(|host| hosts.on(host, async |client| client.lease("a", TTL).await.expect("granted")));
+    let leases = [0, 1]
+        .map(|host| hosts.on(host, async |client| client.lease("a", TTL).await.expect("granted")));
     let put_ms = |time| median(hosts.on(2, async |client| puts(client, time).await));
     let idle = put_ms(TTL);
     let terms = hosts.terms();
@@ -42,7 +44,11 @@ fn puts_beside_busy_hosts() {
         });
     }
     let busy = put_ms(3 * TTL);
-    println!("median put: {idle:.2} ms in an idle cluster, {busy:.2} ms beside two busy hosts ({:.2} times)", busy / idle);
+    println!(
+        "median put: {idle:.2} ms in an idle cluster, {busy:.2} ms beside two busy hosts ({:.2} \
+         times)",
+        busy / idle
+    );
     assert!(busy <= 2.0 * idle);
     assert_eq!(hosts.terms(), terms, "there was an election");
     assert!(!doubts.iter().any(|doubt| doubt.is_finished()), "a lease may have expired");

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn calls_take_no_paused_time_and_sleep_expires_keys_and_dropped_leases() -> Result<(), Error> {
+async fn calls_take_no_paused_time_and_sleep_expires_keys_and_dropped_leases() -> Result<(), Error>
+{
     let node = node().await;
     let client = node.client();
     let since = Instant::now();
@@ -22,10 +23,17 @@ async fn calls_take_no_paused_time_and_sleep_expires_keys_and_dropped_leases() -
         client.put("key", "value").await?;
     }
     assert!(since.elapsed() < SECOND / 10, "{:?}", since.elapsed());
-    for (wait, expected) in [(0, [true, true, true]), (29, [true, true, false]), (2, [false, true, false])] {
+    for (wait, expected) in
+        [(0, [true, true, true]), (29, [true, true, false]), (2, [false, true, false])]
+    {
         sleep(wait * SECOND).await;
         let rows = client.get_many(["session", "held", "dropped"]).await?;
-        assert_eq!(rows.iter().map(Option::is_some).collect::<Vec<_>>(), expected, "after {:?}", since.elapsed());
+        assert_eq!(
+            rows.iter().map(Option::is_some).collect::<Vec<_>>(),
+            expected,
+            "after {:?}",
+            since.elapsed()
+        );
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Tests the text form of tokens, and the classification of errors. It imports only from `kontiki-client`.
+//! Tests the text form of tokens, and the classification of errors. It imports only from
+//! `kontiki-client`.
 
 use kontiki_client::{ClusterId, Error, ErrorKind, Mark, PartitionId, Token, Version};
 use proptest::prelude::*;
@@ -17,7 +18,18 @@ fn golden_text() {
 
 #[test]
 fn a_malformed_token_gets_a_short_error() {
-    for text in ["2", "2@", "@9", "2@-1", "2@9,,3@1", ",", "/", "07/2@9", "2@18446744073709551616", &"9".repeat(10_000)] {
+    for text in [
+        "2",
+        "2@",
+        "@9",
+        "2@-1",
+        "2@9,,3@1",
+        ",",
+        "/",
+        "07/2@9",
+        "2@18446744073709551616",
+        &"9".repeat(10_000),
+    ] {
         let message = text.parse::<Token>().expect_err(text).to_string();
         assert!(message.contains("give the whole token") && message.len() < 300, "{message}");
     }
@@ -49,11 +61,16 @@ fn errors_are_classified_as_documented() {
         QuotaExceeded,
     ] {
         let mut rows = manual.lines().map(|line| line.split(" | ").collect::<Vec<_>>());
-        let row = rows.find(|row| row.len() == 5 && row[0].contains(&format!("`{kind:?}`"))).expect("each kind has a row");
+        let row = rows
+            .find(|row| row.len() == 5 && row[0].contains(&format!("`{kind:?}`")))
+            .expect("each kind has a row");
         let error = Error::new(kind, "");
         let answers = [error.may_have_applied(), error.is_retryable(), error.is_transient()];
         assert_eq!(answers, [1, 2, 3].map(|column| row[column] == "yes"), "{kind:?}");
-        assert!(!(error.is_retryable() && error.may_have_applied()), "a retry after {kind:?} could apply a write twice");
+        assert!(
+            !(error.is_retryable() && error.may_have_applied()),
+            "a retry after {kind:?} could apply a write twice"
+        );
     }
 }
 
@@ -61,14 +78,23 @@ proptest! {
     #![proptest_config(super::seeded())]
 
     #[test]
-    fn tokens_round_trip(cluster in any::<Option<[u8; 16]>>(), seen in prop::collection::vec(any::<(u64, u64)>(), 0..4)) {
-        let seen = seen.into_iter().map(|(partition, version)| (PartitionId(partition), Version(version))).collect();
+    fn tokens_round_trip(
+        cluster in any::<Option<[u8; 16]>>(),
+        seen in prop::collection::vec(any::<(u64, u64)>(), 0..4)
+    ) {
+        let seen = seen
+            .into_iter()
+            .map(|(partition, version)| (PartitionId(partition), Version(version)))
+            .collect();
         let token = Token { seen, cluster: cluster.map(ClusterId) };
         prop_assert_eq!(token.to_string().parse(), Ok(token));
     }
 
     #[test]
-    fn damaged_text_is_an_error_or_a_usable_token(at in 0..TOKEN.len(), noise in "[0-9@,/ é-]{0,4}|.{0,8}") {
+    fn damaged_text_is_an_error_or_a_usable_token(
+        at in 0..TOKEN.len(),
+        noise in "[0-9@,/ é-]{0,4}|.{0,8}"
+    ) {
         if let Ok(token) = format!("{}{noise}{}", &TOKEN[..at], &TOKEN[at + 1..]).parse::<Token>() {
             prop_assert_eq!(token.to_string().parse(), Ok(token));
         }

@@ -40,7 +40,8 @@ fn the_cluster_serves_and_renews_leases_while_two_hosts_are_blocked() {
     let hosts = Hosts::start(3, |builder| builder);
     let both = |value| WriteBatch::new().put("a", value).put("z", value);
     // The second host has opened connections to the leader, on which renewals must not depend.
-    let leases = [0, 1].map(|host| hosts.on(host, async |client| client.lease("a", TTL).await.expect("granted")));
+    let leases = [0, 1]
+        .map(|host| hosts.on(host, async |client| client.lease("a", TTL).await.expect("granted")));
     hosts.on(0, async |client| client.write(both("before")).await.expect("written"));
     let _blocked = [block(&hosts.runtimes[0]), block(&hosts.runtimes[1])];
 
@@ -49,7 +50,9 @@ fn the_cluster_serves_and_renews_leases_while_two_hosts_are_blocked() {
     hosts.on(0, async |_| drop((&mut transaction).now_or_never()));
     hosts.on(2, async |client| {
         client.put("b", "served").await.expect("the blocked hosts' nodes answer");
-        let is_committed = || async { ensure(client.get("z").await.expect("read").expect("a row").value == "begun", "not yet") };
+        let is_committed = || async {
+            ensure(client.get("z").await.expect("read").expect("a row").value == "begun", "not yet")
+        };
         eventually("the node finishes the transaction of its blocked host", is_committed).await;
         tokio::join!(assert_renewed(&client, &leases[0]), assert_renewed(&client, &leases[1]));
     });
@@ -98,7 +101,10 @@ fn a_dropped_node_has_closed_its_directory_before_main_returns() {
         }
         drop((node, is_dropped_inside.then(|| host.enter())));
         drop(host);
-        std::fs::File::open(folder.path().join("LOCK")).unwrap().try_lock().expect("the directory is free");
+        std::fs::File::open(folder.path().join("LOCK"))
+            .unwrap()
+            .try_lock()
+            .expect("the directory is free");
     }
 }
 
@@ -107,7 +113,9 @@ async fn a_cancelled_start_frees_its_port_and_directory_for_the_next() {
     let folder = tempfile::tempdir().unwrap();
     let builder = Node::builder(folder.path()).listen(free_addr()).http(free_addr());
     for wait_ms in [0, 1, 3, 10, 100] {
-        let started = timeout(Duration::from_millis(wait_ms), builder.clone().join([free_addr()]).start()).await;
+        let started =
+            timeout(Duration::from_millis(wait_ms), builder.clone().join([free_addr()]).start())
+                .await;
         assert!(started.is_err(), "there is no cluster to join: {started:?}");
     }
     builder.start().await.unwrap().stop().await;
@@ -118,7 +126,10 @@ async fn an_impossible_number_of_threads_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     for count in [0, usize::MAX] {
         let error = Node::builder(folder.path()).threads(count).start().await.unwrap_err();
-        assert!(error.kind() == ErrorKind::Config && error.message().contains("1 to 1024"), "{error}");
+        assert!(
+            error.kind() == ErrorKind::Config && error.message().contains("1 to 1024"),
+            "{error}"
+        );
     }
 }
 
@@ -126,11 +137,19 @@ async fn an_impossible_number_of_threads_is_refused() {
 fn the_library_says_whether_a_node_can_stop() {
     let hosts = Hosts::start(3, |builder| builder);
     hosts.on(0, async |client| {
-        eventually("all have caught up", || async { ensure(hosts.nodes[2].can_stop().await.unwrap().is_safe(), "not yet") })
-            .await;
+        eventually("all have caught up", || async {
+            ensure(hosts.nodes[2].can_stop().await.unwrap().is_safe(), "not yet")
+        })
+        .await;
         hosts.nodes[2].stop().await;
         let check = hosts.nodes[0].can_stop().await.unwrap();
-        assert!(!check.is_safe() && check.obstacle().unwrap().contains("n3 does not answer"), "{check:?}");
-        assert_eq!(client.can_stop(&[kontiki::NodeId(9)]).await.unwrap_err().kind(), ErrorKind::Invalid);
+        assert!(
+            !check.is_safe() && check.obstacle().unwrap().contains("n3 does not answer"),
+            "{check:?}"
+        );
+        assert_eq!(
+            client.can_stop(&[kontiki::NodeId(9)]).await.unwrap_err().kind(),
+            ErrorKind::Invalid
+        );
     });
 }

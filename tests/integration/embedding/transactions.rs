@@ -8,7 +8,10 @@ use futures::TryStreamExt as _;
 use kontiki::limits::DELETE_RANGE_KEYS_MAX;
 use kontiki::recipes::{Lock, Queue};
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Bytes, Client, Error, ErrorKind, Increment, Key, Reject, Row, ScanOptions, WatchOptions, WriteBatch};
+use kontiki::{
+    Bytes, Client, Error, ErrorKind, Increment, Key, Reject, Row, ScanOptions, WatchOptions,
+    WriteBatch,
+};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::mpsc;
@@ -17,7 +20,9 @@ use tokio::time::{Instant, sleep};
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn simulate<R: Future<Output = Outcome> + 'static>(test: fn(Client) -> R) {
-    Cluster::builder().boundaries(["d", "g"]).run(move |cluster| async move { test(cluster.client().await?).await });
+    Cluster::builder()
+        .boundaries(["d", "g"])
+        .run(move |cluster| async move { test(cluster.client().await?).await });
 }
 
 async fn value(client: &Client, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, Error> {
@@ -55,18 +60,25 @@ fn reads_and_commits_agree_with_a_map() {
                 let mut random = SmallRng::seed_from_u64(seed);
                 let mut model = stored.clone();
                 for step in 0..8 {
-                    let [key, other] = [(); 2].map(|()| Bytes::from(vec![random.random_range(b'a'..b'j')]));
+                    let [key, other] =
+                        [(); 2].map(|()| Bytes::from(vec![random.random_range(b'a'..b'j')]));
                     let number = random.random_range(-99..99_i64);
                     let batch = WriteBatch::new();
                     let text = number.to_string();
                     let old = model.insert(key.clone(), number);
 
-                    // With even seeds, transactions have only plain operations, which take a different commit path.
+                    // With even seeds, transactions have only plain operations, which take a
+                    // different commit path.
                     match random.random_range(0..if seed % 2 == 0 { 5 } else { 10 }) {
                         0 if step % 2 == 0 => {
                             let end = if other > key { other.clone() } else { Bytes::new() };
-                            model.retain(|kept, _| *kept < key || (!end.is_empty() && *kept >= end));
-                            tx.also(if end.is_empty() { batch.delete_from(key) } else { batch.delete_range(key, end) });
+                            model
+                                .retain(|kept, _| *kept < key || (!end.is_empty() && *kept >= end));
+                            tx.also(if end.is_empty() {
+                                batch.delete_from(key)
+                            } else {
+                                batch.delete_range(key, end)
+                            });
                         }
                         1 => {
                             model.remove(&key);
@@ -86,13 +98,26 @@ fn reads_and_commits_agree_with_a_map() {
                     assert_eq!(tx.get(other).await?.map(|row| row.value), expected, "seed {seed}");
                 }
 
-                let last: Vec<_> = model.keys().rev().take(2).map(|key| (key.clone(), Bytes::new())).collect();
-                assert_eq!(pairs(tx.scan(ScanOptions::all().reverse().keys_only().limit(2)).await?), last, "seed {seed}");
-                assert_eq!(pairs(tx.scan(ScanOptions::all()).await?), pairs_of(&model), "seed {seed}");
+                let last: Vec<_> =
+                    model.keys().rev().take(2).map(|key| (key.clone(), Bytes::new())).collect();
+                assert_eq!(
+                    pairs(tx.scan(ScanOptions::all().reverse().keys_only().limit(2)).await?),
+                    last,
+                    "seed {seed}"
+                );
+                assert_eq!(
+                    pairs(tx.scan(ScanOptions::all()).await?),
+                    pairs_of(&model),
+                    "seed {seed}"
+                );
                 Ok(model)
             });
             stored = run.await?;
-            assert_eq!(pairs(client.scan(ScanOptions::all()).try_collect().await?), pairs_of(&stored), "seed {seed}");
+            assert_eq!(
+                pairs(client.scan(ScanOptions::all()).try_collect().await?),
+                pairs_of(&stored),
+                "seed {seed}"
+            );
         }
 
         Ok(())
@@ -105,13 +130,19 @@ fn a_failed_condition_fence_lease_or_add_ends_the_transaction() {
         let held = Lock::new(&client, "lock").acquire().await?;
         let fenced = WriteBatch::new().guard(&held);
         let lease = client.new_lease("e/lease", HOUR);
-        commit_once(&client, fenced.clone().put_with(&lease, "b", "leased").put("text", "x")).await?;
+        commit_once(&client, fenced.clone().put_with(&lease, "b", "leased").put("text", "x"))
+            .await?;
         assert_eq!(value(&client, "b").await?.unwrap(), "leased");
         held.release().await?;
         client.end_lease(lease.id(), lease.at()).await?;
 
-        let error = commit_once(&client, WriteBatch::new().if_exists("text").if_exists("e")).await.unwrap_err();
-        assert_eq!(error.reject(), Some(&Reject::ConditionFailed { index: 1, key: "e".into(), version: None }));
+        let error = commit_once(&client, WriteBatch::new().if_exists("text").if_exists("e"))
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.reject(),
+            Some(&Reject::ConditionFailed { index: 1, key: "e".into(), version: None })
+        );
         for batch in [
             fenced,
             WriteBatch::new().put_with(&lease, "b", "again"),
@@ -128,7 +159,10 @@ fn a_failed_condition_fence_lease_or_add_ends_the_transaction() {
             tx.also(add.clone());
             Err::<(), _>(tx.get("text").await.unwrap_err())
         });
-        assert_eq!(read.await.unwrap_err().message(), client.write(add.clone()).await.unwrap_err().message());
+        assert_eq!(
+            read.await.unwrap_err().message(),
+            client.write(add.clone()).await.unwrap_err().message()
+        );
         Ok(())
     });
 }
@@ -157,13 +191,26 @@ fn a_condition_from_an_outdated_read_is_a_conflict_and_a_blind_add_is_none() {
 fn a_range_delete_is_complete_or_rejected() {
     simulate(|client| async move {
         let rows = Key::new("e/");
-        client.write((0..DELETE_RANGE_KEYS_MAX).fold(WriteBatch::new(), |batch, n| batch.put(rows.with(n), ""))).await?;
+        client
+            .write(
+                (0..DELETE_RANGE_KEYS_MAX)
+                    .fold(WriteBatch::new(), |batch, n| batch.put(rows.with(n), "")),
+            )
+            .await?;
         client.put(rows.with(-1), "").await?;
         let (start, end) = rows.range();
         let clear = WriteBatch::new().put(rows.with(-2), "").delete_range(start, end);
         let more = WriteBatch::new;
-        for batch in [more(), more().put_for(HOUR, "a", ""), more().put("a", "").put_keeping_ttl("a", ""), more().add("a", 1)] {
-            assert_eq!(commit_once(&client, clear.clone().and(batch)).await.unwrap_err().kind(), ErrorKind::Invalid);
+        for batch in [
+            more(),
+            more().put_for(HOUR, "a", ""),
+            more().put("a", "").put_keeping_ttl("a", ""),
+            more().add("a", 1),
+        ] {
+            assert_eq!(
+                commit_once(&client, clear.clone().and(batch)).await.unwrap_err().kind(),
+                ErrorKind::Invalid
+            );
         }
         assert!(client.delete(rows.with(-1)).await?.existed);
         let run = client.transact(async |tx| {
@@ -188,7 +235,10 @@ fn overwritten_puts_between_batches_do_not_count_towards_the_size_limit() {
             Ok(())
         });
         run.await?;
-        assert_eq!([value(&client, "a").await?.unwrap(), value(&client, "z").await?.unwrap()], ["last", "10"]);
+        assert_eq!(
+            [value(&client, "a").await?.unwrap(), value(&client, "z").await?.unwrap()],
+            ["last", "10"]
+        );
         Ok(())
     });
 }
@@ -207,7 +257,10 @@ fn appends_and_jobs_commit_in_order() {
             Ok::<_, Error>(())
         });
         let version = run.await?.1.unwrap();
-        assert_eq!(value(&client, WriteBatch::appended("events/", version, 1)).await?.unwrap(), "event");
+        assert_eq!(
+            value(&client, WriteBatch::appended("events/", version, 1)).await?.unwrap(),
+            "event"
+        );
 
         let (sender, mut bodies) = mpsc::unbounded_channel();
         let work = queue.work(1, async |job| {
@@ -216,7 +269,9 @@ fn appends_and_jobs_commit_in_order() {
         });
         tokio::select! {
             ended = work => panic!("{ended:?}"),
-            got = async { [bodies.recv().await.unwrap(), bodies.recv().await.unwrap()] } => assert_eq!(got, ["first", "second"]),
+            got = async { [bodies.recv().await.unwrap(), bodies.recv().await.unwrap()] } => {
+                assert_eq!(got, ["first", "second"])
+            }
         }
         Ok(())
     });
@@ -241,7 +296,9 @@ fn an_update_keeps_the_ttl_that_a_transaction_set() {
 
 /// Spawning this checks that the futures are `Send`, even with borrowed arguments.
 async fn append_letter(client: &Client, key: &Key, letter: &str) -> Result<(), Error> {
-    client.update(key, |old| Ok(Some([&old.unwrap_or_default()[..], letter.as_bytes()].concat()))).await?;
+    client
+        .update(key, |old| Ok(Some([&old.unwrap_or_default()[..], letter.as_bytes()].concat())))
+        .await?;
     client.update("last", |_| Ok(Some("literal"))).await?;
     client.get_many([letter].iter().map(|letter| letter.trim())).await?;
     client
@@ -255,12 +312,16 @@ async fn append_letter(client: &Client, key: &Key, letter: &str) -> Result<(), E
 #[test]
 fn concurrent_updates_lose_nothing() {
     simulate(|client| async move {
-        let spawn = |client: Client| tokio::spawn(async move { append_letter(&client, &Key::new("word"), "x").await });
+        let spawn = |client: Client| {
+            tokio::spawn(async move { append_letter(&client, &Key::new("word"), "x").await })
+        };
         for task in [(); 6].map(|()| spawn(client.clone())) {
             task.await??;
         }
         assert_eq!(value(&client, "calls").await?.unwrap(), "6");
-        let refused = client.update("word", |_| Err::<Option<Bytes>, _>(Error::new(ErrorKind::Invalid, "no"))).await;
+        let refused = client
+            .update("word", |_| Err::<Option<Bytes>, _>(Error::new(ErrorKind::Invalid, "no")))
+            .await;
         assert_eq!(refused.unwrap_err().message(), "no");
         assert_eq!(value(&client, "word").await?.unwrap(), "xxxxxx");
         assert_eq!(client.update("word", |_| Ok(None::<Bytes>)).await?, None);

@@ -1,5 +1,5 @@
-//! Tests importing, backing up and restoring an etcd-compatible (pinned) namespace. The import's source is another Kontiki etcd
-//! front end instead of a real etcd.
+//! Tests importing, backing up and restoring an etcd-compatible (pinned) namespace. The import's
+//! source is another Kontiki etcd front end instead of a real etcd.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -23,15 +23,25 @@ async fn an_import_follows_a_running_etcd_and_keeps_revisions_and_leases() {
     let source = &from.at[0];
     let target = &to.at[0];
     let endpoints = to.cluster.addrs().join(",");
-    futures::future::join_all((0..300).map(async |at| source.put(&format!("k{}", at % 200), &"v".repeat(at)).await)).await;
+    futures::future::join_all(
+        (0..300).map(async |at| source.put(&format!("k{}", at % 200), &"v".repeat(at)).await),
+    )
+    .await;
     source.ok("Lease.LeaseGrant", json!({ "ID": -7, "TTL": 600 })).await;
     source.ok("KV.Put", json!({ "key": "leased", "lease": -7 })).await;
     let args = ["--endpoints", &endpoints, "etcd", "import", "--from", &source.addr];
-    let mut import = program::command(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut import =
+        program::command(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut said = BufReader::new(import.stderr.take().unwrap()).lines();
-    until("it says when to switch", async || said.next_line().await.unwrap().unwrap().contains("you can switch now")).await;
+    until("it says when to switch", async || {
+        said.next_line().await.unwrap().unwrap().contains("you can switch now")
+    })
+    .await;
     let refused = target.call("KV.Put", json!({ "key": "early" })).await.unwrap_err();
-    assert!(refused["code"] == 14 && refused.to_string().contains("an import is under way"), "{refused}");
+    assert!(
+        refused["code"] == 14 && refused.to_string().contains("an import is under way"),
+        "{refused}"
+    );
 
     let resumes_at = source.put("k1", "later").await;
     source.ok("Lease.LeaseGrant", json!({ "ID": 8, "TTL": 2 })).await;
@@ -42,13 +52,19 @@ async fn an_import_follows_a_running_etcd_and_keeps_revisions_and_leases() {
     let ended = import.wait_with_output().await.unwrap();
     let out = String::from_utf8(ended.stdout).unwrap();
     assert!(
-        ended.status.success() && out.contains(&format!("up to revision {last},")) && out.contains("switch its clients"),
+        ended.status.success()
+            && out.contains(&format!("up to revision {last},"))
+            && out.contains("switch its clients"),
         "{out}"
     );
 
     assert_eq!(target.all().await["kvs"], source.all().await["kvs"]);
-    let resumed = json!({ "key": "\0", "range_end": "\0", "start_revision": resumes_at, "prev_kv": true });
-    assert_eq!(target.watch(resumed.clone()).await.events(13).await, source.watch(resumed).await.events(13).await);
+    let resumed =
+        json!({ "key": "\0", "range_end": "\0", "start_revision": resumes_at, "prev_kv": true });
+    assert_eq!(
+        target.watch(resumed.clone()).await.events(13).await,
+        source.watch(resumed).await.events(13).await
+    );
     let lease = target.ok("Lease.LeaseTimeToLive", json!({ "ID": 9, "keys": true })).await;
     assert_eq!((&lease["grantedTTL"], &lease["keys"]), (&json!("500"), &json!(["k2"])));
     assert_eq!(revision(&target.ok("Lease.LeaseRevoke", json!({ "ID": -7 })).await), last + 1);
@@ -62,9 +78,13 @@ async fn an_import_has_the_ttl_of_a_lease_that_etcd_has_granted_just_before_its_
     let target = &to.at[0];
     let endpoints = to.cluster.addrs().join(",");
     let args = ["--endpoints", &endpoints, "etcd", "import", "--from", &source.addr];
-    let mut import = program::command(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut import =
+        program::command(args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut said = BufReader::new(import.stderr.take().unwrap()).lines();
-    until("it says when to switch", async || said.next_line().await.unwrap().unwrap().contains("you can switch now")).await;
+    until("it says when to switch", async || {
+        said.next_line().await.unwrap().unwrap().contains("you can switch now")
+    })
+    .await;
     source.ok("Lease.LeaseGrant", json!({ "ID": 1, "TTL": 600 })).await;
     source.ok("KV.Put", json!({ "key": "leased", "lease": 1 })).await;
     until("the key is imported", async || target.all().await["count"] == "1").await;
@@ -76,7 +96,8 @@ async fn an_import_has_the_ttl_of_a_lease_that_etcd_has_granted_just_before_its_
 
 /// Keys, values and versions.
 async fn contents(etcd: &Etcd) -> Vec<(Value, Value, i64)> {
-    let of_pair = |pair: &Value| (pair["key"].clone(), pair["value"].clone(), number(&pair["version"]));
+    let of_pair =
+        |pair: &Value| (pair["key"].clone(), pair["value"].clone(), number(&pair["version"]));
     etcd.all().await["kvs"].as_array().unwrap().iter().map(of_pair).collect()
 }
 
@@ -95,7 +116,9 @@ async fn backups_and_recoveries_keep_pairs_and_never_repeat_a_revision() {
     let expected = contents(&etcd).await;
     etcd.ok("Lease.LeaseGrant", json!({ "ID": 1, "TTL": 600 })).await;
     let last = revision(&etcd.ok("KV.Put", json!({ "key": "leased", "lease": 1 })).await);
-    program::run_at(&addrs, &["backup", "--to", &at("next"), "--base", &at("full")]).await.expect_ok();
+    program::run_at(&addrs, &["backup", "--to", &at("next"), "--base", &at("full")])
+        .await
+        .expect_ok();
     program::run_at(&addrs, &["-n", "etcd", "backup", "--to", &at("own")]).await.expect_ok();
     program::run_at(&addrs, &["restore", "--from", &at("own"), "--into", "copy"]).await.expect_ok();
     assert_eq!(program::run_at(&addrs, &["-n", "copy", "get", "a"]).await.expect_ok().trim(), "2");
@@ -103,7 +126,9 @@ async fn backups_and_recoveries_keep_pairs_and_never_repeat_a_revision() {
 
     program::run(["restore", "--from", &at("next"), "--data", &at("restored")]).await.expect_ok();
     let data = fronts.cluster.node(1).data().to_string_lossy().into_owned();
-    program::run(["recover", "--force", "--from", &data, "--to", &at("recovered")]).await.expect_ok();
+    program::run(["recover", "--force", "--from", &data, "--to", &at("recovered")])
+        .await
+        .expect_ok();
     for name in ["restored", "recovered"] {
         let node = Node::builder(at(name)).etcd("127.0.0.1:0").start().await.unwrap();
         let etcd = Etcd::new(node.etcd_addr().unwrap());
@@ -124,20 +149,32 @@ async fn own_clients_read_the_namespace_and_neither_write_nor_split_it() {
     let own = fronts.cluster.client().await.with_timeout(DEADLINE).namespace("etcd").await.unwrap();
     let row = own.get("a").await.unwrap().unwrap();
     assert_eq!((row.value, row.version.0), ("1".into(), version.cast_unsigned()));
-    assert_eq!(program::run_at(&addrs, &["-n", "etcd", "scan", "--count"]).await.expect_ok().trim(), "1");
+    assert_eq!(
+        program::run_at(&addrs, &["-n", "etcd", "scan", "--count"]).await.expect_ok().trim(),
+        "1"
+    );
     for refused in [own.put("a", "2").await.map(drop), own.split_at("m").await.map(drop)] {
-        assert!(refused.as_ref().is_err_and(|error| error.message().contains("pinned")), "{refused:?}");
+        assert!(
+            refused.as_ref().is_err_and(|error| error.message().contains("pinned")),
+            "{refused:?}"
+        );
     }
 }
 
-/// Waits until the front end says that its namespace is gone. It must not serve an empty store meanwhile.
+/// Waits until the front end says that its namespace is gone. It must not serve an empty store
+/// meanwhile.
 async fn until_refused(etcd: &Etcd) {
-    until("the front end refuses", async || match etcd.call("KV.Range", json!({ "key": "a" })).await {
-        Ok(found) => {
-            assert_eq!(found["count"], "1", "an empty store is served: {found}");
-            false
+    until("the front end refuses", async || {
+        match etcd.call("KV.Range", json!({ "key": "a" })).await {
+            Ok(found) => {
+                assert_eq!(found["count"], "1", "an empty store is served: {found}");
+                false
+            }
+            Err(refused) => {
+                refused["code"] == 14
+                    && refused.to_string().contains("namespace create etcd --pinned")
+            }
         }
-        Err(refused) => refused["code"] == 14 && refused.to_string().contains("namespace create etcd --pinned"),
     })
     .await;
 }
@@ -148,8 +185,10 @@ async fn a_renamed_or_deleted_namespace_is_not_replaced_by_an_empty_one_even_aft
     let etcd = fronts.at[0].clone();
     let addrs = fronts.cluster.addrs();
     etcd.put("a", "1").await;
-    let rename = (["namespace", "rename", "etcd", "other"], ["namespace", "rename", "other", "etcd"], 1);
-    let delete = (["namespace", "delete", "etcd", "--now"], ["namespace", "create", "etcd", "--pinned"], 0);
+    let rename =
+        (["namespace", "rename", "etcd", "other"], ["namespace", "rename", "other", "etcd"], 1);
+    let delete =
+        (["namespace", "delete", "etcd", "--now"], ["namespace", "create", "etcd", "--pinned"], 0);
     for (free_name, take_name, keys) in [rename, delete] {
         program::run_at(&addrs, &free_name).await.expect_ok();
         until_refused(&etcd).await;
@@ -174,7 +213,12 @@ async fn a_namespace_that_is_not_pinned_is_left_alone() {
     cluster.all_ready().await;
     let refused = etcd.call("KV.Range", json!({ "key": "a" })).await.unwrap_err();
     assert!(refused["code"] == 14 && refused.to_string().contains("not pinned"), "{refused}");
-    let is_listed = async || program::run_at(&cluster.addrs(), &["doctor"]).await.out.contains("critical port-unavailable");
+    let is_listed = async || {
+        program::run_at(&cluster.addrs(), &["doctor"])
+            .await
+            .out
+            .contains("critical port-unavailable")
+    };
     until("the port is listed", &is_listed).await;
 
     program::run_at(&cluster.addrs(), &["namespace", "rename", "etcd", "other"]).await.expect_ok();
@@ -182,7 +226,8 @@ async fn a_namespace_that_is_not_pinned_is_left_alone() {
     until("the problem is gone", async || !is_listed().await).await;
 }
 
-/// Applies a watch's updates to the key set `copy` until that set contains `last`, and returns the set's keys.
+/// Applies a watch's updates to the key set `copy` until that set contains `last`, and returns the
+/// set's keys.
 async fn keys_until(watch: &mut Watch, copy: &mut BTreeSet<Bytes>, last: &str) -> Vec<Bytes> {
     until(last, async || {
         let update = watch.next().await.unwrap().unwrap();
@@ -203,11 +248,14 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     let mut with_rows = own.watch(WatchOptions::prefix("").rows_first());
     let mut without = own.watch(WatchOptions::prefix(""));
     for watch in [&mut with_rows, &mut without] {
-        until("the watch has caught up", async || watch.next().await.unwrap().unwrap().age.is_some()).await;
+        until("the watch has caught up", async || {
+            watch.next().await.unwrap().unwrap().age.is_some()
+        })
+        .await;
     }
 
-    // One write of the import has room for only one key-value pair of this size, so `a` is written when `b` is added to the
-    // import.
+    // One write of the import has room for only one key-value pair of this size, so `a` is written
+    // when `b` is added to the import.
     let large = |key: &'static str| Pair {
         key: key.into(),
         value: vec![0; 600_000].into(),
@@ -221,11 +269,17 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
     import.push(large("a")).await.unwrap();
     import.push(large("b")).await.unwrap();
     until("the watch without rows ends", async || {
-        without.next().await.unwrap().inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Version)).is_err()
+        without
+            .next()
+            .await
+            .unwrap()
+            .inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Version))
+            .is_err()
     })
     .await;
 
-    // Half of the import is written. Updates arrive every second, even while the watch waits for the rest.
+    // Half of the import is written. Updates arrive every second, even while the watch waits for
+    // the rest.
     for _ in 0..3 {
         let update = with_rows.next().await.unwrap().unwrap();
         assert!(!update.restarts && update.events.is_empty(), "rows from an unfinished copy");
@@ -233,7 +287,11 @@ async fn a_watch_delivers_all_imported_keys_or_ends_with_an_error() {
 
     import.flush().await.unwrap();
     let mut copy = BTreeSet::new();
-    assert_eq!(keys_until(&mut with_rows, &mut copy, "b").await, ["a", "b"], "a finished copy is readable");
+    assert_eq!(
+        keys_until(&mut with_rows, &mut copy, "b").await,
+        ["a", "b"],
+        "a finished copy is readable"
+    );
 
     import.finish().await.unwrap();
     fronts.at[0].put("later", "").await;
@@ -257,12 +315,17 @@ async fn no_restore_repeats_a_revision_of_an_earlier_restore() {
         let grant = async || etcd.ok("Lease.LeaseGrant", json!({ "TTL": 100 })).await["ID"].clone();
         let old_lease = grant().await;
         let mut watch = etcd.watch(json!({ "key": "a" })).await;
-        program::run_at(&addrs, &["-n", "etcd", "restore", "--from", &at(backup), "--into", "etcd", "--replace"])
-            .await
-            .expect_ok();
+        program::run_at(
+            &addrs,
+            &["-n", "etcd", "restore", "--from", &at(backup), "--into", "etcd", "--replace"],
+        )
+        .await
+        .expect_ok();
 
         until("the copy is served", async || {
-            let Ok(found) = etcd.call("KV.Range", json!({ "key": "a" })).await else { return false };
+            let Ok(found) = etcd.call("KV.Range", json!({ "key": "a" })).await else {
+                return false;
+            };
             assert_eq!(found["count"], "1", "an empty store is served: {found}");
             revision(&found) > seen
         })

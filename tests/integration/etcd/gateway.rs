@@ -1,5 +1,5 @@
-//! Sends generated requests to the JSON gateway, and compares the responses with those that `tests/external/record_etcd_gateway.py` has
-//! recorded from a real etcd.
+//! Sends generated requests to the JSON gateway, and compares the responses with those that
+//! `tests/external/record_etcd_gateway.py` has recorded from a real etcd.
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
@@ -20,10 +20,12 @@ fn text<'a>(case: &'a Value, field: &str) -> &'a str {
     case[field].as_str().unwrap()
 }
 
-/// Sends a request in the form of the recording, where each character of the body stands for one byte.
+/// Sends a request in the form of the recording, where each character of the body stands for one
+/// byte.
 async fn send(addr: &str, case: &Value) -> http::Response<Incoming> {
     let io = TokioIo::new(TcpStream::connect(addr).await.unwrap());
-    let (mut sender, connection) = hyper::client::conn::http1::handshake::<_, Full<Bytes>>(io).await.unwrap();
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake::<_, Full<Bytes>>(io).await.unwrap();
     tokio::spawn(connection.with_upgrades());
     let mut request = http::Request::builder().method(text(case, "method")).uri(text(case, "path"));
     if case["headers"].get("host").is_none() {
@@ -46,7 +48,12 @@ async fn say(socket: &mut Socket, kind: &str, message: &str) {
         _ => Vec::new(),
     };
     for (first, part) in frames {
-        socket.write_all(&[&[first, 0x80 | part.len() as u8, 0, 0, 0, 0][..], part.as_bytes()].concat()).await.unwrap();
+        socket
+            .write_all(
+                &[&[first, 0x80 | part.len() as u8, 0, 0, 0, 0][..], part.as_bytes()].concat(),
+            )
+            .await
+            .unwrap();
     }
 }
 
@@ -66,13 +73,19 @@ async fn hear(socket: &mut Socket) -> String {
 }
 
 async fn open(addr: &str, path: &str) -> Socket {
-    let headers =
-        json!({ "Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "AAAA" });
-    let response = send(addr, &json!({ "method": "GET", "path": path, "headers": headers, "body": "" })).await;
+    let headers = json!({
+        "Connection": "Upgrade",
+        "Upgrade": "websocket",
+        "Sec-WebSocket-Version": "13",
+        "Sec-WebSocket-Key": "AAAA",
+    });
+    let response =
+        send(addr, &json!({ "method": "GET", "path": path, "headers": headers, "body": "" })).await;
     TokioIo::new(hyper::upgrade::on(response).await.unwrap())
 }
 
-/// Returns the lines of a response or, for a WebSocket, the messages that arrive in reply to the recorded steps.
+/// Returns the lines of a response or, for a WebSocket, the messages that arrive in reply to the
+/// recorded steps.
 async fn read(response: http::Response<Incoming>, case: &Value) -> Vec<String> {
     if response.status().as_u16() != 101 {
         let count = case["lines"].as_u64().map_or(usize::MAX, |count| count as usize);
@@ -89,19 +102,22 @@ async fn read(response: http::Response<Incoming>, case: &Value) -> Vec<String> {
     heard
 }
 
-/// Parses a line, and leaves out what differs between servers and between the two generations of etcd's gateway.
+/// Parses a line, and leaves out what differs between servers and between the two generations of
+/// etcd's gateway.
 fn essence(line: &str) -> Value {
     let mut value = serde_json::from_str(line).unwrap_or_else(|_| Value::from(line));
     loosen(&mut value, &[]);
     match value["message"].as_str() {
-        Some(message) if message.starts_with("etcdserver: ") => json!({ "code": value["code"], "message": message }),
+        Some(message) if message.starts_with("etcdserver: ") => {
+            json!({ "code": value["code"], "message": message })
+        }
         Some(message) => Value::from(message),
         None => value.clone(),
     }
 }
 
-/// Returns the expected status for the few requests that Kontiki answers differently from etcd, as listed in
-/// `docs/etcd/differences.md`.
+/// Returns the expected status for the few requests that Kontiki answers differently from etcd, as
+/// listed in `docs/etcd/differences.md`.
 fn own_status(case: &Value) -> Option<u16> {
     let body = text(case, "body");
     match case["status"].as_u64().unwrap() {
@@ -123,15 +139,24 @@ async fn replay(addr: &str, case: &Value) {
         return assert_eq!(status, own, "{case}\n{got:?}");
     }
     assert_eq!(json!(status), case["status"], "{case}\n{got:?}");
-    let expected: Vec<_> = case["response"].as_array().unwrap().iter().map(|line| essence(line.as_str().unwrap())).collect();
-    // If the gateway itself rejects a request, its message may differ from etcd's, but the request must not have reached the
-    // store.
+    let expected: Vec<_> = case["response"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|line| essence(line.as_str().unwrap()))
+        .collect();
+    // If the gateway itself rejects a request, its message may differ from etcd's, but the request
+    // must not have reached the store.
     if status >= 400 && expected[0].is_string() {
         return assert!(got[0].is_string(), "{case}\n{got:?}");
     }
     assert_eq!(got, expected, "{case}");
     for (name, value) in case["response_headers"].as_object().unwrap() {
-        assert_eq!(headers.get(name.as_str()).map(|found| found.to_str().unwrap()), value.as_str(), "{name}: {case}");
+        assert_eq!(
+            headers.get(name.as_str()).map(|found| found.to_str().unwrap()),
+            value.as_str(),
+            "{name}: {case}"
+        );
     }
 }
 
@@ -141,7 +166,9 @@ async fn generated_requests_are_answered_as_by_etcd() {
     let mut count = 0;
     for line in include_str!("golden/gateway.jsonl").lines().filter(|line| line.starts_with('{')) {
         let case: Value = serde_json::from_str(line).unwrap();
-        timeout(DEADLINE, replay(&fronts.at[0].addr, &case)).await.unwrap_or_else(|_| panic!("no complete response: {line}"));
+        timeout(DEADLINE, replay(&fronts.at[0].addr, &case))
+            .await
+            .unwrap_or_else(|_| panic!("no complete response: {line}"));
         count += 1;
     }
     assert_eq!(count, 496);
@@ -153,38 +180,75 @@ async fn by_default_no_web_page_may_call_even_under_its_own_host_name() {
     let http = fronts.cluster.nodes()[0].http_addr();
     let etcd = &fronts.at[0].addr;
     let status = async |addr: &str, method: &str, path: &str, headers: Value| {
-        let case = json!({"method": method, "path": path, "headers": headers, "body": r#"{"key":"YQ=="}"#});
+        let case = json!({
+            "method": method,
+            "path": path,
+            "headers": headers,
+            "body": r#"{"key":"YQ=="}"#,
+        });
         send(addr, &case).await.status().as_u16()
     };
     for origin in ["https://page.example", "http://page.example", "null"] {
-        let simple = json!({"origin": origin, "host": "page.example", "content-type": "text/plain"});
+        let simple =
+            json!({"origin": origin, "host": "page.example", "content-type": "text/plain"});
         assert_eq!(status(etcd, "POST", "/v3/kv/put", simple).await, 403);
         let socket = json!({"origin": origin, "connection": "upgrade", "upgrade": "websocket"});
         assert_eq!(status(etcd, "GET", "/v3/watch", socket).await, 403);
     }
-    for (origin, expected) in [(format!("http://{etcd}"), 200), ("http://127.0.0.1:1".to_owned(), 403)] {
-        assert_eq!(status(etcd, "POST", "/v3/kv/put", json!({"origin": origin})).await, expected, "{origin}");
+    for (origin, expected) in
+        [(format!("http://{etcd}"), 200), ("http://127.0.0.1:1".to_owned(), 403)]
+    {
+        assert_eq!(
+            status(etcd, "POST", "/v3/kv/put", json!({"origin": origin})).await,
+            expected,
+            "{origin}"
+        );
     }
     for addr in [etcd.as_str(), http] {
-        assert_eq!(status(addr, "GET", "/metrics", json!({"host": "page.example", "accept-language": "en"})).await, 403);
-        assert_eq!(status(addr, "GET", "/metrics", json!({"host": "localhost", "accept-language": "en"})).await, 200);
+        assert_eq!(
+            status(
+                addr,
+                "GET",
+                "/metrics",
+                json!({"host": "page.example", "accept-language": "en"})
+            )
+            .await,
+            403
+        );
+        assert_eq!(
+            status(addr, "GET", "/metrics", json!({"host": "localhost", "accept-language": "en"}))
+                .await,
+            200
+        );
         assert_eq!(status(addr, "GET", "/metrics", json!({"host": "node.example"})).await, 200);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_pages_of_listed_origins_may_call() {
-    let fronts = Fronts::start(1, &[("--etcd-cors", "https://a.example/, HTTP://B.example:8080")]).await;
+    let fronts =
+        Fronts::start(1, &[("--etcd-cors", "https://a.example/, HTTP://B.example:8080")]).await;
     let status = async |method: &str, headers: Value| {
-        let case = json!({"method": method, "path": "/v3/kv/range", "headers": headers, "body": r#"{"key":"YQ=="}"#});
+        let case = json!({
+            "method": method,
+            "path": "/v3/kv/range",
+            "headers": headers,
+            "body": r#"{"key":"YQ=="}"#,
+        });
         send(&fronts.at[0].addr, &case).await.status().as_u16()
     };
     assert_eq!(status("POST", json!({})).await, 200);
-    for (origin, expected) in [("https://a.example", 200), ("http://b.example:8080", 200), ("http://a.example", 403)] {
+    for (origin, expected) in
+        [("https://a.example", 200), ("http://b.example:8080", 200), ("http://a.example", 403)]
+    {
         assert_eq!(status("POST", json!({"origin": origin})).await, expected, "{origin}");
         assert_eq!(status("OPTIONS", json!({"origin": origin})).await, expected, "{origin}");
     }
-    assert_eq!(status("GET", json!({"origin": "null", "connection": "upgrade", "upgrade": "websocket"})).await, 403);
+    assert_eq!(
+        status("GET", json!({"origin": "null", "connection": "upgrade", "upgrade": "websocket"}))
+            .await,
+        403
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -192,20 +256,32 @@ async fn a_websocket_delivers_large_responses_whole_and_reports_that_its_node_st
     let mut fronts = Fronts::start(1, &[("--memory", "128MiB")]).await;
     let etcd = fronts.at[0].clone();
     let next = async |socket: &mut Socket| {
-        serde_json::from_str::<Value>(&timeout(DEADLINE, hear(socket)).await.expect("a message comes")).unwrap()
+        serde_json::from_str::<Value>(
+            &timeout(DEADLINE, hear(socket)).await.expect("a message comes"),
+        )
+        .unwrap()
     };
     let mut watch = open(&etcd.addr, "/v3/watch").await;
     let mut range = open(&etcd.addr, "/v3/kv/range").await;
     say(&mut watch, "text", r#"{"create_request":{"key":"YQ=="}}"#).await;
     assert_eq!(next(&mut watch).await["result"]["created"], true);
     etcd.put("a", &"v".repeat(300_000)).await;
-    assert_eq!(next(&mut watch).await["result"]["events"][0]["kv"]["value"].as_str().map(str::len), Some(400_000));
+    assert_eq!(
+        next(&mut watch).await["result"]["events"][0]["kv"]["value"].as_str().map(str::len),
+        Some(400_000)
+    );
     say(&mut range, "text", r#"{"key":"YQ=="}"#).await;
     assert_eq!(next(&mut range).await["kvs"][0]["value"].as_str().map(str::len), Some(400_000));
 
     let (_, last) = tokio::join!(fronts.cluster.node(1).stop(), next(&mut watch));
     let message = "etcdserver: server stopped";
     let reason = "Service Unavailable";
-    let error = json!({ "grpc_code": 14, "http_code": 503, "http_status": reason, "code": 14, "message": message });
+    let error = json!({
+        "grpc_code": 14,
+        "http_code": 503,
+        "http_status": reason,
+        "code": 14,
+        "message": message,
+    });
     assert_eq!(last["error"], error);
 }

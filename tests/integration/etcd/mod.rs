@@ -1,4 +1,5 @@
-//! Tests the etcd front end through the real program. The simulator tests the watch guarantees under faults.
+//! Tests the etcd front end through the real program. The simulator tests the watch guarantees
+//! under faults.
 //!
 //! ```text
 //!   wire        a gRPC client that accepts and returns JSON
@@ -10,9 +11,14 @@
 //!   memory      large calls under a memory budget
 //!   copies      the import, backups, and the namespace as Kontiki's own clients see it
 //!   auth        passwords in clusters without TLS
-//!   settings    raised limits, addresses, TLS versions, automatic compaction, and the quota that counts history
+//!   settings    raised limits, addresses, TLS versions, automatic compaction, and the quota that
+//!               counts history
 //! ```
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test with real files, sockets and processes"
+)]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
 mod auth;
@@ -60,8 +66,16 @@ impl Fronts {
     async fn leader(&self, asked: usize) -> usize {
         let status = self.at[asked].ok("Maintenance.Status", json!({})).await;
         let members = self.at[asked].ok("Cluster.MemberList", json!({})).await;
-        let leader = members["members"].as_array().unwrap().iter().find(|member| member["ID"] == status["leader"]).unwrap();
-        self.at.iter().position(|etcd| leader["clientURLs"] == json!([format!("http://{}", etcd.addr)])).unwrap()
+        let leader = members["members"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|member| member["ID"] == status["leader"])
+            .unwrap();
+        self.at
+            .iter()
+            .position(|etcd| leader["clientURLs"] == json!([format!("http://{}", etcd.addr)]))
+            .unwrap()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Tests what monitoring tools read: etcd's metric series, the health checks, and which members are voters.
-//! `make drill NAME=etcd-alerts` tests etcd's own alerting rules.
+//! Tests what monitoring tools read: etcd's metric series, the health checks, and which members are
+//! voters. `make drill NAME=etcd-alerts` tests etcd's own alerting rules.
 
 use kontiki_tests::processes::{figure, get};
 use kontiki_tests::program;
@@ -27,7 +27,14 @@ async fn the_series_and_the_checks_follow_the_loss_of_the_leader() {
     etcd.put("a", "1").await;
     etcd.call("KV.Put", json!({})).await.unwrap_err();
     for code in ["OK", "InvalidArgument"] {
-        assert_eq!(series(&etcd, &format!(r#"grpc_server_handled_total{{grpc_code="{code}",grpc_method="Put""#)).await, 1);
+        assert_eq!(
+            series(
+                &etcd,
+                &format!(r#"grpc_server_handled_total{{grpc_code="{code}",grpc_method="Put""#)
+            )
+            .await,
+            1
+        );
     }
     assert_eq!(series(&etcd, r#"grpc_server_handling_seconds_count{grpc_method="Put""#).await, 2);
     let watch = etcd.watch(json!({ "key": "a" })).await;
@@ -35,7 +42,8 @@ async fn the_series_and_the_checks_follow_the_loss_of_the_leader() {
     assert_eq!(series(&etcd, r#"grpc_server_started_total{grpc_method="Watch""#).await, 1);
     assert!(!page(&etcd, "/metrics").await.1.contains(cancelled), "an open stream has not ended");
     drop(watch);
-    until("the watch has ended", async || page(&etcd, "/metrics").await.1.contains(cancelled)).await;
+    until("the watch has ended", async || page(&etcd, "/metrics").await.1.contains(cancelled))
+        .await;
     for name in [
         "etcd_server_has_leader ",
         "etcd_server_leader_changes_seen_total ",
@@ -63,11 +71,19 @@ async fn the_series_and_the_checks_follow_the_loss_of_the_leader() {
     until("its pings fail", async || series(&etcd, &failures).await > failed).await;
     let (status, text) = page(&etcd, "/readyz/linearizable_read").await;
     assert!(status == 503 && text.starts_with("[-]linearizable_read failed: "), "{text}");
-    for path in ["/livez", "/livez/serializable_read", "/readyz/serializable_read", "/readyz?exclude=linearizable_read"] {
+    for path in [
+        "/livez",
+        "/livez/serializable_read",
+        "/readyz/serializable_read",
+        "/readyz?exclude=linearizable_read",
+    ] {
         assert_eq!(page(&etcd, path).await, (200, "ok\n".to_owned()), "{path}");
     }
     fronts.cluster.node(lost[1]).start();
-    until("it sees a new leader", async || series(&etcd, "etcd_server_leader_changes_seen_total ").await > changes).await;
+    until("it sees a new leader", async || {
+        series(&etcd, "etcd_server_leader_changes_seen_total ").await > changes
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,16 +91,29 @@ async fn health_reports_the_alarm_unless_it_is_excluded() {
     let fronts = Fronts::start(1, &[]).await;
     let etcd = &fronts.at[0];
     let addrs = fronts.cluster.addrs();
-    assert!(!page(etcd, "/metrics").await.1.contains("etcd_server_quota_backend_bytes"), "there is no quota");
+    assert!(
+        !page(etcd, "/metrics").await.1.contains("etcd_server_quota_backend_bytes"),
+        "there is no quota"
+    );
     etcd.put("ballast", &"v".repeat(9000)).await;
-    program::run_at(&addrs, &["namespace", "set", "etcd", "--total-bytes", "1KiB"]).await.expect_ok();
-    until("the alarm is raised", async || etcd.ok("Maintenance.Alarm", json!({})).await.get("alarms").is_some()).await;
+    program::run_at(&addrs, &["namespace", "set", "etcd", "--total-bytes", "1KiB"])
+        .await
+        .expect_ok();
+    until("the alarm is raised", async || {
+        etcd.ok("Maintenance.Alarm", json!({})).await.get("alarms").is_some()
+    })
+    .await;
     assert_eq!(series(etcd, "etcd_server_quota_backend_bytes ").await, 1024);
-    assert_eq!(page(etcd, "/health").await, (503, r#"{"health":"false","reason":"ALARM NOSPACE"}"#.to_owned()));
+    assert_eq!(
+        page(etcd, "/health").await,
+        (503, r#"{"health":"false","reason":"ALARM NOSPACE"}"#.to_owned())
+    );
     for path in ["/health?exclude=CORRUPT&exclude=NOSPACE", "/readyz", "/livez"] {
         assert_eq!(page(etcd, path).await.0, 200, "{path}");
     }
-    program::run_at(&addrs, &["namespace", "set", "etcd", "--total-bytes", "unlimited"]).await.expect_ok();
+    program::run_at(&addrs, &["namespace", "set", "etcd", "--total-bytes", "unlimited"])
+        .await
+        .expect_ok();
     until("the alarm is cleared", async || page(etcd, "/health").await.0 == 200).await;
 }
 
@@ -96,7 +125,11 @@ async fn only_members_with_a_vote_are_listed_as_voters_and_five_voters_survive_t
         let listed = etcd.ok("Cluster.MemberList", json!({})).await;
         let members = listed["members"].as_array().unwrap();
         assert_eq!(members.len(), 5);
-        members.iter().filter(|member| member["isLearner"] == true).map(|member| member["ID"].clone()).collect::<Vec<_>>()
+        members
+            .iter()
+            .filter(|member| member["isLearner"] == true)
+            .map(|member| member["ID"].clone())
+            .collect::<Vec<_>>()
     };
     until("two members are learners, and the remedy is named", async || {
         let found = learners().await;
@@ -106,10 +139,15 @@ async fn only_members_with_a_vote_are_listed_as_voters_and_five_voters_survive_t
     })
     .await;
 
-    program::run_at(&fronts.cluster.addrs(), &["replicas", "set", "5", "-n", "etcd", "--wait"]).await.expect_ok();
+    program::run_at(&fronts.cluster.addrs(), &["replicas", "set", "5", "-n", "etcd", "--wait"])
+        .await
+        .expect_ok();
     until("all members vote", async || learners().await.is_empty()).await;
     let leader = fronts.leader(0).await;
     fronts.cluster.kill_together(&[leader as u64 + 1, (leader as u64 + 1) % 5 + 1]).await;
     let survivor = &fronts.at[(leader + 2) % 5];
-    until("three of five take writes", async || survivor.call("KV.Put", json!({ "key": "a" })).await.is_ok()).await;
+    until("three of five take writes", async || {
+        survivor.call("KV.Put", json!({ "key": "a" })).await.is_ok()
+    })
+    .await;
 }

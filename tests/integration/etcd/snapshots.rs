@@ -26,7 +26,9 @@ async fn begin(etcd: &Etcd) -> Result<(SnapshotResponse, Streaming<SnapshotRespo
 }
 
 /// Receives the file like a client that stops at the first response whose `remaining_bytes` is 0.
-async fn finish((mut last, mut responses): (SnapshotResponse, Streaming<SnapshotResponse>)) -> Result<Vec<u8>, Status> {
+async fn finish(
+    (mut last, mut responses): (SnapshotResponse, Streaming<SnapshotResponse>),
+) -> Result<Vec<u8>, Status> {
     let mut file = last.blob.to_vec();
     while last.remaining_bytes > 0 {
         last = responses.message().await?.unwrap();
@@ -52,13 +54,22 @@ async fn a_snapshot_is_restored_into_a_running_cluster_and_as_a_new_one() {
     let seen = etcd.put("later", "").await;
     std::fs::write(at("whole.db"), &file).unwrap();
     std::fs::write(at("cut.db"), &file[..file.len() - 512]).unwrap();
-    assert!(program::run(["backup", "verify", &at("whole.db")]).await.expect_ok().contains("is whole"));
+    assert!(
+        program::run(["backup", "verify", &at("whole.db")]).await.expect_ok().contains("is whole")
+    );
     let refused = program::run(["restore", "--from", &at("cut.db"), "--data", &at("data")]).await;
-    assert!(refused.code != Some(0) && refused.err.contains("cut.db is damaged"), "{}", refused.err);
+    assert!(
+        refused.code != Some(0) && refused.err.contains("cut.db is damaged"),
+        "{}",
+        refused.err
+    );
 
-    program::run_at(&addrs, &["restore", "--from", &at("whole.db"), "--into", "etcd", "--replace"]).await.expect_ok();
+    program::run_at(&addrs, &["restore", "--from", &at("whole.db"), "--into", "etcd", "--replace"])
+        .await
+        .expect_ok();
     let read = async || etcd.call("KV.Range", json!({ "key": "a" })).await;
-    until("the copy is served", async || read().await.is_ok_and(|found| revision(&found) > seen)).await;
+    until("the copy is served", async || read().await.is_ok_and(|found| revision(&found) > seen))
+        .await;
     assert_eq!(etcd.all().await["kvs"], expected);
 
     program::run(["restore", "--from", &at("whole.db"), "--data", &at("data")]).await.expect_ok();
@@ -66,7 +77,10 @@ async fn a_snapshot_is_restored_into_a_running_cluster_and_as_a_new_one() {
     let embedded = Etcd::new(node.etcd_addr().unwrap());
     assert_eq!(embedded.all().await["kvs"], expected);
     let refused = begin(&embedded).await.err().unwrap();
-    assert!(refused.code() == Code::Unimplemented && refused.message().contains("etcd_snapshots"), "{refused}");
+    assert!(
+        refused.code() == Code::Unimplemented && refused.message().contains("etcd_snapshots"),
+        "{refused}"
+    );
     node.stop().await;
 }
 
@@ -76,16 +90,28 @@ async fn a_snapshot_holds_one_revision_and_is_read_no_faster_than_its_caller_tak
     let etcd = &fronts.at[0];
     let value = Bytes::from(vec![0; 1 << 20]);
     let mut grpc = Grpc::new(etcd.channel.clone());
-    // Together, these values are several times larger than the connection's buffers and one page of rows.
+    // Together, these values are several times larger than the connection's buffers and one page of
+    // rows.
     for key in 0..24 {
-        let request = Request::new(PutRequest { key: format!("k{key:02}").into(), value: value.clone(), ..Default::default() });
+        let request = Request::new(PutRequest {
+            key: format!("k{key:02}").into(),
+            value: value.clone(),
+            ..Default::default()
+        });
         grpc.ready().await.unwrap();
-        grpc.unary(request, "/etcdserverpb.KV/Put".parse().unwrap(), ProstCodec::<PutRequest, ()>::default()).await.unwrap();
+        grpc.unary(
+            request,
+            "/etcdserverpb.KV/Put".parse().unwrap(),
+            ProstCodec::<PutRequest, ()>::default(),
+        )
+        .await
+        .unwrap();
     }
     let callers = [Etcd::new(&etcd.addr), Etcd::new(&etcd.addr)];
     let first = begin(&callers[0]).await.unwrap();
     let second = begin(&callers[1]).await.unwrap();
-    let deleted = revision(&etcd.ok("KV.DeleteRange", json!({ "key": "k", "range_end": "l" })).await);
+    let deleted =
+        revision(&etcd.ok("KV.DeleteRange", json!({ "key": "k", "range_end": "l" })).await);
     assert!(finish(first).await.unwrap().len() > 24 << 20);
     etcd.ok("KV.Compact", json!({ "revision": deleted })).await;
     let failed = finish(second).await.map(|file| file.len()).unwrap_err();
@@ -100,7 +126,10 @@ async fn no_snapshot_is_taken_of_an_unfinished_import() {
     let change = Change::Import(Import::Begin { source: 7, revision: 5 });
     client.pinned(Call::Change(PinnedStep { request: None, change })).await.unwrap().body.unwrap();
     let refused = begin(&fronts.at[0]).await.err().unwrap();
-    assert!(refused.code() == Code::Unavailable && refused.message().contains("an import is under way"), "{refused}");
+    assert!(
+        refused.code() == Code::Unavailable && refused.message().contains("an import is under way"),
+        "{refused}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,10 +146,14 @@ async fn keys_that_passwords_protect_do_not_move_into_an_open_cluster() {
     let restored = program::run_at(&addrs, &["restore", "--from", &file, "--into", "copy"]).await;
     restored.expect_failure(2, &["every caller could read them"]);
 
-    // Importing a second etcd cluster is refused, because its users would get permissions on the keys imported from the first.
+    // Importing a second etcd cluster is refused, because its users would get permissions on the
+    // keys imported from the first.
     to.at[0].put("app/1", "of the first").await;
     let url = format!("http://{}", from.at[0].addr);
-    let import = ["-n", "second", "etcd", "import", "--once", "--from", &url, "--from-user", "root:rootpw"];
-    program::run_at(&addrs, &import).await.expect_failure(2, &["the keys of the namespace etcd", "--keys-only"]);
+    let import =
+        ["-n", "second", "etcd", "import", "--once", "--from", &url, "--from-user", "root:rootpw"];
+    program::run_at(&addrs, &import)
+        .await
+        .expect_failure(2, &["the keys of the namespace etcd", "--keys-only"]);
     assert_eq!(to.at[0].all().await["count"], "1");
 }

@@ -1,5 +1,5 @@
-//! Calls etcd's methods by name, with messages in protobuf's JSON mapping. Bytes fields are written as text, with one
-//! character per byte.
+//! Calls etcd's methods by name, with messages in protobuf's JSON mapping. Bytes fields are written
+//! as text, with one character per byte.
 
 use std::sync::LazyLock;
 
@@ -7,14 +7,17 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use kontiki_tests::processes::DEADLINE;
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 
-static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| DescriptorPool::decode(kontiki_etcd::pb::FILE_DESCRIPTOR_SET).unwrap());
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(kontiki_etcd::pb::FILE_DESCRIPTOR_SET).unwrap());
 
 /// Looks up a method by a name such as `KV.Put`.
 fn method(name: &str) -> MethodDescriptor {
@@ -27,9 +30,12 @@ fn method(name: &str) -> MethodDescriptor {
 fn map_bytes(value: &mut Value, has_names: bool, is_bytes: bool, change: fn(&str) -> String) {
     match value {
         Value::String(text) if is_bytes => *text = change(text),
-        Value::Array(all) => all.iter_mut().for_each(|one| map_bytes(one, has_names, is_bytes, change)),
+        Value::Array(all) => {
+            all.iter_mut().for_each(|one| map_bytes(one, has_names, is_bytes, change))
+        }
         Value::Object(fields) => fields.iter_mut().for_each(|(name, field)| {
-            let is_bytes = ["key", "range_end", "value", "keys"].contains(&name.as_str()) || (has_names && name == "name");
+            let is_bytes = ["key", "range_end", "value", "keys"].contains(&name.as_str())
+                || (has_names && name == "name");
             map_bytes(field, has_names, is_bytes, change);
         }),
         _ => {}
@@ -38,15 +44,28 @@ fn map_bytes(value: &mut Value, has_names: bool, is_bytes: bool, change: fn(&str
 
 /// Encodes a request's bytes fields in base64, as the gateway expects.
 pub(crate) fn to_wire(name: &str, mut request: Value) -> Value {
-    let encode = |text: &str| BASE64_STANDARD.encode(text.chars().map(|char| char as u8).collect::<Vec<_>>());
-    map_bytes(&mut request, name.starts_with("Lock") || name.starts_with("Election"), false, encode);
+    let encode = |text: &str| {
+        BASE64_STANDARD.encode(text.chars().map(|char| char as u8).collect::<Vec<_>>())
+    };
+    map_bytes(
+        &mut request,
+        name.starts_with("Lock") || name.starts_with("Election"),
+        false,
+        encode,
+    );
     request
 }
 
 /// Decodes a response's bytes fields from base64.
 pub(crate) fn from_wire(name: &str, mut response: Value) -> Value {
-    let decode = |text: &str| BASE64_STANDARD.decode(text).unwrap().into_iter().map(char::from).collect();
-    map_bytes(&mut response, name.starts_with("Lock") || name.starts_with("Election"), false, decode);
+    let decode =
+        |text: &str| BASE64_STANDARD.decode(text).unwrap().into_iter().map(char::from).collect();
+    map_bytes(
+        &mut response,
+        name.starts_with("Lock") || name.starts_with("Election"),
+        false,
+        decode,
+    );
     response
 }
 
@@ -81,7 +100,11 @@ impl Encoder for Dynamic {
     type Item = DynamicMessage;
     type Error = Status;
 
-    fn encode(&mut self, message: DynamicMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    fn encode(
+        &mut self,
+        message: DynamicMessage,
+        buffer: &mut EncodeBuf<'_>,
+    ) -> Result<(), Status> {
         message.encode(buffer).map_err(|error| Status::internal(error.to_string()))
     }
 }
@@ -116,9 +139,14 @@ impl Stream {
     }
 
     pub(crate) async fn next(&mut self) -> Result<Value, Value> {
-        let response = timeout(DEADLINE, self.responses.message()).await.expect("a response comes").map_err(failure)?;
+        let response = timeout(DEADLINE, self.responses.message())
+            .await
+            .expect("a response comes")
+            .map_err(failure)?;
         let options = SerializeOptions::new().use_proto_field_name(true);
-        let response = response.expect("the stream goes on").serialize_with_options(serde_json::value::Serializer, &options);
+        let response = response
+            .expect("the stream goes on")
+            .serialize_with_options(serde_json::value::Serializer, &options);
         Ok(from_wire(&self.name, response.unwrap()))
     }
 
@@ -127,7 +155,12 @@ impl Stream {
         let mut events = Vec::new();
         while events.len() < count {
             let response = self.next().await.unwrap();
-            events.extend(response["events"].as_array().unwrap_or_else(|| panic!("no events: {response}")).clone());
+            events.extend(
+                response["events"]
+                    .as_array()
+                    .unwrap_or_else(|| panic!("no events: {response}"))
+                    .clone(),
+            );
         }
         events
     }
@@ -150,7 +183,8 @@ impl Etcd {
         Self { addr: addr.to_owned(), channel, needs_leader: false, token: None }
     }
 
-    /// Opens a call and sends its first request. The request stream stays open only for client-streaming methods.
+    /// Opens a call and sends its first request. The request stream stays open only for
+    /// client-streaming methods.
     pub(crate) async fn open(&self, name: &str, first: Option<Value>) -> Result<Stream, Value> {
         let method = method(name);
         let (requests, sent) = unbounded();
@@ -158,7 +192,8 @@ impl Etcd {
         if !method.is_client_streaming() {
             requests.close_channel();
         }
-        let mut grpc = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut grpc =
+            tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut request = Request::new(sent);
         if self.needs_leader {
             request.metadata_mut().insert("hasleader", "true".parse().unwrap());
@@ -167,8 +202,13 @@ impl Etcd {
             request.metadata_mut().insert("token", token.parse().unwrap());
         }
         grpc.ready().await.unwrap();
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name()).parse().unwrap();
-        let responses = grpc.streaming(request, path, Dynamic(method.output())).await.map_err(failure)?.into_inner();
+        let path =
+            format!("/{}/{}", method.parent_service().full_name(), method.name()).parse().unwrap();
+        let responses = grpc
+            .streaming(request, path, Dynamic(method.output()))
+            .await
+            .map_err(failure)?
+            .into_inner();
         Ok(Stream { name: name.to_owned(), requests, responses })
     }
 
@@ -182,11 +222,13 @@ impl Etcd {
 
     /// Logs in, and returns a client that sends the token on the same connection.
     pub(crate) async fn login(&self, name: &str, password: &str) -> Self {
-        let answer = self.ok("Auth.Authenticate", json!({ "name": name, "password": password })).await;
+        let answer =
+            self.ok("Auth.Authenticate", json!({ "name": name, "password": password })).await;
         Self { token: Some(answer["token"].as_str().unwrap().to_owned()), ..self.clone() }
     }
 
-    /// Adds `root` with the password `rootpw`, and `app` with `apppw` and a role `app` for the keys under `app/`.
+    /// Adds `root` with the password `rootpw`, and `app` with `apppw` and a role `app` for the keys
+    /// under `app/`.
     pub(crate) async fn add_root_and_app(&self) {
         let perm = json!({ "permType": "READWRITE", "key": "app/", "range_end": "app0" });
         self.ok("Auth.RoleAdd", json!({ "name": "app" })).await;
@@ -209,7 +251,8 @@ impl Etcd {
 
     /// Opens a watch stream with one watcher, and waits until it is created.
     pub(crate) async fn watch(&self, create: Value) -> Stream {
-        let mut stream = self.open("Watch.Watch", Some(json!({ "create_request": create }))).await.unwrap();
+        let mut stream =
+            self.open("Watch.Watch", Some(json!({ "create_request": create }))).await.unwrap();
         assert_eq!(stream.next().await.unwrap()["created"], true);
         stream
     }

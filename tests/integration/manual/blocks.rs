@@ -1,7 +1,8 @@
 //! The shell and TOML blocks of the manual that drills use.
 //!
-//! **Invariant:** a block is listed only if a drill uses it. The list that `coverage` reads does not refer to the constants, so a
-//! constant that no drill uses is reported as dead code, which fails `make check`.
+//! **Invariant:** a block is listed only if a drill uses it. The list that `coverage` reads does
+//! not refer to the constants, so a constant that no drill uses is reported as dead code, which
+//! fails `make check`.
 
 use super::document::Block;
 

@@ -1,7 +1,8 @@
 //! Finds the code blocks of a page, and the commands of a shell block.
 //!
-//! A command must succeed, unless it has the comment `# fails: MESSAGE`. The comment `# prints: LINE` promises a line of output,
-//! in which `...` stands for any text. Other comments are explanations.
+//! A command must succeed, unless it has the comment `# fails: MESSAGE`. The comment
+//! `# prints: LINE` promises a line of output, in which `...` stands for any text. Other comments
+//! are explanations.
 
 use std::path::{Path, PathBuf};
 
@@ -35,8 +36,17 @@ pub(crate) fn fences(page: &str) -> Vec<Fence> {
     let mut lines = page.lines().enumerate();
     while let Some((at, line)) = lines.next() {
         if let Some(info) = line.trim_start().strip_prefix("```") {
-            let inside: Vec<&str> = lines.by_ref().map(|(_, line)| line).take_while(|line| line.trim() != "```").collect();
-            found.push(Fence { line: at + 1, heading: heading.to_owned(), info: info.to_owned(), text: inside.join("\n") });
+            let inside: Vec<&str> = lines
+                .by_ref()
+                .map(|(_, line)| line)
+                .take_while(|line| line.trim() != "```")
+                .collect();
+            found.push(Fence {
+                line: at + 1,
+                heading: heading.to_owned(),
+                info: info.to_owned(),
+                text: inside.join("\n"),
+            });
         } else if line.starts_with('#') {
             heading = line.trim_start_matches('#').trim();
         }
@@ -56,12 +66,15 @@ pub(crate) struct Block {
 impl Block {
     /// Reads the block from its page.
     pub(crate) fn read(self) -> Fence {
-        let is_counted = |fence: &Fence| fence.heading == self.heading && matches!(fence.info.as_str(), "sh" | "toml");
+        let is_counted = |fence: &Fence| {
+            fence.heading == self.heading && matches!(fence.info.as_str(), "sh" | "toml")
+        };
         let found = fences(&read(self.page)).into_iter().filter(is_counted).nth(self.number - 1);
         found.unwrap_or_else(|| panic!("the manual does not have {self:?}"))
     }
 
-    /// Returns the block's text with the reader's own values filled in, and with absolute paths moved below `folder`.
+    /// Returns the block's text with the reader's own values filled in, and with absolute paths
+    /// moved below `folder`.
     pub(crate) fn adapted(self, values: &[(&str, &str)], folder: &Path) -> String {
         let mut text = self.read().text;
         for &(example, own) in values {
@@ -70,7 +83,10 @@ impl Block {
         }
         for path in ELSEWHERE {
             for before in [' ', '"'] {
-                text = text.replace(&format!("{before}{path}"), &format!("{before}{}{path}", folder.display()));
+                text = text.replace(
+                    &format!("{before}{path}"),
+                    &format!("{before}{}{path}", folder.display()),
+                );
             }
         }
         text
@@ -89,11 +105,14 @@ pub(crate) struct Step {
 impl Step {
     /// Returns whether the output has all promised lines.
     pub(crate) fn is_kept_by(&self, output: &str) -> bool {
-        self.promises.iter().all(|promise| output.lines().any(|line| fits(&plain(line), &plain(promise))))
+        self.promises
+            .iter()
+            .all(|promise| output.lines().any(|line| fits(&plain(line), &plain(promise))))
     }
 }
 
-/// Splits a shell block into its commands. Indented lines, and the end of a loop or a subshell, continue a command.
+/// Splits a shell block into its commands. Indented lines, and the end of a loop or a subshell,
+/// continue a command.
 pub(crate) fn steps(block: &str) -> Vec<Step> {
     let mut found: Vec<Step> = Vec::new();
     for line in block.lines() {
@@ -114,12 +133,15 @@ pub(crate) fn steps(block: &str) -> Vec<Step> {
     found
 }
 
-/// Removes what differs from run to run: the padding of columns, and long numbers such as versions and times.
+/// Removes what differs from run to run: the padding of columns, and long numbers such as versions
+/// and times.
 fn plain(line: &str) -> String {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let line = line.split_whitespace().collect::<Vec<_>>().join(" ");
     let pieces = line.split_inclusive(|c: char| !is_numeric(c));
-    pieces.map(|piece| if piece.len() > 4 { piece.trim_start_matches(is_numeric) } else { piece }).collect()
+    pieces
+        .map(|piece| if piece.len() > 4 { piece.trim_start_matches(is_numeric) } else { piece })
+        .collect()
 }
 
 fn fits(line: &str, promise: &str) -> bool {
@@ -130,18 +152,34 @@ fn fits(line: &str, promise: &str) -> bool {
 
 #[test]
 fn a_block_is_found_and_split_into_commands() {
-    let page = "# a\n\n```rust\n# no\n```\n\n## b\n\n```sh\n# why\none  # prints: 1\nfor n; do\n    two\ndone\nthree\n# fails: no\n```\n";
+    let page = "# a\n\n```rust\n\
+                # no\n```\n\n\
+                ## b\n\n```sh\n\
+                # why\none  # prints: 1\n\
+                for n; do\n    two\n\
+                done\nthree\n\
+                # fails: no\n\
+                ```\n";
     let found = fences(page);
-    let places: Vec<_> = found.iter().map(|fence| (fence.line, fence.heading.as_str(), fence.info.as_str())).collect();
+    let places: Vec<_> = found
+        .iter()
+        .map(|fence| (fence.line, fence.heading.as_str(), fence.info.as_str()))
+        .collect();
     assert_eq!(places, [(3, "a", "rust"), (9, "b", "sh")]);
     let all = steps(&found[1].text);
-    let commands: Vec<_> = all.iter().map(|step| (step.command.as_str(), step.fails, step.promises.len())).collect();
-    assert_eq!(commands, [("one", false, 1), ("for n; do\n    two\ndone", false, 0), ("three", true, 1)]);
+    let commands: Vec<_> =
+        all.iter().map(|step| (step.command.as_str(), step.fails, step.promises.len())).collect();
+    assert_eq!(
+        commands,
+        [("one", false, 1), ("for n; do\n    two\ndone", false, 0), ("three", true, 1)]
+    );
 }
 
 #[test]
 fn output_may_differ_from_a_promise_only_in_long_numbers_and_at_dots() {
-    let keeps = |promise: &str, output: &str| steps(&format!("command # prints: {promise}"))[0].is_kept_by(output);
+    let keeps = |promise: &str, output: &str| {
+        steps(&format!("command # prints: {promise}"))[0].is_kept_by(output)
+    };
     assert!(keeps("put  at 117826551254548480", "a log line\nput at 117826553229606912"));
     assert!(keeps("copied ... of ... keys", "copied 1 of 2 keys"));
     assert!(!keeps("copied ... keys", "copied 1 row"));

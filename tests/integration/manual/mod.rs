@@ -1,5 +1,5 @@
-//! Runs the examples of the user manual, so that a mistake in the manual is found here and not by an operator who has lost
-//! a disk. A drill pastes code blocks into a shell.
+//! Runs the examples of the user manual, so that a mistake in the manual is found here and not by
+//! an operator who has lost a disk. A drill pastes code blocks into a shell.
 //!
 //! ```text
 //!   document ── blocks ── shell      finds a page's code blocks; names those that drills use; pastes them
@@ -9,12 +9,18 @@
 //!   remedies                         the commands that problems and `recover` print
 //!   snapshots                        volume snapshots: started as they are, cloned and restored
 //!   etcd, security, settings         etcdctl; certificates; settings files and options of a server
-//!   programs                         the Rust examples that need real files and ports, and the tutorial
+//!   programs                         the Rust examples that need real files and ports, and the
+//!                                    tutorial
 //!   grpc                             the requests of the grpcurl examples
-//!   coverage                         every block is run by a test, or is exempt for a stated reason
+//!   coverage                         every block is run by a test, or is exempt for a stated
+//!                                    reason
 //!   statements                       the pages' links, limits and lists agree with the code
 //! ```
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that reads documents and starts a shell")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that reads documents and starts a shell"
+)]
 
 mod backup;
 mod blocks;

@@ -4,7 +4,8 @@ use super::blocks;
 use super::document::Block;
 use super::shell::Shell;
 
-/// Creates the machines db1 to db3, each with its own network namespace. `hostname` and `kontiki` run on the machine `$host`.
+/// Creates the machines db1 to db3, each with its own network namespace. `hostname` and `kontiki`
+/// run on the machine `$host`.
 const MACHINES: &str = r#"(set -e
 mount -t tmpfs none /run
 for n in 1 2 3; do echo "10.0.0.$n db$n"; done > hosts
@@ -17,16 +18,24 @@ for n in 1 2 3; do
 done
 ) && hostname() { echo "$host"; } && kontiki() { nsenter --net="/run/netns/$host" kontiki "$@"; }"#;
 
-/// Returns a shell in which the documented commands have grown a cluster to three nodes. The cluster holds a key that must
-/// survive.
+/// Returns a shell in which the documented commands have grown a cluster to three nodes. The
+/// cluster holds a key that must survive.
 pub(super) async fn grown() -> Option<Shell> {
     let mut shell = Shell::open().await?;
     shell.paste(blocks::ENDPOINTS).await;
     shell.paste(blocks::GROW).await;
-    shell.until("kontiki node list", &[&["n1", "active"], &["n2", "7602", "active"], &["n3", "7603", "active"]]).await;
-    // Wait until every partition has three replicas, and the ids of all data directories are registered.
+    shell
+        .until(
+            "kontiki node list",
+            &[&["n1", "active"], &["n2", "7602", "active"], &["n3", "7603", "active"]],
+        )
+        .await;
+    // Wait until every partition has three replicas, and the ids of all data directories are
+    // registered.
     for (what, times) in [("\"replicas\":2", "3"), ("\"store\":\"", "3")] {
-        shell.until(&format!("kontiki -o json node list | grep -o '{what}' | wc -l"), &[&[times]]).await;
+        shell
+            .until(&format!("kontiki -o json node list | grep -o '{what}' | wc -l"), &[&[times]])
+            .await;
     }
     shell.until("! kontiki partitions | grep -E 'joining|leaving'", &[]).await;
     shell.write_a_key().await;
@@ -37,7 +46,9 @@ pub(super) async fn grown() -> Option<Shell> {
 async fn start_as_in(shell: &mut Shell, block: Block, data: &str) {
     let text = block.read().text;
     let start = format!("kontiki server --data {data} ");
-    shell.line(text.lines().find(|line| line.starts_with(&start)).expect("it is started there")).await;
+    shell
+        .line(text.lines().find(|line| line.starts_with(&start)).expect("it is started there"))
+        .await;
 }
 
 #[tokio::test]
@@ -50,7 +61,14 @@ async fn three_machines_run_the_same_command() {
         shell.paste_with(blocks::MEMBERS, &[("/var/lib/kontiki", host)]).await;
     }
     shell
-        .until("kontiki status", &[&["n1", "db1:7601", "ready"], &["n2", "db2:7601", "ready"], &["n3", "db3:7601", "ready"]])
+        .until(
+            "kontiki status",
+            &[
+                &["n1", "db1:7601", "ready"],
+                &["n2", "db2:7601", "ready"],
+                &["n3", "db3:7601", "ready"],
+            ],
+        )
         .await;
 }
 
@@ -60,7 +78,11 @@ async fn a_cluster_is_inspected_and_grown_to_five_voters() {
     shell.paste(blocks::INSPECT).await;
     shell.line("kontiki namespace create etcd --pinned").await;
     for n in [4, 5] {
-        shell.line(&format!("kontiki server --data ./n{n} --listen 127.0.0.1:760{n} --join 127.0.0.1:7601 &")).await;
+        shell
+            .line(&format!(
+                "kontiki server --data ./n{n} --listen 127.0.0.1:760{n} --join 127.0.0.1:7601 &"
+            ))
+            .await;
     }
     let said = shell.paste(blocks::ETCD_FIVE_VOTERS).await;
     assert!(said.contains("etcd has 5 replicas"), "{said}");
@@ -82,7 +104,12 @@ async fn a_node_is_removed_and_readmitted() {
 async fn the_number_of_replicas_is_changed() {
     let Some(mut shell) = grown().await else { return };
     let said = shell.paste(blocks::REPLICAS).await;
-    for promised in ["the cluster has 1 replica", "orders has 3 replicas", "the cluster has 3 replicas", "3 (inherited)"] {
+    for promised in [
+        "the cluster has 1 replica",
+        "orders has 3 replicas",
+        "the cluster has 3 replicas",
+        "3 (inherited)",
+    ] {
         assert!(said.contains(promised), "`{promised}` is missing:\n{said}");
     }
     shell.nothing_is_lost().await;
@@ -105,7 +132,8 @@ async fn a_node_is_restarted_and_then_given_up() {
     shell.nothing_is_lost().await;
 }
 
-/// Runs one program in both roles, on a disk with room. `compat` upgrades real releases, and `transient_faults` fills real disks.
+/// Runs one program in both roles, on a disk with room. `compat` upgrades real releases, and
+/// `transient_faults` fills real disks.
 #[tokio::test]
 async fn a_node_is_restarted_for_an_upgrade_and_for_a_full_disk() {
     let Some(mut shell) = grown().await else { return };
@@ -122,7 +150,9 @@ async fn a_node_is_restarted_for_an_upgrade_and_for_a_full_disk() {
 async fn partitions_are_cut_and_merged() {
     let Some(mut shell) = grown().await else { return };
     shell.paste(blocks::RESHAPE).await;
-    shell.until("kontiki partitions", &[&["-inf .. \"import/\""], &["\"import/\" .. +inf", "ms/s"]]).await;
+    shell
+        .until("kontiki partitions", &[&["-inf .. \"import/\""], &["\"import/\" .. +inf", "ms/s"]])
+        .await;
     shell.until("kontiki partition settings", &[&["split-size", "1.0 GiB"]]).await;
     shell.until("kontiki get import/zebra", &[&["striped"]]).await;
     shell.nothing_is_lost().await;
@@ -149,5 +179,10 @@ async fn a_node_moves_to_another_address() {
 async fn a_closed_cluster_gets_a_user_that_only_reads() {
     let Some(mut shell) = Shell::open().await else { return };
     shell.paste(blocks::CLOSED).await;
-    shell.until("kontiki --secret-file secret access", &[&["n1", "closed"], &["n2", "closed"], &["n3", "closed"]]).await;
+    shell
+        .until(
+            "kontiki --secret-file secret access",
+            &[&["n1", "closed"], &["n2", "closed"], &["n3", "closed"]],
+        )
+        .await;
 }

@@ -1,4 +1,5 @@
-//! Runs the Rust examples that need real files and ports. `tests/support/examples` extracts them from their pages.
+//! Runs the Rust examples that need real files and ports. `tests/support/examples` extracts them
+//! from their pages.
 
 use std::path::PathBuf;
 
@@ -30,7 +31,12 @@ async fn ready(shell: &mut Shell, id: u64) {
 async fn the_service_of_the_tutorial_survives_the_loss_of_one_process() {
     let Some(mut shell) = Shell::open().await else { return };
     // The service is already compiled, so `cargo build` only has to put it in place.
-    shell.line(&format!("cargo() {{ mkdir -p target/debug && ln -s '{}' target/debug/links; }}", manual().display())).await;
+    shell
+        .line(&format!(
+            "cargo() {{ mkdir -p target/debug && ln -s '{}' target/debug/links; }}",
+            manual().display()
+        ))
+        .await;
     shell.paste(blocks::LINKS_START).await;
     for id in 1..=3 {
         ready(&mut shell, id).await;
@@ -49,7 +55,12 @@ async fn the_programs_of_the_released_manual_run() {
     shell.line("export KONTIKI_SECRET=$(openssl rand -hex 32)").await;
     shell.line(&format!("'{}'", released.display())).await;
 
-    shell.line(&format!("ln -s '{}' links; for id in 1 2 3; do ./links $id & done", released.display())).await;
+    shell
+        .line(&format!(
+            "ln -s '{}' links; for id in 1 2 3; do ./links $id & done",
+            released.display()
+        ))
+        .await;
     for id in 1..=3 {
         ready(&mut shell, id).await;
     }
@@ -64,7 +75,10 @@ async fn the_shop_serves_orders_after_its_leader_is_killed() {
     kontiki_launcher::programs::built("examples/shop");
     let shop = format!("'{}'", path("scripts/shop").display());
     let receipt = |page: u32, taken_by: &str| {
-        format!("curl --silent 127.0.0.1:783{page}/state | grep --only-matching '\"taken_by\":\"shop-{taken_by}'")
+        format!(
+            "curl --silent 127.0.0.1:783{page}/state | grep --only-matching \
+             '\"taken_by\":\"shop-{taken_by}'"
+        )
     };
 
     shell.line("export KONTIKI_BIN=$(command -v kontiki) KONTIKI_SHOP_DIR=$PWD/shop").await;
@@ -72,7 +86,11 @@ async fn the_shop_serves_orders_after_its_leader_is_killed() {
     shell.until(&receipt(1, "[123]"), &[]).await;
 
     let newest_first = shell.line(&receipt(1, "[123]")).await;
-    let leader = newest_first.lines().next().and_then(|line| line.chars().last()?.to_digit(10)).expect("a shop's number");
+    let leader = newest_first
+        .lines()
+        .next()
+        .and_then(|line| line.chars().last()?.to_digit(10))
+        .expect("a shop's number");
     shell.line(&format!("{shop} kill {leader}")).await;
     shell.until(&receipt(leader % 3 + 1, &format!("[^{leader}]")), &[]).await;
 

@@ -18,7 +18,8 @@ async fn one_node_of_three_becomes_a_cluster_with_the_same_numbered_list() {
     shell.line("kontiki check").await;
     end_all(&mut shell).await;
 
-    // All machines start without their volumes, and create a second cluster. Only one of the volumes is found again.
+    // All machines start without their volumes, and create a second cluster. Only one of the
+    // volumes is found again.
     shell.line("mv var/lib/kontiki-2 found && rm -r var/lib").await;
     for id in 1..=3 {
         paste_on(&mut shell, id, blocks::LOST_DISKS_START).await;
@@ -30,16 +31,30 @@ async fn one_node_of_three_becomes_a_cluster_with_the_same_numbered_list() {
         paste_on(&mut shell, id, blocks::LOST_DISKS_START).await;
     }
     shell.line("export KONTIKI_ENDPOINTS=10.0.0.2:7601").await;
-    shell.until("kontiki doctor | grep -A1 ' two-clusters:'", &[&["what to do", "lists no-majority"]]).await;
+    shell
+        .until(
+            "kontiki doctor | grep -A1 ' two-clusters:'",
+            &[&["what to do", "lists no-majority"]],
+        )
+        .await;
 
     let commands = commands_for(&mut shell, "no-majority").await;
     let [recover] = &commands[..] else { panic!("other commands: {commands:?}") };
-    assert_eq!(commands_for(&mut shell, "node-down").await, [""; 0], "no node can be removed without a majority");
+    assert_eq!(
+        commands_for(&mut shell, "node-down").await,
+        [""; 0],
+        "no node can be removed without a majority"
+    );
 
     end_all(&mut shell).await;
     shell.line("mv var/lib/kontiki-2 survivor && rm -r var/lib").await;
-    let said = shell.line(&recover.replace("NEW_DIR", "var/lib/kontiki-2").replace("DIR", "survivor")).await;
-    let start = said.lines().find_map(|line| line.strip_prefix("start it: ")).expect("it says how to start it");
+    let said = shell
+        .line(&recover.replace("NEW_DIR", "var/lib/kontiki-2").replace("DIR", "survivor"))
+        .await;
+    let start = said
+        .lines()
+        .find_map(|line| line.strip_prefix("start it: "))
+        .expect("it says how to start it");
     let (start, _) = start.split_once("# closed").expect("it asks for the secret");
     shell.line(&format!("{start} --listen 10.0.0.2:7601 &")).await;
     for id in [1, 3] {

@@ -50,14 +50,22 @@ async fn a_port_that_others_can_reach_needs_credentials_or_a_switch() {
         ("--etcd 127.0.0.1:2379,10.0.0.1:2379 --etcd-open", "KONTIKI_INSECURE=1"),
         ("--http 0.0.0.0:7611", "--http-open"),
     ] {
-        let (code, said) = shell.try_line(&format!("timeout 30 kontiki server --data refused {options}")).await;
-        assert!(code == 2 && ["`kontiki secret`", "KONTIKI_SECRET", remedy].iter().all(|text| said.contains(text)), "{said}");
+        let (code, said) =
+            shell.try_line(&format!("timeout 30 kontiki server --data refused {options}")).await;
+        assert!(
+            code == 2
+                && ["`kontiki secret`", "KONTIKI_SECRET", remedy]
+                    .iter()
+                    .all(|text| said.contains(text)),
+            "{said}"
+        );
     }
     shell.line("[ ! -e refused ]").await;
 
     shell
         .line(
-            "kontiki server --data private --http 10.0.0.1:7611 --http-open --etcd 127.0.0.1:2379 --etcd-metrics 10.0.0.1:2381 &",
+            "kontiki server --data private --http 10.0.0.1:7611 --http-open --etcd 127.0.0.1:2379 \
+             --etcd-metrics 10.0.0.1:2381 &",
         )
         .await;
     shell.until("kontiki doctor", &[&["no problems"]]).await;
@@ -72,7 +80,12 @@ async fn doctor_warns_until_an_exposed_node_is_closed() {
     let restart = format!("kill $! && wait $!; {server} --secret-file secret");
 
     shell.line(&format!("KONTIKI_INSECURE=1 {server} &")).await;
-    shell.until("! kontiki doctor", &[&["node-open", "10.0.0.1:7601"], &["restart each node with a secret"]]).await;
+    shell
+        .until(
+            "! kontiki doctor",
+            &[&["node-open", "10.0.0.1:7601"], &["restart each node with a secret"]],
+        )
+        .await;
 
     shell.line(&format!("{restart} --insecure &")).await;
     shell.until("! kontiki doctor", &[&["node-open"], &["give the clients credentials"]]).await;
@@ -82,5 +95,10 @@ async fn doctor_warns_until_an_exposed_node_is_closed() {
     shell.until("kontiki --secret-file secret doctor", &[&["no problems"]]).await;
 
     shell.line(&format!("{restart} --etcd 10.0.0.1:2379 --etcd-open &")).await;
-    shell.until("! kontiki --secret-file secret doctor", &[&["node-open", "10.0.0.1:2379"], &["etcdctl auth enable"]]).await;
+    shell
+        .until(
+            "! kontiki --secret-file secret doctor",
+            &[&["node-open", "10.0.0.1:2379"], &["etcdctl auth enable"]],
+        )
+        .await;
 }

@@ -6,7 +6,9 @@ use super::shell::Shell;
 
 /// Copies a directory while its node is paused, as a volume snapshot does.
 async fn take_snapshot(shell: &mut Shell, id: u64, data: &str) {
-    shell.line(&format!("pid=$(pgrep -f 'kontiki server --config ./{id}.toml'); kill -STOP $pid")).await;
+    shell
+        .line(&format!("pid=$(pgrep -f 'kontiki server --config ./{id}.toml'); kill -STOP $pid"))
+        .await;
     shell.until("! grep -h '^State' /proc/$pid/task/*/status | grep -v stopped", &[]).await;
     shell.line(&format!("mkdir -p mnt && cp -a {data} mnt/snapshot-{id} && kill -CONT $pid")).await;
 }

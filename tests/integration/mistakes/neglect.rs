@@ -1,5 +1,6 @@
-//! The operator lets blocks rot and disks fill, and meanwhile replaces a disk, restarts nodes and changes the number of replicas.
-//! Each partition keeps one sound copy and a majority of sound logs.
+//! The operator lets blocks rot and disks fill, and meanwhile replaces a disk, restarts nodes and
+//! changes the number of replicas. Each partition keeps one sound copy and a majority of sound
+//! logs.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use super::{NOTICED_WITHIN, Operator, SECOND, VALUE};
 const VOLUME_BYTES: u64 = 64 << 30;
 
 fn builder(seed: u64, nodes: u64) -> Builder {
-    let builder = Cluster::builder().seed(seed).nodes(nodes).boundaries(["n2"]).within(600 * SECOND);
+    let builder =
+        Cluster::builder().seed(seed).nodes(nodes).boundaries(["n2"]).within(600 * SECOND);
     builder.machines(|host| host.root.report_volume(VOLUME_BYTES, VOLUME_BYTES))
 }
 
@@ -28,10 +30,20 @@ impl Operator {
     /// Reads all keys from the disks. The scan may fail, but must not leave out a key.
     async fn scan(&self) -> Outcome {
         let Ok(client) = self.cluster.client().await else { return Ok(()) };
-        let Ok(rows) = client.with_timeout(3 * SECOND).scan(ScanOptions::default()).try_collect::<Vec<_>>().await else {
+        let Ok(rows) = client
+            .with_timeout(3 * SECOND)
+            .scan(ScanOptions::default())
+            .try_collect::<Vec<_>>()
+            .await
+        else {
             return Ok(());
         };
-        assert!(self.written.iter().all(|(key, _)| rows.iter().any(|row| row.key == *key && row.value == VALUE)), "{rows:?}");
+        assert!(
+            self.written
+                .iter()
+                .all(|(key, _)| rows.iter().any(|row| row.key == *key && row.value == VALUE)),
+            "{rows:?}"
+        );
         Ok(())
     }
 
@@ -42,7 +54,15 @@ impl Operator {
 
     /// Runs `kontiki check --discard-diverged`.
     pub(super) async fn discard_diverged(&self) -> Outcome<bool> {
-        Self::passes(self.cluster.client().await?.with_timeout(3 * SECOND).check_replicas().discard_diverged()).await
+        Self::passes(
+            self.cluster
+                .client()
+                .await?
+                .with_timeout(3 * SECOND)
+                .check_replicas()
+                .discard_diverged(),
+        )
+        .await
     }
 
     async fn passes(mut check: ReplicaCheck) -> Outcome<bool> {
@@ -57,7 +77,9 @@ impl Operator {
     pub(super) async fn end_neglect(&self, listed: &[Problem]) -> Outcome {
         for node in self.cluster.nodes() {
             let host = self.cluster.host(node)?;
-            if listed.iter().any(|one| one.node == Some(host.who().node) && one.remedy.contains("enlarge the disk")) {
+            if listed.iter().any(|one| {
+                one.node == Some(host.who().node) && one.remedy.contains("enlarge the disk")
+            }) {
                 host.root.report_volume(VOLUME_BYTES, VOLUME_BYTES);
             }
         }
@@ -138,8 +160,8 @@ pub(super) fn neglect_and_repair(seed: u64) {
 
 #[test]
 fn rot_and_full_disks_are_listed_and_their_remedies_work() {
-    // In 30021 the damaged node is left with the only replica of another partition. In 30174 the planner offers two
-    // damaged nodes each other's partitions.
+    // In 30021 the damaged node is left with the only replica of another partition. In 30174 the
+    // planner offers two damaged nodes each other's partitions.
     (0..2).chain([30021, 30174]).for_each(neglect_and_repair);
 }
 
@@ -152,7 +174,14 @@ fn two_damaged_nodes_that_each_have_given_up_a_replica_do_not_wait_for_each_othe
 
         let damaged = [NodeId(2), NodeId(3)];
         for (one, node) in client.refresh_map().await?.partitions[1..].iter().zip(damaged) {
-            client.change_replicas(one.id, one.epoch.conf, vec![], vec![one.replica_on(node).ok_or("it has one")?.id]).await?;
+            client
+                .change_replicas(
+                    one.id,
+                    one.epoch.conf,
+                    vec![],
+                    vec![one.replica_on(node).ok_or("it has one")?.id],
+                )
+                .await?;
         }
 
         while client.refresh_map().await?.partitions[1..].iter().any(|one| one.replicas.len() > 2) {

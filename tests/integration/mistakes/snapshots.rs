@@ -1,6 +1,8 @@
-//! The operator takes snapshots of running machines at any moment, and later starts machines on snapshots of different ages.
+//! The operator takes snapshots of running machines at any moment, and later starts machines on
+//! snapshots of different ages.
 //!
-//! A majority that is reverted forgets what was written since its snapshots. It must keep what it acknowledges afterwards.
+//! A majority that is reverted forgets what was written since its snapshots. It must keep what it
+//! acknowledges afterwards.
 
 use std::time::Duration;
 
@@ -12,12 +14,18 @@ use tokio::time::sleep;
 
 use super::{NOTICED_WITHIN, Operator, SECOND, Volume, builder};
 
-/// Long enough for a write to reach every replica, and far shorter than the nodes need to learn of each other's starts.
+/// Long enough for a write to reach every replica, and far shorter than the nodes need to learn of
+/// each other's starts.
 const REPLICATED_WITHIN: Duration = Duration::from_millis(300);
 
 impl Operator {
-    /// Runs a cluster with writes, restarts and snapshots, and ends with a power cut. Nothing waits until a start is known.
-    pub(super) async fn after_a_history(cluster: Cluster, replicas: u32, dice: &mut Dice) -> Outcome<Self> {
+    /// Runs a cluster with writes, restarts and snapshots, and ends with a power cut. Nothing waits
+    /// until a start is known.
+    pub(super) async fn after_a_history(
+        cluster: Cluster,
+        replicas: u32,
+        dice: &mut Dice,
+    ) -> Outcome<Self> {
         let mut this = Self::new(cluster, replicas).await?;
         for _ in 0..dice.between(2, 4) {
             this.write_once_healthy().await?;
@@ -32,7 +40,9 @@ impl Operator {
                 }
                 3 | 4 => this.cluster.restart(node).await?,
                 // The node may hold no replica, or lead already.
-                5 | 6 => drop(this.cluster.client().await?.transfer_leader(PartitionId(2), node).await),
+                5 | 6 => {
+                    drop(this.cluster.client().await?.transfer_leader(PartitionId(2), node).await)
+                }
                 // The start counts rise every 20 seconds.
                 7 => this.supervise(31).await?,
                 _ => {}
@@ -52,7 +62,8 @@ impl Operator {
         self.write().await
     }
 
-    /// Makes every replica store that the writes so far are committed, which it does with its next entry.
+    /// Makes every replica store that the writes so far are committed, which it does with its next
+    /// entry.
     async fn settle(&mut self) -> Outcome {
         sleep(REPLICATED_WITHIN).await;
         self.settled = self.written.len();
@@ -61,16 +72,24 @@ impl Operator {
         Ok(())
     }
 
-    /// Checks both invariants for machines that were started on `volumes`, when `before` writes had been acknowledged.
-    pub(super) async fn check_and_repair(&mut self, volumes: &[Volume], replicas: u32, before: usize) -> Outcome {
+    /// Checks both invariants for machines that were started on `volumes`, when `before` writes had
+    /// been acknowledged.
+    pub(super) async fn check_and_repair(
+        &mut self,
+        volumes: &[Volume],
+        replicas: u32,
+        before: usize,
+    ) -> Outcome {
         let moments: Vec<_> = volumes.iter().filter_map(Volume::moment).collect();
-        let Some(oldest) = moments.iter().min().filter(|_| moments.len() * 2 > replicas as usize) else {
+        let Some(oldest) = moments.iter().min().filter(|_| moments.len() * 2 > replicas as usize)
+        else {
             self.check_that_nothing_is_hidden().await?;
             self.repair().await?;
             return Ok(self.cluster.converged().await?);
         };
 
-        // The writes since the oldest snapshot are gone. Only a machine that has kept them can report that.
+        // The writes since the oldest snapshot are gone. Only a machine that has kept them can
+        // report that.
         let in_all_snapshots = self.snapshots[*oldest].written;
         let forgotten: Vec<_> = self.written.drain(in_all_snapshots..before).collect();
         if volumes.len() == replicas as usize && volumes.contains(&Volume::Own) {
@@ -78,7 +97,8 @@ impl Operator {
         }
         self.check_that_nothing_is_hidden().await?;
 
-        // An operator who is told that there are two clusters gives up the writes of one, and may have to recover the other.
+        // An operator who is told that there are two clusters gives up the writes of one, and may
+        // have to recover the other.
         if self.has_two_clusters().await? {
             self.written.truncate(in_all_snapshots);
             self.may_recover = true;
@@ -90,9 +110,15 @@ impl Operator {
     async fn check_that_a_loss_is_listed(&self, writes: &[(String, ClusterId)]) -> Outcome {
         for node in self.cluster.nodes() {
             let Some(problems) = self.problems(node).await else { continue };
-            let is_listed = problems.iter().any(|one| one.severity == Severity::Critical || one.code == "check-failed");
+            let is_listed = problems
+                .iter()
+                .any(|one| one.severity == Severity::Critical || one.code == "check-failed");
             let is_fine = is_listed || self.serves(node, writes).await? != Some(false);
-            assert!(is_fine, "{node} has lost writes, and lists only {problems:?}\n{}", self.cluster.situation().await);
+            assert!(
+                is_fine,
+                "{node} has lost writes, and lists only {problems:?}\n{}",
+                self.cluster.situation().await
+            );
         }
         Ok(())
     }
@@ -103,7 +129,10 @@ impl Operator {
             let host = self.cluster.host(node)?;
             for name in host.log.list()? {
                 let advice = format!("delete its file log/{name}");
-                if listed.iter().any(|one| one.node == Some(host.who().node) && one.remedy.ends_with(&advice)) {
+                if listed
+                    .iter()
+                    .any(|one| one.node == Some(host.who().node) && one.remedy.ends_with(&advice))
+                {
                     host.log.remove(&name)?;
                 }
             }
@@ -113,7 +142,10 @@ impl Operator {
 
     /// Follows the remedy for a diverged replica that no check replaces.
     pub(super) async fn replace_diverged_node(&self, listed: &[Problem]) -> Outcome {
-        let Some(problem) = listed.iter().find(|one| one.remedy.contains("if it stays stopped")) else { return Ok(()) };
+        let Some(problem) = listed.iter().find(|one| one.remedy.contains("if it stays stopped"))
+        else {
+            return Ok(());
+        };
         for node in self.cluster.nodes() {
             if problem.node == Some(self.cluster.host(node)?.who().node) {
                 self.cluster.wipe(node).await?;
@@ -123,10 +155,12 @@ impl Operator {
         Ok(())
     }
 
-    /// Whether the nodes disagree about who is a member: one rejects itself, or lists a second cluster.
+    /// Whether the nodes disagree about who is a member: one rejects itself, or lists a second
+    /// cluster.
     async fn has_two_clusters(&self) -> Outcome<bool> {
         for node in self.cluster.nodes() {
-            let is_rejected = self.cluster.status(node)?.is_none_or(|status| status.fault.is_some());
+            let is_rejected =
+                self.cluster.status(node)?.is_none_or(|status| status.fault.is_some());
             if is_rejected || self.lists(node.0, "two-clusters").await {
                 return Ok(true);
             }
@@ -135,7 +169,8 @@ impl Operator {
     }
 }
 
-/// Restores all machines, or all but one. The volumes that they had are gone. Returns whether the remedies led to a recovery.
+/// Restores all machines, or all but one. The volumes that they had are gone. Returns whether the
+/// remedies led to a recovery.
 pub(super) fn restore_and_repair(seed: u64) -> bool {
     let mut dice = Dice::of(seed, "restores");
     let (nodes, replicas) = *dice.pick(&[(3, 3), (3, 3), (5, 3), (5, 5)]);
@@ -143,7 +178,9 @@ pub(super) fn restore_and_repair(seed: u64) -> bool {
         let mut operator = Operator::after_a_history(cluster, replicas, &mut dice).await?;
         let kept = dice.between(1, 3 * nodes);
         let moments = operator.snapshots.len() as u64;
-        let volume = |node| if node == kept { Volume::Own } else { Volume::Snapshot(dice.below(moments) as usize) };
+        let volume = |node| {
+            if node == kept { Volume::Own } else { Volume::Snapshot(dice.below(moments) as usize) }
+        };
         let volumes: Vec<_> = (1..=nodes).map(volume).collect();
         operator.mount(&volumes)?;
         operator.unmounted.clear();
@@ -172,7 +209,8 @@ fn restored_snapshots_of_any_age_are_listed_and_their_remedies_work() {
     }
 }
 
-/// Leaves n1 and n2 on older snapshots than n3, which has seen `transfers` more terms. Only n1 and n2 run, and they have written.
+/// Leaves n1 and n2 on older snapshots than n3, which has seen `transfers` more terms. Only n1 and
+/// n2 run, and they have written.
 async fn with_a_fork(cluster: Cluster, transfers: u64) -> Outcome<Operator> {
     let mut operator = Operator::new(cluster, 3).await?;
     operator.write_once_healthy().await?;
@@ -204,7 +242,9 @@ async fn with_a_fork(cluster: Cluster, transfers: u64) -> Outcome<Operator> {
 
 fn has_diverged(cluster: &Cluster, node: u64) -> Outcome<bool> {
     let groups = cluster.host(node)?.running().and_then(|node| node.groups());
-    Ok(groups.and_then(|groups| groups.get(PartitionId(2))).is_some_and(|group| group.has_diverged()))
+    Ok(groups
+        .and_then(|groups| groups.get(PartitionId(2)))
+        .is_some_and(|group| group.has_diverged()))
 }
 
 #[test]
@@ -213,7 +253,11 @@ fn a_diverged_replica_stays_stopped_until_a_check_is_told_to_discard_it() {
         let mut operator = with_a_fork(cluster, 0).await?;
         operator.start([3], NOTICED_WITHIN).await?;
         assert!(has_diverged(&operator.cluster, 3)? && operator.lists(1, "replica-diverged").await);
-        assert_eq!(operator.serves(NodeId(3), &operator.written).await?, Some(true), "its client asks the majority");
+        assert_eq!(
+            operator.serves(NodeId(3), &operator.written).await?,
+            Some(true),
+            "its client asks the majority"
+        );
 
         // No leader tells it again, and it gives no vote to the only other node.
         operator.cluster.blackout().await;
@@ -233,19 +277,23 @@ fn a_diverged_replica_stays_stopped_until_a_check_is_told_to_discard_it() {
         }
         operator.repair().await?;
         operator.cluster.converged().await?;
-        assert!(operator.cluster.host(3)?.log.list()?.iter().all(|name| !name.contains("diverged")));
+        assert!(
+            operator.cluster.host(3)?.log.list()?.iter().all(|name| !name.contains("diverged"))
+        );
         Ok(())
     });
 }
 
-/// A lower replication factor, a decommission and the repair of a dead node all remove a replica in this way.
+/// A lower replication factor, a decommission and the repair of a dead node all remove a replica in
+/// this way.
 #[test]
 fn a_diverged_replica_that_is_removed_stays_until_its_mark_is_deleted() {
     builder(1, 3, 3).run(|cluster| async move {
         let mut operator = with_a_fork(cluster, 0).await?;
         operator.start([3], NOTICED_WITHIN).await?;
         let client = operator.cluster.client().await?;
-        let descriptor = async || -> Outcome<_> { Ok(client.refresh_map().await?.partitions[1].clone()) };
+        let descriptor =
+            async || -> Outcome<_> { Ok(client.refresh_map().await?.partitions[1].clone()) };
 
         let before = descriptor().await?;
         let diverged = before.replica_on(NodeId(3)).ok_or("it has one")?.id;
@@ -267,8 +315,15 @@ fn a_diverged_replica_that_wins_an_election_stops_no_other() {
         let mut operator = with_a_fork(cluster, 4).await?;
         operator.cluster.blackout().await;
         operator.start([2, 3], NOTICED_WITHIN).await?;
-        assert!(!has_diverged(&operator.cluster, 2)? && !has_diverged(&operator.cluster, 3)?, "no majority has decided");
-        assert!(operator.lists(2, "replica-diverged").await, "{:?}", operator.problems(NodeId(2)).await);
+        assert!(
+            !has_diverged(&operator.cluster, 2)? && !has_diverged(&operator.cluster, 3)?,
+            "no majority has decided"
+        );
+        assert!(
+            operator.lists(2, "replica-diverged").await,
+            "{:?}",
+            operator.problems(NodeId(2)).await
+        );
 
         operator.start([1], NOTICED_WITHIN).await?;
         assert!(has_diverged(&operator.cluster, 3)?, "{}", operator.cluster.situation().await);

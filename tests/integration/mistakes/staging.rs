@@ -1,5 +1,5 @@
-//! The operator starts a staging cluster on clones of production's snapshots, in production's network, and empties it. Production
-//! must not notice.
+//! The operator starts a staging cluster on clones of production's snapshots, in production's
+//! network, and empties it. Production must not notice.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ pub(super) fn clone_and_empty(seed: u64) {
         }
 
         // A clone may learn at any moment that it is one, so the operator tries before and after.
-        let addrs: Vec<_> = operator.cluster.addresses().iter().map(|addr| staging_addr(addr)).collect();
+        let addrs: Vec<_> =
+            operator.cluster.addresses().iter().map(|addr| staging_addr(addr)).collect();
         for round in 0..3 {
             join_all(addrs.iter().map(|addr| operator.delete_all_at(addr, seed + round))).await;
             operator.supervise(dice.below(3) as u32).await?;
@@ -39,7 +40,12 @@ pub(super) fn clone_and_empty(seed: u64) {
         operator.supervise(NOTICED_WITHIN).await?;
         for node in operator.cluster.nodes() {
             let serves = operator.serves(node, &operator.written).await?;
-            assert_eq!(serves, Some(true), "{node} of production\n{}", operator.cluster.situation().await);
+            assert_eq!(
+                serves,
+                Some(true),
+                "{node} of production\n{}",
+                operator.cluster.situation().await
+            );
         }
 
         for machine in machines {

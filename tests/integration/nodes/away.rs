@@ -1,5 +1,6 @@
-//! A node is down for so long that the others truncate the log entries that it lacks, so it must catch up by a snapshot while
-//! clients write. It is killed while receiving the snapshot, with its old data still on disk.
+//! A node is down for so long that the others truncate the log entries that it lacks, so it must
+//! catch up by a snapshot while clients write. It is killed while receiving the snapshot, with its
+//! old data still on disk.
 
 use kontiki_tests::bulk::{Bulk, VALUE_BYTES};
 use kontiki_tests::installation::{LOG, Moment};
@@ -12,11 +13,15 @@ use super::{ASK_EVERY, Load, cuts, metric};
 /// The number of values written to one partition, which is more than its log retains.
 const VALUES: u64 = 160;
 
-/// Log truncation stops waiting for a node that has been unreachable this long: ten seconds, plus the time to detect the outage.
+/// Log truncation stops waiting for a node that has been unreachable this long: ten seconds, plus
+/// the time to detect the outage.
 const SILENT: Duration = Duration::from_secs(12);
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start_light(&cluster).await;
@@ -29,10 +34,14 @@ async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
     let bulk = Bulk::put(&load.client, VALUES).await;
     let until = Instant::now() + DEADLINE;
     for id in [1, 2] {
-        // Wait until at least one value has been trimmed from the log. That is enough, because node 3 lacks all the values. How
-        // many remain in the log depends on when the trimming ran.
+        // Wait until at least one value has been trimmed from the log. That is enough, because node
+        // 3 lacks all the values. How many remain in the log depends on when the trimming ran.
         while metric(cluster.node(id), "kontiki_log_entries_bytes").await >= bulk.bytes() {
-            assert!(Instant::now() < until, "node {id} does not trim its log:\n{}", cluster.node(id).log_tail(30));
+            assert!(
+                Instant::now() < until,
+                "node {id} does not trim its log:\n{}",
+                cluster.node(id).log_tail(30)
+            );
             sleep(ASK_EVERY).await;
         }
     }
@@ -45,7 +54,10 @@ async fn what_a_node_missed_is_trimmed_and_it_comes_back_by_a_snapshot() {
         cluster.node(3).start();
         receiver.reaches(moment).await;
         cluster.node(3).kill().await;
-        assert!(receiver.is_at(moment), "it was faster: it has the snapshot, and this shows nothing");
+        assert!(
+            receiver.is_at(moment),
+            "it was faster: it has the snapshot, and this shows nothing"
+        );
     }
     cluster.node(3).start();
     cluster.node(3).ready().await.unwrap_or_else(|why| panic!("{why}"));

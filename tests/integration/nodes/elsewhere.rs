@@ -1,4 +1,5 @@
-//! A whole cluster restarts with every node at a new address, as may happen after a power cut or `docker compose up`.
+//! A whole cluster restarts with every node at a new address, as may happen after a power cut or
+//! `docker compose up`.
 
 use kontiki_client::Client;
 use kontiki_tests::ports::free_addr;
@@ -6,8 +7,8 @@ use kontiki_tests::processes::Cluster;
 
 use super::{cuts, until};
 
-/// Stops all nodes, and restarts them at new addresses. Each learns the others' new addresses from the command-line option
-/// `option`.
+/// Stops all nodes, and restarts them at new addresses. Each learns the others' new addresses from
+/// the command-line option `option`.
 async fn move_all(cluster: &mut Cluster, option: &str) -> Vec<String> {
     for id in 1..=3 {
         assert!(cluster.node(id).stop().await.success());
@@ -17,13 +18,18 @@ async fn move_all(cluster: &mut Cluster, option: &str) -> Vec<String> {
         let node = cluster.node(id);
         node.set("--listen", &addrs[id as usize - 1]);
         if option == "--members" {
-            let list: Vec<String> = (1..).zip(&addrs).map(|(id, addr)| format!("{id}={addr}")).collect();
+            let list: Vec<String> =
+                (1..).zip(&addrs).map(|(id, addr)| format!("{id}={addr}")).collect();
             node.set("--members", &list.join(","));
         } else {
             node.remove("--members");
             node.remove("--node-id");
             node.add("--advertise", &addrs[id as usize - 1]);
-            let others: Vec<_> = (1..).zip(&addrs).filter(|(other, _)| *other != id).map(|(_, addr)| addr.clone()).collect();
+            let others: Vec<_> = (1..)
+                .zip(&addrs)
+                .filter(|(other, _)| *other != id)
+                .map(|(_, addr)| addr.clone())
+                .collect();
             node.add("--join", &others.join(","));
         }
         node.start();

@@ -1,5 +1,6 @@
-//! When a disk fills up while a snapshot is being received, the node reports the problem and keeps running, and its Raft log
-//! keeps the space that it needs. The snapshot arrives once there is room.
+//! When a disk fills up while a snapshot is being received, the node reports the problem and keeps
+//! running, and its Raft log keeps the space that it needs. The snapshot arrives once there is
+//! room.
 
 use kontiki_tests::bulk::Bulk;
 use kontiki_tests::processes::{Cluster, Server};
@@ -13,11 +14,15 @@ const DATA_MIB: u64 = 48;
 const ROOM_MIB: u64 = 16;
 /// The space reserved for the Raft log.
 const RESERVE_MIB: u64 = 256;
-/// The tolerance for data that arrives between two free-space checks, and for the Raft log's growth meanwhile.
+/// The tolerance for data that arrives between two free-space checks, and for the Raft log's growth
+/// meanwhile.
 const SLACK_MIB: u64 = 96;
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn a_disk_that_fills_during_a_snapshot_costs_the_snapshot_and_not_the_node() {
     let Some(disk) = SmallDisk::mount(1024) else { return };
     let mut cluster = Cluster::prepare(3, cuts());
@@ -26,7 +31,8 @@ async fn a_disk_that_fills_during_a_snapshot_costs_the_snapshot_and_not_the_node
     cluster.all_ready().await;
     let load = Load::start_light(&cluster).await;
     let bulk = Bulk::put(&load.client, DATA_MIB).await;
-    let mut small = Server::joining(cluster.folder(), 4, &cluster.addrs()).with("--dead-after", "2s");
+    let mut small =
+        Server::joining(cluster.folder(), 4, &cluster.addrs()).with("--dead-after", "2s");
     small.set("--data", &disk.path().join("node-4").to_string_lossy());
     cluster.add_unfilled(small).await;
 

@@ -1,5 +1,5 @@
-//! One RocksDB flush hangs on a disk that otherwise works. The test puts a named pipe at the path of the table file that the
-//! flush will write, and opening a pipe blocks until there is a reader.
+//! One RocksDB flush hangs on a disk that otherwise works. The test puts a named pipe at the path
+//! of the table file that the flush will write, and opening a pipe blocks until there is a reader.
 #![allow(clippy::disallowed_types, reason = "the test makes the pipes with mkfifo")]
 
 use std::time::Duration;
@@ -12,8 +12,17 @@ async fn a_flush_that_hangs_beside_working_probes_makes_the_node_unready() {
     let mut cluster = Cluster::start(1, Cuts::Even(1)).await;
     let client = cluster.client().await;
     let node = cluster.node(1);
-    let tables = (1..100).map(|number| node.data().join(format!("data/{number:06}.sst"))).filter(|table| !table.exists());
-    assert!(tokio::process::Command::new("mkfifo").args(tables).status().await.expect("it runs").success());
+    let tables = (1..100)
+        .map(|number| node.data().join(format!("data/{number:06}.sst")))
+        .filter(|table| !table.exists());
+    assert!(
+        tokio::process::Command::new("mkfifo")
+            .args(tables)
+            .status()
+            .await
+            .expect("it runs")
+            .success()
+    );
 
     let write = async {
         for number in 0_u32.. {

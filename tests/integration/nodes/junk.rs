@@ -1,5 +1,5 @@
-//! Sends snapshot messages that no cluster member would send. The receiver reports what is wrong and keeps running. The
-//! tests of kontiki-raft cover invalid chunks within a valid snapshot.
+//! Sends snapshot messages that no cluster member would send. The receiver reports what is wrong
+//! and keeps running. The tests of kontiki-raft cover invalid chunks within a valid snapshot.
 
 use bytes::Bytes;
 use futures::stream;
@@ -42,7 +42,10 @@ pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
         cluster_id: Bytes::copy_from_slice(&id.0),
         from_node_id: from.id(),
         from_store_id: Bytes::copy_from_slice(&sender.store.expect("registered").0),
-        from_incarnation: Some(v1::Incarnation { starts: sender.incarnation.starts, nonce: sender.incarnation.nonce }),
+        from_incarnation: Some(v1::Incarnation {
+            starts: sender.incarnation.starts,
+            nonce: sender.incarnation.nonce,
+        }),
         from_level: Level::NEWEST.into(),
         to_node_id: to.id(),
         partition_id: partition.id.0,
@@ -61,7 +64,10 @@ pub(crate) async fn is_refused(cluster: &Cluster, client: &Client) {
         (v1::Envelope { from_incarnation: None, ..good.clone() }, "comes from start 0"),
         (v1::Envelope { to_replica_id: 77, ..good.clone() }, "replica r77"),
         (v1::Envelope { format: 99, ..good.clone() }, "99"),
-        (v1::Envelope { payload: junk.clone(), attachments: vec![junk.clone()], ..good.clone() }, "does not parse"),
+        (
+            v1::Envelope { payload: junk.clone(), attachments: vec![junk.clone()], ..good.clone() },
+            "does not parse",
+        ),
         (good, "does not parse"),
     ];
 

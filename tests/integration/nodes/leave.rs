@@ -12,12 +12,14 @@ use super::{ASK_EVERY, Load, cuts, holders, is_redundant, until, until_tidy};
 /// Returns whether the replicas of each partition are in three different zones.
 fn is_spread(map: &PartitionMap) -> bool {
     let zone = |node: NodeId| map.node(node).map(|info| info.zone.clone()).unwrap_or_default();
-    let zones = |replicas: &[kontiki_types::Replica]| replicas.iter().map(|replica| zone(replica.node)).collect::<BTreeSet<_>>();
+    let zones = |replicas: &[kontiki_types::Replica]| {
+        replicas.iter().map(|replica| zone(replica.node)).collect::<BTreeSet<_>>()
+    };
     map.partitions.iter().all(|descriptor| zones(&descriptor.replicas).len() == 3)
 }
 
-/// Waits until `kontiki status` succeeds and its output warns about zone `a` if and only if `is_expected` is set. The nodes'
-/// zones appear in the partition map only some time after startup.
+/// Waits until `kontiki status` succeeds and its output warns about zone `a` if and only if
+/// `is_expected` is set. The nodes' zones appear in the partition map only some time after startup.
 async fn until_status_warns(addrs: &[String], is_expected: bool) {
     let deadline = Instant::now() + DEADLINE;
     loop {
@@ -25,13 +27,21 @@ async fn until_status_warns(addrs: &[String], is_expected: bool) {
         if said.code == Some(0) && said.err.contains("zone a holds a majority") == is_expected {
             return;
         }
-        assert!(Instant::now() < deadline, "a warning is expected: {is_expected}, but the code is {:?}: {}", said.code, said.err);
+        assert!(
+            Instant::now() < deadline,
+            "a warning is expected: {is_expected}, but the code is {:?}: {}",
+            said.code,
+            said.err
+        );
         sleep(ASK_EVERY).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn a_node_is_emptied_while_clients_write_and_zones_are_respected() {
     let mut cluster = Cluster::prepare(3, cuts());
     let mut zones = ["a", "b", "a"].into_iter();
@@ -40,13 +50,18 @@ async fn a_node_is_emptied_while_clients_write_and_zones_are_respected() {
     cluster.all_ready().await;
     let load = Load::start(&cluster).await;
     let addrs = cluster.addrs();
-    program::run_at(&addrs, &["node", "decommission", "3"]).await.expect_failure(2, &["n3 cannot go", "add a node first"]);
+    program::run_at(&addrs, &["node", "decommission", "3"])
+        .await
+        .expect_failure(2, &["n3 cannot go", "add a node first"]);
     until_status_warns(&addrs, true).await;
 
     let from_us = load.history().now_us();
     let server = Server::joining(cluster.folder(), 4, &addrs).with("--zone", "c");
     cluster.add(server).await;
-    until("replicas stand in three zones", &cluster, &load.client, |map| is_redundant(map, 3) && is_spread(map)).await;
+    until("replicas stand in three zones", &cluster, &load.client, |map| {
+        is_redundant(map, 3) && is_spread(map)
+    })
+    .await;
     load.went_on("a third zone: replicas spread over it", from_us);
     until_status_warns(&addrs, false).await;
 
@@ -75,13 +90,18 @@ async fn two_nodes_that_are_emptied_at_once_do_not_hinder_each_other() {
     let load = Load::start(&cluster).await;
     let from_us = load.history().now_us();
     let addrs = cluster.addrs();
-    let empty = async |node: &str| program::run_at(&addrs, &["node", "decommission", node, "--wait"]).await.expect_ok();
+    let empty = async |node: &str| {
+        program::run_at(&addrs, &["node", "decommission", node, "--wait"]).await.expect_ok()
+    };
     tokio::join!(empty("1"), empty("2"));
     load.went_on("two nodes emptied at once", from_us);
     let is_left = |map: &PartitionMap| is_redundant(map, 3) && holders(map) == [3, 4, 5].into();
     until("three nodes hold everything", &cluster, &load.client, is_left).await;
-    // None of the three remaining nodes can be decommissioned, because its replicas would have nowhere to go.
-    program::run_at(&addrs, &["node", "decommission", "3"]).await.expect_failure(2, &["n3 cannot go", "add a node first"]);
+    // None of the three remaining nodes can be decommissioned, because its replicas would have
+    // nowhere to go.
+    program::run_at(&addrs, &["node", "decommission", "3"])
+        .await
+        .expect_failure(2, &["n3 cannot go", "add a node first"]);
     until_tidy(&cluster, &load.client).await;
     load.end().await;
 }
@@ -108,5 +128,6 @@ async fn a_departure_that_names_no_store_counts_only_for_a_node_that_has_left() 
 
     program::run_at(&addrs, &["node", "decommission", "4", "--wait"]).await.expect_ok();
     restart_with_departure(cluster.node(4)).await;
-    until("the node has joined again", &cluster, &client, |map| map.node(NodeId(5)).is_some()).await;
+    until("the node has joined again", &cluster, &client, |map| map.node(NodeId(5)).is_some())
+        .await;
 }

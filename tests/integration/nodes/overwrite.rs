@@ -1,5 +1,5 @@
-//! When keys are overwritten repeatedly under load, disk usage depends on the data that is retained, not on the data that
-//! was written.
+//! When keys are overwritten repeatedly under load, disk usage depends on the data that is
+//! retained, not on the data that was written.
 
 use kontiki_tests::bulk::{Bulk, VALUE_BYTES};
 use kontiki_tests::processes::{Cluster, DEADLINE};
@@ -10,11 +10,15 @@ use super::{ASK_EVERY, Load, cuts, metric};
 /// The number of keys with large values, and how many times each is written.
 const VALUES: u64 = 3;
 const ROUNDS: u64 = 16;
-/// The limit on a node's data size. It allows for garbage that is not worth a compaction, and for the background load's writes.
+/// The limit on a node's data size. It allows for garbage that is not worth a compaction, and for
+/// the background load's writes.
 const DATA_BYTES_MAX: u64 = VALUES * ROUNDS * VALUE_BYTES / 3;
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn what_was_overwritten_goes_from_all_disks_while_clients_write() {
     let mut cluster = Cluster::prepare(3, cuts());
     cluster.each_with("--retention", "1s");
@@ -41,7 +45,11 @@ async fn what_was_overwritten_goes_from_all_disks_while_clients_write() {
                 break;
             }
             let written = VALUES * ROUNDS * VALUE_BYTES;
-            assert!(Instant::now() < until, "node {} has {bytes} bytes of {written}, after {rewrites} rewrites", node.id());
+            assert!(
+                Instant::now() < until,
+                "node {} has {bytes} bytes of {written}, after {rewrites} rewrites",
+                node.id()
+            );
             sleep(ASK_EVERY).await;
         }
     }

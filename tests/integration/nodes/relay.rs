@@ -1,6 +1,7 @@
-//! The other nodes reach one node through a relay that tampers with snapshots. It corrupts, reorders, cuts off and duplicates a
-//! large chunk, once each, and forwards everything else unchanged. The node rejects the bad snapshot transfers, receives correct
-//! ones, and ends up with all the data.
+//! The other nodes reach one node through a relay that tampers with snapshots. It corrupts,
+//! reorders, cuts off and duplicates a large chunk, once each, and forwards everything else
+//! unchanged. The node rejects the bad snapshot transfers, receives correct ones, and ends up with
+//! all the data.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -48,12 +49,17 @@ struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay that listens at `addr` and forwards to the node at the address `node`. That node need not be running yet.
+    /// Starts a relay that listens at `addr` and forwards to the node at the address `node`. That
+    /// node need not be running yet.
     fn start(addr: &str, node: &str, harms: Harms) {
-        let node = Channel::from_shared(format!("http://{node}")).expect("an address").connect_lazy();
+        let node =
+            Channel::from_shared(format!("http://{node}")).expect("an address").connect_lazy();
         let peer = PeerServer::new(Self { node: node.clone(), harms });
         let server = tonic::transport::Server::builder()
-            .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX))
+            .add_service(
+                peer.max_decoding_message_size(MESSAGE_BYTES_MAX)
+                    .max_encoding_message_size(MESSAGE_BYTES_MAX),
+            )
             .add_service(Through::<true>(node.clone()))
             .add_service(Through::<false>(node))
             .serve(addr.parse().expect("an address"));
@@ -62,14 +68,18 @@ impl Relay {
 
     fn peer(&self) -> PeerClient<Channel> {
         let client = PeerClient::new(self.node.clone());
-        client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+        client
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
 type Answers<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Returns the messages of a request stream, ignoring errors.
-fn messages<T: Send + 'static>(request: Request<Streaming<T>>) -> impl Stream<Item = T> + Send + 'static {
+fn messages<T: Send + 'static>(
+    request: Request<Streaming<T>>,
+) -> impl Stream<Item = T> + Send + 'static {
     request.into_inner().filter_map(|message| ready(message.ok()))
 }
 
@@ -79,32 +89,53 @@ impl Peer for Relay {
     type AppendStream = Answers<Envelope>;
     type SnapshotStream = Answers<Envelope>;
 
-    async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
+    async fn converse(
+        &self,
+        request: Request<Streaming<v1::PeerCalls>>,
+    ) -> Result<Response<Self::ConverseStream>, Status> {
         Ok(self.peer().converse(messages(request)).await?.map(StreamExt::boxed))
     }
 
-    async fn append(&self, request: Request<Streaming<Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
+    async fn append(
+        &self,
+        request: Request<Streaming<Envelope>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
         Ok(self.peer().append(messages(request)).await?.map(StreamExt::boxed))
     }
 
-    async fn snapshot(&self, request: Request<Streaming<Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<Envelope>>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
         let harmed = harmed(messages(request), self.harms.clone());
         Ok(self.peer().snapshot(harmed).await?.map(StreamExt::boxed))
     }
 
-    async fn open_replica(&self, request: Request<v1::OpenReplicaRequest>) -> Result<Response<v1::OpenReplicaResponse>, Status> {
+    async fn open_replica(
+        &self,
+        request: Request<v1::OpenReplicaRequest>,
+    ) -> Result<Response<v1::OpenReplicaResponse>, Status> {
         self.peer().open_replica(request.into_inner()).await
     }
 
-    async fn rules(&self, _: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+    async fn rules(
+        &self,
+        _: Request<v1::RulesRequest>,
+    ) -> Result<Response<v1::RulesResponse>, Status> {
         Err(Status::unimplemented("not asked"))
     }
 
-    async fn record(&self, _: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+    async fn record(
+        &self,
+        _: Request<v1::RecordRequest>,
+    ) -> Result<Response<v1::RecordResponse>, Status> {
         Err(Status::unimplemented("not asked"))
     }
 
-    async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
+    async fn ping(
+        &self,
+        request: Request<v1::PingRequest>,
+    ) -> Result<Response<v1::PingResponse>, Status> {
         self.peer().ping(request.into_inner()).await
     }
 }
@@ -118,8 +149,10 @@ fn harmed(
     let mut held = None;
     // A `None` ends the stream.
     let pass = move |mut message: Envelope| {
-        let is_large = message.attachments.first().is_some_and(|rows| rows.len() as u64 >= VALUE_BYTES);
-        let harm = if is_large && !is_done { harms.lock().expect("no panic").pop_front() } else { None };
+        let is_large =
+            message.attachments.first().is_some_and(|rows| rows.len() as u64 >= VALUE_BYTES);
+        let harm =
+            if is_large && !is_done { harms.lock().expect("no panic").pop_front() } else { None };
         is_done |= harm.is_some();
 
         let passed = match harm {
@@ -169,17 +202,26 @@ impl<const IS_KV: bool> Service<http::Request<Body>> for Through<IS_KV> {
             poll_fn(|context| node.poll_ready(context)).await?;
             node.call(request).await
         };
-        passed.map(|answer| Ok(answer.unwrap_or_else(|error| Status::unavailable(error.to_string()).into_http()))).boxed()
+        passed
+            .map(|answer| {
+                Ok(answer
+                    .unwrap_or_else(|error| Status::unavailable(error.to_string()).into_http()))
+            })
+            .boxed()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn chunks_that_are_changed_exchanged_cut_off_or_repeated_on_the_way_do_no_harm() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start(&cluster).await;
     let bulk = Bulk::put(&load.client, 12).await;
-    let harms: Harms = Arc::new(Mutex::new([Harm::Changed, Harm::Exchanged, Harm::CutOff, Harm::Repeated].into()));
+    let harms: Harms =
+        Arc::new(Mutex::new([Harm::Changed, Harm::Exchanged, Harm::CutOff, Harm::Repeated].into()));
     let addr = free_addr();
     let server = Server::joining(cluster.folder(), 4, &cluster.addrs()).with("--advertise", &addr);
     Relay::start(&addr, server.addr(), harms.clone());

@@ -11,7 +11,8 @@ fn state(map: &kontiki_types::PartitionMap, node: u64) -> Option<NodeState> {
     map.node(NodeId(node)).map(|info| info.state)
 }
 
-/// Waits until status requests no longer go to a node that is gone. The client's map may be slightly stale.
+/// Waits until status requests no longer go to a node that is gone. The client's map may be
+/// slightly stale.
 async fn until_unasked(client: &kontiki_client::Client, node: u64) {
     let until = Instant::now() + DEADLINE;
     while kontiki_tests::progress::statuses(client).await.expect("asked").contains_key(&node) {
@@ -24,7 +25,10 @@ async fn until_unasked(client: &kontiki_client::Client, node: u64) {
 async fn a_wiped_node_comes_back_as_a_new_one_without_a_command() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start(&cluster).await;
-    until("all are registered", &cluster, &load.client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
+    until("all are registered", &cluster, &load.client, |map| {
+        map.nodes.iter().all(|info| info.store.is_some())
+    })
+    .await;
     let from_us = load.history().now_us();
     cluster.node(3).kill().await;
     std::fs::remove_dir_all(cluster.node(3).data()).expect("wiped");
@@ -32,7 +36,10 @@ async fn a_wiped_node_comes_back_as_a_new_one_without_a_command() {
     cluster.node(3).ready().await.unwrap_or_else(|why| panic!("{why}"));
     until("three replicas again", &cluster, &load.client, |map| is_redundant(map, 3)).await;
     load.recovered("a wiped disk: three replicas again", from_us);
-    until("the old number is gone", &cluster, &load.client, |map| state(map, 3) == Some(NodeState::Gone)).await;
+    until("the old number is gone", &cluster, &load.client, |map| {
+        state(map, 3) == Some(NodeState::Gone)
+    })
+    .await;
     let map = load.client.refresh_map().await.expect("a map");
     assert_eq!(holders(&map), [1, 2, 4].into());
     // The node's settings still name its old id, but its data directory holds the new one.
@@ -58,7 +65,10 @@ fn delete(directory: &std::path::Path) {
 async fn a_directory_that_is_deleted_under_a_running_node_is_noticed_and_redundancy_comes_back() {
     let mut cluster = Cluster::start(3, cuts()).await;
     let load = Load::start(&cluster).await;
-    until("all are registered", &cluster, &load.client, |map| map.nodes.iter().all(|info| info.store.is_some())).await;
+    until("all are registered", &cluster, &load.client, |map| {
+        map.nodes.iter().all(|info| info.store.is_some())
+    })
+    .await;
     let from_us = load.history().now_us();
     delete(cluster.node(2).data());
     let ended = cluster.node(2).ended().await;
@@ -70,12 +80,18 @@ async fn a_directory_that_is_deleted_under_a_running_node_is_noticed_and_redunda
     cluster.node(2).ready().await.unwrap_or_else(|why| panic!("{why}"));
     until("three replicas again", &cluster, &load.client, |map| is_redundant(map, 3)).await;
     load.recovered("a directory deleted under a running node: three replicas again", from_us);
-    until("the old number is gone", &cluster, &load.client, |map| state(map, 2) == Some(NodeState::Gone)).await;
+    until("the old number is gone", &cluster, &load.client, |map| {
+        state(map, 2) == Some(NodeState::Gone)
+    })
+    .await;
     load.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn a_node_that_stays_away_is_replaced_and_one_that_is_lost_can_be_given_up() {
     let mut cluster = Cluster::prepare(3, cuts());
     cluster.each_with("--dead-after", "2s");
@@ -83,21 +99,30 @@ async fn a_node_that_stays_away_is_replaced_and_one_that_is_lost_can_be_given_up
     cluster.all_ready().await;
     let load = Load::start(&cluster).await;
     for id in [4, 5] {
-        let server = Server::joining(cluster.folder(), id, &cluster.addrs()).with("--dead-after", "2s");
+        let server =
+            Server::joining(cluster.folder(), id, &cluster.addrs()).with("--dead-after", "2s");
         cluster.add(server).await;
     }
     let is_off = |map: &kontiki_types::PartitionMap, node: u64| !holders(map).contains(&node);
     let from_us = load.history().now_us();
     cluster.node(2).kill().await;
-    until("what node 2 held is elsewhere", &cluster, &load.client, |map| is_redundant(map, 3) && is_off(map, 2)).await;
+    until("what node 2 held is elsewhere", &cluster, &load.client, |map| {
+        is_redundant(map, 3) && is_off(map, 2)
+    })
+    .await;
     load.recovered("a dead node replaced by itself", from_us);
 
     let addrs = cluster.addrs();
-    program::run_at(&addrs, &["node", "remove", "3"]).await.expect_failure(2, &["n3 answers", "decommission", "--force"]);
-    program::run_at(&addrs, &["node", "remove", "9"]).await.expect_failure(2, &["there is no node n9"]);
+    program::run_at(&addrs, &["node", "remove", "3"])
+        .await
+        .expect_failure(2, &["n3 answers", "decommission", "--force"]);
+    program::run_at(&addrs, &["node", "remove", "9"])
+        .await
+        .expect_failure(2, &["there is no node n9"]);
     let said = program::run_at(&addrs, &["node", "remove", "2"]).await.expect_ok();
     assert!(said.contains("n2 is removed"), "{said}");
-    until("node 2 is gone", &cluster, &load.client, |map| state(map, 2) == Some(NodeState::Gone)).await;
+    until("node 2 is gone", &cluster, &load.client, |map| state(map, 2) == Some(NodeState::Gone))
+        .await;
     // A removed node cannot rejoin under its old id.
     cluster.node(2).start();
     until_unasked(&load.client, 2).await;
@@ -106,6 +131,9 @@ async fn a_node_that_stays_away_is_replaced_and_one_that_is_lost_can_be_given_up
     let said = program::run_at(&addrs, &["node", "remove", "3", "--force"]).await.expect_ok();
     assert!(said.contains("n3 is removed"), "{said}");
     cluster.node(3).says("n3 was removed", "n3 was decommissioned").await;
-    until("three replicas without it", &cluster, &load.client, |map| is_redundant(map, 3) && is_off(map, 3)).await;
+    until("three replicas without it", &cluster, &load.client, |map| {
+        is_redundant(map, 3) && is_off(map, 3)
+    })
+    .await;
     load.end().await;
 }

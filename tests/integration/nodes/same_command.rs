@@ -1,5 +1,6 @@
-//! Every node is started without an id, and with the same list of members. That one command creates the cluster, joins it,
-//! replaces a lost disk, and brings a former member back once it is readmitted.
+//! Every node is started without an id, and with the same list of members. That one command creates
+//! the cluster, joins it, replaces a lost disk, and brings a former member back once it is
+//! readmitted.
 
 use kontiki_client::Client;
 use kontiki_tests::ports::free_addr;
@@ -10,7 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::{ASK_EVERY, until};
 
-/// Prepares `count` servers. `list` builds the `--members` of each from its index and the addresses of the first three.
+/// Prepares `count` servers. `list` builds the `--members` of each from its index and the addresses
+/// of the first three.
 fn prepare(count: usize, list: impl Fn(usize, Vec<String>) -> Vec<String>) -> Cluster {
     let addrs: Vec<String> = (0..count).map(|_| free_addr()).collect();
     Cluster::of(|folder| {
@@ -28,23 +30,28 @@ fn numbered(_: usize, addrs: Vec<String>) -> Vec<String> {
     (1..).zip(addrs).map(|(id, addr)| format!("{id}={addr}")).collect()
 }
 
-/// Starts all servers at once, and waits until they are registered and use the newest cluster level.
+/// Starts all servers at once, and waits until they are registered and use the newest cluster
+/// level.
 async fn start(cluster: &mut Cluster) -> Client {
     cluster.start_all();
     cluster.all_ready().await;
     let client = cluster.client().await;
     let count = cluster.nodes().len();
-    let are_registered = |map: &PartitionMap| map.nodes.len() == count && map.nodes.iter().all(|node| node.store.is_some());
+    let are_registered = |map: &PartitionMap| {
+        map.nodes.len() == count && map.nodes.iter().all(|node| node.store.is_some())
+    };
     until("all nodes are registered", cluster, &client, are_registered).await;
     progress::level_risen(&client, DEADLINE).await.expect("the cluster level rises");
     client
 }
 
-/// Waits until the server has the node id `id`, is ready, and all partitions have three replicas on members.
+/// Waits until the server has the node id `id`, is ready, and all partitions have three replicas on
+/// members.
 async fn until_member(cluster: &mut Cluster, client: &Client, server: u64, id: u64) {
     let addr = cluster.node(server).addr().to_owned();
     let is_settled = |map: &PartitionMap| {
-        let is_active = |node: NodeId| map.node(node).is_some_and(|info| info.state == NodeState::Active);
+        let is_active =
+            |node: NodeId| map.node(node).is_some_and(|info| info.state == NodeState::Active);
         let mut replicas = map.partitions.iter().flat_map(|one| &one.replicas);
         map.node_at(&addr).is_some_and(|there| there.id == NodeId(id) && is_active(there.id))
             && map.partitions.iter().all(|one| one.replicas.len() == 3 && !one.is_changing())
@@ -80,7 +87,8 @@ async fn a_plain_list_in_any_order_creates_joins_and_replaces_lost_disks() {
     let client = start(&mut cluster).await;
     client.put("k", "v").await.expect("put");
     until_member(&mut cluster, &client, 4, 4).await;
-    // Wipe a server that is in the member list, then one that is not, and then the first again, which has a new node id by then.
+    // Wipe a server that is in the member list, then one that is not, and then the first again,
+    // which has a new node id by then.
     for (server, id) in [(2, 5), (4, 6), (2, 7)] {
         restart_empty(cluster.node(server)).await;
         until_member(&mut cluster, &client, server, id).await;
@@ -122,13 +130,26 @@ async fn a_decommissioned_node_returns_only_when_it_is_readmitted() {
     assert!(cluster.node(4).stop().await.success());
     cluster.node(4).start();
     until_readyz_says(cluster.node(4), &advice).await;
-    program::run_at(std::slice::from_ref(&own), &["status", "--local"]).await.expect_failure(3, &["is not ready"]);
+    program::run_at(std::slice::from_ref(&own), &["status", "--local"])
+        .await
+        .expect_failure(3, &["is not ready"]);
     ask(&["node", "readmit", own.as_str()]).await.expect_ok();
     until_member(&mut cluster, &client, 4, 5).await;
-    let entries = std::fs::read_dir(cluster.node(4).data()).expect("listed").map(|entry| entry.expect("read").path());
-    let aside: Vec<_> = entries.filter(|path| path.to_string_lossy().contains("former-node-4-")).collect();
-    assert!(matches!(&aside[..], [only] if only.join("IDENTITY").exists() && only.join("log").exists()), "{aside:?}");
-    assert!(ask(&["node", "readmit", own.as_str()]).await.expect_ok().contains("has returned already, as n5"));
+    let entries = std::fs::read_dir(cluster.node(4).data())
+        .expect("listed")
+        .map(|entry| entry.expect("read").path());
+    let aside: Vec<_> =
+        entries.filter(|path| path.to_string_lossy().contains("former-node-4-")).collect();
+    assert!(
+        matches!(&aside[..], [only] if only.join("IDENTITY").exists() && only.join("log").exists()),
+        "{aside:?}"
+    );
+    assert!(
+        ask(&["node", "readmit", own.as_str()])
+            .await
+            .expect_ok()
+            .contains("has returned already, as n5")
+    );
 
     // The readmission is used up, and a node with an empty directory needs a new readmission too.
     ask(&["node", "decommission", own.as_str(), "--wait"]).await.expect_ok();

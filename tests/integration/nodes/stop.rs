@@ -10,11 +10,15 @@ use super::{Load, cuts, groups, until_spread};
 
 /// The time limit for a stop.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
-/// The limit on the write stall. It is below the 0.95 s or more that an election after a timeout would take.
+/// The limit on the write stall. It is below the 0.95 s or more that an election after a timeout
+/// would take.
 const STALL_MS_MAX: u128 = 700;
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn a_node_that_is_stopped_hands_over_first() {
     let mut cluster = Cluster::start_spread(3, cuts()).await;
     let load = Load::start(&cluster).await;
@@ -23,14 +27,17 @@ async fn a_node_that_is_stopped_hands_over_first() {
     for id in 1..=3 {
         // The node must lead a partition, so that it has something to transfer.
         until_spread(&cluster, &load.client).await;
-        let leaders = progress::all_led(&load.client, &partitions, DEADLINE).await.expect("every partition is led");
+        let leaders = progress::all_led(&load.client, &partitions, DEADLINE)
+            .await
+            .expect("every partition is led");
         let from_us = load.history().now_us();
         let since = Instant::now();
         assert!(cluster.node(id).stop().await.success());
         let took = since.elapsed();
         load.serves().await;
 
-        let stalled = load.tell(&format!("node {id}, leading {:?}, stopped within {took:?}", leaders), from_us);
+        let stalled = load
+            .tell(&format!("node {id}, leading {:?}, stopped within {took:?}", leaders), from_us);
         stalls.push(stalled);
         assert!(took < STOP_WITHIN, "the stop took {took:?}");
 

@@ -1,5 +1,5 @@
-//! A node that is waiting to join a cluster passes its liveness probe, reports what it is waiting for, and exits on
-//! SIGTERM.
+//! A node that is waiting to join a cluster passes its liveness probe, reports what it is waiting
+//! for, and exits on SIGTERM.
 
 use kontiki_tests::ports::free_addr;
 use kontiki_tests::processes::{DEADLINE, Server};

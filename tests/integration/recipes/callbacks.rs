@@ -1,4 +1,5 @@
-//! A mistake in the application's callback fails one job, row, value or transaction, and nothing else.
+//! A mistake in the application's callback fails one job, row, value or transaction, and nothing
+//! else.
 
 use std::cell::Cell;
 
@@ -34,13 +35,18 @@ fn a_panicking_job_becomes_a_dead_letter() {
         let queue = Queue::new(&client, "q").attempts(2).skip_dead_jobs();
         queue.push("a", "").await?;
         queue.push("a", "good").await?;
-        let work = queue.work(1, async |job| Ok(WriteBatch::new().put("done", positive(job.body.len() as u64).to_string())));
+        let work = queue.work(1, async |job| {
+            Ok(WriteBatch::new().put("done", positive(job.body.len() as u64).to_string()))
+        });
         tokio::select! {
             ended = work => panic!("{ended:?}"),
             done = until_rows(&client, "done", 1) => done?,
         };
         let dead = queue.dead_letters(9).await?;
-        assert!(matches!(&dead[..], [letter] if letter.error == PANICKED && letter.job.failures == 2), "{dead:?}");
+        assert!(
+            matches!(&dead[..], [letter] if letter.error == PANICKED && letter.job.failures == 2),
+            "{dead:?}"
+        );
         Ok(())
     });
 }
@@ -50,11 +56,20 @@ fn a_row_that_makes_code_panic_is_named_and_can_be_deleted() {
     on_one_node(|client| async move {
         let table = Table::<u64, u64>::new(&client, "t")?.version(1);
         let by_n = table.index("n", |n| positive(*n))?;
-        assert_invalid(table.put(&1, &0).await, "the row 1 of the table `t` has no value for the index `n`");
+        assert_invalid(
+            table.put(&1, &0).await,
+            "the row 1 of the table `t` has no value for the index `n`",
+        );
         client.put(table.stored_key(&1), "0").await?;
         assert_eq!(by_n.check().await?[0].kind, MismatchKind::Invalid);
-        assert_invalid(table.upgrade(|_, n| Ok(positive(n))).await, &format!("cannot be upgraded: {PANICKED}"));
-        assert_undecodable(Table::<u64, Positive>::new(&client, "t")?.version(1).get(&1).await, PANICKED);
+        assert_invalid(
+            table.upgrade(|_, n| Ok(positive(n))).await,
+            &format!("cannot be upgraded: {PANICKED}"),
+        );
+        assert_undecodable(
+            Table::<u64, Positive>::new(&client, "t")?.version(1).get(&1).await,
+            PANICKED,
+        );
         assert!(table.delete(&1).await?);
         Ok(())
     });
@@ -76,7 +91,10 @@ fn a_watched_value_outlives_a_panicking_parser() {
 #[test]
 fn a_put_in_place_of_put_in_is_applied_once_and_named() {
     on_one_node(|client| async move {
-        for table in [Table::<u64, u64>::new(&client, "plain")?.plain(), Table::new(&client, "versioned")?.version(1)] {
+        for table in [
+            Table::<u64, u64>::new(&client, "plain")?.plain(),
+            Table::new(&client, "versioned")?.version(1),
+        ] {
             for swallows in [false, true] {
                 table.put(&2, &0).await?;
                 let transfer = client.transact(async |tx| {
@@ -141,7 +159,10 @@ fn outside_writes_that_converge_do_not_fail_a_transaction() {
                     }
                     let batch = WriteBatch::new();
                     match way {
-                        "if-absent" => client.write(batch.if_absent(key.clone()).put(key, "0")).await.map(drop)?,
+                        "if-absent" => client
+                            .write(batch.if_absent(key.clone()).put(key, "0"))
+                            .await
+                            .map(drop)?,
                         "update" => client.update(key, |_| Ok(Some("0"))).await.map(drop)?,
                         "put" => client.write(batch.put(key, "0")).await.map(drop)?,
                         _ => client.write(batch.delete(key)).await.map(drop)?,
@@ -153,7 +174,11 @@ fn outside_writes_that_converge_do_not_fail_a_transaction() {
                 Ok(())
             });
             transfer.await?;
-            assert_eq!(rows(&client, way).await?.len(), if is_delete { 0 } else { keys.len() }, "{way}");
+            assert_eq!(
+                rows(&client, way).await?.len(),
+                if is_delete { 0 } else { keys.len() },
+                "{way}"
+            );
         }
         assert_eq!(rows(&client, "done/").await?.len(), 4);
         Ok(())
@@ -163,7 +188,9 @@ fn outside_writes_that_converge_do_not_fail_a_transaction() {
 #[test]
 fn creations_outside_a_transaction_that_never_converge_are_named() {
     on_one_node(|client| async move {
-        let create = async |key: String| client.write(WriteBatch::new().if_absent(key.clone()).put(key, "")).await;
+        let create = async |key: String| {
+            client.write(WriteBatch::new().if_absent(key.clone()).put(key, "")).await
+        };
 
         let runs = Cell::new(0);
         let fresh_keys = client.transact(async |tx| {
@@ -185,7 +212,9 @@ fn creations_outside_a_transaction_that_never_converge_are_named() {
         let created_then_updated = client.transact(async |tx| {
             tx.get("text").await?;
             tx.put("last", "");
-            client.update("text", |old| Ok(Some([&old.unwrap_or_default()[..], b"x"].concat()))).await
+            client
+                .update("text", |old| Ok(Some([&old.unwrap_or_default()[..], b"x"].concat())))
+                .await
         });
         assert_invalid(created_then_updated.await, OUTSIDE);
         assert_eq!(rows(&client, "text").await?[0].value, "x");

@@ -21,7 +21,8 @@ fn followers_see_each_leader_until_it_dies_or_resigns() {
         let there = cluster.clone();
         tokio::task::spawn_local(async move {
             let lead = there.on(node, |node| async move {
-                let _term = Election::new(&node.client(), "boss").ttl(TTL).campaign("first").await?;
+                let _term =
+                    Election::new(&node.client(), "boss").ttl(TTL).campaign("first").await?;
                 pending::<Result<(), Error>>().await
             });
             lead.await
@@ -30,7 +31,10 @@ fn followers_see_each_leader_until_it_dies_or_resigns() {
         assert_eq!(text(&first.value), "first");
 
         let mut campaign = Box::pin(election.campaign("second"));
-        assert!(timeout(2 * TTL, &mut campaign).await.is_err(), "the first leads for as long as it lives");
+        assert!(
+            timeout(2 * TTL, &mut campaign).await.is_err(),
+            "the first leads for as long as it lives"
+        );
         assert!(timeout(SECOND / 10, leader.changed()).await.is_err(), "a candidate is no news");
         cluster.power_cut(node).await?;
         let died = Instant::now();

@@ -35,8 +35,16 @@ pub(crate) fn schema(client: &Client) -> Result<Schema, Error> {
 }
 
 /// Exchanges two rows, and with them their unique values.
-pub(crate) async fn swap(tx: &mut Transaction, users: &Table<u64, User>, a: u64, b: u64) -> Result<(), Error> {
-    let (Some(first), Some(second)) = (users.get_in(tx, &a).await?, users.get_in(tx, &b).await?) else { return Ok(()) };
+pub(crate) async fn swap(
+    tx: &mut Transaction,
+    users: &Table<u64, User>,
+    a: u64,
+    b: u64,
+) -> Result<(), Error> {
+    let (Some(first), Some(second)) = (users.get_in(tx, &a).await?, users.get_in(tx, &b).await?)
+    else {
+        return Ok(());
+    };
     users.delete_in(tx, &a).await?;
     users.put_in(tx, &b, &first).await?;
     users.put_in(tx, &a, &second).await
@@ -44,46 +52,51 @@ pub(crate) async fn swap(tx: &mut Transaction, users: &Table<u64, User>, a: u64,
 
 #[test]
 fn lookups_follow_puts_and_deletes_in_a_spawned_task() {
-    Cluster::builder().boundaries(["users/.index/mail/", "users/.rows/"]).run(|cluster| async move {
-        let client = cluster.client().await?;
-        // `spawn` requires all these futures to be `Send`.
-        let task = tokio::spawn(async move {
-            let Schema { users, by_mail, by_age } = schema(&client)?;
-            for (id, mail, age) in [(1, "c", 30), (2, "b", 9), (3, "a", 30), (4, "d", 31)] {
-                users.put(&id, &user(mail, age)).await?;
-            }
-            assert_eq!(by_mail.get("b").await?, Some((2, user("b", 9))));
-            assert_eq!(keys(by_age.find(&30)).await?, [1, 3]);
-            assert_eq!(keys(by_age.range(..=30).reverse().limit(2)).await?, [3, 1]);
-            assert_eq!(keys(by_mail.range("b"..)).await?, [2, 1, 4]);
-            let first = by_age.find(&30).page(1, None).await?;
-            assert_eq!(by_age.find(&30).page(1, first.next).await?.rows, [(3, user("a", 30))]);
-            assert_eq!(keys(users.range(..).after(2)).await?, [3, 4]);
+    Cluster::builder().boundaries(["users/.index/mail/", "users/.rows/"]).run(
+        |cluster| async move {
+            let client = cluster.client().await?;
+            // `spawn` requires all these futures to be `Send`.
+            let task = tokio::spawn(async move {
+                let Schema { users, by_mail, by_age } = schema(&client)?;
+                for (id, mail, age) in [(1, "c", 30), (2, "b", 9), (3, "a", 30), (4, "d", 31)] {
+                    users.put(&id, &user(mail, age)).await?;
+                }
+                assert_eq!(by_mail.get("b").await?, Some((2, user("b", 9))));
+                assert_eq!(keys(by_age.find(&30)).await?, [1, 3]);
+                assert_eq!(keys(by_age.range(..=30).reverse().limit(2)).await?, [3, 1]);
+                assert_eq!(keys(by_mail.range("b"..)).await?, [2, 1, 4]);
+                let first = by_age.find(&30).page(1, None).await?;
+                assert_eq!(by_age.find(&30).page(1, first.next).await?.rows, [(3, user("a", 30))]);
+                assert_eq!(keys(users.range(..).after(2)).await?, [3, 4]);
 
-            // This write does not touch the partition of the index by age.
-            users.put(&2, &user("e", 9)).await?;
-            assert_eq!(by_age.find(&9).stream().next().await.transpose()?, Some((2, user("e", 9))));
-            assert_eq!(by_mail.get("b").await?, None);
+                // This write does not touch the partition of the index by age.
+                users.put(&2, &user("e", 9)).await?;
+                assert_eq!(
+                    by_age.find(&9).stream().next().await.transpose()?,
+                    Some((2, user("e", 9)))
+                );
+                assert_eq!(by_mail.get("b").await?, None);
 
-            let seen = client.transact(async |tx| {
-                users.delete_in(tx, &1).await?;
-                users.put_in(tx, &5, &user("c", 30)).await?;
-                assert_eq!(by_mail.get_in(tx, "c").await?, Some((5, user("c", 30))));
-                by_age.find(&30).fetch_in(tx).await
+                let seen = client.transact(async |tx| {
+                    users.delete_in(tx, &1).await?;
+                    users.put_in(tx, &5, &user("c", 30)).await?;
+                    assert_eq!(by_mail.get_in(tx, "c").await?, Some((5, user("c", 30))));
+                    by_age.find(&30).fetch_in(tx).await
+                });
+                assert_eq!(seen.await?, [(3, user("a", 30)), (5, user("c", 30))]);
+                assert_eq!((by_mail.check().await?, by_age.rebuild().await?), (vec![], 0));
+                let mut mirror = users.mirror().await?;
+                for id in 2..=5 {
+                    assert!(users.delete(&id).await?);
+                    mirror.changed().await?;
+                    assert_eq!((users.get(&id).await?, mirror.get(&id)?), (None, None));
+                }
+                rows(&client, "").await
             });
-            assert_eq!(seen.await?, [(3, user("a", 30)), (5, user("c", 30))]);
-            assert_eq!((by_mail.check().await?, by_age.rebuild().await?), (vec![], 0));
-            let mut mirror = users.mirror().await?;
-            for id in 2..=5 {
-                assert!(users.delete(&id).await?);
-                mirror.changed().await?;
-                assert_eq!((users.get(&id).await?, mirror.get(&id)?), (None, None));
-            }
-            rows(&client, "").await
-        });
-        assert!(task.await??.iter().all(|row| row.key == "users/.schema"));
-        Ok(())
-    });
+            assert!(task.await??.iter().all(|row| row.key == "users/.schema"));
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -91,22 +104,34 @@ fn a_unique_value_has_one_owner_and_can_be_swapped() {
     Cluster::builder().boundaries(["users/.rows/"]).run(|cluster| async move {
         let client = cluster.client().await?;
         let Schema { users, by_mail, .. } = &schema(&client)?;
-        let race = join_all((10..18).map(|id| async move { users.put(&id, &user("same", 1)).await })).await;
-        let errors: Vec<_> = race.into_iter().filter_map(|result| Some(result.err()?.kind())).collect();
+        let race =
+            join_all((10..18).map(|id| async move { users.put(&id, &user("same", 1)).await }))
+                .await;
+        let errors: Vec<_> =
+            race.into_iter().filter_map(|result| Some(result.err()?.kind())).collect();
         assert_eq!(errors, [ErrorKind::ConditionFailed; 7]);
 
         users.put(&1, &user("a", 1)).await?;
         users.put(&2, &user("b", 2)).await?;
         let before = rows(&client, "").await?;
-        let handled = client.transact(async |tx| Ok(users.put_in(tx, &1, &user("b", 3)).await)).await?;
-        let says = "the row 1 of the table `users` has the same value in the unique index `mail` as the row 2";
+        let handled =
+            client.transact(async |tx| Ok(users.put_in(tx, &1, &user("b", 3)).await)).await?;
+        let says = "the row 1 of the table `users` has the same value in the unique index `mail` \
+                    as the row 2";
         let error = handled.unwrap_err();
         assert!(error.message().contains(says), "{error}");
         assert_eq!(UniqueViolation::of(&error).map(UniqueViolation::index), Some("mail"));
-        assert_eq!(rows(&client, "").await?, before, "a failed put leaves nothing in the transaction");
+        assert_eq!(
+            rows(&client, "").await?,
+            before,
+            "a failed put leaves nothing in the transaction"
+        );
 
         client.transact(async |tx| swap(tx, users, 1, 2).await).await?;
-        assert_eq!((by_mail.get("a").await?, by_mail.get("b").await?), (Some((2, user("a", 1))), Some((1, user("b", 2)))));
+        assert_eq!(
+            (by_mail.get("a").await?, by_mail.get("b").await?),
+            (Some((2, user("a", 1))), Some((1, user("b", 2))))
+        );
         Ok(())
     });
 }
@@ -123,11 +148,17 @@ fn several_writes_of_a_row_in_one_transaction_leave_only_the_last_entries() {
             users.put_in(tx, &2, &user("b", 2)).await?;
             users.put_in(tx, &3, &user("a", 3)).await?;
             users.delete_in(tx, &3).await?;
-            assert_eq!(users.put_in(tx, &3, &user("c", 3)).await.unwrap_err().kind(), ErrorKind::ConditionFailed);
+            assert_eq!(
+                users.put_in(tx, &3, &user("c", 3)).await.unwrap_err().kind(),
+                ErrorKind::ConditionFailed
+            );
             Ok(())
         });
         written.await?;
-        assert_eq!((keys(by_mail.range(..)).await?, keys(by_age.range(..)).await?), (vec![2, 1], vec![1, 2]));
+        assert_eq!(
+            (keys(by_mail.range(..)).await?, keys(by_age.range(..)).await?),
+            (vec![2, 1], vec![1, 2])
+        );
         assert_eq!(rows(&client, "users/.index/").await?.len(), 4);
         Ok(())
     });
@@ -146,11 +177,16 @@ fn indexes_can_be_read_before_the_first_write_and_after_their_namespace_replaces
         let former = schema(&client.create_namespace("shop", Default::default()).await?)?;
         former.users.put(&2, &user("b", 2)).await?;
         let mut mirror = former.users.mirror().await?;
-        client.change_namespace(NamespaceChange::Replace { name: "shop".to_owned(), with: "copy".to_owned() }).await?;
+        client
+            .change_namespace(NamespaceChange::Replace {
+                name: "shop".to_owned(),
+                with: "copy".to_owned(),
+            })
+            .await?;
         assert_eq!(mirror.changed().await.unwrap_err().kind(), ErrorKind::NoNamespace);
 
-        // The last write to this namespace happened before it took over the name `shop`, so a snapshot read at that write's
-        // version would be rejected.
+        // The last write to this namespace happened before it took over the name `shop`, so a
+        // snapshot read at that write's version would be rejected.
         let Schema { users, by_age, .. } = schema(&client.namespace("shop").await?)?;
         assert_eq!((keys(by_age.range(..)).await?, by_age.check().await?), (vec![1], vec![]));
         assert_eq!(users.mirror().await?.range(..)?, [(1, user("a", 1))]);
@@ -171,7 +207,10 @@ fn clones_share_indexes_and_wrong_declarations_are_rejected() {
         assert_eq!(keys(by_mail.find("a")).await?, [1]);
         assert_invalid(users.index("age", |user| user.age), "is declared after a write");
         assert_invalid(users.put_for(TTL, &2, &user("b", 1)).await, "cannot have a TTL");
-        assert_invalid(users.put(&2, &user(&"b".repeat(limits::KEY_BYTES_MAX), 1)).await, "index a shorter value");
+        assert_invalid(
+            users.put(&2, &user(&"b".repeat(limits::KEY_BYTES_MAX), 1)).await,
+            "index a shorter value",
+        );
         assert_eq!(users.get(&2).await?, None);
         Ok(())
     });
@@ -181,7 +220,8 @@ fn clones_share_indexes_and_wrong_declarations_are_rejected() {
 fn a_transaction_of_another_namespace_is_rejected() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let Schema { users, by_mail, by_age } = schema(&client.create_namespace("shop", Default::default()).await?)?;
+        let Schema { users, by_mail, by_age } =
+            schema(&client.create_namespace("shop", Default::default()).await?)?;
         let calls = client.transact(async |tx| {
             let says = "use the same client for both";
             assert_invalid(users.get_in(tx, &1).await, says);
@@ -206,8 +246,14 @@ fn a_row_can_have_any_number_of_index_values() {
         posts.put(&2, &(None, vec![(1, 0)])).await?;
         assert_eq!(keys(by_tag.prefix(1)).await?, [2, 1]);
         posts.put(&1, &(Some(5), vec![(2, 1), (3, 1)])).await?;
-        assert_eq!((keys(by_tag.range(..)).await?, keys(by_rank.range(..)).await?), (vec![2, 1], vec![1]));
-        assert_eq!(posts.put(&2, &(Some(5), vec![])).await.unwrap_err().kind(), ErrorKind::ConditionFailed);
+        assert_eq!(
+            (keys(by_tag.range(..)).await?, keys(by_rank.range(..)).await?),
+            (vec![2, 1], vec![1])
+        );
+        assert_eq!(
+            posts.put(&2, &(Some(5), vec![])).await.unwrap_err().kind(),
+            ErrorKind::ConditionFailed
+        );
         assert_eq!(rows(&client, "posts/.index/").await?.len(), 4);
         Ok(())
     });
@@ -220,7 +266,12 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
         let client = cluster.client().await?;
         let Schema { users, by_mail, .. } = schema(&client)?;
         let unaware = Table::<u64, User>::new(&client, "users")?.plain();
-        let check = async || by_mail.check().await.map(|all| all.into_iter().map(|one| (one.kind, one.key)).collect::<Vec<_>>());
+        let check = async || {
+            by_mail
+                .check()
+                .await
+                .map(|all| all.into_iter().map(|one| (one.kind, one.key)).collect::<Vec<_>>())
+        };
         for (id, mail) in [(1, "a"), (2, "b"), (3, "c")] {
             users.put(&id, &user(mail, 1)).await?;
         }
@@ -230,20 +281,30 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
         client.put(users.stored_key(&5), "{").await?;
         client.put("users/.index/mail/damaged", vec![0xfe; limits::KEY_BYTES_MAX]).await?;
         let stale = [(Stale, Some(1)), (Stale, Some(2)), (Stale, None)];
-        assert_eq!(check().await?, [stale, [(Invalid, Some(5)), (Missing, Some(2)), (Duplicate, Some(4))]].concat());
+        assert_eq!(
+            check().await?,
+            [stale, [(Invalid, Some(5)), (Missing, Some(2)), (Duplicate, Some(4))]].concat()
+        );
 
-        // A stale index entry returns no row, does not count towards a limit, and does not keep another row from using its unique
-        // value.
+        // A stale index entry returns no row, does not count towards a limit, and does not keep
+        // another row from using its unique value.
         assert_eq!((by_mail.get("a").await?, by_mail.get("b").await?), (None, None));
         assert_eq!(keys(by_mail.range(..).limit(1)).await?, [3]);
         users.put(&6, &user("a", 1)).await?;
 
-        assert_undecodable(by_mail.rebuild().await, "the row 5 of the table `users` cannot be decoded");
+        assert_undecodable(
+            by_mail.rebuild().await,
+            "the row 5 of the table `users` cannot be decoded",
+        );
         assert_eq!(check().await?, [(Invalid, Some(5)), (Duplicate, Some(4))]);
         users.put(&5, &user("e", 1)).await?;
         assert_eq!(by_mail.rebuild().await.unwrap_err().kind(), ErrorKind::ConditionFailed);
         users.delete(&4).await?;
-        assert_eq!(keys(by_mail.range(..)).await?, [6, 3, 2, 5], "deleting a duplicate keeps the owner's entry");
+        assert_eq!(
+            keys(by_mail.range(..)).await?,
+            [6, 3, 2, 5],
+            "deleting a duplicate keeps the owner's entry"
+        );
         assert_eq!((by_mail.rebuild().await?, check().await?), (0, vec![]));
         Ok(())
     });
@@ -256,11 +317,19 @@ fn many_rows_and_large_rows_are_read_in_pages() {
         let table = Table::<u64, _>::with_codec(&client, "t", Plain)?.version(1);
         let by_size = table.index("size", Vec::len)?;
         table.upgrade(|_, row| Ok(row)).await?;
-        client.write((0..1100).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), "x"))).await?;
+        client
+            .write(
+                (0..1100)
+                    .fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), "x")),
+            )
+            .await?;
         assert_eq!(by_size.check().await?.len(), 1000);
         assert_eq!((by_size.rebuild().await?, by_size.rebuild().await?), (1100, 0));
         assert_eq!(keys(by_size.find(&1)).await?, Vec::from_iter(0..1100));
-        assert_eq!(client.transact(async |tx| by_size.find(&1).fetch_in(tx).await).await?.len(), 1100);
+        assert_eq!(
+            client.transact(async |tx| by_size.find(&1).fetch_in(tx).await).await?.len(),
+            1100
+        );
 
         // The stream keeps its snapshot while a row of its second page is deleted.
         let mut stream = by_size.find(&1).reverse().stream();

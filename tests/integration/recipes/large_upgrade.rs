@@ -1,5 +1,9 @@
-//! Measures the upgrade of a million rows beside writers. The node is another process, so this one's memory is the upgrade's.
-#![allow(clippy::disallowed_methods, reason = "a measurement: it reads its size from the environment, and its memory from /proc")]
+//! Measures the upgrade of a million rows beside writers. The node is another process, so this
+//! one's memory is the upgrade's.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a measurement: it reads its size from the environment, and its memory from /proc"
+)]
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -34,7 +38,9 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
     users.unique_index("mail", |user| user.mail.clone())?;
 
     for first in (0..count).step_by(4000) {
-        let add = |batch: WriteBatch, id| batch.put(users.stored_key(&id), format!(r#"{{"mail":"{id}@EXAMPLE.COM","age":1}}"#));
+        let add = |batch: WriteBatch, id| {
+            batch.put(users.stored_key(&id), format!(r#"{{"mail":"{id}@EXAMPLE.COM","age":1}}"#))
+        };
         client.write((first..count.min(first + 4000)).fold(WriteBatch::new(), add)).await?;
     }
 
@@ -63,13 +69,25 @@ async fn memory_is_flat_and_no_write_fails() -> Outcome {
         Ok(samples)
     };
 
-    let upgrade = async { users.upgrade(|_, old| Ok(user(&old.mail.to_lowercase(), old.age))).await.inspect(|_| done.set(true)) };
-    let (rewritten, samples, _) =
-        futures::try_join!(upgrade, sample, try_join_all((0..WRITERS).map(|writer| write(writer + 1))))?;
+    let upgrade = async {
+        users
+            .upgrade(|_, old| Ok(user(&old.mail.to_lowercase(), old.age)))
+            .await
+            .inspect(|_| done.set(true))
+    };
+    let (rewritten, samples, _) = futures::try_join!(
+        upgrade,
+        sample,
+        try_join_all((0..WRITERS).map(|writer| write(writer + 1)))
+    )?;
     let early = samples[samples.len() / 10];
     let peak = samples.iter().copied().fold(0, u64::max);
     println!("upgraded {count} rows in {:.1?}, and rewrote {rewritten}", began.elapsed());
-    println!("{} writes beside it, none failed, and the slowest took {:.0?}", writes.get(), slowest.get());
+    println!(
+        "{} writes beside it, none failed, and the slowest took {:.0?}",
+        writes.get(),
+        slowest.get()
+    );
     println!("memory: {early} KiB after a tenth of the time, and at most {peak} KiB");
     assert!(peak - early < GROWTH_KIB_MAX && rewritten + writes.get() >= count);
 

@@ -30,7 +30,11 @@ fn waiters_hold_one_at_a_time_in_turn_with_rising_numbers() {
         };
         let began = Instant::now();
         try_join_all((0..5).map(hold)).await?;
-        assert!(began.elapsed() < 5 * SECOND + SECOND / 2, "a release wakes the next at once: {:?}", began.elapsed());
+        assert!(
+            began.elapsed() < 5 * SECOND + SECOND / 2,
+            "a release wakes the next at once: {:?}",
+            began.elapsed()
+        );
         let (waiters, numbers): (Vec<_>, Vec<_>) = held.take().into_iter().unzip();
         assert_eq!(waiters, [0, 0, 1, 1, 2, 2, 3, 3, 4, 4]);
         assert!(numbers.iter().step_by(2).is_sorted_by(|a, b| a < b), "{numbers:?}");
@@ -39,8 +43,8 @@ fn waiters_hold_one_at_a_time_in_turn_with_rising_numbers() {
     });
 }
 
-/// Jepsen's scenario: a holder is paused until its lease expires, the next holder writes, and the first continues as if
-/// nothing had happened.
+/// Jepsen's scenario: a holder is paused until its lease expires, the next holder writes, and the
+/// first continues as if nothing had happened.
 fn paused_holder(cluster: Builder) {
     cluster.run(|cluster| async move {
         let client = cluster.client().await?;
@@ -70,7 +74,10 @@ fn paused_holder(cluster: Builder) {
         };
         let (first, _second) = tokio::try_join!(first, second)?;
         let (late, is_told) = first?;
-        assert_eq!(late.expect_err("the store refuses the former holder").kind(), ErrorKind::ConditionFailed);
+        assert_eq!(
+            late.expect_err("the store refuses the former holder").kind(),
+            ErrorKind::ConditionFailed
+        );
         assert!(is_told);
         assert_eq!(rows(&client, "total").await?[0].value, "second");
         Ok(())
@@ -93,18 +100,24 @@ fn a_waiter_whose_lease_has_ended_never_gets_the_lock() {
         let client = cluster.client().await?;
         let node = cluster.others(cluster.leader_of(LINE).await?)[0];
 
-        // A waiter that was paused knows that its lease may have expired. A waiter whose lease an operator has revoked does not
-        // know that yet.
+        // A waiter that was paused knows that its lease may have expired. A waiter whose lease an
+        // operator has revoked does not know that yet.
         for stands_still in [true, false] {
             let holder = Lock::new(&client, "job").acquire().await?;
             let own = client.leases().await?[0].id;
-            let waiter =
-                cluster.on(node, |node| async move { Lock::new(&node.client(), "job").ttl(TTL).acquire().await.map(drop) });
+            let waiter = cluster.on(node, |node| async move {
+                Lock::new(&node.client(), "job").ttl(TTL).acquire().await.map(drop)
+            });
             let end = async {
                 until_rows(&client, LINE, 2).await?;
                 sleep(SECOND / 10).await;
                 if !stands_still {
-                    let lease = client.leases().await?.into_iter().find(|lease| lease.id != own).ok_or("no lease")?;
+                    let lease = client
+                        .leases()
+                        .await?
+                        .into_iter()
+                        .find(|lease| lease.id != own)
+                        .ok_or("no lease")?;
                     client.end_lease(lease.id, lease.at).await?;
                     return Outcome::Ok(holder.release().await?);
                 }
@@ -130,11 +143,16 @@ fn a_waiter_whose_lease_has_ended_never_gets_the_lock() {
 fn a_holder_that_is_cut_off_is_told_a_delay_before_the_next_begins() {
     Cluster::builder().run(|cluster| async move {
         let node = cluster.others(cluster.leader_of(LINE).await?)[0];
-        let lock = Lock::new(&cluster.client().await?, "job").ttl(TTL).delay(3 * SECOND).acquire().await?;
+        let lock =
+            Lock::new(&cluster.client().await?, "job").ttl(TTL).delay(3 * SECOND).acquire().await?;
         assert!(timeout(3 * TTL, lock.lost()).await.is_err(), "it is renewed");
         cluster.isolate(Machine::Test).await?;
         let next = async {
-            cluster.on(node, |node| async move { Lock::new(&node.client(), "job").acquire().await.map(drop) }).await??;
+            cluster
+                .on(node, |node| async move {
+                    Lock::new(&node.client(), "job").acquire().await.map(drop)
+                })
+                .await??;
             Ok::<_, Error>(cluster.now())
         };
         let told = async {
@@ -169,11 +187,15 @@ fn whoever_is_dropped_or_gives_up_leaves_the_line_long_before_its_ttl() {
         let client = cluster.client().await?;
         let lock = Lock::new(&client, "job").ttl(120 * SECOND);
         let held = lock.try_acquire().await?.ok_or("it is free")?;
-        assert!(lock.try_acquire().await?.is_none() && lock.acquire_within(SECOND).await?.is_none());
+        assert!(
+            lock.try_acquire().await?.is_none() && lock.acquire_within(SECOND).await?.is_none()
+        );
         assert_eq!(rows(&client, LINE).await?.len(), 1);
         assert!(poll!(Box::pin(lock.acquire())).is_pending());
         for cancelled_after_ms in [1, 2, 4, 8, 16, 500] {
-            assert!(timeout(Duration::from_millis(cancelled_after_ms), lock.acquire()).await.is_err());
+            assert!(
+                timeout(Duration::from_millis(cancelled_after_ms), lock.acquire()).await.is_err()
+            );
         }
         sleep(SECOND).await;
         assert_eq!(rows(&client, LINE).await?.len(), 1);
@@ -210,12 +232,20 @@ fn names_do_not_meet_and_wrong_ones_are_refused() {
         let client = cluster.client().await?;
         client.put("job/latest", "").await?;
         let names = ["job", "job/", "job/daily", "jo", "job/lock"];
-        let held = try_join_all(names.map(async |name| Lock::new(&client, name).try_acquire().await)).await?;
+        let held =
+            try_join_all(names.map(async |name| Lock::new(&client, name).try_acquire().await))
+                .await?;
         assert!(held.iter().all(Option::is_some));
         assert_invalid(Lock::new(&client, "").acquire().await, "is empty");
         assert_invalid(Lock::new(&client, "job/.lock").acquire().await, "contains `/.lock`");
-        assert_invalid(Lock::new(&client, [b'n'; 1025]).acquire().await, "is 1025, the limit is 1024");
-        assert_invalid(Lock::new(&client, "x").ttl(SECOND / 10).delay(SECOND).acquire().await, "the TTL is 100 ms");
+        assert_invalid(
+            Lock::new(&client, [b'n'; 1025]).acquire().await,
+            "is 1025, the limit is 1024",
+        );
+        assert_invalid(
+            Lock::new(&client, "x").ttl(SECOND / 10).delay(SECOND).acquire().await,
+            "the TTL is 100 ms",
+        );
         assert_invalid(Lock::new(&client, "x").ttl(Duration::MAX).acquire().await, "366 days");
         assert_invalid(Lock::new(&client, "x").delay(Duration::MAX).acquire().await, "366 days");
         Ok(())
@@ -232,7 +262,9 @@ fn a_lock_is_lost_with_its_namespace() {
             let held = Lock::new(&team, "job").ttl(60 * SECOND).acquire().await?;
             let mut lost = std::pin::pin!(held.lost());
             assert!(timeout(SECOND, &mut lost).await.is_err());
-            client.change_namespace(kontiki::NamespaceChange::Delete { name: "team".into(), now }).await?;
+            client
+                .change_namespace(kontiki::NamespaceChange::Delete { name: "team".into(), now })
+                .await?;
             Ok(timeout(SECOND, lost).await?)
         });
     }

@@ -40,7 +40,9 @@ async fn until_rows(client: &Client, prefix: &'static str, count: usize) -> Outc
     loop {
         match client.scan(ScanOptions::prefix(prefix).keys_only()).fetch().await?.len() {
             found if found == count => return Ok(began.elapsed()),
-            found if began.elapsed() > 60 * SECOND => return Err(format!("{prefix} has {found} rows, not {count}").into()),
+            found if began.elapsed() > 60 * SECOND => {
+                return Err(format!("{prefix} has {found} rows, not {count}").into());
+            }
             found => sleep(SECOND / 50 * (1 + found.abs_diff(count) as u32 / 20)).await,
         }
     }

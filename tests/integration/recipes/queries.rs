@@ -72,14 +72,20 @@ fn a_count_equals_the_length_of_a_fetch() {
         assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (0, 0));
         fill(&client, &table, 0..1100).await?;
 
-        assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (1100, 1100));
+        assert_eq!(
+            (table.range(..).count().await?, by_deadline.range(..).count().await?),
+            (1100, 1100)
+        );
         assert_eq!(table.range(..50).after(9).count().await?, 40);
         assert_eq!(by_deadline.range(..50).reverse().limit(7).count().await?, 7);
 
         // These writes leave stale entries. One has the version of its row, as after a restore.
         let entry = WriteBatch::new().put("sessions/.index/deadline/\x15\x02\x15\x02", "\x15\x02");
         client.write(entry.delete(table.stored_key(&1)).put(table.stored_key(&2), "77")).await?;
-        assert_eq!((by_deadline.range(..10).count().await?, keys(by_deadline.range(..10)).await?.len()), (8, 8));
+        assert_eq!(
+            (by_deadline.range(..10).count().await?, keys(by_deadline.range(..10)).await?.len()),
+            (8, 8)
+        );
 
         let counted = client.transact(async |tx| {
             table.delete_in(tx, &3).await?;
@@ -120,7 +126,10 @@ fn many_rows_are_read_in_the_time_of_one() {
         // One call to a node cannot carry this many keys.
         let ids: Vec<u64> = (0..5000).rev().collect();
         let values = table.get_many(&ids).await?;
-        assert_eq!((values.len(), values.iter().flatten().count(), values[4998]), (5000, 200, Some(1)));
+        assert_eq!(
+            (values.len(), values.iter().flatten().count(), values[4998]),
+            (5000, 200, Some(1))
+        );
         Ok(())
     });
 }
@@ -140,10 +149,14 @@ fn a_delete_removes_the_selected_rows_and_their_entries() {
         assert_eq!(keys(users.range(..)).await?, [0, 2, 3, 4, 5, 8]);
         assert_eq!(rows(&client, "users/.index/").await?.len(), 2 * 6);
 
-        // Row 2 has left the selection without its entry, and the delete cannot tell whether row 3 has.
+        // Row 2 has left the selection without its entry, and the delete cannot tell whether row 3
+        // has.
         client.put(users.stored_key(&2), r#"{"mail":"2@example.com","age":50}"#).await?;
         client.put(users.stored_key(&3), "damaged").await?;
-        assert_undecodable(by_age.range(..6).delete().await, "the row 3 of the table `users` cannot be decoded");
+        assert_undecodable(
+            by_age.range(..6).delete().await,
+            "the row 3 of the table `users` cannot be decoded",
+        );
         assert_eq!(users.range(..).count().await?, 3);
         assert_eq!(users.range(3..).delete().await?, 2);
         assert_eq!(keys(users.range(..)).await?, [2]);
@@ -168,16 +181,21 @@ fn a_delete_shrinks_its_transactions_to_their_limits_and_obeys_versions() {
         }
 
         let newer = Table::<u64, u64>::new(&client, "tagged")?.version(2);
-        let unfinished = newer.index("value", |value| *value)?.range(..).delete().await.unwrap_err();
+        let unfinished =
+            newer.index("value", |value| *value)?.range(..).delete().await.unwrap_err();
         assert_eq!(SchemaError::of(&unfinished), Some(SchemaError::UnfinishedIndex));
 
-        // Each row has 20 entries, and deleting all of them takes more operations than one write may have.
+        // Each row has 20 entries, and deleting all of them takes more operations than one write
+        // may have.
         assert_eq!(by_tag.range(..).delete().await?, 220);
         assert_eq!(rows(&client, "tagged/.index/").await?, []);
 
         table.put(&1, &1).await?;
         newer.upgrade(|_, value| Ok(value)).await?;
-        assert_eq!(SchemaError::of(&table.range(..).delete().await.unwrap_err()), Some(SchemaError::Outdated));
+        assert_eq!(
+            SchemaError::of(&table.range(..).delete().await.unwrap_err()),
+            Some(SchemaError::Outdated)
+        );
         Ok(())
     });
 }
@@ -207,7 +225,12 @@ fn all_ends_of_a_query_select_the_same_rows() {
             model.retain(|(day, _)| days.contains(day));
             model.sort_by(|a, b| if is_reversed { b.cmp(a) } else { a.cmp(b) });
             let mut seen = BTreeSet::new();
-            let expected: Vec<_> = model.iter().map(|(_, id)| *id).filter(|id| seen.insert(*id)).take(limit as usize).collect();
+            let expected: Vec<_> = model
+                .iter()
+                .map(|(_, id)| *id)
+                .filter(|id| seen.insert(*id))
+                .take(limit as usize)
+                .collect();
 
             let mut paged = Vec::new();
             let mut cursor = None;
@@ -219,8 +242,14 @@ fn all_ends_of_a_query_select_the_same_rows() {
             }
             let streamed: Vec<_> = query().stream().map_ok(|(id, _)| id).try_collect().await?;
             assert_eq!([&keys(query()).await?, &streamed, &paged], [&expected; 3]);
-            assert_eq!([query().count().await?, query().delete().await?], [expected.len() as u64; 2]);
-            assert_eq!(keys(trips.range(..)).await?, Vec::from_iter((0..8).filter(|id| !expected.contains(id))));
+            assert_eq!(
+                [query().count().await?, query().delete().await?],
+                [expected.len() as u64; 2]
+            );
+            assert_eq!(
+                keys(trips.range(..)).await?,
+                Vec::from_iter((0..8).filter(|id| !expected.contains(id)))
+            );
         }
         Ok(())
     });
@@ -253,7 +282,10 @@ fn a_cursor_outlives_its_row_and_fits_only_its_query() {
         let last = table.range(..).page(2, cursor.clone()).await?;
         assert_eq!((last.rows, last.next), (vec![(2, 2), (3, 3)], None));
 
-        assert_invalid(table.range(..).reverse().page(2, cursor.clone()).await, "from another query");
+        assert_invalid(
+            table.range(..).reverse().page(2, cursor.clone()).await,
+            "from another query",
+        );
         assert_invalid(table.range(..9).page(2, cursor.clone()).await, "from another query");
         assert_invalid(by_deadline.range(..).page(2, cursor).await, "from another query");
         assert_invalid(table.range(..).page(0, None).await, "would never advance");
@@ -261,12 +293,14 @@ fn a_cursor_outlives_its_row_and_fits_only_its_query() {
     });
 }
 
-/// Sweeps expired sessions, while one writer adds sessions, and another renews those that the sweep reaches last.
+/// Sweeps expired sessions, while one writer adds sessions, and another renews those that the sweep
+/// reaches last.
 async fn sweep(cluster: &Cluster, expired: u64) -> Outcome {
     let client = cluster.client().await?;
     let Sessions { table, by_deadline, .. } = sessions(&client)?;
     fill(&client, &table, 0..expired).await?;
-    let mut changes = client.watch(WatchOptions::prefix("sessions/.rows/").keys_only().without_puts());
+    let mut changes =
+        client.watch(WatchOptions::prefix("sessions/.rows/").keys_only().without_puts());
     changes.next().await.transpose()?;
 
     let is_done = Cell::new(false);
@@ -291,7 +325,8 @@ async fn sweep(cluster: &Cluster, expired: u64) -> Outcome {
         Ok(())
     };
     let sweeper = sessions(&cluster.client().await?)?;
-    let sweep = async { sweeper.by_deadline.range(..NOW).delete().await.inspect(|_| is_done.set(true)) };
+    let sweep =
+        async { sweeper.by_deadline.range(..NOW).delete().await.inspect(|_| is_done.set(true)) };
     let (deleted, (), ()) = futures::try_join!(sweep, add, renew)?;
 
     let alive = alive.take();
@@ -302,24 +337,39 @@ async fn sweep(cluster: &Cluster, expired: u64) -> Outcome {
 
     let mut commits = Vec::new();
     while (commits.len() as u64) < deleted {
-        commits.extend(changes.next().await.ok_or("the watch has ended")??.events.iter().map(|event| event.version));
+        commits.extend(
+            changes
+                .next()
+                .await
+                .ok_or("the watch has ended")??
+                .events
+                .iter()
+                .map(|event| event.version),
+        );
     }
     commits.dedup();
 
     // Deleting a row decodes it twice, and a conflict repeats that.
     let decoded = sweeper.decoded.load(Relaxed);
-    println!("{deleted} rows swept in {} commits, {decoded} decodings, {renewed} renewed", commits.len());
+    println!(
+        "{deleted} rows swept in {} commits, {decoded} decodings, {renewed} renewed",
+        commits.len()
+    );
     assert!(commits.len() as u64 <= expired / 50 && decoded <= 4 * expired);
     Ok(())
 }
 
 #[test]
 fn a_sweep_spares_renewed_rows_and_its_work_grows_with_the_rows() {
-    Cluster::builder().boundaries(["sessions/.rows/"]).run(|cluster| async move { sweep(&cluster, 2500).await });
+    Cluster::builder()
+        .boundaries(["sessions/.rows/"])
+        .run(|cluster| async move { sweep(&cluster, 2500).await });
 }
 
 #[test]
 #[ignore = "twenty times the rows of the test above: scripts/drill table-sweep"]
 fn a_large_sweep_stays_within_the_same_bounds() {
-    Cluster::builder().boundaries(["sessions/.rows/"]).run(|cluster| async move { sweep(&cluster, 50_000).await });
+    Cluster::builder()
+        .boundaries(["sessions/.rows/"])
+        .run(|cluster| async move { sweep(&cluster, 50_000).await });
 }

@@ -1,5 +1,5 @@
-//! Tests queues while workers come and go and jobs fail. Each job completes once, and jobs with the same order key complete in
-//! order.
+//! Tests queues while workers come and go and jobs fail. Each job completes once, and jobs with the
+//! same order key complete in order.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures::future::{join, try_join};
 use kontiki::testing::{Cluster, Machine};
-use kontiki::{Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, ScanOptions, Version, WriteBatch};
+use kontiki::{
+    Client, Error, ErrorKind, NamespaceChange, Node, QuotaChange, Row, ScanOptions, Version,
+    WriteBatch,
+};
 use kontiki_recipes::{Lock, Queue};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -39,12 +42,14 @@ async fn worker(node: Arc<Node>) {
     let mail = Queue::new(&node.client(), "mail").ttl(TTL);
     let worked = mail.work(4, async move |job| {
         sleep(SECOND / 5).await;
-        Ok(WriteBatch::new().append("sent/", format!("{} {} {name}", text(&job.order_key), text(&job.body))))
+        Ok(WriteBatch::new()
+            .append("sent/", format!("{} {} {name}", text(&job.order_key), text(&job.body))))
     });
     worked.await.expect("a worker outlasts all faults");
 }
 
-/// Checks that the jobs of each order key completed once and in order, starting from 0. Returns the workers' names.
+/// Checks that the jobs of each order key completed once and in order, starting from 0. Returns the
+/// workers' names.
 fn assert_in_turn(sent: &[Row], each: usize) -> BTreeSet<String> {
     let mut by_key = BTreeMap::<_, Vec<usize>>::new();
     let mut workers = BTreeSet::new();
@@ -59,25 +64,27 @@ fn assert_in_turn(sent: &[Row], each: usize) -> BTreeSet<String> {
 
 #[test]
 fn each_job_ends_once_and_in_turn_while_workers_die_stand_still_and_come_back() {
-    Cluster::builder().boundaries(["mail/.queue/jobs/32", "n"]).service(worker).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let mail = Queue::new(&client, "mail");
-        for job in 0..30 * 12 {
-            mail.push(format!("key-{}", job % 30), (job / 30).to_string()).await?;
-        }
-        cluster.power_cut(1).await?;
-        sleep(3 * TTL).await;
-        cluster.restart(1).await?;
-        sleep(SECOND).await;
-        assert!(!rows(&client, JOBS).await?.is_empty(), "the faults meet jobs");
-        cluster.freeze(2, 3 * TTL).await?;
-        until_rows(&client, JOBS, 0).await?;
-        sleep(4 * TTL).await;
-        let sent = rows(&client, "sent/").await?;
-        assert_eq!((sent.len(), assert_in_turn(&sent, 12).len()), (360, 3));
-        assert_eq!(rows(&client, "mail/.queue/crew/member/").await?.len(), 3);
-        Ok(())
-    });
+    Cluster::builder().boundaries(["mail/.queue/jobs/32", "n"]).service(worker).run(
+        |cluster| async move {
+            let client = cluster.client().await?;
+            let mail = Queue::new(&client, "mail");
+            for job in 0..30 * 12 {
+                mail.push(format!("key-{}", job % 30), (job / 30).to_string()).await?;
+            }
+            cluster.power_cut(1).await?;
+            sleep(3 * TTL).await;
+            cluster.restart(1).await?;
+            sleep(SECOND).await;
+            assert!(!rows(&client, JOBS).await?.is_empty(), "the faults meet jobs");
+            cluster.freeze(2, 3 * TTL).await?;
+            until_rows(&client, JOBS, 0).await?;
+            sleep(4 * TTL).await;
+            let sent = rows(&client, "sent/").await?;
+            assert_eq!((sent.len(), assert_in_turn(&sent, 12).len()), (360, 3));
+            assert_eq!(rows(&client, "mail/.queue/crew/member/").await?.len(), 3);
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -92,9 +99,13 @@ fn a_worker_that_is_dropped_hands_its_running_job_over_at_once() {
             pending().await
         });
         tokio::select! { biased; worked = stuck => worked?, () = began.notified() => {} }
-        let next = mail.work(1, async |job| Ok(WriteBatch::new().put("sent/", job.number.to_string())));
-        let took =
-            tokio::select! { biased; worked = next => panic!("{worked:?}"), took = until_rows(&client, "sent/", 1) => took? };
+        let next =
+            mail.work(1, async |job| Ok(WriteBatch::new().put("sent/", job.number.to_string())));
+        let took = tokio::select! {
+            biased;
+            worked = next => panic!("{worked:?}"),
+            took = until_rows(&client, "sent/", 1) => took?
+        };
         assert!(took < SECOND, "{took:?}");
         assert_eq!(rows(&client, "sent/").await?[0].value, number.to_string());
         Ok(())
@@ -131,7 +142,10 @@ fn the_result_of_a_worker_whose_claim_has_ended_is_refused() {
             until_rows(&client, JOBS, 0).await
         };
         tokio::select! { biased; worked = work => panic!("{worked:?}"), done = overtake => done? };
-        assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["1"]);
+        assert_eq!(
+            rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(),
+            ["1"]
+        );
         Ok(())
     });
 }
@@ -146,9 +160,17 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
         mail.push("key", "behind").await?;
         mail.push("other", "refused").await?;
 
-        // Use so many order keys that some map to the same lane (a shard of the queue) as the failing job's.
+        // Use so many order keys that some map to the same lane (a shard of the queue) as the
+        // failing job's.
         let beside = (0..300).map(|key| mail.pushing(key.to_string(), "beside"));
-        client.write(beside.collect::<Result<Vec<_>, _>>()?.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
+        client
+            .write(
+                beside
+                    .collect::<Result<Vec<_>, _>>()?
+                    .into_iter()
+                    .fold(WriteBatch::new(), WriteBatch::and),
+            )
+            .await?;
 
         let began = Instant::now();
         let work = mail.work(32, async |job| {
@@ -159,16 +181,34 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
                 _ => Ok(WriteBatch::new().put(format!("sent/{}", job.number), "")),
             }
         });
-        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+        tokio::select! {
+            biased;
+            worked = work => panic!("{worked:?}"),
+            done = until_rows(&client, JOBS, 0) => done?
+        };
 
         let ran = ran.take();
-        let of = |body: &str| ran.iter().filter(|run| run.0 == body).map(|run| (run.1, run.2)).collect::<Vec<_>>();
+        let of = |body: &str| {
+            ran.iter().filter(|run| run.0 == body).map(|run| (run.1, run.2)).collect::<Vec<_>>()
+        };
         assert_eq!((of("bad").len(), of("behind").len(), of("beside").len()), (3, 1, 300));
-        assert!(of("bad")[2] >= (2, 3) && of("behind")[0].1 >= 3 && of("beside").iter().all(|run| *run < (0, 3)), "{ran:?}");
-        assert_eq!(rows(&client, "sent/").await?.len(), 301, "numbers differ, and a refused batch writes nothing");
+        assert!(
+            of("bad")[2] >= (2, 3)
+                && of("behind")[0].1 >= 3
+                && of("beside").iter().all(|run| *run < (0, 3)),
+            "{ran:?}"
+        );
+        assert_eq!(
+            rows(&client, "sent/").await?.len(),
+            301,
+            "numbers differ, and a refused batch writes nothing"
+        );
 
         let dead = mail.dead_letters(10).await?;
-        assert_eq!((dead.len(), dead[0].job.number, dead[0].job.failures, &*dead[0].error), (2, bad, 3, "no such mailbox"));
+        assert_eq!(
+            (dead.len(), dead[0].job.number, dead[0].job.failures, &*dead[0].error),
+            (2, bad, 3, "no such mailbox")
+        );
         assert!(dead[1].error.contains("`absent`"), "{dead:?}");
         Ok(())
     });
@@ -181,13 +221,19 @@ fn a_backlog_longer_than_a_page_runs_in_turn() {
         let mail = Queue::new(&client, "mail");
         let ran = RefCell::new(Vec::new());
         let size = |job: usize| if job < 5 { 200_000 } else { job };
-        let jobs = (0..600).map(|job| mail.pushing("key", vec![0; size(job)])).collect::<Result<Vec<_>, _>>()?;
+        let jobs = (0..600)
+            .map(|job| mail.pushing("key", vec![0; size(job)]))
+            .collect::<Result<Vec<_>, _>>()?;
         client.write(jobs.into_iter().fold(WriteBatch::new(), WriteBatch::and)).await?;
         let work = mail.work(8, async |job| {
             ran.borrow_mut().push(job.body.len());
             Ok(WriteBatch::new().put(if job.body.len() == 599 { "sent/last" } else { "other" }, ""))
         });
-        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, "sent/", 1) => done? };
+        tokio::select! {
+            biased;
+            worked = work => panic!("{worked:?}"),
+            done = until_rows(&client, "sent/", 1) => done?
+        };
         assert!(ran.take().into_iter().eq((0..600).map(size)));
         Ok(())
     });
@@ -201,11 +247,20 @@ fn wrong_settings_and_sizes_are_refused() {
         let run = async |_| Ok(WriteBatch::new());
         assert_invalid(mail.work(0, run).await, "concurrency 0");
         assert_invalid(mail.clone().attempts(0).work(1, run).await, "0 attempts");
-        assert_invalid(mail.clone().backoff(2 * SECOND, SECOND).work(1, run).await, "from 2s to 1s");
-        assert_invalid(mail.clone().timeout(std::time::Duration::ZERO).work(1, run).await, "timeout is zero");
+        assert_invalid(
+            mail.clone().backoff(2 * SECOND, SECOND).work(1, run).await,
+            "from 2s to 1s",
+        );
+        assert_invalid(
+            mail.clone().timeout(std::time::Duration::ZERO).work(1, run).await,
+            "timeout is zero",
+        );
         assert_invalid(mail.clone().ttl(SECOND / 10).work(1, run).await, "the TTL is 100 ms");
         assert_invalid(mail.push([0; 1025], "").await, "order key is 1025, the limit is 1024");
-        assert_invalid(mail.push("", vec![0; 1 << 20]).await, "body is 1048576, the limit is 1044480");
+        assert_invalid(
+            mail.push("", vec![0; 1 << 20]).await,
+            "body is 1048576, the limit is 1044480",
+        );
         assert_invalid(Queue::new(&client, "").push("", "").await, "is empty");
         Ok(())
     });
@@ -217,7 +272,9 @@ fn rows_that_are_no_jobs_become_dead_letters_and_hold_back_nothing() {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
         let mut batch = WriteBatch::new();
-        for key in ["delayed/x", "jobs/29-busy/x", "jobs/29-wake/x", "jobs/29-key/\0\x01kx", "jobs/29/x"] {
+        for key in
+            ["delayed/x", "jobs/29-busy/x", "jobs/29-wake/x", "jobs/29-key/\0\x01kx", "jobs/29/x"]
+        {
             batch = batch.put(format!("mail/.queue/{key}"), "text");
         }
         // The second job's order key belongs to another lane.
@@ -228,12 +285,22 @@ fn rows_that_are_no_jobs_become_dead_letters_and_hold_back_nothing() {
         assert_eq!(mail.stats().await?.due, 1);
 
         let work = mail.work(1, async |_| Ok(WriteBatch::new().append("sent/", "")));
-        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(&client, JOBS, 0) => done? };
+        tokio::select! {
+            biased;
+            worked = work => panic!("{worked:?}"),
+            done = until_rows(&client, JOBS, 0) => done?
+        };
         let dead = mail.dead_letters(9).await?;
         assert_eq!((rows(&client, "sent/").await?.len(), dead.len()), (1, 7), "{dead:?}");
         for letter in dead {
-            assert!(letter.job.body.ends_with(b"text") && letter.error.contains("is not a job"), "{letter:?}");
-            assert!(!mail.retry("", letter.job.number).await? && mail.cancel("", letter.job.number).await?);
+            assert!(
+                letter.job.body.ends_with(b"text") && letter.error.contains("is not a job"),
+                "{letter:?}"
+            );
+            assert!(
+                !mail.retry("", letter.job.number).await?
+                    && mail.cancel("", letter.job.number).await?
+            );
         }
         Ok(())
     });
@@ -288,7 +355,8 @@ fn a_push_in_a_transaction_is_checked_as_an_outside_write_and_its_neighbour_is_n
 #[test]
 fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
     Cluster::builder().run(|cluster| async move {
-        let client = cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
+        let client =
+            cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
         let mail = Queue::new(&client, "mail").ttl(TTL).attempts(2);
         for job in ["1", "2", "3", "poison"] {
             mail.push(job, job).await?;
@@ -296,11 +364,14 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         let quotas = QuotaChange::default().bytes(1);
         client.change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas }).await?;
         sleep(3 * SECOND).await;
-        assert_eq!(mail.push("4", "4").await.map_err(|error| error.kind()), Err(ErrorKind::QuotaExceeded));
+        assert_eq!(
+            mail.push("4", "4").await.map_err(|error| error.kind()),
+            Err(ErrorKind::QuotaExceeded)
+        );
 
         let held = Lock::new(&client, "drain").acquire().await?;
-        // A job's result and its error are each larger than the job itself, so the namespace grows whether the job succeeds or
-        // fails.
+        // A job's result and its error are each larger than the job itself, so the namespace grows
+        // whether the job succeeds or fails.
         let work = mail.work(2, async |job| match &job.body[..] {
             b"poison" => Err("e".repeat(2000).into()),
             _ => Ok(WriteBatch::new().append("sent/", vec![0; 1000])),
@@ -308,7 +379,10 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
         tokio::select! {
             biased;
             ended = work => panic!("the worker ends with {ended:?}"),
-            drained = try_join(until_rows(&client, "mail/.queue/dead/", 1), until_rows(&client, "sent/", 3)) => drained?,
+            drained = try_join(
+                until_rows(&client, "mail/.queue/dead/", 1),
+                until_rows(&client, "sent/", 3)
+            ) => drained?,
         };
         assert_eq!(mail.dead_letters(10).await?[0].job.body, "poison");
         Ok(held.release().await?)
@@ -318,10 +392,13 @@ fn a_queue_in_a_full_namespace_is_drained_under_a_lock() {
 #[test]
 fn a_failure_that_a_full_namespace_refuses_is_recorded_when_there_is_room() {
     Cluster::builder().nodes(1).run(|cluster| async move {
-        let client = cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
+        let client =
+            cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
         let limit = async |bytes| {
             let quotas = QuotaChange::default().bytes(bytes);
-            client.change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas }).await
+            client
+                .change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas })
+                .await
         };
         // With such keys, a dead letter adds more than a full namespace allows a job.
         let queue = Queue::new(&client, "q".repeat(1024)).attempts(1);
@@ -339,7 +416,11 @@ fn a_failure_that_a_full_namespace_refuses_is_recorded_when_there_is_room() {
             sleep(4 * SECOND).await;
             queue.dead_letters(1).await
         };
-        let dead = tokio::select! { biased; ended = work => panic!("{ended:?}"), dead = make_room => dead? };
+        let dead = tokio::select! {
+            biased;
+            ended = work => panic!("{ended:?}"),
+            dead = make_room => dead?
+        };
         assert_eq!(dead[0].error, "e".repeat(1000));
         Ok(())
     });
@@ -394,11 +475,17 @@ fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
         let errors = RefCell::new(Vec::new());
         let work = mail.work(1, async |job| {
             let complete = async |client: &Client, batch: WriteBatch| {
-                let completed = client.transact(async |tx| job.complete_in(tx).map(|()| tx.also(batch.clone()))).await;
+                let completed = client
+                    .transact(async |tx| job.complete_in(tx).map(|()| tx.also(batch.clone())))
+                    .await;
                 completed.inspect_err(|error| errors.borrow_mut().push(error.kind()))
             };
             if job.body == "refused" {
-                complete(if job.failures == 0 { &other } else { &client }, WriteBatch::new().if_exists("absent")).await?;
+                complete(
+                    if job.failures == 0 { &other } else { &client },
+                    WriteBatch::new().if_exists("absent"),
+                )
+                .await?;
             }
             complete(&client, WriteBatch::new().append("sent/", "first")).await?;
             complete(&client, WriteBatch::new().append("sent/", "second")).await.ok();
@@ -406,12 +493,24 @@ fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
         });
         tokio::time::timeout(5 * SECOND, work).await.unwrap_err();
 
-        assert_eq!(errors.take(), [ErrorKind::Invalid, ErrorKind::ConditionFailed, ErrorKind::ConditionFailed]);
-        assert_eq!(rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(), ["first"]);
+        assert_eq!(
+            errors.take(),
+            [ErrorKind::Invalid, ErrorKind::ConditionFailed, ErrorKind::ConditionFailed]
+        );
+        assert_eq!(
+            rows(&client, "sent/").await?.iter().map(|row| text(&row.value)).collect::<Vec<_>>(),
+            ["first"]
+        );
         let dead = mail.dead_letters(9).await?;
         assert!(dead.len() == 2 && dead[1].error.contains("then returned a batch"), "{dead:?}");
-        assert!(!mail.retry("key", dead[1].job.number).await?, "its transaction must not run again");
-        assert_invalid(client.transact(async |tx| dead[0].job.complete_in(tx)).await, "is a dead letter");
+        assert!(
+            !mail.retry("key", dead[1].job.number).await?,
+            "its transaction must not run again"
+        );
+        assert_invalid(
+            client.transact(async |tx| dead[0].job.complete_in(tx)).await,
+            "is a dead letter",
+        );
         Ok(())
     });
 }

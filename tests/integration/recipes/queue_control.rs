@@ -26,7 +26,10 @@ async fn counts(mail: &Queue) -> Result<[u64; 4], Error> {
 }
 
 /// Runs a worker for as long as the test runs.
-async fn beside(work: impl Future<Output = Result<(), Error>>, test: impl Future<Output = Outcome>) -> Outcome {
+async fn beside(
+    work: impl Future<Output = Result<(), Error>>,
+    test: impl Future<Output = Outcome>,
+) -> Outcome {
     tokio::select! { biased; worked = work => panic!("{worked:?}"), tested = test => tested }
 }
 
@@ -39,7 +42,11 @@ fn a_dead_job_holds_back_its_successors_until_it_is_retried_cancelled_or_deleted
         let mail = Queue::new(&client, "mail").on_report(move |report| {
             told.fetch_or(report.longest_wait > 9 * SECOND, Relaxed);
         });
-        push_all(&client, [("a", "bad"), ("b", "bad"), ("c", "bad"), ("a", "a"), ("b", "b"), ("c", "c")]).await?;
+        push_all(
+            &client,
+            [("a", "bad"), ("b", "bad"), ("c", "bad"), ("a", "a"), ("b", "b"), ("c", "c")],
+        )
+        .await?;
 
         let is_mended = Cell::new(false);
         let work = mail.work(4, async |job| match job.body == "bad" && !is_mended.get() {
@@ -54,12 +61,21 @@ fn a_dead_job_holds_back_its_successors_until_it_is_retried_cancelled_or_deleted
             let mut dead = mail.jobs(JobState::Dead, None, 2).await?;
             let rest = mail.jobs(JobState::Dead, Some(&dead[1].key[..]), 2).await?;
             dead.extend(rest);
-            assert!(dead.len() == 3 && dead.iter().all(|dead| dead.error == "no such mailbox"), "{dead:?}");
+            assert!(
+                dead.len() == 3 && dead.iter().all(|dead| dead.error == "no such mailbox"),
+                "{dead:?}"
+            );
 
             is_mended.set(true);
-            assert!(!mail.retry("b", dead[0].job.number).await? && mail.retry("a", dead[0].job.number).await?);
+            assert!(
+                !mail.retry("b", dead[0].job.number).await?
+                    && mail.retry("a", dead[0].job.number).await?
+            );
             assert!(until_rows(&client, "sent/", 2).await? < SECOND);
-            assert!(mail.cancel("b", dead[1].job.number).await? && !mail.cancel("b", dead[1].job.number).await?);
+            assert!(
+                mail.cancel("b", dead[1].job.number).await?
+                    && !mail.cancel("b", dead[1].job.number).await?
+            );
             assert!(until_rows(&client, "sent/", 3).await? < SECOND);
             client.delete(dead[2].key.clone()).await?;
             until_rows(&client, JOBS, 0).await?;
@@ -76,8 +92,12 @@ fn jobs_time_out_choose_their_pause_and_are_reported() {
         let client = cluster.client().await?;
         let reports = Arc::new(Mutex::new(Vec::<WorkerReport>::new()));
         let kept = Arc::clone(&reports);
-        let mail = Queue::new(&client, "mail").timeout(12 * SECOND).attempts(2).backoff(600 * SECOND, 600 * SECOND);
-        let mail = mail.on_report(move |report| kept.lock().expect("no holder panics").push(report.clone()));
+        let mail = Queue::new(&client, "mail")
+            .timeout(12 * SECOND)
+            .attempts(2)
+            .backoff(600 * SECOND, 600 * SECOND);
+        let mail = mail
+            .on_report(move |report| kept.lock().expect("no holder panics").push(report.clone()));
         let hangs = mail.push("a", "hangs").await?;
 
         let work = mail.work(1, async |job| match (&job.body[..], job.failures) {
@@ -93,7 +113,10 @@ fn jobs_time_out_choose_their_pause_and_are_reported() {
             assert!((14..16).contains(&until_rows(&client, "sent/", 1).await?.as_secs()));
 
             let delayed = mail.jobs(JobState::Delayed, None, 9).await?;
-            assert!(delayed.len() == 1 && delayed[0].error.contains("timeout of 12s"), "{delayed:?}");
+            assert!(
+                delayed.len() == 1 && delayed[0].error.contains("timeout of 12s"),
+                "{delayed:?}"
+            );
             assert!(mail.retry("a", hangs).await?);
             sleep(16 * SECOND).await;
             Ok(())
@@ -101,7 +124,9 @@ fn jobs_time_out_choose_their_pause_and_are_reported() {
         beside(work, test).await?;
 
         let reports = reports.lock().expect("no holder panics");
-        let figures = reports.iter().map(|report| (report.running, report.completed, report.failed, report.died));
+        let figures = reports
+            .iter()
+            .map(|report| (report.running, report.completed, report.failed, report.died));
         assert_eq!(figures.collect::<Vec<_>>(), [(1, 0, 0, 0), (0, 1, 3, 1), (0, 0, 0, 0)]);
         assert!(reports[1].longest_wait > 10 * SECOND, "{reports:?}");
         Ok(())
@@ -121,9 +146,13 @@ fn a_graceful_stop_finishes_what_it_can_and_gives_back_the_rest() {
             Ok(WriteBatch::new().append("sent/", job.body))
         });
         work.await?;
-        assert_eq!(((cluster.now() - began).as_secs(), sent(&client).await?), (4, vec!["2".to_owned()]));
+        assert_eq!(
+            ((cluster.now() - began).as_secs(), sent(&client).await?),
+            (4, vec!["2".to_owned()])
+        );
 
-        let work = mail.work(4, async |job| Ok(WriteBatch::new().append("sent/", job.failures.to_string())));
+        let work = mail
+            .work(4, async |job| Ok(WriteBatch::new().append("sent/", job.failures.to_string())));
         timeout(SECOND, work).await.unwrap_err();
         assert_eq!(sent(&client).await?, ["2", "0", "0"]);
         Ok(())
@@ -153,13 +182,21 @@ fn paused_cancelled_and_deleted_jobs_do_not_start_and_others_start_at_once() {
             let first = mail.push("key", "").await?;
             sleep(SECOND / 2).await;
             let start = ran.borrow()[0];
-            assert!(start.0 == first && start.1 - began < 10 * put + SECOND / 20, "{start:?}, {began:?}, {put:?}");
+            assert!(
+                start.0 == first && start.1 - began < 10 * put + SECOND / 20,
+                "{start:?}, {began:?}, {put:?}"
+            );
 
             mail.pause().await?;
             let pushes: Vec<_> = (0..50).map(|key| mail.push(key.to_string(), "")).collect();
             let mut numbers = try_join_all(pushes).await?;
             sleep(3 * SECOND).await;
-            let mut listed: Vec<_> = mail.jobs(JobState::Due, None, 99).await?.iter().map(|due| due.job.number).collect();
+            let mut listed: Vec<_> = mail
+                .jobs(JobState::Due, None, 99)
+                .await?
+                .iter()
+                .map(|due| due.job.number)
+                .collect();
             listed.sort_unstable();
             numbers.sort_unstable();
             assert!(listed == numbers && mail.stats().await?.is_paused, "{listed:?}, {numbers:?}");
@@ -213,7 +250,10 @@ fn a_large_queue_is_counted_in_part_and_listed() {
         let delayed = mail.push_after(600 * SECOND, "123456789", "").await?;
 
         let stats = mail.stats().await?;
-        assert!(stats.is_partial && (32..48).contains(&stats.due) && stats.delayed == 1, "{stats:?}");
+        assert!(
+            stats.is_partial && (32..48).contains(&stats.due) && stats.delayed == 1,
+            "{stats:?}"
+        );
         assert_eq!(mail.jobs(JobState::Delayed, None, 9).await?[0].job.number, delayed);
         assert_eq!(mail.jobs(JobState::Due, None, 3).await?.len(), 3);
         Ok(())
@@ -239,7 +279,11 @@ fn a_job_that_kills_its_worker_dies_alone() {
     builder.run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
-        push_all(&client, (0..9).map(|key| (key.to_string(), if key == 0 { "huge" } else { "small" }))).await?;
+        push_all(
+            &client,
+            (0..9).map(|key| (key.to_string(), if key == 0 { "huge" } else { "small" })),
+        )
+        .await?;
         for _ in 0..3 {
             while !MUST_DIE.swap(false, Relaxed) {
                 sleep(SECOND / 10).await;

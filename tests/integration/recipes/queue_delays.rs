@@ -5,7 +5,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::try_join;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, ErrorKind, Level, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch};
+use kontiki::{
+    Client, Error, ErrorKind, Level, NamespaceChange, QuotaChange, ReadLevel, ScanOptions,
+    WriteBatch,
+};
 use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 
@@ -15,21 +18,33 @@ const DELAYED: &str = "mail/.queue/delayed/";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Pushes jobs of one order key, each with its delay.
-async fn push_all(client: &Client, jobs: impl IntoIterator<Item = (Duration, String)>) -> Result<(), Error> {
+async fn push_all(
+    client: &Client,
+    jobs: impl IntoIterator<Item = (Duration, String)>,
+) -> Result<(), Error> {
     let mail = Queue::new(client, "mail");
-    let pushes: Vec<_> =
-        jobs.into_iter().map(|(delay, body)| mail.pushing_after(delay, "key", body)).collect::<Result<_, _>>()?;
+    let pushes: Vec<_> = jobs
+        .into_iter()
+        .map(|(delay, body)| mail.pushing_after(delay, "key", body))
+        .collect::<Result<_, _>>()?;
     for page in pushes.chunks(1000) {
         client.write(page.iter().cloned().fold(WriteBatch::new(), WriteBatch::and)).await?;
     }
     Ok(())
 }
 
-/// Runs a worker until `sent/` has `count` rows, and returns the bodies of the jobs in the order of their completion.
+/// Runs a worker until `sent/` has `count` rows, and returns the bodies of the jobs in the order of
+/// their completion.
 async fn work_until(client: &Client, count: usize) -> Outcome<Vec<String>> {
     let mail = Queue::new(client, "mail");
-    let work = mail.work(4, async |job| Ok(WriteBatch::new().append("sent/", text(&job.body).trim().to_owned())));
-    tokio::select! { biased; worked = work => panic!("{worked:?}"), done = until_rows(client, "sent/", count) => done? };
+    let work = mail.work(4, async |job| {
+        Ok(WriteBatch::new().append("sent/", text(&job.body).trim().to_owned()))
+    });
+    tokio::select! {
+        biased;
+        worked = work => panic!("{worked:?}"),
+        done = until_rows(client, "sent/", count) => done?
+    };
     Ok(rows(client, "sent/").await?.iter().map(|row| text(&row.value)).collect())
 }
 
@@ -42,13 +57,20 @@ fn a_delayed_job_joins_its_order_key_when_it_is_due() {
         let ran = RefCell::new(Vec::new());
         mail.push_after(9 * SECOND, "key", "last").await?;
         client.write(mail.pushing_after(3 * SECOND, "key", "with a row")?.put("row", "")).await?;
-        client.write(mail.pushing_after(3 * SECOND, "key", "refused")?.if_absent("row")).await.unwrap_err();
+        client
+            .write(mail.pushing_after(3 * SECOND, "key", "refused")?.if_absent("row"))
+            .await
+            .unwrap_err();
         mail.push_after(SECOND / 3, "key", "soon").await?;
         mail.push_after(Duration::ZERO, "key", "now").await?;
 
         let work = mail.work(4, async |job| {
             ran.borrow_mut().push((text(&job.body), (cluster.now() - began).as_secs()));
-            Ok(if job.body == "with a row" { mail.pushing_after(3 * SECOND, "key", "successor")? } else { WriteBatch::new() })
+            Ok(if job.body == "with a row" {
+                mail.pushing_after(3 * SECOND, "key", "successor")?
+            } else {
+                WriteBatch::new()
+            })
         });
         timeout(15 * SECOND, work).await.unwrap_err();
         let expected = [("now", 0), ("soon", 0), ("with a row", 3), ("successor", 6), ("last", 9)];
@@ -69,13 +91,20 @@ fn a_job_that_fell_due_without_a_worker_runs_before_a_later_push() {
         mail.push_at(now + 9 * SECOND, "key", "at a time").await?;
         mail.push_at(UNIX_EPOCH + 200 * 365 * DAY, "key", "not yet").await?;
         // These are more than a step reads.
-        push_all(&client, (0..300u32).rev().map(|job| (SECOND + job * SECOND / 100, job.to_string()))).await?;
+        push_all(
+            &client,
+            (0..300u32).rev().map(|job| (SECOND + job * SECOND / 100, job.to_string())),
+        )
+        .await?;
         sleep(5 * SECOND).await;
         mail.push("key", "pushed").await?;
         mail.push_at(UNIX_EPOCH, "key", "in the past").await?;
 
         let last = ["pushed", "in the past", "at a time"].map(str::to_owned);
-        assert_eq!(work_until(&client, 303).await?, (0..300).map(|job| job.to_string()).chain(last).collect::<Vec<_>>());
+        assert_eq!(
+            work_until(&client, 303).await?,
+            (0..300).map(|job| job.to_string()).chain(last).collect::<Vec<_>>()
+        );
         Ok(())
     });
 }
@@ -92,7 +121,11 @@ fn delays_and_backoffs_go_on_after_a_clock_was_far_ahead() {
         let ran = RefCell::new(Vec::new());
         let work = mail.work(1, async |job| {
             ran.borrow_mut().push(cluster.now());
-            if job.failures < 2 { Err("not yet".into()) } else { Ok(WriteBatch::new().put("sent/", "")) }
+            if job.failures < 2 {
+                Err("not yet".into())
+            } else {
+                Ok(WriteBatch::new().put("sent/", ""))
+            }
         });
         let push = async {
             sleep(8 * SECOND).await;
@@ -101,7 +134,10 @@ fn delays_and_backoffs_go_on_after_a_clock_was_far_ahead() {
             until_rows(&client, "sent/", 1).await
         };
         tokio::select! { biased; worked = work => panic!("{worked:?}"), done = push => done? };
-        assert_eq!(ran.take().windows(2).map(|times| (times[1] - times[0]).as_secs()).collect::<Vec<_>>(), [5, 1, 2]);
+        assert_eq!(
+            ran.take().windows(2).map(|times| (times[1] - times[0]).as_secs()).collect::<Vec<_>>(),
+            [5, 1, 2]
+        );
         Ok(())
     });
 }
@@ -115,23 +151,32 @@ fn pushing(batch: WriteBatch, delay: Duration, job: u32) -> WriteBatch {
 
 #[test]
 fn below_level_18_a_delayed_job_is_pushed_in_the_previous_format() {
-    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let mail = Queue::new(&client, "mail");
-        for (asked, stored) in [(SECOND / 10, SECOND / 2), (366 * DAY, 366 * DAY)] {
-            assert_eq!(mail.pushing_after(asked, "key", "7")?, pushing(WriteBatch::new(), stored, 7));
-        }
+    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(
+        |cluster| async move {
+            let client = cluster.client().await?;
+            let mail = Queue::new(&client, "mail");
+            for (asked, stored) in [(SECOND / 10, SECOND / 2), (366 * DAY, 366 * DAY)] {
+                assert_eq!(
+                    mail.pushing_after(asked, "key", "7")?,
+                    pushing(WriteBatch::new(), stored, 7)
+                );
+            }
 
-        let cancelled = mail.push_after(SECOND, "key", "").await?;
-        let number = mail.push_after(SECOND, "key", "").await?;
-        assert_eq!(rows(&client, DELAYED).await?.len(), 4);
-        assert!(mail.cancel("key", cancelled).await?);
+            let cancelled = mail.push_after(SECOND, "key", "").await?;
+            let number = mail.push_after(SECOND, "key", "").await?;
+            assert_eq!(rows(&client, DELAYED).await?.len(), 4);
+            assert!(mail.cancel("key", cancelled).await?);
 
-        let work = mail.work(1, async |job| Ok(WriteBatch::new().append("sent/", job.number.to_string())));
-        timeout(4 * SECOND, work).await.unwrap_err();
-        assert_eq!(Vec::from_iter(rows(&client, "sent/").await?.iter().map(|row| text(&row.value))), [number.to_string()]);
-        Ok(())
-    });
+            let work = mail
+                .work(1, async |job| Ok(WriteBatch::new().append("sent/", job.number.to_string())));
+            timeout(4 * SECOND, work).await.unwrap_err();
+            assert_eq!(
+                Vec::from_iter(rows(&client, "sent/").await?.iter().map(|row| text(&row.value))),
+                [number.to_string()]
+            );
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -139,7 +184,13 @@ fn an_overdue_job_of_the_previous_format_keeps_its_place() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
-        client.write([1, 9].into_iter().fold(WriteBatch::new(), |batch, job| pushing(batch, SECOND, job))).await?;
+        client
+            .write(
+                [1, 9]
+                    .into_iter()
+                    .fold(WriteBatch::new(), |batch, job| pushing(batch, SECOND, job)),
+            )
+            .await?;
         let cancelled = mail.jobs(JobState::Delayed, None, 2).await?.remove(1).job.number;
         assert!(mail.cancel("key", cancelled).await?);
 
@@ -162,7 +213,9 @@ fn a_job_that_falls_due_after_an_old_worker_was_killed_keeps_its_place() {
         let mail = Queue::new(&client, "mail");
         let lease = client.new_lease("mail/.queue/crew/", TTL);
         let join = WriteBatch::new().put_with(&lease, "mail/.queue/crew/worker/old", "1");
-        client.write([0, 1].into_iter().fold(join, |batch, job| pushing(batch, SECOND, job))).await?;
+        client
+            .write([0, 1].into_iter().fold(join, |batch, job| pushing(batch, SECOND, job)))
+            .await?;
 
         let old_worker = async {
             // It is so far behind that it moves only the first of two overdue jobs.
@@ -188,7 +241,10 @@ fn a_job_does_not_wait_for_delayed_jobs_that_were_pushed_after_it() {
         assert_eq!(work_until(&client, 1).await?, ["first"]);
 
         let done = rows(&client, "sent/").await?[0].version;
-        let mut unfiled = client.scan(ScanOptions::prefix("mail/.queue/jobs/").level(ReadLevel::Snapshot(done))).fetch().await?;
+        let mut unfiled = client
+            .scan(ScanOptions::prefix("mail/.queue/jobs/").level(ReadLevel::Snapshot(done)))
+            .fetch()
+            .await?;
         unfiled.retain(|row| row.key["mail/.queue/jobs/00".len()] == b'.');
         assert!(unfiled.len() > 1000, "{}", unfiled.len());
         Ok(())
@@ -205,8 +261,14 @@ fn delayed_jobs_of_the_previous_format_are_adopted_from_behind_a_split() {
         client.split_at(rows(&client, DELAYED).await?[10].key.clone()).await?;
         assert_eq!(Queue::new(&client, "mail").stats().await?.due, 20);
 
-        assert_eq!(work_until(&client, 20).await?, (0..20).map(|job| job.to_string()).collect::<Vec<_>>());
-        assert_eq!((rows(&client, DELAYED).await?, Queue::new(&client, "mail").stats().await?.delayed), (vec![], 1));
+        assert_eq!(
+            work_until(&client, 20).await?,
+            (0..20).map(|job| job.to_string()).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            (rows(&client, DELAYED).await?, Queue::new(&client, "mail").stats().await?.delayed),
+            (vec![], 1)
+        );
         Ok(())
     });
 }
@@ -217,8 +279,11 @@ fn waiting_jobs_add_no_call_to_an_idle_worker() {
         let client = cluster.client().await?;
         let calls = async || {
             let metrics = cluster.on(1, |node| async move { node.metrics() }).await?;
-            let counts = metrics.lines().filter(|line| line.starts_with("kontiki_operations_total{"));
-            Ok::<_, Error>(counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>())
+            let counts =
+                metrics.lines().filter(|line| line.starts_with("kontiki_operations_total{"));
+            Ok::<_, Error>(
+                counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>(),
+            )
         };
 
         let mail = Queue::new(&client, "mail");
@@ -230,9 +295,16 @@ fn waiting_jobs_add_no_call_to_an_idle_worker() {
         };
         let patient = mail.clone().ttl(600 * SECOND);
         let work = patient.work(4, async |_| Ok(WriteBatch::new()));
-        let with_worker = tokio::select! { biased; worked = work => panic!("{worked:?}"), cost = idle() => cost? };
+        let with_worker = tokio::select! {
+            biased;
+            worked = work => panic!("{worked:?}"),
+            cost = idle() => cost?
+        };
         let without = idle().await?;
-        assert!(with_worker < without + 64.0, "an empty queue costs {with_worker} - {without} calls");
+        assert!(
+            with_worker < without + 64.0,
+            "an empty queue costs {with_worker} - {without} calls"
+        );
 
         let mut costs = Vec::new();
         for jobs in [500, 2500] {
@@ -254,18 +326,26 @@ fn waiting_jobs_add_no_call_to_an_idle_worker() {
 #[test]
 fn a_full_namespace_runs_its_delayed_jobs_and_accepts_no_further_ones() {
     Cluster::builder().nodes(1).run(|cluster| async move {
-        let client = cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
+        let client =
+            cluster.client().await?.create_namespace("full", QuotaChange::default()).await?;
         let mail = Queue::new(&client, "mail").attempts(1);
         mail.push_after(4 * SECOND, "key", "").await?;
         let quotas = QuotaChange::default().bytes(1);
         client.change_namespace(NamespaceChange::SetQuotas { name: "full".into(), quotas }).await?;
         sleep(3 * SECOND).await;
-        assert_eq!(mail.push_after(SECOND, "key", "").await.map_err(|error| error.kind()), Err(ErrorKind::QuotaExceeded));
+        assert_eq!(
+            mail.push_after(SECOND, "key", "").await.map_err(|error| error.kind()),
+            Err(ErrorKind::QuotaExceeded)
+        );
 
         let work = mail.work(1, async |_| Ok(mail.pushing_after(SECOND, "key", [0; 1000])?));
         let dead = until_rows(&client, "mail/.queue/dead/", 1);
         tokio::select! { biased; worked = work => panic!("{worked:?}"), dead = dead => dead? };
-        assert_eq!(mail.dead_letters(1).await?[0].job.body, "", "the first job could not push a larger one");
+        assert_eq!(
+            mail.dead_letters(1).await?[0].job.body,
+            "",
+            "the first job could not push a larger one"
+        );
         Ok(())
     });
 }

@@ -1,4 +1,5 @@
-//! A job waits only for its own order key or a free slot, whatever other jobs do and however lanes move.
+//! A job waits only for its own order key or a free slot, whatever other jobs do and however lanes
+//! move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -19,8 +20,8 @@ use super::{SECOND, rows, text, until_rows};
 /// With this many order keys, every lane has some.
 const QUICK_JOBS: usize = 300;
 
-/// What the workers of a test share. The first letter of a job's body says what the job does, and an upper-case one makes it
-/// last until `may_end` is set.
+/// What the workers of a test share. The first letter of a job's body says what the job does, and
+/// an upper-case one makes it last until `may_end` is set.
 #[derive(Default)]
 struct Probe {
     running: Mutex<BTreeSet<String>>,
@@ -36,8 +37,17 @@ fn start_worker(client: &Client, probe: &Arc<Probe>) -> JoinHandle<Result<(), Er
     tokio::spawn(async move {
         let work = mail.work(256, async move |job| {
             let key = text(&job.order_key);
-            probe.has_overlap.fetch_or(!probe.running.lock().expect("no holder panics").insert(key.clone()), Relaxed);
-            probe.attempts.lock().expect("no holder panics").entry(key.clone()).or_default().push((job.number, job.failures));
+            probe.has_overlap.fetch_or(
+                !probe.running.lock().expect("no holder panics").insert(key.clone()),
+                Relaxed,
+            );
+            probe
+                .attempts
+                .lock()
+                .expect("no holder panics")
+                .entry(key.clone())
+                .or_default()
+                .push((job.number, job.failures));
             let _running = scopeguard::guard((), |()| {
                 probe.running.lock().expect("no holder panics").remove(&key);
             });
@@ -68,7 +78,8 @@ async fn assert_quick_jobs_run(client: &Client) -> Outcome {
     Ok(())
 }
 
-/// Lets all jobs end. Checks that those of each order key ran one at a time and in order, and that no attempt was repeated.
+/// Lets all jobs end. Checks that those of each order key ran one at a time and in order, and that
+/// no attempt was repeated.
 async fn assert_drains(client: &Client, probe: &Probe) -> Outcome {
     probe.may_end.store(true, Relaxed);
     until_rows(client, JOBS, 0).await?;
@@ -85,9 +96,15 @@ fn failing_jobs_and_backlogs_hold_up_only_their_order_keys() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let probe = Arc::new(Probe::default());
-        push_all(&client, (0..2).map(|key| (format!("failing-{key}"), vec![b'f'; 600_000]))).await?;
-        push_all(&client, [("failing-0", vec![b'b'; 600_000]), ("failing-0", vec![b'b'; 10])]).await?;
-        push_all(&client, (0..1200).map(|job| ("backlog", if job == 0 { "Long" } else { "behind" }))).await?;
+        push_all(&client, (0..2).map(|key| (format!("failing-{key}"), vec![b'f'; 600_000])))
+            .await?;
+        push_all(&client, [("failing-0", vec![b'b'; 600_000]), ("failing-0", vec![b'b'; 10])])
+            .await?;
+        push_all(
+            &client,
+            (0..1200).map(|job| ("backlog", if job == 0 { "Long" } else { "behind" })),
+        )
+        .await?;
         start_worker(&client, &probe);
         sleep(2 * SECOND).await;
 
@@ -105,7 +122,11 @@ fn lanes_move_at_once_and_their_long_jobs_run_on() {
         let probe = Arc::new(Probe::default());
         start_worker(&client, &probe);
         let videos = |body: &'static str| (0..40).map(move |key| (format!("video-{key}"), body));
-        push_all(&client, videos("Long").take(20).chain(videos("Fails once").skip(20)).chain(videos("behind"))).await?;
+        push_all(
+            &client,
+            videos("Long").take(20).chain(videos("Fails once").skip(20)).chain(videos("behind")),
+        )
+        .await?;
         sleep(3 * SECOND).await;
 
         // Some lanes move twice, and some return to the worker that still runs their jobs.
@@ -118,7 +139,10 @@ fn lanes_move_at_once_and_their_long_jobs_run_on() {
 
         assert_drains(&client, &probe).await?;
         let attempts = probe.attempts.lock().expect("no holder panics");
-        assert!((0..40).all(|key| attempts[&format!("video-{key}")].len() == 2 + key / 20), "{attempts:?}");
+        assert!(
+            (0..40).all(|key| attempts[&format!("video-{key}")].len() == 2 + key / 20),
+            "{attempts:?}"
+        );
         Ok(())
     });
 }
@@ -149,7 +173,8 @@ async fn jobs_run_while_a_backlog_is_read() -> Outcome {
     }
     push_all(&client, (0..QUICK_JOBS).map(|key| (format!("quick-{key}"), ""))).await?;
 
-    // The quick jobs in the backlog's lane are found last. The first job never waits, but needs the task's cooperative budget.
+    // The quick jobs in the backlog's lane are found last. The first job never waits, but needs the
+    // task's cooperative budget.
     let (started, mut starts) = unbounded_channel();
     let has_resumed = AtomicBool::new(false);
     let mail = Queue::new(&client, "mail");

@@ -1,5 +1,5 @@
-//! Tests the service registry, and the gRPC channel that balances calls over the registered instances. Each node's process is an
-//! instance of a real gRPC service.
+//! Tests the service registry, and the gRPC channel that balances calls over the registered
+//! instances. Each node's process is an instance of a real gRPC service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use tower::ServiceExt as _;
 
 use super::{SECOND, TTL, assert_invalid, rows, until_rows};
 
-/// Serves tonic's health service, with the node's id in each response. Node 3 is in zone `b`. The registration's lease
-/// outlasts every test.
+/// Serves tonic's health service, with the node's id in each response. Node 3 is in zone `b`. The
+/// registration's lease outlasts every test.
 async fn search(node: Arc<Node>) {
     let mut port = SimulatedListen.listen("0.0.0.0:9000".into()).await.expect("a free port");
     let NodeId(id) = node.id();
@@ -36,14 +36,16 @@ async fn search(node: Arc<Node>) {
     }
     let (_reporter, health) = tonic_health::server::health_reporter();
     while let Ok(accepted) = port.accept().await {
-        let signed = health.clone().map_request(|request: http::Request<hyper::body::Incoming>| request).map_response(
-            move |mut answer| {
+        let signed = health
+            .clone()
+            .map_request(|request: http::Request<hyper::body::Incoming>| request)
+            .map_response(move |mut answer| {
                 answer.headers_mut().insert("node", id.into());
                 answer
-            },
-        );
+            });
         tokio::spawn(
-            Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(accepted.io), TowerToHyperService::new(signed)),
+            Builder::new(TokioExecutor::new())
+                .serve_connection(TokioIo::new(accepted.io), TowerToHyperService::new(signed)),
         );
     }
 }
@@ -51,7 +53,11 @@ async fn search(node: Arc<Node>) {
 /// Makes a call, and returns the id of the node that served it.
 async fn ask(channel: Channel) -> Result<u64, Status> {
     let answer = HealthClient::new(channel).check(HealthCheckRequest::default()).await?;
-    Ok(answer.metadata().get("node").and_then(|node| node.to_str().ok()?.parse().ok()).expect("answers are signed"))
+    Ok(answer
+        .metadata()
+        .get("node")
+        .and_then(|node| node.to_str().ok()?.parse().ok())
+        .expect("answers are signed"))
 }
 
 /// Makes 30 calls, and returns how many of them each node answered.
@@ -85,15 +91,28 @@ fn the_channel_leaves_a_dead_instance_within_a_second_and_takes_it_back() {
             sleep(SECOND / 100).await;
         }
         let ended = futures::future::try_join_all(calls).await?;
-        let failed: Vec<_> = ended.iter().filter_map(|(answer, at)| Some((answer.as_ref().err()?.code(), *at))).collect();
+        let failed: Vec<_> = ended
+            .iter()
+            .filter_map(|(answer, at)| Some((answer.as_ref().err()?.code(), *at)))
+            .collect();
         let left_after = SECOND + Duration::from_millis(50);
-        assert!(failed.iter().all(|(code, at)| *code == Code::Unavailable && *at < left_after), "{failed:?}");
-        assert!((1..=3).contains(&failed.len()), "an instance with a call that hangs is the busier one: {failed:?}");
+        assert!(
+            failed.iter().all(|(code, at)| *code == Code::Unavailable && *at < left_after),
+            "{failed:?}"
+        );
+        assert!(
+            (1..=3).contains(&failed.len()),
+            "an instance with a call that hangs is the busier one: {failed:?}"
+        );
         assert_eq!(shares(&channel).await?, [(1, 15), (3, 15)]);
 
         cluster.restart(2).await?;
         sleep(5 * SECOND).await;
-        assert_eq!(shares(&channel).await?, [(1, 10), (2, 10), (3, 10)], "two registrations at one address count once");
+        assert_eq!(
+            shares(&channel).await?,
+            [(1, 10), (2, 10), (3, 10)],
+            "two registrations at one address count once"
+        );
         Ok(())
     });
 }
@@ -103,7 +122,8 @@ fn the_channel_prefers_its_zone_and_calls_no_instance_that_has_never_answered() 
     Cluster::builder().service(search).run(|cluster| async move {
         let registry = registry(&cluster).await?.zone("b");
         let listen = cluster.on(1, |_| async {
-            let mut port = SimulatedListen.listen("0.0.0.0:9001".into()).await.expect("a free port");
+            let mut port =
+                SimulatedListen.listen("0.0.0.0:9001".into()).await.expect("a free port");
             tokio::spawn(async move {
                 let mut accepted = Vec::new();
                 loop {
@@ -143,12 +163,19 @@ fn a_call_waits_for_an_instance_and_none_goes_to_one_that_has_left() {
         };
         let (answer, registration) = tokio::join!(ask(channel.clone()), register);
         assert_eq!(answer?, 2);
-        let mut news = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await?.into_inner();
+        let mut news = HealthClient::new(channel.clone())
+            .watch(HealthCheckRequest::default())
+            .await?
+            .into_inner();
         news.message().await?;
         registration?.deregister().await?;
         assert!(timeout(SECOND, news.message()).await.is_err(), "a call under way goes on");
         let refused = ask(channel).await.expect_err("no instance is left");
-        assert!(refused.code() == Code::Unavailable && refused.message().contains("no instance of `late`"), "{refused:?}");
+        assert!(
+            refused.code() == Code::Unavailable
+                && refused.message().contains("no instance of `late`"),
+            "{refused:?}"
+        );
         Ok(())
     });
 }
@@ -167,8 +194,17 @@ fn an_instance_that_was_not_heard_registers_again_and_a_dropped_one_leaves() {
 
         cluster.isolate(Machine::Test).await?;
         sleep(2 * TTL).await;
-        assert!(cluster.on(1, |node| async move { rows(&node.client(), "svc/").await }).await??.is_empty());
-        assert_eq!(instances.now(), std::slice::from_ref(&here), "what is known stays while the store is away");
+        assert!(
+            cluster
+                .on(1, |node| async move { rows(&node.client(), "svc/").await })
+                .await??
+                .is_empty()
+        );
+        assert_eq!(
+            instances.now(),
+            std::slice::from_ref(&here),
+            "what is known stays while the store is away"
+        );
         cluster.heal().await;
         until_rows(&client, "svc/search/", 1).await?;
         assert_ne!(rows(&client, "svc/search/").await?[0].key, first.key);
@@ -181,7 +217,10 @@ fn an_instance_that_was_not_heard_registers_again_and_a_dropped_one_leaves() {
 
         assert_invalid(registry.resolve("a/b").await, "`a/b` is not a valid service name");
         for address in ["", "here", "http://here:1", "here:0", "me@here:1", ":1", "here:70000"] {
-            assert_invalid(registry.register("search", Instance::at(address)).await, "give host:port");
+            assert_invalid(
+                registry.register("search", Instance::at(address)).await,
+                "give host:port",
+            );
         }
         Ok(())
     });
@@ -212,7 +251,8 @@ impl Dial for SlowAnswers {
 #[test]
 fn the_channel_keeps_an_instance_whose_answers_to_pings_wait_behind_data() {
     Cluster::builder().service(search).run(|cluster| async move {
-        let channel = registry(&cluster).await?.dial(Arc::new(SlowAnswers)).channel("search").await?;
+        let channel =
+            registry(&cluster).await?.dial(Arc::new(SlowAnswers)).channel("search").await?;
         let since = Instant::now();
         ask(channel).await?;
         assert!(since.elapsed() > SECOND, "the answer takes longer than a ping may");

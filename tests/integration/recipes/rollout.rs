@@ -1,5 +1,6 @@
-//! Rolls a second version of a program out, back and out again by killing its processes, and kills them during the upgrade too.
-//! Each increment of a field also goes to a plain counter, which proves at the end that no field was lost.
+//! Rolls a second version of a program out, back and out again by killing its processes, and kills
+//! them during the upgrade too. Each increment of a field also goes to a plain counter, which
+//! proves at the end that no field was lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,8 +73,9 @@ async fn second(client: &Client, id_and_nick: Option<(u64, u64)>) -> Result<(), 
     users.unique_multi_index("nick", |user| user.nick)?;
     let by_logins = users.index("logins", |user| (user.logins, user.mail))?;
     let Some((id, nick)) = id_and_nick else {
-        let upgraded =
-            users.upgrade(|id, user| Ok(Second { nick: user.nick.or(Some(*id)), upgrades: user.upgrades + 1, ..user }));
+        let upgraded = users.upgrade(|id, user| {
+            Ok(Second { nick: user.nick.or(Some(*id)), upgrades: user.upgrades + 1, ..user })
+        });
         return upgraded.await.map(drop);
     };
     let written = client.transact(async |tx| {
@@ -103,9 +105,16 @@ async fn program(node: Arc<Node>, deployment: Arc<Deployment>, seed: u64) {
             };
 
             match result.map_err(|error| (SchemaError::of(&error), error)) {
-                Err((Some(SchemaError::Outdated), _)) if version == 1 => deployment.outdated.store(true, Relaxed),
-                Err((Some(SchemaError::UnfinishedIndex), _)) => deployment.unfinished.store(true, Relaxed),
-                Err((_, error)) => assert!(error.is_transient() || UniqueViolation::of(&error).is_some(), "{error}"),
+                Err((Some(SchemaError::Outdated), _)) if version == 1 => {
+                    deployment.outdated.store(true, Relaxed)
+                }
+                Err((Some(SchemaError::UnfinishedIndex), _)) => {
+                    deployment.unfinished.store(true, Relaxed)
+                }
+                Err((_, error)) => assert!(
+                    error.is_transient() || UniqueViolation::of(&error).is_some(),
+                    "{error}"
+                ),
                 Ok(()) => {}
             }
             sleep(SECOND / 10).await;
@@ -122,7 +131,12 @@ async fn program(node: Arc<Node>, deployment: Arc<Deployment>, seed: u64) {
 }
 
 /// Kills nodes together, and starts them with a version.
-async fn deploy(cluster: &Cluster, deployment: &Deployment, nodes: &[u64], version: u32) -> Outcome {
+async fn deploy(
+    cluster: &Cluster,
+    deployment: &Deployment,
+    nodes: &[u64],
+    version: u32,
+) -> Outcome {
     for node in nodes {
         cluster.power_cut(*node).await?;
         deployment.versions[*node as usize - 1].store(version, Relaxed);
@@ -135,7 +149,12 @@ async fn scenario(cluster: Cluster, deployment: Arc<Deployment>) -> Outcome {
     let client = cluster.client().await?.with_timeout(60 * SECOND);
     let users = first_table(&client)?;
     let row = |id| format!(r#"{{"mail":{id},"logins":0}}"#);
-    client.write((0..ROWS).fold(WriteBatch::new(), |batch, id| batch.put(users.stored_key(&id), row(id)))).await?;
+    client
+        .write(
+            (0..ROWS)
+                .fold(WriteBatch::new(), |batch, id| batch.put(users.stored_key(&id), row(id))),
+        )
+        .await?;
     users.upgrade(|_, user| Ok(user)).await?;
     deployment.versions.iter().for_each(|version| version.store(1, Relaxed));
     for (node, version) in [(1, 2), (2, 2), (3, 2), (3, 1), (2, 1), (1, 1), (1, 2), (2, 2)] {
@@ -165,24 +184,39 @@ async fn scenario(cluster: Cluster, deployment: Arc<Deployment>) -> Outcome {
 
 /// Compares one snapshot of the rows with the counters, and with indexes that are computed here.
 async fn check(client: &Client) -> Outcome {
-    let all: BTreeMap<_, _> = rows(client, "").await?.into_iter().map(|row| (Key::new(row.key), Key::new(row.value))).collect();
+    let all: BTreeMap<_, _> = rows(client, "")
+        .await?
+        .into_iter()
+        .map(|row| (Key::new(row.key), Key::new(row.value)))
+        .collect();
     let mut expected = BTreeMap::new();
     let mut changed_by_both = 0;
     for id in 0..ROWS {
-        let user: Second = serde_json::from_slice(all[&Key::new("users/.rows/").with(id)].as_ref())?;
-        let counted =
-            |field| all.get(&Key::new(format!("count/{field}/{id}"))).map_or(Ok(0), |count| text(count.as_ref()).parse());
-        assert_eq!((user.logins, user.credits, user.upgrades), (counted("logins")?, counted("credits")?, 1), "row {id}");
+        let user: Second =
+            serde_json::from_slice(all[&Key::new("users/.rows/").with(id)].as_ref())?;
+        let counted = |field| {
+            all.get(&Key::new(format!("count/{field}/{id}")))
+                .map_or(Ok(0), |count| text(count.as_ref()).parse())
+        };
+        assert_eq!(
+            (user.logins, user.credits, user.upgrades),
+            (counted("logins")?, counted("credits")?, 1),
+            "row {id}"
+        );
         changed_by_both += u64::from(user.logins > 1 && user.credits > 1);
         let index = |name| Key::new(format!("users/.index/{name}/"));
-        for entry in
-            [index("mail").with(user.mail), index("nick").with(user.nick), index("logins").with((user.logins, user.mail, id))]
-        {
+        for entry in [
+            index("mail").with(user.mail),
+            index("nick").with(user.nick),
+            index("logins").with((user.logins, user.mail, id)),
+        ] {
             assert_eq!(expected.insert(entry, Key::tuple(id)), None, "row {id} is a duplicate");
         }
     }
     assert!(changed_by_both >= ROWS / SPACING / 2, "{changed_by_both}");
-    for (entry, target) in all.into_iter().filter(|(key, _)| key.as_ref().starts_with(b"users/.index/")) {
+    for (entry, target) in
+        all.into_iter().filter(|(key, _)| key.as_ref().starts_with(b"users/.index/"))
+    {
         assert_eq!(expected.remove(&entry), Some(target), "{entry}");
     }
     assert_eq!(expected.first_key_value(), None, "an entry is missing");
@@ -192,7 +226,9 @@ async fn check(client: &Client) -> Outcome {
 fn run(seed: u64) {
     let deployment = Arc::new(Deployment::default());
     let deployed = Arc::clone(&deployment);
-    let builder = Cluster::builder().seed(seed).service(move |node| program(node, Arc::clone(&deployed), seed));
+    let builder = Cluster::builder()
+        .seed(seed)
+        .service(move |node| program(node, Arc::clone(&deployed), seed));
     builder.run(move |cluster| scenario(cluster, deployment));
 }
 

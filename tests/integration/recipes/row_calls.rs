@@ -14,7 +14,10 @@ use super::{SECOND, TTL, assert_fails, assert_invalid};
 #[test]
 fn insert_update_and_put_if_lose_no_concurrent_write() {
     on_one_node(|client| async move {
-        for table in [Table::<u64, u64>::new(&client, "plain")?.plain(), Table::new(&client, "versioned")?.version(1)] {
+        for table in [
+            Table::<u64, u64>::new(&client, "plain")?.plain(),
+            Table::new(&client, "versioned")?.version(1),
+        ] {
             assert_eq!(table.update(&1, |n| *n += 1).await?, None);
             let (first, second) = tokio::join!(table.insert(&1, &0), table.insert(&1, &0));
             assert_ne!(first.is_ok(), second.is_ok());
@@ -24,7 +27,11 @@ fn insert_update_and_put_if_lose_no_concurrent_write() {
             let mut counts = try_join_all((0..5).map(|_| table.update(&1, |n| *n += 1))).await?;
             counts.sort();
             assert_eq!(counts, [1, 2, 3, 4, 5].map(Some));
-            assert_fails(table.put_if(&1, outdated, &9).await, ErrorKind::ConditionFailed, "read it again");
+            assert_fails(
+                table.put_if(&1, outdated, &9).await,
+                ErrorKind::ConditionFailed,
+                "read it again",
+            );
 
             let (_, current) = table.get_versioned(&1).await?.ok_or("the row exists")?;
             let next = table.put_if(&1, current, &9).await?;
@@ -37,7 +44,10 @@ fn insert_update_and_put_if_lose_no_concurrent_write() {
         users.insert(&1, &user("a", 1)).await?;
         assert!(UniqueViolation::of(&users.insert(&2, &user("a", 1)).await.unwrap_err()).is_some());
         users.update(&1, |user| user.mail = "b".into()).await?;
-        assert_eq!((by_mail.get("a").await?, by_mail.get("b").await?), (None, Some((1, user("b", 1)))));
+        assert_eq!(
+            (by_mail.get("a").await?, by_mail.get("b").await?),
+            (None, Some((1, user("b", 1))))
+        );
         assert_invalid(users.touch(&1, TTL).await, "cannot have a TTL");
         Ok(())
     });
@@ -47,7 +57,10 @@ fn insert_update_and_put_if_lose_no_concurrent_write() {
 fn a_touch_extends_a_ttl_that_update_and_put_if_keep() {
     Cluster::builder().nodes(1).boundaries(["versioned/.schema"]).run(|cluster| async move {
         let client = cluster.client().await?;
-        for table in [Table::<u64, u64>::new(&client, "plain")?.plain(), Table::new(&client, "versioned")?.version(1)] {
+        for table in [
+            Table::<u64, u64>::new(&client, "plain")?.plain(),
+            Table::new(&client, "versioned")?.version(1),
+        ] {
             table.put_for(TTL, &1, &1).await?;
             assert!(table.touch(&1, 3 * TTL).await?);
             sleep(2 * TTL).await;
@@ -70,7 +83,10 @@ fn keys_may_have_borrowed_parts() {
         let name = owned.0.as_str();
 
         orders.put(&(name, 7, &[1_u8][..]), &"tea".to_owned()).await?;
-        assert!(orders.get(&owned).await?.is_some() && orders.get(&(&owned.0, 7, &owned.2)).await?.is_some());
+        assert!(
+            orders.get(&owned).await?.is_some()
+                && orders.get(&(&owned.0, 7, &owned.2)).await?.is_some()
+        );
         assert_eq!(orders.range((name, 7, &owned.2)..).count().await?, 1);
         assert_eq!(orders.range(..).after(&owned).count().await?, 0);
         assert_eq!(by_item.find(&(3, "tea")).count().await?, 1);
@@ -121,7 +137,10 @@ fn a_revert_goes_through_the_indexes_and_names_duplicates() {
         assert_eq!(keys(by_mail.range(..)).await?, [1, 2, 9, 4, 5]);
 
         users.delete(&9).await?;
-        assert_eq!((by_age.find(&1).revert_to(good).await?, users.range(..).fetch().await?), (1, before));
+        assert_eq!(
+            (by_age.find(&1).revert_to(good).await?, users.range(..).fetch().await?),
+            (1, before)
+        );
         assert_eq!((by_mail.check().await?, by_age.check().await?), (vec![], vec![]));
 
         assert_invalid(users.upgrade(|_, _| Err("interrupted".into())).await, "interrupted");
@@ -144,7 +163,10 @@ fn a_revert_revives_no_expired_row() {
         table.update(&2, |n| *n = 0).await?;
         sleep(2 * TTL).await;
 
-        assert_eq!((table.range(..).revert_to(good).await?, table.range(..).fetch().await?), (1, vec![(2, 2)]));
+        assert_eq!(
+            (table.range(..).revert_to(good).await?, table.range(..).fetch().await?),
+            (1, vec![(2, 2)])
+        );
         assert!(matches!(client.ttl(table.stored_key(&2)).await?, Some(Ttl::Remaining(_))));
         Ok(())
     });

@@ -5,17 +5,24 @@ use std::ops::Bound;
 use futures::StreamExt as _;
 use kontiki::testing::{Cluster, Machine};
 use kontiki::{Error, ErrorKind, NamespaceChange, QuotaChange};
-use kontiki_recipes::{Codec, CodecError, Query, Table, TableEvent, TableNeedsVersion, TableStream, TableUpdate, UndecodableRow};
+use kontiki_recipes::{
+    Codec, CodecError, Query, Table, TableEvent, TableNeedsVersion, TableStream, TableUpdate,
+    UndecodableRow,
+};
 use tokio::time::sleep;
 
 use super::{SECOND, TTL, assert_invalid, assert_undecodable, rows};
 
-pub(crate) async fn keys<K: 'static, V: 'static, Order>(query: Query<K, V, Order>) -> Result<Vec<K>, Error> {
+pub(crate) async fn keys<K: 'static, V: 'static, Order>(
+    query: Query<K, V, Order>,
+) -> Result<Vec<K>, Error> {
     Ok(query.fetch().await?.into_iter().map(|(key, _)| key).collect())
 }
 
 /// Waits for an update that has events.
-async fn changes(watch: &mut TableStream<TableUpdate<u64, u64>>) -> Result<TableUpdate<u64, u64>, Error> {
+async fn changes(
+    watch: &mut TableStream<TableUpdate<u64, u64>>,
+) -> Result<TableUpdate<u64, u64>, Error> {
     loop {
         let update = watch.next().await.expect("a watch ends only after an error")?;
         if !update.events.is_empty() {
@@ -54,7 +61,10 @@ fn ranges_follow_the_order_of_typed_keys() {
         for (customer, number) in [("ann", 10), ("ann", 9), ("anna", 1), ("ann\0", 2)] {
             orders.put(&(customer.to_owned(), number), &()).await?;
         }
-        assert_eq!(keys(orders.prefix("ann")).await?, [("ann".to_owned(), 9), ("ann".to_owned(), 10)]);
+        assert_eq!(
+            keys(orders.prefix("ann")).await?,
+            [("ann".to_owned(), 9), ("ann".to_owned(), 10)]
+        );
         assert_eq!(orders.mirror().await?.prefix("ann")?, orders.prefix("ann").fetch().await?);
         Ok(())
     });
@@ -64,7 +74,8 @@ fn ranges_follow_the_order_of_typed_keys() {
 fn names_cannot_overlap() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let open = |name: &str| Table::<u64, String>::new(&client, name).map(TableNeedsVersion::plain);
+        let open =
+            |name: &str| Table::<u64, String>::new(&client, name).map(TableNeedsVersion::plain);
         assert_invalid(open(""), "the table name is empty");
         assert_invalid(open("a/.rows/b"), "contains `/.`");
         assert_invalid(open(&"a".repeat(1025)), "is 1025, the limit is 1024");
@@ -84,7 +95,10 @@ fn a_row_that_does_not_decode_is_an_error_that_names_its_key() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
         let rates = Table::<String, f64>::new(&client, "rates")?.version(1);
-        assert_invalid(rates.put("nan", &f64::NAN).await, r#"the row "nan" of the table `rates` cannot be encoded"#);
+        assert_invalid(
+            rates.put("nan", &f64::NAN).await,
+            r#"the row "nan" of the table `rates` cannot be encoded"#,
+        );
         rates.put("good", &1.5).await?;
         client.put(rates.stored_key("bad"), "fast").await?;
         client.put("rates/.rows/plain", "1").await?;
@@ -93,7 +107,10 @@ fn a_row_that_does_not_decode_is_an_error_that_names_its_key() {
         assert_undecodable(rates.get("bad").await, says);
         assert_undecodable(rates.range(..).fetch().await, says);
         let error = rates.get("bad").await.unwrap_err();
-        assert_eq!(UndecodableRow::of(&error).map(UndecodableRow::stored_key), Some(&rates.stored_key("bad").into()));
+        assert_eq!(
+            UndecodableRow::of(&error).map(UndecodableRow::stored_key),
+            Some(&rates.stored_key("bad").into())
+        );
         let streamed: Vec<_> = rates.range(..).stream().collect().await;
         let [bad, good, plain] = streamed.try_into().expect("three rows");
         assert_undecodable(bad, says);
@@ -152,71 +169,106 @@ fn a_watch_delivers_rows_changes_and_expiry_and_resumes() {
         table.put(&1, &10).await?;
         let mut watch = table.watch();
         let first = changes(&mut watch).await?;
-        assert!(first.restarts && matches!(first.events[..], [Ok(TableEvent { key: 1, value: Some(10), .. })]), "{first:?}");
+        assert!(
+            first.restarts
+                && matches!(first.events[..], [Ok(TableEvent { key: 1, value: Some(10), .. })]),
+            "{first:?}"
+        );
         client.put(table.stored_key(&2), "two").await?;
         let mut bad = changes(&mut watch).await?;
         assert_undecodable(bad.events.remove(0), "the row 2 of");
 
         table.put_for(TTL, &1, &11).await?;
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { key: 1, value: Some(11), .. })]));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { key: 1, value: Some(11), .. })]
+        ));
         let mut watch = table.watch_with(|options| options.after(bad.mark).with_previous());
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { previous: Some(Ok(10)), .. })]));
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { key: 1, value: None, expired: true, .. })]));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { previous: Some(Ok(10)), .. })]
+        ));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { key: 1, value: None, expired: true, .. })]
+        ));
 
         client.transact(async |tx| table.put_for_in(tx, TTL, &3, &30).await).await?;
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { key: 3, value: Some(30), .. })]));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { key: 3, value: Some(30), .. })]
+        ));
         table.put_keeping_ttl(&3, &31).await?;
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { value: Some(31), .. })]));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { value: Some(31), .. })]
+        ));
         client.transact(async |tx| table.put_keeping_ttl_in(tx, &3, &32).await).await?;
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { value: Some(32), .. })]));
-        assert!(matches!(changes(&mut watch).await?.events[..], [Ok(TableEvent { key: 3, expired: true, .. })]));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { value: Some(32), .. })]
+        ));
+        assert!(matches!(
+            changes(&mut watch).await?.events[..],
+            [Ok(TableEvent { key: 3, expired: true, .. })]
+        ));
         Ok(())
     });
 }
 
 #[test]
 fn a_mirror_shows_whole_transactions_and_outlasts_the_retained_history() {
-    Cluster::builder().configure(|node| node.retention(std::time::Duration::from_secs(3))).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let table = Table::<u64, i64>::new(&client, "t")?.version(1);
-        client.split_at(table.stored_key(&2)).await?;
-        let mut mirror = table.mirror().await?;
-        for amount in 1..=5 {
-            let write = client.transact(async |tx| {
-                table.put_in(tx, &1, &amount).await?;
-                table.put_in(tx, &2, &-amount).await
-            });
-            let (written, seen) = tokio::join!(write, async { mirror.changed().await.and_then(|()| mirror.range(..)) });
-            assert_eq!(written.and(seen)?, [(1, amount), (2, -amount)]);
-        }
-
-        cluster.isolate(Machine::Test).await?;
-        let meanwhile = cluster.on(1, |node| async move {
-            let table = Table::<u64, i64>::new(&node.client(), "t")?.version(1);
-            table.delete(&1).await?;
-            for second in 1..=20 {
-                sleep(SECOND).await;
-                table.put(&0, &second).await?;
+    Cluster::builder().configure(|node| node.retention(std::time::Duration::from_secs(3))).run(
+        |cluster| async move {
+            let client = cluster.client().await?;
+            let table = Table::<u64, i64>::new(&client, "t")?.version(1);
+            client.split_at(table.stored_key(&2)).await?;
+            let mut mirror = table.mirror().await?;
+            for amount in 1..=5 {
+                let write = client.transact(async |tx| {
+                    table.put_in(tx, &1, &amount).await?;
+                    table.put_in(tx, &2, &-amount).await
+                });
+                let (written, seen) = tokio::join!(write, async {
+                    mirror.changed().await.and_then(|()| mirror.range(..))
+                });
+                assert_eq!(written.and(seen)?, [(1, amount), (2, -amount)]);
             }
-            Ok::<_, Error>(())
-        });
-        meanwhile.await??;
-        assert!(mirror.get(&1)? == Some(5) && mirror.age() >= 20 * SECOND);
-        cluster.heal().await;
-        mirror.changed().await?;
-        assert_eq!(mirror.range(..)?, [(0, 20), (2, -5)]);
-        Ok(())
-    });
+
+            cluster.isolate(Machine::Test).await?;
+            let meanwhile = cluster.on(1, |node| async move {
+                let table = Table::<u64, i64>::new(&node.client(), "t")?.version(1);
+                table.delete(&1).await?;
+                for second in 1..=20 {
+                    sleep(SECOND).await;
+                    table.put(&0, &second).await?;
+                }
+                Ok::<_, Error>(())
+            });
+            meanwhile.await??;
+            assert!(mirror.get(&1)? == Some(5) && mirror.age() >= 20 * SECOND);
+            cluster.heal().await;
+            mirror.changed().await?;
+            assert_eq!(mirror.range(..)?, [(0, 20), (2, -5)]);
+            Ok(())
+        },
+    );
 }
 
 #[test]
 fn the_mirror_of_a_deleted_namespace_returns_an_error() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        let table = Table::<u64, u64>::new(&client.create_namespace("shop", QuotaChange::default()).await?, "t")?.version(1);
+        let table = Table::<u64, u64>::new(
+            &client.create_namespace("shop", QuotaChange::default()).await?,
+            "t",
+        )?
+        .version(1);
         table.put(&1, &1).await?;
         let mut mirror = table.mirror().await?;
-        client.change_namespace(NamespaceChange::Delete { name: "shop".to_owned(), now: false }).await?;
+        client
+            .change_namespace(NamespaceChange::Delete { name: "shop".to_owned(), now: false })
+            .await?;
         assert_eq!(mirror.changed().await.unwrap_err().kind(), ErrorKind::NoNamespace);
         assert_eq!(mirror.get(&1).unwrap_err().kind(), ErrorKind::NoNamespace);
         Ok(())

@@ -13,7 +13,8 @@ use super::{rows, text};
 type User = (String, u64, Vec<String>);
 
 fn vectors(name: &str) -> Vec<Value> {
-    let all: Value = serde_json::from_str(include_str!("../../conformance/vectors.json")).expect("it is JSON");
+    let all: Value =
+        serde_json::from_str(include_str!("../../conformance/vectors.json")).expect("it is JSON");
     all[name].as_array().expect("a list of vectors").clone()
 }
 
@@ -23,7 +24,10 @@ fn string(value: &Value) -> &str {
 
 fn unhex(value: &Value) -> Vec<u8> {
     let digits = string(value);
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits")).collect()
+    (0..digits.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hexadecimal digits"))
+        .collect()
 }
 
 fn with_element(key: Key, element: &Value) -> Key {
@@ -32,7 +36,9 @@ fn with_element(key: Key, element: &Value) -> Key {
         Value::Bool(flag) => key.with(flag),
         Value::String(text) => key.with(text),
         _ if element["bytes"].is_string() => key.with(unhex(&element["bytes"])),
-        _ if element["uuid"].is_string() => key.with(Uuid::parse_str(string(&element["uuid"])).expect("a UUID")),
+        _ if element["uuid"].is_string() => {
+            key.with(Uuid::parse_str(string(&element["uuid"])).expect("a UUID"))
+        }
         _ => match string(&element["int"]).parse::<i128>() {
             Ok(number) => key.with(number),
             Err(_) => key.with(string(&element["int"]).parse::<u128>().expect("an integer")),
@@ -59,10 +65,16 @@ fn jobs_and_tables_have_the_shared_bytes() {
             let (order_key, body) = (string(&job["order_key"]), string(&job["body"]));
             let batch = match (job["delay_ms"].as_u64(), job["at_ms"].as_u64()) {
                 (Some(ms), _) => mail.pushing_after(Duration::from_millis(ms), order_key, body)?,
-                (_, Some(ms)) => mail.pushing_at(UNIX_EPOCH + Duration::from_millis(ms), order_key, body)?,
+                (_, Some(ms)) => {
+                    mail.pushing_at(UNIX_EPOCH + Duration::from_millis(ms), order_key, body)?
+                }
                 _ => mail.pushing(order_key, body)?,
             };
-            assert_eq!(batch, WriteBatch::new().append(string(&job["prefix"]), unhex(&job["hex"])), "{job}");
+            assert_eq!(
+                batch,
+                WriteBatch::new().append(string(&job["prefix"]), unhex(&job["hex"])),
+                "{job}"
+            );
         }
 
         let users = Table::<u64, User>::new(&client, "users")?.version(1);
@@ -75,8 +87,14 @@ fn jobs_and_tables_have_the_shared_bytes() {
         }
 
         // Only writers use the keys that follow the schema record.
-        let stored = rows(&client, "users/").await?.into_iter().filter(|row| !row.key.starts_with(b"users/.schema-"));
-        assert_eq!(Vec::from_iter(stored.map(|row| json!([text(&row.key), text(&row.value)]))), vectors("stored_table"));
+        let stored = rows(&client, "users/")
+            .await?
+            .into_iter()
+            .filter(|row| !row.key.starts_with(b"users/.schema-"));
+        assert_eq!(
+            Vec::from_iter(stored.map(|row| json!([text(&row.key), text(&row.value)]))),
+            vectors("stored_table")
+        );
         Ok(())
     });
 }

@@ -1,4 +1,5 @@
-//! Versioned tables: unknown fields, unfinished indexes, outdated writers, and upgrades that meet bad, large or busy rows.
+//! Versioned tables: unknown fields, unfinished indexes, outdated writers, and upgrades that meet
+//! bad, large or busy rows.
 
 use std::cell::Cell;
 
@@ -14,7 +15,9 @@ use super::table::{Plain, keys};
 use super::{SECOND, TTL, assert_invalid, assert_undecodable, rows, until_rows};
 
 pub(super) fn on_one_node<R: Future<Output = Outcome> + 'static>(test: fn(Client) -> R) {
-    Cluster::builder().nodes(1).run(move |cluster| async move { test(cluster.client().await?).await });
+    Cluster::builder()
+        .nodes(1)
+        .run(move |cluster| async move { test(cluster.client().await?).await });
 }
 
 fn numbers(client: &Client, version: u32) -> Result<Table<u64, u64>, Error> {
@@ -38,7 +41,10 @@ fn only_an_upgrade_removes_unknown_fields() {
         assert_eq!(cause(swapped.clone()), Some(SchemaError::NewerRow));
         assert_invalid(swapped, "the row 1 of the table `t` has content at `.banned`");
 
-        Watched::<User>::new(&client, old.stored_key(&1)).await?.update(|user| user.age = 4).await?;
+        Watched::<User>::new(&client, old.stored_key(&1))
+            .await?
+            .update(|user| user.age = 4)
+            .await?;
         old.put_for(TTL, &1, &user("a", 5)).await?;
         old.put_keeping_ttl(&1, &user("a", 6)).await?;
         old.update(&1, |user| user.age += 1).await?;
@@ -97,15 +103,26 @@ fn an_index_answers_only_while_it_is_complete() {
         second.upgrade(|_, n| Ok(n)).await?;
         assert_eq!((causes().await, unique.get(&10).await?), ([None; 4], Some((1, 10))));
         assert_eq!(cause(plain.find(&10).fetch().await), Some(SchemaError::UnfinishedIndex));
-        let writes = [cause(first.put(&2, &2).await), cause(first.delete(&1).await), cause(plain.rebuild().await)];
+        let writes = [
+            cause(first.put(&2, &2).await),
+            cause(first.delete(&1).await),
+            cause(plain.rebuild().await),
+        ];
         assert_eq!(writes, [Some(SchemaError::Outdated); 3]);
         assert_eq!(cause(first.upgrade(|_, n| Ok(n)).await), Some(SchemaError::Outdated));
-        assert_invalid(numbers(&client, 2)?.put(&2, &2).await, "has the unique index `n`, but this handle does not");
+        assert_invalid(
+            numbers(&client, 2)?.put(&2, &2).await,
+            "has the unique index `n`, but this handle does not",
+        );
 
         // A version without the index is deployed, and rolled back.
         third.put(&2, &20).await?;
         assert_eq!(causes().await, [Some(SchemaError::UnfinishedIndex); 4]);
-        assert_eq!(second.upgrade(|_, n| Ok(n + 1)).await?, 0, "this version has already changed the rows");
+        assert_eq!(
+            second.upgrade(|_, n| Ok(n + 1)).await?,
+            0,
+            "this version has already changed the rows"
+        );
         assert_eq!((keys(unique.range(..)).await?, unique.check().await?), (vec![1, 2], vec![]));
         Ok(())
     });
@@ -167,17 +184,28 @@ fn a_long_upgrade_names_a_duplicate_changes_each_row_once_and_keeps_ttls() {
     on_one_node(|client| async move {
         let table = numbers(&client, 1)?;
         let by_n = table.unique_index("n", |n| *n)?;
-        let load = (0..1000).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), id.to_string()));
-        client.write(load.put(table.stored_key(&401), "400").put_for(100 * TTL, table.stored_key(&900), "900")).await?;
+        let load = (0..1000)
+            .fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), id.to_string()));
+        client
+            .write(load.put(table.stored_key(&401), "400").put_for(
+                100 * TTL,
+                table.stored_key(&900),
+                "900",
+            ))
+            .await?;
 
         let upgrade = || table.upgrade(|_, n| Ok(n + 1000));
         assert!(UniqueViolation::of(&upgrade().await.unwrap_err()).is_some());
         table.delete(&401).await?;
         upgrade().await?;
 
-        let expected: Vec<_> = (0..1000).filter(|id| *id != 401).map(|id| (id, id + 1000)).collect();
+        let expected: Vec<_> =
+            (0..1000).filter(|id| *id != 401).map(|id| (id, id + 1000)).collect();
         assert_eq!((by_n.range(..).fetch().await?, by_n.check().await?), (expected, vec![]));
-        assert!(matches!(client.ttl(table.stored_key(&900)).await?, Some(kontiki::Ttl::Remaining(_))));
+        assert!(matches!(
+            client.ttl(table.stored_key(&900)).await?,
+            Some(kontiki::Ttl::Remaining(_))
+        ));
         Ok(())
     });
 }
@@ -201,7 +229,9 @@ fn an_upgrade_rebuilds_a_finished_index_whose_function_has_changed() {
 fn an_upgrade_fits_growing_rows_into_transactions() {
     on_one_node(|client| async move {
         let table = Table::<u64, _>::with_codec(&client, "t", Plain)?.version(1);
-        client.write((0..5).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), ""))).await?;
+        client
+            .write((0..5).fold(WriteBatch::new(), |batch, id| batch.put(table.stored_key(&id), "")))
+            .await?;
         assert_eq!(table.upgrade(|_, _| Ok(vec![0; limits::VALUE_BYTES_MAX])).await?, 5);
         Ok(())
     });
@@ -242,7 +272,12 @@ fn an_upgrade_passes_a_row_that_is_written_without_pause() {
 fn a_dead_upgrade_pauses_only_one_write() {
     on_one_node(|client| async move {
         // This is the CRC-32 of the key of row 1.
-        client.put("t/.schema", r#"{"min_version":1,"version":1,"indexes":{},"contended":1846733053}"#).await?;
+        client
+            .put(
+                "t/.schema",
+                r#"{"min_version":1,"version":1,"indexes":{},"contended":1846733053}"#,
+            )
+            .await?;
         for pauses in [true, false] {
             let began = Instant::now();
             numbers(&client, 1)?.put(&1, &1).await?;
@@ -260,7 +295,10 @@ fn mistakes_with_versions_are_named() {
         assert_invalid(plain.upgrade(|_, n| Ok(n)).await, "is plain, so it cannot have an upgrade");
         assert_invalid(plain.index("n", |n| *n), "is plain, so it cannot have an index");
         client.put("t/.schema", "{}").await?;
-        assert_invalid(numbers(&client, 1)?.put(&1, &1).await, "`t/.schema` is not a schema record");
+        assert_invalid(
+            numbers(&client, 1)?.put(&1, &1).await,
+            "`t/.schema` is not a schema record",
+        );
         Ok(())
     });
 }
@@ -274,7 +312,9 @@ fn a_put_indexes_a_row_that_is_older_than_the_index() {
         unaware.put(&2, &user("a", 1)).await?;
         indexed.users.put(&1, &user("a", 1)).await?;
         assert_eq!(rows(&client, "users/.index/").await?.len(), 2);
-        assert!(UniqueViolation::of(&indexed.users.put(&2, &user("a", 1)).await.unwrap_err()).is_some());
+        assert!(
+            UniqueViolation::of(&indexed.users.put(&2, &user("a", 1)).await.unwrap_err()).is_some()
+        );
         Ok(())
     });
 }

@@ -19,7 +19,10 @@ fn the_last_good_value_stays_through_wrong_values_and_outages() {
         let client = cluster.client().await?;
         assert_invalid(Watched::<Limits>::new(&client, "limits").await, "`limits` has no value");
         let mut limits = Watched::or_insert(&client, "limits", &Limits { rate: 1.0 }).await?;
-        assert_eq!(Watched::or_insert(&client, "limits", &Limits { rate: 9.0 }).await?.get().rate, 1.0);
+        assert_eq!(
+            Watched::or_insert(&client, "limits", &Limits { rate: 9.0 }).await?.get().rate,
+            1.0
+        );
 
         client.put("limits", r#"{"rate": "fast"}"#).await?;
         assert!(timeout(SECOND, limits.changed()).await.is_err());
@@ -36,7 +39,9 @@ fn the_last_good_value_stays_through_wrong_values_and_outages() {
         assert!(limits.problem().is_none() && limits.age() < 2 * SECOND);
 
         cluster.isolate(Machine::Test).await?;
-        cluster.on(1, |node| async move { node.client().put("limits", r#"{"rate": 3}"#).await }).await??;
+        cluster
+            .on(1, |node| async move { node.client().put("limits", r#"{"rate": 3}"#).await })
+            .await??;
         sleep(5 * SECOND).await;
         assert!(limits.get().rate == 2.0 && limits.age() >= 5 * SECOND, "{limits:?}");
         cluster.heal().await;
@@ -48,7 +53,8 @@ fn the_last_good_value_stays_through_wrong_values_and_outages() {
 #[test]
 fn updates_at_the_same_time_lose_none_and_write_nothing_unreadable() {
     Cluster::builder().run(|cluster| async move {
-        let limits = Watched::or_insert(&cluster.client().await?, "limits", &Limits { rate: 0.0 }).await?;
+        let limits =
+            Watched::or_insert(&cluster.client().await?, "limits", &Limits { rate: 0.0 }).await?;
         try_join_all((0..20).map(|_| limits.update(|limits| limits.rate += 1.0))).await?;
         assert_invalid(limits.update(|limits| limits.rate = f64::NAN).await, "nothing is written");
         sleep(SECOND).await;

@@ -17,13 +17,15 @@ async fn other_users_can_read_no_file_with_data_even_in_a_folder_that_is_open_to
 #[tokio::test(flavor = "multi_thread")]
 async fn the_latest_backup_is_not_passed_over_because_it_may_not_be_read() {
     let cluster = Cluster::start(1, Cuts::Even(1)).await;
-    let make =
-        "for day in monday tuesday; do kontiki put day $day; kontiki backup --to all/$day; done; mkdir -m 0 all/lost+found";
+    let make = "for day in monday tuesday; do kontiki put day $day; kontiki backup --to all/$day; \
+                done; mkdir -m 0 all/lost+found";
     shell(&cluster, make).await.expect_ok();
 
     // Without its capabilities, root obeys permissions too.
     let user = r#"[ $UID != 0 ] || kontiki() { setpriv --bounding-set=-all "$PROGRAM" "$@"; }"#;
-    let verify = async |at: &str| shell(&cluster, &format!("{user}; kontiki backup verify all --at {at}")).await;
+    let verify = async |at: &str| {
+        shell(&cluster, &format!("{user}; kontiki backup verify all --at {at}")).await
+    };
     for (path, mode) in [("", "000"), ("", "400"), ("MANIFEST", "000"), ("parts", "000")] {
         shell(&cluster, &format!("chmod {mode} all/tuesday/{path}")).await.expect_ok();
         verify("latest").await.expect_failure(5, &["tuesday", "cannot be read", "--at monday/"]);

@@ -1,4 +1,5 @@
-//! Tests who may take a snapshot through the etcd front end, and which pages may open a WebSocket with the caller's certificate.
+//! Tests who may take a snapshot through the etcd front end, and which pages may open a WebSocket
+//! with the caller's certificate.
 
 use kontiki::Node;
 use kontiki::access::Right;
@@ -30,11 +31,16 @@ async fn snapshot(addr: &str, credentials: &Credentials) -> Result<Vec<u8>, Code
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_needs_all_keys_and_holds_the_users_only_for_an_administrator() {
-    let cluster = Closed::start(1, |node| node.etcd("127.0.0.1:0").etcd_snapshots(kontiki_backup::etcd_snapshot)).await;
-    let id = cluster.root.with_timeout(DEADLINE).pin_namespace("etcd").await.unwrap().namespace_id();
+    let cluster = Closed::start(1, |node| {
+        node.etcd("127.0.0.1:0").etcd_snapshots(kontiki_backup::etcd_snapshot)
+    })
+    .await;
+    let id =
+        cluster.root.with_timeout(DEADLINE).pin_namespace("etcd").await.unwrap().namespace_id();
     let addr = cluster.nodes[0].etcd_addr().unwrap();
     let folder = tempfile::tempdir().unwrap();
-    let partial = with_token(&cluster.user("partial", &[Right::Read.on_prefix("b/").within(id)]).await);
+    let partial =
+        with_token(&cluster.user("partial", &[Right::Read.on_prefix("b/").within(id)]).await);
     assert_eq!(snapshot(addr, &partial).await, Err(Code::PermissionDenied));
 
     let reader = with_token(&cluster.user("reader", &[Right::Read.everywhere().within(id)]).await);
@@ -58,9 +64,19 @@ async fn a_page_of_another_origin_gets_no_websocket_with_the_callers_certificate
     let credentials = with_token(&cluster.user("app", &[]).await);
     let guard = TcpDial.guard(credentials).unwrap();
     for (origin, expected) in [(addr, "HTTP/1.1 101"), ("elsewhere.example", "HTTP/1.1 403")] {
-        let mut io = guard.connect(TcpDial.dial(addr.to_owned()).await.unwrap(), addr).await.unwrap();
-        let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAA";
-        let request = format!("GET /v3/watch HTTP/1.1\r\nHost: {addr}\r\nOrigin: https://{origin}\r\n{upgrade}\r\n\r\n");
+        let mut io =
+            guard.connect(TcpDial.dial(addr.to_owned()).await.unwrap(), addr).await.unwrap();
+        let upgrade = "Connection: Upgrade\r\n\
+                       Upgrade: websocket\r\n\
+                       Sec-WebSocket-Version: 13\r\n\
+                       Sec-WebSocket-Key: AAAA";
+        let request = format!(
+            "GET /v3/watch HTTP/1.1\r\n\
+             Host: {addr}\r\n\
+             Origin: https://{origin}\r\n\
+             {upgrade}\r\n\
+             \r\n"
+        );
         io.write_all(request.as_bytes()).await.unwrap();
         io.flush().await.unwrap();
         let mut status = [0; 12];

@@ -1,5 +1,5 @@
-//! The permission `observe` is required to list slow calls and to see the causes in a call's explanation, because both reveal
-//! details of the nodes and of other users' transactions.
+//! The permission `observe` is required to list slow calls and to see the causes in a call's
+//! explanation, because both reveal details of the nodes and of other users' transactions.
 
 use std::time::Duration;
 
@@ -30,20 +30,28 @@ async fn only_an_observer_gets_causes_and_slow_calls() {
         for (number, client) in embedded.chain([client.clone()]).enumerate() {
             let (written, explanation) = explained(client.put("b/1", "")).await;
             written.unwrap();
-            assert_eq!(has_causes(&explanation.reports), observes, "{name}, client {number}: {explanation}");
+            assert_eq!(
+                has_causes(&explanation.reports),
+                observes,
+                "{name}, client {number}: {explanation}"
+            );
         }
 
         // One of the two nodes has the only replica, and the other forwards the call.
         for node in &cluster.nodes {
-            let mut request = Request::new(v1::PutRequest { key: "b/1".into(), ..Default::default() });
+            let mut request =
+                Request::new(v1::PutRequest { key: "b/1".into(), ..Default::default() });
             request.metadata_mut().insert(EXPLAIN_METADATA, MetadataValue::from_static("1"));
-            let response = KvClient::new(channel(node, &with_token(&token))).put(request).await.unwrap();
+            let response =
+                KvClient::new(channel(node, &with_token(&token))).put(request).await.unwrap();
             let reports = convert::explanation(response.metadata());
             assert_eq!(has_causes(&reports), observes, "{name} at {}: {reports:#?}", node.id());
         }
 
-        let answers: Vec<_> = client.slow_calls().await.unwrap().into_iter().map(|(_, calls)| calls).collect();
-        let errors: Vec<_> = answers.iter().map(|calls| calls.as_ref().err().map(kontiki::Error::kind)).collect();
+        let answers: Vec<_> =
+            client.slow_calls().await.unwrap().into_iter().map(|(_, calls)| calls).collect();
+        let errors: Vec<_> =
+            answers.iter().map(|calls| calls.as_ref().err().map(kontiki::Error::kind)).collect();
         assert_eq!(errors, [(!observes).then_some(ErrorKind::Denied); 2], "{name}: {answers:#?}");
         if observes {
             assert!(has_causes(&answers.into_iter().flatten().flatten().collect::<Vec<_>>()));

@@ -1,4 +1,5 @@
-//! Sends raw HTTP/2 frames to both ports of a node. Malformed requests close a connection, and cancelled calls do not.
+//! Sends raw HTTP/2 frames to both ports of a node. Malformed requests close a connection, and
+//! cancelled calls do not.
 
 use std::io;
 
@@ -25,13 +26,16 @@ const UNKNOWN_CALL: &[u8] = b"\x83\x86\x84\x0f\x10\x10application/grpc";
 const MALFORMED: &[u8] = b"\x86\x84";
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags][..], &stream.to_be_bytes(), payload]
+        .concat()
 }
 
 async fn await_reset(socket: &mut TcpStream) -> io::Result<()> {
     loop {
         let mut header = [0; 9];
-        timeout(DEADLINE, socket.read_exact(&mut header)).await.expect("the node answers or disconnects")?;
+        timeout(DEADLINE, socket.read_exact(&mut header))
+            .await
+            .expect("the node answers or disconnects")?;
         let mut payload = vec![0; u16::from_be_bytes([header[1], header[2]]).into()];
         socket.read_exact(&mut payload).await?;
         if header[3] == RESET {
@@ -40,7 +44,8 @@ async fn await_reset(socket: &mut TcpStream) -> io::Result<()> {
     }
 }
 
-/// Makes calls whose bodies arrive after the node has reset their streams. Fails if the node closes the connection.
+/// Makes calls whose bodies arrive after the node has reset their streams. Fails if the node closes
+/// the connection.
 async fn call_in_rounds(addr: &str, headers: &[u8]) -> io::Result<()> {
     let mut socket = TcpStream::connect(addr).await.unwrap();
     socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
@@ -48,13 +53,17 @@ async fn call_in_rounds(addr: &str, headers: &[u8]) -> io::Result<()> {
 
     for round in 0..ROUNDS {
         let streams = (0..CALLS_PER_ROUND).map(|call| 2 * (round * CALLS_PER_ROUND + call) + 1);
-        let requests: Vec<u8> = streams.clone().flat_map(|stream| frame(HEADERS, END_HEADERS, stream, headers)).collect();
+        let requests: Vec<u8> = streams
+            .clone()
+            .flat_map(|stream| frame(HEADERS, END_HEADERS, stream, headers))
+            .collect();
         socket.write_all(&requests).await?;
         for _ in 0..CALLS_PER_ROUND {
             await_reset(&mut socket).await?;
         }
 
-        let bodies: Vec<u8> = streams.flat_map(|stream| frame(DATA, END_STREAM, stream, &[0; 5])).collect();
+        let bodies: Vec<u8> =
+            streams.flat_map(|stream| frame(DATA, END_STREAM, stream, &[0; 5])).collect();
         socket.write_all(&bodies).await?;
     }
     Ok(())
@@ -68,8 +77,13 @@ async fn malformed_requests_close_a_connection_and_cancelled_calls_do_not() {
     node.ready(DEADLINE).await.unwrap();
 
     for (port, addr) in [("etcd", etcd.as_str()), ("gRPC", node.addr())] {
-        call_in_rounds(addr, UNKNOWN_CALL).await.unwrap_or_else(|error| panic!("the {port} port has disconnected: {error}"));
-        assert!(call_in_rounds(addr, MALFORMED).await.is_err(), "the {port} port accepts malformed requests without end");
+        call_in_rounds(addr, UNKNOWN_CALL)
+            .await
+            .unwrap_or_else(|error| panic!("the {port} port has disconnected: {error}"));
+        assert!(
+            call_in_rounds(addr, MALFORMED).await.is_err(),
+            "the {port} port accepts malformed requests without end"
+        );
     }
     node.stop().await;
 }

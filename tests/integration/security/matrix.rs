@@ -1,4 +1,5 @@
-//! The authorization matrix. The expected results are written out here, and share no code with the node's authorization.
+//! The authorization matrix. The expected results are written out here, and share no code with the
+//! node's authorization.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -6,8 +7,8 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::access::{AccessChange, Caller, OnBehalf, Right, UserKey};
 use kontiki::{
-    Bytes, CallError, ChangesOptions, Client, Denial, Error, ErrorKind, KeyRange, NamespaceId, PartitionId, ReadLevel,
-    ScanOptions, Version, WatchOptions, key,
+    Bytes, CallError, ChangesOptions, Client, Denial, Error, ErrorKind, KeyRange, NamespaceId,
+    PartitionId, ReadLevel, ScanOptions, Version, WatchOptions, key,
 };
 use kontiki_proto::v1::diagnostics_client::DiagnosticsClient;
 use kontiki_proto::v1::kv_client::KvClient;
@@ -28,9 +29,19 @@ use tonic::{Code, Request, Status};
 
 use super::{Closed, channel, with_token};
 
-/// The callers, one for each column of `MATRIX`. `reader`, `writer` and `both` have rights on the prefix `b/`. `neighbour` has
-/// rights on the adjacent prefixes `b.` and `b0`.
-const CALLERS: [&str; 9] = ["anonymous", "removed", "expired", "revoked", "neighbour", "reader", "writer", "both", "admin"];
+/// The callers, one for each column of `MATRIX`. `reader`, `writer` and `both` have rights on the
+/// prefix `b/`. `neighbour` has rights on the adjacent prefixes `b.` and `b0`.
+const CALLERS: [&str; 9] = [
+    "anonymous",
+    "removed",
+    "expired",
+    "revoked",
+    "neighbour",
+    "reader",
+    "writer",
+    "both",
+    "admin",
+];
 
 #[derive(Clone, Copy, Debug)]
 enum Call {
@@ -65,11 +76,13 @@ enum Part {
     Append,
     Grant,
     End,
-    /// A put of `b/2` under a lease whose home key, which determines its permissions, is the given key.
+    /// A put of `b/2` under a lease whose home key, which determines its permissions, is the given
+    /// key.
     Leased,
 }
 
-/// The expected result of each call, with one character per caller: `.` served, `U` unauthenticated, `P` permission denied.
+/// The expected result of each call, with one character per caller: `.` served, `U`
+/// unauthenticated, `P` permission denied.
 const MATRIX: &[(Call, &str)] = &[
     (Call::Get("b/1"), "UUUPP.P.."),
     (Call::Get("b"), "UUUPPPPP."),
@@ -138,10 +151,18 @@ fn write(part: Part, other: &str) -> Write<Bytes> {
         Part::Add => ops.push(Op::Add { key, increment: Box::new(1.into()) }),
         Part::KeepingTtl => ops.push(Op::PutKeepingTtl { key, value }),
         Part::Append => ops.push(Op::Append { slot: append_slot(&key), value, life: None }),
-        Part::Grant => ops.push(Op::Grant { lease: LeaseId(other.as_bytes()[0].into()), at: key, ttl_ms: 600_000 }),
+        Part::Grant => ops.push(Op::Grant {
+            lease: LeaseId(other.as_bytes()[0].into()),
+            at: key,
+            ttl_ms: 600_000,
+        }),
         Part::End => ops.push(Op::End { lease: LeaseId(2), at: key }),
         Part::Leased => {
-            ops.push(Op::PutFor { key: internal("b/2"), value, life: Box::new(Life::Lease { lease: LeaseId(3), at: key }) });
+            ops.push(Op::PutFor {
+                key: internal("b/2"),
+                value,
+                life: Box::new(Life::Lease { lease: LeaseId(3), at: key }),
+            });
         }
     }
     Write { epoch: Default::default(), request: None, conditions, ops }
@@ -151,8 +172,16 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
     let done: Result<(), Error> = match call {
         Call::Get(key) => client.get(key).await.map(drop),
         Call::BatchGet(a, b) => client.batch_get([a, b], ReadLevel::Linearizable).await.map(drop),
-        Call::Scan(start, end) => client.scan(ScanOptions::range(start, end)).map_ok(drop).try_collect().await,
-        Call::Changes(start, end) => client.changes(ChangesOptions::after(at).range(start, end)).map_ok(drop).try_collect().await,
+        Call::Scan(start, end) => {
+            client.scan(ScanOptions::range(start, end)).map_ok(drop).try_collect().await
+        }
+        Call::Changes(start, end) => {
+            client
+                .changes(ChangesOptions::after(at).range(start, end))
+                .map_ok(drop)
+                .try_collect()
+                .await
+        }
         Call::Put(key) => client.put(key, "").await.map(drop),
         Call::Delete(key) => client.delete(key).await.map(drop),
         Call::DeleteRange(start, end) => client.delete_range(start, end).await.map(drop),
@@ -165,12 +194,19 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
         }
         Call::Lifetimes(start, end) => client.lifetimes(start, end, at).await.map(drop),
         Call::Ttl(key) => client.ttl(key).await.map(drop),
-        Call::Renew(at) => client.renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false).await.map(drop),
-        Call::SlowCalls => client.slow_calls().await.and_then(|all| all.into_iter().try_for_each(|(_, calls)| calls.map(drop))),
+        Call::Renew(at) => client
+            .renew_leases(&[LeaseRef { id: LeaseId(4), at: internal(at) }], false)
+            .await
+            .map(drop),
+        Call::SlowCalls => client
+            .slow_calls()
+            .await
+            .and_then(|all| all.into_iter().try_for_each(|(_, calls)| calls.map(drop))),
     };
 
-    let Some(error) = done.err().filter(|error| !matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::LeaseEnded))
-    else {
+    let Some(error) = done.err().filter(|error| {
+        !matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::LeaseEnded)
+    }) else {
         return '.';
     };
     match error.source().and_then(|source| source.downcast_ref()) {
@@ -180,7 +216,8 @@ async fn by_client(client: &Client, call: Call, at: Version) -> char {
     }
 }
 
-/// How generated gRPC code reaches the replica. Each partition has one replica: the first on node 1, and the second on node 2.
+/// How generated gRPC code reaches the replica. Each partition has one replica: the first on node
+/// 1, and the second on node 2.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Way {
     /// The call names its partition (a route), and goes to the replica's node.
@@ -210,7 +247,13 @@ impl Wire {
     }
 
     async fn streamed(&self, question: Question, on_behalf: Bytes) -> Result<(), Status> {
-        let calls = vec![v1::StreamCall { id: 1, timeout_ms: 0, request: Some(question), on_behalf, ..Default::default() }];
+        let calls = vec![v1::StreamCall {
+            id: 1,
+            timeout_ms: 0,
+            request: Some(question),
+            on_behalf,
+            ..Default::default()
+        }];
         let mut answers = KvClient::new(self.channel.clone())
             .stream(self.request(stream::iter([v1::StreamRequest { calls }])))
             .await?
@@ -222,12 +265,29 @@ impl Wire {
     }
 
     /// Watches until it has caught up.
-    async fn watched(&self, start: &'static str, end: &'static str, at: Version) -> Result<(), Status> {
+    async fn watched(
+        &self,
+        start: &'static str,
+        end: &'static str,
+        at: Version,
+    ) -> Result<(), Status> {
         let from = Some(v1::create_watch::From::AfterVersion(at.0));
-        let create = v1::CreateWatch { start: start.into(), end: end.into(), from, route: self.route, ..Default::default() };
-        let asked = v1::WatchRequest { id: 1, request: Some(v1::watch_request::Request::Create(create)), stamp_ms: 0 };
-        let mut responses =
-            WatchClient::new(self.channel.clone()).stream(self.request(stream::iter([asked]))).await?.into_inner();
+        let create = v1::CreateWatch {
+            start: start.into(),
+            end: end.into(),
+            from,
+            route: self.route,
+            ..Default::default()
+        };
+        let asked = v1::WatchRequest {
+            id: 1,
+            request: Some(v1::watch_request::Request::Create(create)),
+            stamp_ms: 0,
+        };
+        let mut responses = WatchClient::new(self.channel.clone())
+            .stream(self.request(stream::iter([asked])))
+            .await?
+            .into_inner();
         loop {
             match responses.next().await.unwrap()? {
                 v1::WatchResponse { failure: Some(failure), .. } => {
@@ -244,39 +304,86 @@ impl Wire {
         let route = self.route;
         let any = Route { partition: PartitionId(2), epoch: Default::default() };
         let question = match call {
-            Call::Get(key) => Question::Get(v1::GetRequest { key: key.into(), route, ..Default::default() }),
-            Call::BatchGet(a, b) => {
-                Question::BatchGet(v1::BatchGetRequest { keys: vec![a.into(), b.into()], route, ..Default::default() })
+            Call::Get(key) => {
+                Question::Get(v1::GetRequest { key: key.into(), route, ..Default::default() })
             }
-            Call::Put(key) => Question::Put(v1::PutRequest { key: key.into(), route, ..Default::default() }),
-            Call::Delete(key) => Question::Delete(v1::DeleteRequest { key: key.into(), route, ..Default::default() }),
-            Call::Write(part, key) => {
-                Question::Write(v1::WriteRequest { route, ..convert::write_request(any, &write(part, key)).unwrap() })
+            Call::BatchGet(a, b) => Question::BatchGet(v1::BatchGetRequest {
+                keys: vec![a.into(), b.into()],
+                route,
+                ..Default::default()
+            }),
+            Call::Put(key) => {
+                Question::Put(v1::PutRequest { key: key.into(), route, ..Default::default() })
             }
-            Call::Clock => Question::Clock(v1::ClockRequest { key: "b/1".into(), route, ..Default::default() }),
+            Call::Delete(key) => {
+                Question::Delete(v1::DeleteRequest { key: key.into(), route, ..Default::default() })
+            }
+            Call::Write(part, key) => Question::Write(v1::WriteRequest {
+                route,
+                ..convert::write_request(any, &write(part, key)).unwrap()
+            }),
+            Call::Clock => {
+                Question::Clock(v1::ClockRequest { key: "b/1".into(), route, ..Default::default() })
+            }
             Call::Scan(start, end) => {
-                let scan = v1::ScanRequest { start: start.into(), end: end.into(), route, ..Default::default() };
+                let scan = v1::ScanRequest {
+                    start: start.into(),
+                    end: end.into(),
+                    route,
+                    ..Default::default()
+                };
                 Question::Scan(Box::new(scan))
             }
             Call::Changes(start, end) => {
-                let range = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
-                let changes = kontiki_types::read::Changes { range, after: at, rows_max: 10, bytes_max: 1000 };
-                let changes = v1::ChangesRequest { route, ..convert::changes_request(any, at, &changes).unwrap() };
-                return kv.changes(self.request(changes)).await?.into_inner().map_ok(drop).try_collect().await;
+                let range =
+                    KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
+                let changes = kontiki_types::read::Changes {
+                    range,
+                    after: at,
+                    rows_max: 10,
+                    bytes_max: 1000,
+                };
+                let changes = v1::ChangesRequest {
+                    route,
+                    ..convert::changes_request(any, at, &changes).unwrap()
+                };
+                return kv
+                    .changes(self.request(changes))
+                    .await?
+                    .into_inner()
+                    .map_ok(drop)
+                    .try_collect()
+                    .await;
             }
             Call::DeleteRange(start, end) => {
-                let delete = v1::DeleteRangeRequest { start: start.into(), end: end.into(), route, ..Default::default() };
+                let delete = v1::DeleteRangeRequest {
+                    start: start.into(),
+                    end: end.into(),
+                    route,
+                    ..Default::default()
+                };
                 return kv.delete_range(self.request(delete)).await.map(drop);
             }
             Call::Watch(start, end) => return self.watched(start, end, at).await,
             Call::Lifetimes(start, end) => {
-                let asked =
-                    v1::LifetimesRequest { start: start.into(), end: end.into(), version: at.0, route, ..Default::default() };
-                return LeasesClient::new(self.channel.clone()).lifetimes(self.request(asked)).await.map(drop);
+                let asked = v1::LifetimesRequest {
+                    start: start.into(),
+                    end: end.into(),
+                    version: at.0,
+                    route,
+                    ..Default::default()
+                };
+                return LeasesClient::new(self.channel.clone())
+                    .lifetimes(self.request(asked))
+                    .await
+                    .map(drop);
             }
             Call::Ttl(key) => {
                 let asked = v1::TtlRequest { key: key.into(), route, ..Default::default() };
-                return LeasesClient::new(self.channel.clone()).ttl(self.request(asked)).await.map(drop);
+                return LeasesClient::new(self.channel.clone())
+                    .ttl(self.request(asked))
+                    .await
+                    .map(drop);
             }
             Call::Renew(at) => {
                 let asked = v1::RenewRequest {
@@ -285,15 +392,25 @@ impl Wire {
                     route,
                     ..Default::default()
                 };
-                return LeasesClient::new(self.channel.clone()).renew(self.request(asked)).await.map(drop);
+                return LeasesClient::new(self.channel.clone())
+                    .renew(self.request(asked))
+                    .await
+                    .map(drop);
             }
             Call::SlowCalls => {
                 let mut diagnostics = DiagnosticsClient::new(self.channel.clone());
-                return diagnostics.slow_calls(self.request(v1::SlowCallsRequest {})).await.map(drop);
+                return diagnostics
+                    .slow_calls(self.request(v1::SlowCallsRequest {}))
+                    .await
+                    .map(drop);
             }
             Call::Session => {
                 return kv
-                    .open_session(self.request(v1::OpenSessionRequest { key: "b/1".into(), route, ..Default::default() }))
+                    .open_session(self.request(v1::OpenSessionRequest {
+                        key: "b/1".into(),
+                        route,
+                        ..Default::default()
+                    }))
                     .await
                     .map(drop);
             }
@@ -321,22 +438,32 @@ impl Wire {
         loop {
             let Err(status) = self.send(call, at).await else { return '.' };
             match status.code() {
-                Code::FailedPrecondition if status.message().starts_with("condition") => return '.',
-                Code::FailedPrecondition if status.message().starts_with("the lease") => return '.',
-                Code::FailedPrecondition if status.message().contains("no TTL to keep") => return '.',
+                Code::FailedPrecondition if status.message().starts_with("condition") => {
+                    return '.';
+                }
+                Code::FailedPrecondition if status.message().starts_with("the lease") => {
+                    return '.';
+                }
+                Code::FailedPrecondition if status.message().contains("no TTL to keep") => {
+                    return '.';
+                }
                 Code::Unauthenticated => return 'U',
                 Code::PermissionDenied => return 'P',
                 // Retry like any client, because this is not an authorization decision.
-                Code::Unavailable if Instant::now() < until => sleep(Duration::from_millis(50)).await,
+                Code::Unavailable if Instant::now() < until => {
+                    sleep(Duration::from_millis(50)).await
+                }
                 _ => panic!("{call:?}: {status}"),
             }
         }
     }
 }
 
-/// Creates the caller with this name from `CALLERS`. Its client connects and opens a session while the user still has its rights.
+/// Creates the caller with this name from `CALLERS`. Its client connects and opens a session while
+/// the user still has its rights.
 async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
-    let on = |prefix: &'static str| vec![Right::Read.on_prefix(prefix), Right::Write.on_prefix(prefix)];
+    let on =
+        |prefix: &'static str| vec![Right::Read.on_prefix(prefix), Right::Write.on_prefix(prefix)];
     let grants = match name {
         "anonymous" => return (Credentials::default(), None),
         "neighbour" => [on("b."), on("b0")].concat(),
@@ -350,7 +477,10 @@ async fn caller(cluster: &Closed, name: &str) -> (Credentials, Option<Client>) {
     let user = name.to_owned();
     let loss = match name {
         "removed" => AccessChange::RemoveUser { user },
-        "expired" => AccessChange::AddUser { user, key: Some(UserKey { expires_ms: Some(1), ..token.key().unwrap() }) },
+        "expired" => AccessChange::AddUser {
+            user,
+            key: Some(UserKey { expires_ms: Some(1), ..token.key().unwrap() }),
+        },
         "revoked" => AccessChange::Revoke { user, grants },
         _ => return (with_token(&token), Some(client)),
     };
@@ -368,21 +498,32 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
     let at = cluster.root.snapshot_version().await.unwrap();
     for (column, name) in CALLERS.into_iter().enumerate() {
         let (credentials, client) = caller(&cluster, name).await;
-        let channels: Vec<_> = cluster.nodes.iter().map(|node| channel(node, &credentials)).collect();
+        let channels: Vec<_> =
+            cluster.nodes.iter().map(|node| channel(node, &credentials)).collect();
 
-        // `acting_as` needs no credential, so it cannot represent the caller whose credential has expired.
-        let embedded = cluster.nodes.iter().map(|node| node.client()).chain([cluster.root.clone()]).filter(|_| name != "expired");
+        // `acting_as` needs no credential, so it cannot represent the caller whose credential has
+        // expired.
+        let embedded = cluster
+            .nodes
+            .iter()
+            .map(|node| node.client())
+            .chain([cluster.root.clone()])
+            .filter(|_| name != "expired");
         let clients: Vec<_> = embedded.map(|client| client.acting_as(name)).chain(client).collect();
         for (call, row) in MATRIX {
             let expected = row.chars().nth(column).unwrap();
             for (number, client) in clients.iter().enumerate() {
                 // Concurrent calls share a stream.
-                let answers = futures::future::join_all((0..3).map(|_| by_client(client, *call, at))).await;
+                let answers =
+                    futures::future::join_all((0..3).map(|_| by_client(client, *call, at))).await;
                 assert_eq!(answers, [expected; 3], "{name}, {call:?}, client {number}");
             }
 
             let home = match call {
-                Call::Put(key) | Call::Scan(key, _) | Call::Changes(key, _) | Call::DeleteRange(key, _) => key,
+                Call::Put(key)
+                | Call::Scan(key, _)
+                | Call::Changes(key, _)
+                | Call::DeleteRange(key, _) => key,
                 Call::Watch(key, _) | Call::Lifetimes(key, _) => key,
                 _ => "b/1",
             };
@@ -390,17 +531,23 @@ async fn each_caller_gets_the_same_answer_on_every_way() {
             let node = home.replicas[0].node.0;
             let route = convert::route_to(Route { partition: home.id, epoch: home.epoch });
 
-            for (way, in_stream) in
-                [Way::Routed, Way::Unrouted, Way::Forwarded, Way::Relayed].map(|way| [(way, false), (way, true)]).concat()
+            for (way, in_stream) in [Way::Routed, Way::Unrouted, Way::Forwarded, Way::Relayed]
+                .map(|way| [(way, false), (way, true)])
+                .concat()
             {
-                let called = if matches!(way, Way::Routed | Way::Unrouted) { node - 1 } else { node % 2 };
+                let called =
+                    if matches!(way, Way::Routed | Way::Unrouted) { node - 1 } else { node % 2 };
                 let wire = Wire {
                     channel: channels[called as usize].clone(),
                     route: matches!(way, Way::Routed | Way::Relayed).then_some(route),
                     relay_to: (way == Way::Relayed).then_some(node),
                     in_stream,
                 };
-                assert_eq!(wire.answer(*call, at).await, expected, "{name}, {call:?}, {way:?}, in a stream: {in_stream}");
+                assert_eq!(
+                    wire.answer(*call, at).await,
+                    expected,
+                    "{name}, {call:?}, {way:?}, in a stream: {in_stream}"
+                );
             }
         }
     }
@@ -411,20 +558,37 @@ async fn naming_another_caller_adds_no_right() {
     let cluster = Closed::start(2, |node| node.replicas(1)).await;
     let token = cluster.user("ann", &[Right::Read.on_prefix("b/")]).await;
     let get = v1::GetRequest { key: "a".into(), ..Default::default() };
-    for callers in [vec![Caller::Certified(vec!["root".into()])], vec![Caller::ActingAs("root".into())], vec![]] {
+    for callers in [
+        vec![Caller::Certified(vec!["root".into()])],
+        vec![Caller::ActingAs("root".into())],
+        vec![],
+    ] {
         let named = OnBehalf { callers, rules_version: 0 }.encode();
         for (node, relay_to) in [(0, None), (1, None), (1, Some(1))] {
-            let wire =
-                Wire { channel: channel(&cluster.nodes[node], &with_token(&token)), route: None, relay_to, in_stream: true };
+            let wire = Wire {
+                channel: channel(&cluster.nodes[node], &with_token(&token)),
+                route: None,
+                relay_to,
+                in_stream: true,
+            };
             let mut request = wire.request(get.clone());
             request.metadata_mut().insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&named));
-            assert_eq!(KvClient::new(wire.channel.clone()).get(request).await.unwrap_err().code(), Code::PermissionDenied);
             assert_eq!(
-                wire.streamed(Question::Get(get.clone()), named.clone().into()).await.unwrap_err().code(),
+                KvClient::new(wire.channel.clone()).get(request).await.unwrap_err().code(),
+                Code::PermissionDenied
+            );
+            assert_eq!(
+                wire.streamed(Question::Get(get.clone()), named.clone().into())
+                    .await
+                    .unwrap_err()
+                    .code(),
                 Code::PermissionDenied
             );
         }
     }
     let again = cluster.nodes[0].client().acting_as("ann").acting_as("root");
-    assert_eq!(again.get("a").await.unwrap_err().message(), "ann may not call on behalf of others: only root may");
+    assert_eq!(
+        again.get("a").await.unwrap_err().message(),
+        "ann may not call on behalf of others: only root may"
+    );
 }

@@ -14,10 +14,15 @@
 //!   etcd         the etcd front end
 //!   passwords    etcd's passwords and roles; any certificate of an authority
 //!   etcd_front   its snapshots and WebSockets
-//!   files        the program, with certificates from openssl; a change of secret; a connection flood
+//!   files        the program, with certificates from openssl; a change of secret; a connection
+//!                flood
 //!   settings     a setting that requests protection gets it, or is refused or reported
 //! ```
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test with real files, sockets and processes")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test with real files, sockets and processes"
+)]
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail as these do")]
 
 mod checks;
@@ -67,12 +72,17 @@ impl Closed {
         let secret = Secret::generate().unwrap();
         let members: Vec<_> = (1..=count).map(|id| (id, free_addr())).collect();
         let builder = |(id, addr): &(u64, String)| {
-            let node = Node::builder(folder.path().join(id.to_string())).node_id(*id).listen(addr).members(members.clone());
+            let node = Node::builder(folder.path().join(id.to_string()))
+                .node_id(*id)
+                .listen(addr)
+                .members(members.clone());
             let node = node.boundaries(["b/m"]).secret(secret.expose()).balance(false);
             tune(node)
         };
         let builders: Vec<_> = members.iter().map(builder).collect();
-        let nodes = futures::future::try_join_all(builders.iter().cloned().map(NodeBuilder::start)).await.unwrap();
+        let nodes = futures::future::try_join_all(builders.iter().cloned().map(NodeBuilder::start))
+            .await
+            .unwrap();
         for node in &nodes {
             node.ready(DEADLINE).await.unwrap();
         }
@@ -101,7 +111,12 @@ fn with_token(token: &UserToken) -> Credentials {
 
 /// Returns a direct connection to one node, which bypasses client-side routing.
 fn remote(node: &Node, token: Option<&UserToken>) -> Remote {
-    Remote::new(node.addr(), Arc::new(TcpDial), &ClientOptions { token: token.cloned(), ..ClientOptions::default() }).unwrap()
+    Remote::new(
+        node.addr(),
+        Arc::new(TcpDial),
+        &ClientOptions { token: token.cloned(), ..ClientOptions::default() },
+    )
+    .unwrap()
 }
 
 /// A connection for generated gRPC code.
@@ -117,7 +132,11 @@ fn channel_to(addr: &str, credentials: &Credentials) -> Channel {
         let guard = guard.clone();
         async move {
             let io = TcpDial.dial(addr.clone()).await?;
-            Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
+            Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard {
+                guard.connect(io, &addr).await?
+            } else {
+                io
+            }))
         }
     }))
 }

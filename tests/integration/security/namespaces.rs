@@ -1,10 +1,14 @@
-//! A team with rights in one namespace can neither use another namespace nor learn anything about it.
+//! A team with rights in one namespace can neither use another namespace nor learn anything about
+//! it.
 
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki::access::Right;
-use kontiki::{CallError, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, Reject, ScanOptions, WatchOptions, key};
+use kontiki::{
+    CallError, ErrorKind, NamespaceChange, NamespaceId, QuotaChange, Reject, ScanOptions,
+    WatchOptions, key,
+};
 use kontiki_client::Endpoint as _;
 use kontiki_proto::v1::{self, kv_client::KvClient};
 use kontiki_tests::processes::DEADLINE;
@@ -42,13 +46,27 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
     // The error is the same whether or not the namespace exists.
     let mut kv = KvClient::new(channel(node, &with_token(&token)));
     for name in ["payroll", "nothing"] {
-        let words = format!("there is no namespace {name} that billing may use; `kontiki namespace list` lists the namespaces");
+        let words = format!(
+            "there is no namespace {name} that billing may use; `kontiki namespace list` lists the \
+             namespaces"
+        );
         assert_eq!(billing.namespace(name).await.unwrap_err().message(), words);
-        let get = v1::GetRequest { key: "salary/ann".into(), namespace: name.into(), ..Default::default() };
+        let get = v1::GetRequest {
+            key: "salary/ann".into(),
+            namespace: name.into(),
+            ..Default::default()
+        };
         assert_eq!(kv.get(get).await.unwrap_err().message(), words);
     }
     let listed = billing.namespaces().await.unwrap();
-    assert!(listed.namespaces.iter().map(|one| one.id).chain(listed.usages.into_keys()).all(|id| id == own));
+    assert!(
+        listed
+            .namespaces
+            .iter()
+            .map(|one| one.id)
+            .chain(listed.usages.into_keys())
+            .all(|id| id == own)
+    );
     for id in [NamespaceId::DEFAULT, foreign] {
         let other = billing.in_namespace(id);
         let kinds = [
@@ -60,30 +78,64 @@ async fn a_team_has_its_namespace_and_nothing_of_the_others() {
             other.lease("salary/ann", Duration::from_secs(9)).await.err(),
             billing.grant("reader", [Right::Read.on_namespace(id)]).await.err(),
         ];
-        assert_eq!(kinds.map(|error| error.map(|error| error.kind())), [Some(ErrorKind::Denied); 7], "{id}");
+        assert_eq!(
+            kinds.map(|error| error.map(|error| error.kind())),
+            [Some(ErrorKind::Denied); 7],
+            "{id}"
+        );
     }
     billing.grant("reader", [Right::Write.on_namespace(own)]).await.unwrap();
-    let more = NamespaceChange::SetQuotas { name: "orders".into(), quotas: QuotaChange::default().weight(9) };
+    let more = NamespaceChange::SetQuotas {
+        name: "orders".into(),
+        quotas: QuotaChange::default().weight(9),
+    };
     assert_eq!(billing.change_namespace(more).await.unwrap_err().kind(), ErrorKind::Denied);
 
     // Partition boundaries are keys, so they must not leak either.
     let real = root.refresh_map().await.unwrap();
     let direct = remote(node, Some(&token));
     let inner = real.lookup(&key::internal(foreign, b"salary/b")).unwrap();
-    until("the node has the map", async || direct.map(DEADLINE).await.unwrap().get(inner.id).is_some()).await;
+    until("the node has the map", async || {
+        direct.map(DEADLINE).await.unwrap().get(inner.id).is_some()
+    })
+    .await;
     let map = direct.map(DEADLINE).await.unwrap();
     let streamed = direct.maps(DEADLINE).await.unwrap().try_next().await.unwrap();
     let get = Read::Get { keys: vec![key::internal(own, b"z")] };
-    let stale =
-        direct.read(Route { partition: inner.id, epoch: Default::default() }, ReadLevel::Linearizable, get, DEADLINE).await;
-    assert!(map.tiles() && matches!(stale, Err(CallError::Reject(Reject::StaleEpoch { .. }))), "{stale:?}");
+    let stale = direct
+        .read(
+            Route { partition: inner.id, epoch: Default::default() },
+            ReadLevel::Linearizable,
+            get,
+            DEADLINE,
+        )
+        .await;
+    assert!(
+        map.tiles() && matches!(stale, Err(CallError::Reject(Reject::StaleEpoch { .. }))),
+        "{stale:?}"
+    );
     let shown = format!("{map:?} {streamed:?} {stale:?}");
-    assert!(shown.contains("own-cut") && !shown.contains("salary") && !shown.contains("b/m"), "{shown}");
-    assert!(matches!(direct.open_session(inner.route(), DEADLINE).await, Err(CallError::Denied(_))));
+    assert!(
+        shown.contains("own-cut") && !shown.contains("salary") && !shown.contains("b/m"),
+        "{shown}"
+    );
+    assert!(matches!(
+        direct.open_session(inner.route(), DEADLINE).await,
+        Err(CallError::Denied(_))
+    ));
 
-    // The client's cached partition map still has placeholder numbers instead of the other namespace's split keys.
+    // The client's cached partition map still has placeholder numbers instead of the other
+    // namespace's split keys.
     root.grant("billing", [Right::Read.on_namespace(foreign)]).await.unwrap();
-    assert_eq!(billing.namespace("payroll").await.unwrap().get("salary/ann").await.unwrap().unwrap().value, "1");
-    root.change_namespace(NamespaceChange::Delete { name: "payroll".into(), now: true }).await.unwrap();
-    assert_eq!(root.users().await.unwrap().users["billing"].grants, [Right::Admin.on_namespace(own)]);
+    assert_eq!(
+        billing.namespace("payroll").await.unwrap().get("salary/ann").await.unwrap().unwrap().value,
+        "1"
+    );
+    root.change_namespace(NamespaceChange::Delete { name: "payroll".into(), now: true })
+        .await
+        .unwrap();
+    assert_eq!(
+        root.users().await.unwrap().users["billing"].grants,
+        [Right::Admin.on_namespace(own)]
+    );
 }

@@ -1,4 +1,5 @@
-//! Rights apply to keys, so they hold across splits and merges. Only administrators of the whole store may split or merge.
+//! Rights apply to keys, so they hold across splits and merges. Only administrators of the whole
+//! store may split or merge.
 
 use kontiki::access::Right;
 use kontiki::{ErrorKind, SettingsChange, WriteBatch};
@@ -9,14 +10,20 @@ use super::Closed;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_of_a_prefix_goes_on_working_and_changes_no_bounds() {
     let cluster = Closed::start(3, |node| node).await;
-    let client = async |name, grants: &[_]| cluster.client(&cluster.user(name, grants).await).await.with_timeout(DEADLINE);
+    let client = async |name, grants: &[_]| {
+        cluster.client(&cluster.user(name, grants).await).await.with_timeout(DEADLINE)
+    };
     let user = client("user", &[Right::Admin.on_prefix("c/")]).await;
     let observer = client("observer", &[Right::Observe.everywhere()]).await;
     let admin = client("admin", &[Right::Admin.everywhere()]).await;
     let both = |value: &'static str| WriteBatch::new().put("c/a", value).put("c/z", value);
     user.write(both("before")).await.unwrap();
     for value in ["split", "merged"] {
-        let done = if value == "split" { admin.split_at("c/m").await } else { admin.merge_at("c/m").await };
+        let done = if value == "split" {
+            admin.split_at("c/m").await
+        } else {
+            admin.merge_at("c/m").await
+        };
         assert!(done.unwrap().changed);
         user.write(both(value)).await.unwrap();
         assert_eq!(user.get("c/z").await.unwrap().unwrap().value, value);

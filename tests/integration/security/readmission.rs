@@ -1,5 +1,5 @@
-//! Tests that a removed node learns of its readmission although it has no permissions, and that only an administrator can
-//! readmit.
+//! Tests that a removed node learns of its readmission although it has no permissions, and that
+//! only an administrator can readmit.
 
 use futures::TryStreamExt as _;
 use kontiki::access::Right;
@@ -16,7 +16,8 @@ async fn a_removed_node_returns_with_the_secret_once_an_administrator_readmits_i
     let root = cluster.root.with_timeout(DEADLINE);
     let third = &cluster.nodes[2];
     level_risen(&root, DEADLINE).await.unwrap();
-    let observer = cluster.client(&cluster.user("observer", &[Right::Observe.everywhere()]).await).await;
+    let observer =
+        cluster.client(&cluster.user("observer", &[Right::Observe.everywhere()]).await).await;
     root.remove_node(third.id(), true).await.unwrap();
     until("the node has learned of its removal", async || third.fault().is_some()).await;
 
@@ -29,7 +30,11 @@ async fn a_removed_node_returns_with_the_secret_once_an_administrator_readmits_i
     let returned = cluster.builders[2].clone().start().await.unwrap();
     assert_eq!(returned.id(), NodeId(4));
 
-    let rows: Vec<_> = root.audit(0, false).map_ok(|row| (row.user, row.change)).try_collect().await.unwrap();
-    assert!(rows.contains(&("root".to_owned(), format!("readmit node n3 at {}", returned.addr()))), "{rows:?}");
+    let rows: Vec<_> =
+        root.audit(0, false).map_ok(|row| (row.user, row.change)).try_collect().await.unwrap();
+    assert!(
+        rows.contains(&("root".to_owned(), format!("readmit node n3 at {}", returned.addr()))),
+        "{rows:?}"
+    );
     returned.stop().await;
 }

@@ -20,19 +20,28 @@ async fn an_https_address_for_etcd_never_serves_plaintext() {
     ] {
         shell(&cluster, &script).await.expect_failure(2, &["asks for TLS"]);
     }
-    let embedded = Node::builder(cluster.folder().join("d")).etcd(&etcd).etcd_options(kontiki::EtcdOptions::default().tls_only());
+    let embedded = Node::builder(cluster.folder().join("d"))
+        .etcd(&etcd)
+        .etcd_options(kontiki::EtcdOptions::default().tls_only());
     assert_eq!(embedded.start().await.err().map(|error| error.kind()), Some(ErrorKind::Config));
 
-    // An `https` etcd port must refuse plaintext even in an unauthenticated cluster, whose other ports accept both plaintext and
-    // TLS.
-    let secret = shell(&cluster, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
+    // An `https` etcd port must refuse plaintext even in an unauthenticated cluster, whose other
+    // ports accept both plaintext and TLS.
+    let secret = shell(
+        &cluster,
+        "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt",
+    )
+    .await
+    .expect_ok();
     cluster.node(1).set_env("KONTIKI_SECRET", secret.trim());
     cluster.node(1).add("--insecure", "true");
     cluster.node(1).add("--etcd", &format!("https://{etcd}"));
     cluster.start_all();
     cluster.all_ready().await;
     shell(&cluster, "kontiki put k v").await.expect_ok();
-    let put = format!(r#"curl -sf --noproxy '*' --cacert ca.crt https://{etcd}/v3/kv/put -d '{{"key":"YQ=="}}'"#);
+    let put = format!(
+        r#"curl -sf --noproxy '*' --cacert ca.crt https://{etcd}/v3/kv/put -d '{{"key":"YQ=="}}'"#
+    );
     until("it takes a put over TLS", async || shell(&cluster, &put).await.code == Some(0)).await;
     assert_ne!(shell(&cluster, &put.replace("https:", "http:")).await.code, Some(0));
     cluster.nodes()[0].says_often("the caller speaks plaintext", 1).await;
@@ -43,7 +52,10 @@ async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
     let mut from = Cluster::prepare(1, Cuts::Even(1));
     let mut to = Cluster::prepare(1, Cuts::Even(1));
     let etcd = free_addr();
-    let secret = shell(&to, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
+    let secret =
+        shell(&to, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt")
+            .await
+            .expect_ok();
     from.node(1).add("--etcd", &etcd);
     to.node(1).set_env("KONTIKI_SECRET", secret.trim());
     to.node(1).add("--insecure", "true");
@@ -52,12 +64,26 @@ async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
         cluster.all_ready().await;
     }
     shell(&to, "kontiki --secret-file secret access close").await.expect_ok();
-    until("the source serves", async || processes::get(&etcd, "/health").await.is_ok_and(|page| page.0 == 200)).await;
+    until("the source serves", async || {
+        processes::get(&etcd, "/health").await.is_ok_and(|page| page.0 == 200)
+    })
+    .await;
     let import = async |into: &str, options: &str| {
-        shell(&to, &format!("kontiki --secret-file secret -n {into} etcd import --once --from http://{etcd} {options}")).await
+        shell(
+            &to,
+            &format!(
+                "kontiki --secret-file secret -n {into} etcd import --once --from http://{etcd} \
+                 {options}"
+            ),
+        )
+        .await
     };
-    import("a", "--from-ca ca.crt").await.expect_failure(2, &["without TLS although --from-ca is given"]);
-    import("a", "--from-user root:pw").await.expect_failure(0, &["passwords are not imported", "kontiki user grant"]);
+    import("a", "--from-ca ca.crt")
+        .await
+        .expect_failure(2, &["without TLS although --from-ca is given"]);
+    import("a", "--from-user root:pw")
+        .await
+        .expect_failure(0, &["passwords are not imported", "kontiki user grant"]);
     from.nodes()[0].says_often("has sent a password, which is not checked", 1).await;
 
     shell(&to, "kontiki --secret-file secret access open").await.expect_ok();
@@ -77,10 +103,13 @@ async fn a_node_that_starts_open_says_so_and_so_does_a_client_without_tls() {
     cluster.node(1).add("--tls-cert", "");
     cluster.start_all();
     cluster.all_ready().await;
-    for words in ["the variable KONTIKI_SECRET is empty", "--tls-cert is empty", "the node is open"] {
+    for words in ["the variable KONTIKI_SECRET is empty", "--tls-cert is empty", "the node is open"]
+    {
         cluster.nodes()[0].says_often(words, 1).await;
     }
-    for script in ["kontiki --node-names 'kv-*' put k v", "KONTIKI_CONFIG=missing.toml kontiki put k v"] {
+    for script in
+        ["kontiki --node-names 'kv-*' put k v", "KONTIKI_CONFIG=missing.toml kontiki put k v"]
+    {
         shell(&cluster, script).await.expect_failure(0, &["no TLS"]);
     }
 }
@@ -93,10 +122,14 @@ async fn a_node_refuses_a_revocation_list_and_reports_a_caller_that_refuses_its_
         openssl ca -gencrl -config config -cert ca.crt -keyfile ca.key -md sha256 -crldays 9 -out list; cat ca.crt list > both.crt";
     shell(&cluster, make).await.expect_ok();
     let server = format!(
-        "timeout 20 $PROGRAM server --data d --listen {} --node-names n1 --tls-cert n1.crt --tls-key n1.key",
+        "timeout 20 $PROGRAM server --data d --listen {} --node-names n1 --tls-cert n1.crt \
+         --tls-key n1.key",
         free_addr()
     );
-    let etcd = format!("--tls-ca ca.crt --etcd {} --etcd-cert-file n1.crt --etcd-key-file n1.key", free_addr());
+    let etcd = format!(
+        "--tls-ca ca.crt --etcd {} --etcd-cert-file n1.crt --etcd-key-file n1.key",
+        free_addr()
+    );
     for script in [
         format!("{server} --tls-ca both.crt"),
         format!("{server} {etcd} --etcd-trusted-ca-file both.crt"),
@@ -110,7 +143,9 @@ async fn a_node_refuses_a_revocation_list_and_reports_a_caller_that_refuses_its_
     super::files::give_files(cluster.node(1), &folder, "n1");
     cluster.start_all();
     cluster.all_ready().await;
-    shell(&cluster, "kontiki --tls-ca other.crt get k").await.expect_failure(6, &["has another key"]);
+    shell(&cluster, "kontiki --tls-ca other.crt get k")
+        .await
+        .expect_failure(6, &["has another key"]);
     cluster.nodes()[0].says_often("the caller has refused this node's certificate", 1).await;
 }
 
@@ -118,10 +153,16 @@ async fn a_node_refuses_a_revocation_list_and_reports_a_caller_that_refuses_its_
 async fn https_addresses_for_grpc_and_probes_serve_no_plaintext_while_the_cluster_is_open() {
     let mut cluster = Cluster::prepare(1, Cuts::Even(1));
     let http = free_addr();
-    let embedded = Node::builder(cluster.folder().join("d")).listen("https://127.0.0.1:0").start().await;
+    let embedded =
+        Node::builder(cluster.folder().join("d")).listen("https://127.0.0.1:0").start().await;
     assert!(embedded.is_err_and(|error| error.message().contains("asks for TLS")));
 
-    let secret = shell(&cluster, "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt").await.expect_ok();
+    let secret = shell(
+        &cluster,
+        "kontiki secret | tee secret; kontiki --secret-file secret cert ca > ca.crt",
+    )
+    .await
+    .expect_ok();
     let addr = cluster.node(1).addr().to_owned();
     cluster.node(1).set_env("KONTIKI_SECRET", secret.trim());
     cluster.node(1).add("--insecure", "true");

@@ -1,4 +1,5 @@
-//! With the default settings, each bug is found and shrunk to its cause. The corrected services pass.
+//! With the default settings, each bug is found and shrunk to its cause. The corrected services
+//! pass.
 
 use kontiki::testing::Chaos;
 use kontiki::testing::chaos::Fault;
@@ -8,7 +9,10 @@ use super::services::{self, Verdict};
 fn faults_of(verdict: Verdict) -> Vec<Fault> {
     let report = verdict.expect_err("the service has a bug");
     println!("{report}");
-    assert!(report.why().contains("services.rs") || report.why() == "the limit was ignored", "the service's own check fails");
+    assert!(
+        report.why().contains("services.rs") || report.why() == "the limit was ignored",
+        "the service's own check fails"
+    );
     report.faults().to_vec()
 }
 

@@ -1,4 +1,5 @@
-//! Chaos tests as an application writes them. `KONTIKI_CHAOS_SEEDS=200` runs the corrected services for longer.
+//! Chaos tests as an application writes them. `KONTIKI_CHAOS_SEEDS=200` runs the corrected services
+//! for longer.
 
 mod bugs;
 mod calls;

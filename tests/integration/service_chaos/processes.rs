@@ -1,5 +1,8 @@
 //! Pauses and clock jumps reach the code that runs beside a node.
-#![allow(clippy::disallowed_methods, reason = "the tests read the clocks that a service would read")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the tests read the clocks that a service would read"
+)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -41,7 +44,10 @@ fn a_paused_process_runs_no_code_and_then_sees_that_time_has_passed() {
         };
         let (elapsed, ..) = tokio::try_join!(service, pause, meanwhile)?;
 
-        assert!(elapsed.iter().all(|elapsed| (3_090..3_110).contains(&elapsed.as_millis())), "{elapsed:?}");
+        assert!(
+            elapsed.iter().all(|elapsed| (3_090..3_110).contains(&elapsed.as_millis())),
+            "{elapsed:?}"
+        );
         cluster.on(2, |node| async move { node.client().put("k", "v").await }).await??;
         Ok(())
     });
@@ -52,7 +58,10 @@ fn a_pause_ends_with_its_process() {
     Cluster::builder().run(|cluster| async move {
         assert!(tokio::time::timeout(SECOND, cluster.pause(2, Duration::MAX)).await.is_err());
         cluster.crash(2).await?;
-        assert_eq!(cluster.pause(2, SECOND).await.expect_err("it is dead").kind(), ErrorKind::Unavailable);
+        assert_eq!(
+            cluster.pause(2, SECOND).await.expect_err("it is dead").kind(),
+            ErrorKind::Unavailable
+        );
 
         cluster.restart(2).await?;
         cluster.ready().await?;

@@ -1,4 +1,5 @@
-//! A correct use of each recipe passes under all faults, and recovers. `make drill NAME=recipes-chaos` runs these.
+//! A correct use of each recipe passes under all faults, and recovers.
+//! `make drill NAME=recipes-chaos` runs these.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,8 +37,15 @@ fn lock() {
         Ok(next)
     });
     test.verify(async |run| {
-        assert_eq!(run.values().collect::<BTreeSet<_>>().len(), run.values().count(), "a number was issued twice");
-        assert!(Lock::new(run.client(), "invoices").try_acquire().await?.is_some(), "the lock is still held");
+        assert_eq!(
+            run.values().collect::<BTreeSet<_>>().len(),
+            run.values().count(),
+            "a number was issued twice"
+        );
+        assert!(
+            Lock::new(run.client(), "invoices").try_acquire().await?.is_some(),
+            "the lock is still held"
+        );
         Ok(())
     });
 }
@@ -65,13 +73,15 @@ fn election() {
         });
         Ok(leader)
     });
-    chaos.workload(async |op| Ok(op.service().now().ok_or("no leader")?.number)).verify(async |run| {
-        let leader = run.client().get("leader").await?.ok_or("nobody has led")?.value;
-        for known in run.services() {
-            assert_eq!(known.now().map(|known| known.value), Some(leader.clone()));
-        }
-        Ok(())
-    });
+    chaos.workload(async |op| Ok(op.service().now().ok_or("no leader")?.number)).verify(
+        async |run| {
+            let leader = run.client().get("leader").await?.ok_or("nobody has led")?.value;
+            for known in run.services() {
+                assert_eq!(known.now().map(|known| known.value), Some(leader.clone()));
+            }
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -79,7 +89,8 @@ fn election() {
 fn registry() {
     let chaos = chaos().service(async |node| {
         let registry = Registry::new(&node.client());
-        let registration = registry.register("api", Instance::at(format!("node-{}:80", node.id().0))).await?;
+        let registration =
+            registry.register("api", Instance::at(format!("node-{}:80", node.id().0))).await?;
         Ok((registration, registry.resolve("api").await?))
     });
     chaos.workload(async |op| Ok(op.service().1.now().len())).verify(async |run| {
@@ -91,13 +102,16 @@ fn registry() {
 #[test]
 #[ignore = "a drill of 50 seeds"]
 fn watched() {
-    let chaos = chaos().service(async |node| Ok(Watched::or_insert(&node.client(), "limit", &0_u64).await?));
-    chaos.workload(async |op| Ok(op.service().update(|limit| *limit += 1).await?)).verify(async |run| {
-        let limit = number(run.client(), "limit").await?;
-        assert_counted(&run, limit);
-        run.services().iter().for_each(|watched| assert_eq!(*watched.get(), limit));
-        Ok(())
-    });
+    let chaos = chaos()
+        .service(async |node| Ok(Watched::or_insert(&node.client(), "limit", &0_u64).await?));
+    chaos.workload(async |op| Ok(op.service().update(|limit| *limit += 1).await?)).verify(
+        async |run| {
+            let limit = number(run.client(), "limit").await?;
+            assert_counted(&run, limit);
+            run.services().iter().for_each(|watched| assert_eq!(*watched.get(), limit));
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -107,7 +121,11 @@ fn queue() {
         let queue = Queue::new(&node.client(), "mail");
         let worker = queue.clone();
         tokio::spawn(async move {
-            let worked = worker.work(2, async |job| Ok(WriteBatch::new().add([b"sent/", &job.body[..]].concat(), 1))).await;
+            let worked = worker
+                .work(2, async |job| {
+                    Ok(WriteBatch::new().add([b"sent/", &job.body[..]].concat(), 1))
+                })
+                .await;
             assert_eq!(worked.expect_err("it never ends by itself").kind(), ErrorKind::Stopped);
         });
         Ok(queue)
@@ -120,7 +138,10 @@ fn queue() {
         let sent: Vec<_> = run.client().scan(ScanOptions::prefix("sent/")).try_collect().await?;
         assert!(sent.iter().all(|row| row.value == "1"), "a job has completed twice");
         for id in run.values() {
-            assert!(sent.iter().any(|row| row.key == format!("sent/{id}")), "job {id} has not completed");
+            assert!(
+                sent.iter().any(|row| row.key == format!("sent/{id}")),
+                "job {id} has not completed"
+            );
         }
         Ok(())
     });
@@ -146,7 +167,9 @@ fn table() {
     });
     test.verify(async |run| {
         let service = Arc::clone(&run.services()[0]);
-        let inspect = move |_| async move { Ok::<_, Error>((service.0.range(..).fetch().await?, service.1.check().await?)) };
+        let inspect = move |_| async move {
+            Ok::<_, Error>((service.0.range(..).fetch().await?, service.1.check().await?))
+        };
         let (rows, mismatches) = run.cluster().on(1, inspect).await??;
         assert!(mismatches.is_empty(), "{mismatches:?}");
         assert_counted(&run, rows.iter().map(|(_, score)| score).sum());

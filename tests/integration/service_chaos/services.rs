@@ -21,7 +21,8 @@ async fn number(client: &Client, key: &'static str) -> Outcome<u64> {
 }
 
 async fn all_differ<S>(run: Run<u64, S>) -> Outcome {
-    if let Some(op) = run.operations().iter().find(|op| op.error_kind() == Some(ErrorKind::Invalid)) {
+    if let Some(op) = run.operations().iter().find(|op| op.error_kind() == Some(ErrorKind::Invalid))
+    {
         return Err(format!("a fault has made a valid request invalid: {op:?}").into());
     }
 
@@ -38,10 +39,16 @@ pub(super) fn retry_after_ambiguous(chaos: Chaos, is_correct: bool) -> Verdict {
         .workload(async move |op| {
             let key = format!("paid/{}", op.id());
             loop {
-                let batch = if is_correct { WriteBatch::new().if_absent(key.clone()) } else { WriteBatch::new() };
+                let batch = if is_correct {
+                    WriteBatch::new().if_absent(key.clone())
+                } else {
+                    WriteBatch::new()
+                };
                 match op.client().write(batch.add(key.clone(), 1).add("total", 1)).await {
                     Err(error) if error.is_transient() => sleep(Duration::from_millis(50)).await,
-                    Err(error) if error.kind() != ErrorKind::ConditionFailed => return Err(error.into()),
+                    Err(error) if error.kind() != ErrorKind::ConditionFailed => {
+                        return Err(error.into());
+                    }
                     _ => return Ok(()),
                 }
             }
@@ -49,7 +56,10 @@ pub(super) fn retry_after_ambiguous(chaos: Chaos, is_correct: bool) -> Verdict {
         .try_verify(async |run| {
             let total = run.client().add("total", 0).await? as usize;
             let possible = run.values().count()..=run.operations().len();
-            assert!(possible.contains(&total), "{total} payments were booked for {possible:?} orders");
+            assert!(
+                possible.contains(&total),
+                "{total} payments were booked for {possible:?} orders"
+            );
             Ok(())
         })
 }
@@ -67,14 +77,16 @@ pub(super) fn write_without_guard(chaos: Chaos, is_correct: bool) -> Verdict {
         .try_verify(all_differ)
 }
 
-/// Updates a file in another system for as long as the lock is not `lost`. The correction lets that system check a fencing token.
+/// Updates a file in another system for as long as the lock is not `lost`. The correction lets that
+/// system check a fencing token.
 pub(super) fn trust_in_lost(chaos: Chaos, is_correct: bool) -> Verdict {
     let file = AtomicU64::new(0);
     let highest_token = AtomicU64::new(0);
     chaos
         .workload(async move |op| {
             let held = Lock::new(op.client(), "file").ttl(TTL).acquire().await?;
-            let is_fenced = || is_correct && highest_token.fetch_max(held.number(), Relaxed) > held.number();
+            let is_fenced =
+                || is_correct && highest_token.fetch_max(held.number(), Relaxed) > held.number();
             let update = async {
                 let next = (!is_fenced()).then(|| file.load(Relaxed) + 1)?;
                 sleep(Duration::from_millis(100)).await;
@@ -102,7 +114,12 @@ pub(super) fn order_by_wall_clock(chaos: Chaos, is_correct: bool) -> Verdict {
             let sent = || run.operations().iter().filter(|op| op.value().is_some());
             for first in sent() {
                 for second in sent().filter(|second| first.precedes(second)) {
-                    assert!(first.value() <= second.value(), "#{} is sorted before #{}", second.id(), first.id());
+                    assert!(
+                        first.value() <= second.value(),
+                        "#{} is sorted before #{}",
+                        second.id(),
+                        first.id()
+                    );
                 }
             }
             Ok(())
@@ -129,11 +146,13 @@ pub(super) fn transfer_in_two_writes(chaos: Chaos, is_correct: bool) -> Verdict 
         })
 }
 
-/// Keeps each node's counter of ids in memory. The correction reserves a new block of ids at each start.
+/// Keeps each node's counter of ids in memory. The correction reserves a new block of ids at each
+/// start.
 pub(super) fn ids_in_memory(chaos: Chaos, is_correct: bool) -> Verdict {
     chaos
         .service(async move |node| {
-            let block = if is_correct { node.client().add("blocks", 1).await? as u64 } else { node.id().0 };
+            let block =
+                if is_correct { node.client().add("blocks", 1).await? as u64 } else { node.id().0 };
             Ok(AtomicU64::new(block * 1_000_000))
         })
         .workload(async |op| Ok(op.service().fetch_add(1, Relaxed)))
@@ -156,5 +175,11 @@ pub(super) fn error_as_absence(chaos: Chaos) -> Verdict {
     chaos
         .setup(async |client| Ok(client.put("limit", "7").await.map(drop)?))
         .workload(async |op| Ok(number(op.client(), "limit").await.unwrap_or(0)))
-        .try_verify(async |run| if run.values().all(|limit| *limit == 7) { Ok(()) } else { Err("the limit was ignored".into()) })
+        .try_verify(async |run| {
+            if run.values().all(|limit| *limit == 7) {
+                Ok(())
+            } else {
+                Err("the limit was ignored".into())
+            }
+        })
 }

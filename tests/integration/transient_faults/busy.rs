@@ -1,5 +1,6 @@
-//! Health probes are still answered promptly during an import that saturates the disk. The import's size can be set for
-//! measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test-all ARGS='--show transient_faults::busy'`.
+//! Health probes are still answered promptly during an import that saturates the disk. The import's
+//! size can be set for measurements: `KONTIKI_TEST_IMPORT_MIB=1024 make test-all ARGS='--show
+//! transient_faults::busy'`.
 
 use std::fs::File;
 use std::io::{BufWriter, Write as _};
@@ -26,23 +27,39 @@ fn write_lines(path: &Path, mib: u64) {
     for at in 0..mib * 1024 * 1024 / LINE_BYTES {
         let from = usize::try_from(at * 97 % (text.len() as u64 - LINE_BYTES)).expect("small");
         let value = &text[from..from + LINE_BYTES as usize];
-        writeln!(file, "{{\"key\":\"{:04x}/{at}\",\"value\":\"{value}\"}}", at * 7919 % 65521).expect("the file can be written");
+        writeln!(file, "{{\"key\":\"{:04x}/{at}\",\"value\":\"{value}\"}}", at * 7919 % 65521)
+            .expect("the file can be written");
     }
     file.flush().expect("the file can be written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn an_import_leaves_time_for_others() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("lines.jsonl");
-    let mib = std::env::var(VARIABLE).map_or(IMPORT_MIB, |mib| mib.parse().expect("a number of MiB"));
+    let mib =
+        std::env::var(VARIABLE).map_or(IMPORT_MIB, |mib| mib.parse().expect("a number of MiB"));
     write_lines(&file, mib);
 
     let server = Server::alone(folder.path());
     let alone = Alone::start(folder, server).await;
-    let args = ["--endpoints", alone.server.addr(), "import", "--concurrency", "32", &file.to_string_lossy()];
-    let mut import = program::command(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the import starts");
+    let args = [
+        "--endpoints",
+        alone.server.addr(),
+        "import",
+        "--concurrency",
+        "32",
+        &file.to_string_lossy(),
+    ];
+    let mut import = program::command(args)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("the import starts");
     let mut answers = Vec::new();
     let begun = Instant::now();
     let status = loop {

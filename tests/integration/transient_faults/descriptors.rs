@@ -20,7 +20,8 @@ const CONNECTIONS: usize = 200;
 /// Sets a running process's limit on open files, including sockets.
 fn allow(server: &Server, files: u64) {
     let pid = server.pid().expect("it runs").to_string();
-    let limited = Command::new("prlimit").args(["--pid", &pid, &format!("--nofile={files}:")]).status();
+    let limited =
+        Command::new("prlimit").args(["--pid", &pid, &format!("--nofile={files}:")]).status();
     assert!(limited.expect("prlimit runs").success());
 }
 
@@ -59,32 +60,49 @@ async fn await_listing(alone: &Alone, is_listed: bool) {
 fn limited(folder: &Path) -> PathBuf {
     let path = folder.join("limited");
     let kontiki = program::kontiki();
-    let script = format!("#!/bin/sh\nulimit -S -n 64 && ulimit -H -n {FILES} && exec '{}' \"$@\"\n", kontiki.display());
+    let script = format!(
+        "#!/bin/sh\nulimit -S -n 64 && ulimit -H -n {FILES} && exec '{}' \"$@\"\n",
+        kontiki.display()
+    );
     fs::write(&path, script).expect("written");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("it can be run");
     path
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn connections_leave_some_for_the_data() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut server = Server::alone(folder.path());
     server.run_by(&limited(folder.path()));
     let mut alone = Alone::start(folder, server).await;
-    let limits = fs::read_to_string(format!("/proc/{}/limits", alone.server.pid().expect("it runs"))).expect("readable");
-    let open_files: Vec<&str> =
-        limits.lines().find(|line| line.starts_with("Max open files")).expect("listed").split_whitespace().collect();
+    let limits =
+        fs::read_to_string(format!("/proc/{}/limits", alone.server.pid().expect("it runs")))
+            .expect("readable");
+    let open_files: Vec<&str> = limits
+        .lines()
+        .find(|line| line.starts_with("Max open files"))
+        .expect("listed")
+        .split_whitespace()
+        .collect();
     assert_eq!(open_files[3..5], ["160", "160"], "the program takes what it may have");
     let leaked = join_all((0..CONNECTIONS).map(|_| TcpStream::connect(alone.server.addr()))).await;
     assert!(leaked.iter().all(Result::is_ok), "those beyond the limit wait in the kernel's queue");
     alone.server.says("new connections wait until others close", "panicked").await;
     // These writes create new log segments and table files.
     for at in 0..200 {
-        alone.client.put(super::key(at), super::value(at)).await.expect("there is room for its files");
+        alone
+            .client
+            .put(super::key(at), super::value(at))
+            .await
+            .expect("there is room for its files");
         alone.written = at + 1;
     }
-    let (code, body) = alone.server.http_get("/livez").await.expect("probes have places of their own");
+    let (code, body) =
+        alone.server.http_get("/livez").await.expect("probes have places of their own");
     assert_eq!(code, 200, "{body}");
 
     await_listing(&alone, true).await;

@@ -76,17 +76,23 @@ async fn a_disk_for_everything() {
     alone.goes_on().await;
 }
 
-/// Writes with several callers until each is refused for a full disk, and returns the MiB that were accepted.
+/// Writes with several callers until each is refused for a full disk, and returns the MiB that were
+/// accepted.
 async fn write_until_full(client: &Client, prefix: &str) -> u64 {
     let writer = async |caller: u64| {
         let mut written = 0;
         let value = Bytes::from(value(caller));
         loop {
-            let Err(error) = client.put(format!("{prefix}/{caller}/{written}"), value.clone()).await else {
+            let Err(error) =
+                client.put(format!("{prefix}/{caller}/{written}"), value.clone()).await
+            else {
                 written += value.len() as u64;
                 continue;
             };
-            assert!(error.to_string().contains("is full") && error.to_string().contains("--retention"), "{error}");
+            assert!(
+                error.to_string().contains("is full") && error.to_string().contains("--retention"),
+                "{error}"
+            );
             return written;
         }
     };
@@ -95,7 +101,10 @@ async fn write_until_full(client: &Client, prefix: &str) -> u64 {
 
 async fn disk_problems(client: &Client) -> Vec<(String, Severity)> {
     let problems = client.problems().await.expect("listed").into_iter();
-    problems.filter(|problem| problem.code.starts_with("disk-")).map(|problem| (problem.code, problem.severity)).collect()
+    problems
+        .filter(|problem| problem.code.starts_with("disk-"))
+        .map(|problem| (problem.code, problem.severity))
+        .collect()
 }
 
 /// Fills a volume with the store's own data, and follows the remedy that the error names.
@@ -122,14 +131,18 @@ async fn fill_and_drain(mib: u32) {
     assert!(accepted * 3 > u64::from(mib), "only {accepted} of {mib} MiB can be used");
     assert!(!disk_problems(&client).await.is_empty());
     let backup = folder.path().join("backup");
-    program::run_at(&[server.addr().to_owned()], &["backup", "--to", &backup.to_string_lossy()]).await.expect_ok();
+    program::run_at(&[server.addr().to_owned()], &["backup", "--to", &backup.to_string_lossy()])
+        .await
+        .expect_ok();
     client.delete_range("junk/", "junk0").await.expect("deletes are accepted");
 
     server.kill().await;
     server.add("--retention", "1s");
     server.start();
-    eventually("the space is back", || async { ensure(disk.mib().1 * 10 > u64::from(mib) * 7, format!("{:?}", disk.mib())) })
-        .await;
+    eventually("the space is back", || async {
+        ensure(disk.mib().1 * 10 > u64::from(mib) * 7, format!("{:?}", disk.mib()))
+    })
+    .await;
     eventually("puts are accepted", || client.put("after", value(0))).await;
     assert_eq!(client.get("keep").await.expect("get").expect("it is kept").value, "me");
     assert_eq!(disk_problems(&client).await, []);
@@ -137,7 +150,10 @@ async fn fill_and_drain(mib: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(optimised), ignore = "it keeps even optimised nodes busy against real deadlines: make test-all")]
+#[cfg_attr(
+    not(optimised),
+    ignore = "it keeps even optimised nodes busy against real deadlines: make test-all"
+)]
 async fn a_store_that_has_filled_200_mb_is_backed_up_and_emptied() {
     fill_and_drain(200).await;
 }
@@ -150,7 +166,9 @@ async fn a_store_that_has_filled_2_gb_is_backed_up_and_emptied() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_full_node_of_three_stops_nothing_and_two_stop_only_growth() {
-    let Some(disks) = (0..2).map(|_| SmallDisk::mount(200)).collect::<Option<Vec<_>>>() else { return };
+    let Some(disks) = (0..2).map(|_| SmallDisk::mount(200)).collect::<Option<Vec<_>>>() else {
+        return;
+    };
     let mut cluster = Cluster::prepare(3, Cuts::Even(1));
     for (id, disk) in (1..).zip(&disks) {
         cluster.node(id).set("--data", &disk.path().join("node").to_string_lossy());
@@ -159,27 +177,39 @@ async fn one_full_node_of_three_stops_nothing_and_two_stop_only_growth() {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     let comes_to_list = async |expected: &[Severity]| {
-        let expected: Vec<_> = expected.iter().map(|severity| ("disk-full".to_owned(), *severity)).collect();
+        let expected: Vec<_> =
+            expected.iter().map(|severity| ("disk-full".to_owned(), *severity)).collect();
         eventually("the full disks are listed", || async {
             let listed = disk_problems(&client).await;
             ensure(listed == expected, format!("{listed:?}"))
         })
         .await;
     };
-    let occupy =
-        |disk: &SmallDisk| fs::write(disk.path().join("other"), vec![0; (disk.mib().1 as usize - 30) << 20]).expect("written");
+    let occupy = |disk: &SmallDisk| {
+        fs::write(disk.path().join("other"), vec![0; (disk.mib().1 as usize - 30) << 20])
+            .expect("written")
+    };
     let doctor = async || program::run_at(&cluster.addrs(), &["doctor"]).await;
-    eventually("doctor is content", || async { ensure(doctor().await.code == Some(0), "it lists a problem") }).await;
+    eventually("doctor is content", || async {
+        ensure(doctor().await.code == Some(0), "it lists a problem")
+    })
+    .await;
 
     occupy(&disks[0]);
     comes_to_list(&[Severity::Warning]).await;
     client.put("a", "1").await.expect("a majority has room");
-    eventually("doctor warns", || async { ensure(doctor().await.code == Some(1), "it has another exit code") }).await;
+    eventually("doctor warns", || async {
+        ensure(doctor().await.code == Some(1), "it has another exit code")
+    })
+    .await;
 
     occupy(&disks[1]);
     comes_to_list(&[Severity::Critical; 2]).await;
-    let is_refused = async || client.put("b", "2").await.is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded);
-    eventually("puts are refused", || async { ensure(is_refused().await, "one was accepted") }).await;
+    let is_refused = async || {
+        client.put("b", "2").await.is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded)
+    };
+    eventually("puts are refused", || async { ensure(is_refused().await, "one was accepted") })
+        .await;
     assert!(client.get("a").await.expect("reads go on").is_some());
     client.delete("a").await.expect("deletes go on");
     program::run_at(&cluster.addrs(), &["status"]).await.expect_failure(3, &["critical disk-full"]);
@@ -201,7 +231,8 @@ async fn the_log_gives_way_when_little_of_a_large_disk_is_left() {
     let client = cluster.client().await.with_timeout(DEADLINE);
     disk.resize(LEFT_MIB);
 
-    // A node with gigabytes to spare measures its disk only once a second, and these writes take less.
+    // A node with gigabytes to spare measures its disk only once a second, and these writes take
+    // less.
     eventually("the node has measured its disk", || async {
         let (_, metrics) = cluster.nodes()[0].http_get("/metrics").await.expect("it lives");
         let bytes = figure(&metrics, "kontiki_disk_size_bytes");
@@ -209,10 +240,14 @@ async fn the_log_gives_way_when_little_of_a_large_disk_is_left() {
     })
     .await;
 
-    // The values compress to almost nothing, so only the log can fill the disk. A burst may be refused until it is trimmed.
+    // The values compress to almost nothing, so only the log can fill the disk. A burst may be
+    // refused until it is trimmed.
     let value = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..LEFT_MIB {
         eventually("the put is accepted", || client.put("key", value.clone())).await;
     }
-    eventually("most of the disk is free", || async { ensure(disk.mib().1 > 30, format!("{:?}", disk.mib())) }).await;
+    eventually("most of the disk is free", || async {
+        ensure(disk.mib().1 > 30, format!("{:?}", disk.mib()))
+    })
+    .await;
 }

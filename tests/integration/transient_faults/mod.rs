@@ -1,6 +1,10 @@
-//! Tests a real server under transient machine problems. The server survives them, resumes by itself, and keeps every
-//! acknowledged write.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test: it starts servers and looks at their files")]
+//! Tests a real server under transient machine problems. The server survives them, resumes by
+//! itself, and keeps every acknowledged write.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test: it starts servers and looks at their files"
+)]
 
 mod busy;
 mod descriptors;
@@ -45,7 +49,10 @@ impl Alone {
     async fn start(folder: TempDir, mut server: Server) -> Self {
         server.start();
         server.ready().await.unwrap_or_else(|why| panic!("{why}"));
-        let client = Client::connect([server.addr()]).await.expect("it answers").with_timeout(Duration::from_secs(2));
+        let client = Client::connect([server.addr()])
+            .await
+            .expect("it answers")
+            .with_timeout(Duration::from_secs(2));
         Self { server, client, written: 0, _folder: folder }
     }
 
@@ -68,17 +75,25 @@ impl Alone {
         assert_eq!(code, 200, "{body}");
     }
 
-    /// Checks that the same process accepts writes again after the problem has passed, and has lost nothing.
+    /// Checks that the same process accepts writes again after the problem has passed, and has lost
+    /// nothing.
     async fn goes_on(&mut self) {
         let until = Instant::now() + DEADLINE;
         while let Err(error) = self.client.put("after", "it works again").await {
-            assert!(Instant::now() < until, "its trouble has passed, and it takes no writes: {error}");
+            assert!(
+                Instant::now() < until,
+                "its trouble has passed, and it takes no writes: {error}"
+            );
             sleep(Duration::from_millis(100)).await;
         }
         self.server.ready().await.unwrap_or_else(|why| panic!("{why}"));
         for at in 0..self.written {
             let row = self.client.get(key(at)).await.expect("got");
-            assert!(row.is_some_and(|row| row.value == value(at)), "{} was acknowledged, and is not there", key(at));
+            assert!(
+                row.is_some_and(|row| row.value == value(at)),
+                "{} was acknowledged, and is not there",
+                key(at)
+            );
         }
     }
 }

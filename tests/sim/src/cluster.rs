@@ -73,7 +73,13 @@ impl Cluster {
         let operated = Arc::clone(shared);
         machines.add(OPERATOR, false, move || workload::operator::run(Arc::clone(&operated)));
         (plan.nodes..plan.machines()).for_each(|spare| machines.kill(spare, Death::Killed, false));
-        Self { machines, plan: plan.clone(), shared: Arc::clone(shared), lost: Lost::default(), hanging: BTreeSet::new() }
+        Self {
+            machines,
+            plan: plan.clone(),
+            shared: Arc::clone(shared),
+            lost: Lost::default(),
+            hanging: BTreeSet::new(),
+        }
     }
 
     /// The plan.
@@ -94,7 +100,8 @@ impl Cluster {
     /// Sets the state of all network links to reflect the active network faults, `troubles`.
     pub fn settle_links(&mut self, troubles: &[Trouble]) {
         self.machines.settle_links(troubles);
-        self.shared.note_trouble(!troubles.is_empty() || self.network().defects() != Defects::default());
+        self.shared
+            .note_trouble(!troubles.is_empty() || self.network().defects() != Defects::default());
     }
 
     /// Whether links between machines are cut or slow.
@@ -124,7 +131,8 @@ impl Cluster {
         self.machines.start(&self.plan.client_names()[host]);
     }
 
-    /// Asks the simulated operator to make an administrative call about a node, if that node has an id yet.
+    /// Asks the simulated operator to make an administrative call about a node, if that node has an
+    /// id yet.
     pub fn order(&mut self, node: usize, order: impl FnOnce(NodeId) -> Order) {
         let id = self.hosts()[node].who().node;
         if id != NodeId::default() {
@@ -147,7 +155,8 @@ impl Cluster {
         self.shared.asked.lock().clone()
     }
 
-    /// Returns the replication factors, once the operator has read them at the end of a run that changes them.
+    /// Returns the replication factors, once the operator has read them at the end of a run that
+    /// changes them.
     pub(crate) fn replication(&self) -> Option<Replication> {
         self.shared.replication.lock().clone()
     }
@@ -169,33 +178,59 @@ impl Cluster {
 
     /// Describes a fault for the event log.
     pub fn describe(&self, fault: &Fault) -> String {
-        let names: Vec<String> = self.plan.node_names().into_iter().chain(self.plan.client_names()).collect();
+        let names: Vec<String> =
+            self.plan.node_names().into_iter().chain(self.plan.client_names()).collect();
         let of = |set: Set| {
-            let inside: Vec<&str> = (0..names.len()).filter(|at| has(set, *at)).map(|at| names[at].as_str()).collect();
+            let inside: Vec<&str> =
+                (0..names.len()).filter(|at| has(set, *at)).map(|at| names[at].as_str()).collect();
             inside.join(", ")
         };
 
         let name = |at: usize| names[at].as_str();
         let for_ms = fault.for_ms;
         match &fault.what {
-            What::Cut { side } => format!("{} are cut off from the others for {for_ms} ms", of(*side)),
-            What::OneWay { side } => format!("{} are not heard by the others for {for_ms} ms", of(*side)),
+            What::Cut { side } => {
+                format!("{} are cut off from the others for {for_ms} ms", of(*side))
+            }
+            What::OneWay { side } => {
+                format!("{} are not heard by the others for {for_ms} ms", of(*side))
+            }
             What::Bridge { node, half } => {
-                format!("only {} reaches both {} and the other nodes for {for_ms} ms", name(*node), of(*half))
+                format!(
+                    "only {} reaches both {} and the other nodes for {for_ms} ms",
+                    name(*node),
+                    of(*half)
+                )
             }
-            What::Hang { node, hang } => format!("the disk of {} hangs for {for_ms} ms: {hang:?}", name(*node)),
-            What::Hold { a, b } => format!("messages between {} and {} wait for {for_ms} ms", name(*a), name(*b)),
+            What::Hang { node, hang } => {
+                format!("the disk of {} hangs for {for_ms} ms: {hang:?}", name(*node))
+            }
+            What::Hold { a, b } => {
+                format!("messages between {} and {} wait for {for_ms} ms", name(*a), name(*b))
+            }
             What::Delay { side, ms_max } => {
-                format!("messages to and from {} take up to {ms_max} ms more for {for_ms} ms", of(*side))
+                format!(
+                    "messages to and from {} take up to {ms_max} ms more for {for_ms} ms",
+                    of(*side)
+                )
             }
-            What::Loss { side, one_in } => format!("one message in {one_in} to and from {} is lost for {for_ms} ms", of(*side)),
+            What::Loss { side, one_in } => {
+                format!("one message in {one_in} to and from {} is lost for {for_ms} ms", of(*side))
+            }
             What::ClosedPort { node, spares_established } => {
                 let which = if *spares_established { "new" } else { "all" };
-                format!("the port of {} is closed to {which} incoming connections for {for_ms} ms", name(*node))
+                format!(
+                    "the port of {} is closed to {which} incoming connections for {for_ms} ms",
+                    name(*node)
+                )
             }
-            What::WrongMtu { node } => format!("large packets to and from {} are lost for {for_ms} ms", name(*node)),
+            What::WrongMtu { node } => {
+                format!("large packets to and from {} are lost for {for_ms} ms", name(*node))
+            }
             What::FailedLookups => format!("no name resolves for {for_ms} ms"),
-            What::ExtraAddress { nodes } => format!("the names of {} gain a silent address for {for_ms} ms", of(*nodes)),
+            What::ExtraAddress { nodes } => {
+                format!("the names of {} gain a silent address for {for_ms} ms", of(*nodes))
+            }
             What::Crash { nodes, death, silent } => {
                 let how = if *death == Death::PowerCut { "lose their power" } else { "are killed" };
                 let silent = if *silent { ", without a word to anybody" } else { "" };
@@ -204,45 +239,85 @@ impl Cluster {
             What::InterruptedStart { node, calls } => {
                 let node = name(*node);
                 format!(
-                    "{node} is killed and starts; its power fails at call {calls} to the log's disk, and comes back after {for_ms} ms"
+                    "{node} is killed and starts; its power fails at call {calls} to the log's \
+                     disk, and comes back after {for_ms} ms"
                 )
             }
-            What::KillLeader { key, .. } => format!("the leader of {key} is killed, and starts again after {for_ms} ms"),
+            What::KillLeader { key, .. } => {
+                format!("the leader of {key} is killed, and starts again after {for_ms} ms")
+            }
             What::Freeze { node } => format!("{} stands still for {for_ms} ms", name(*node)),
             What::Disk { node, pace } => {
-                format!("the disk of {} takes up to {} ms for {for_ms} ms", name(*node), pace.sync_ms_max)
+                format!(
+                    "the disk of {} takes up to {} ms for {for_ms} ms",
+                    name(*node),
+                    pace.sync_ms_max
+                )
             }
-            What::Full { node, room_bytes } => format!("the disk of {} has {room_bytes} bytes left for {for_ms} ms", name(*node)),
+            What::Full { node, room_bytes } => {
+                format!("the disk of {} has {room_bytes} bytes left for {for_ms} ms", name(*node))
+            }
             What::Error { node, kind } => format!("{} gets a {kind}", name(*node)),
-            What::Jump { node, by_ms } => format!("the clock of {} jumps by {by_ms} ms", name(*node)),
-            What::Drift { node, ppm } => format!("the clock of {} is wrong by {ppm} ppm for {for_ms} ms", name(*node)),
+            What::Jump { node, by_ms } => {
+                format!("the clock of {} jumps by {by_ms} ms", name(*node))
+            }
+            What::Drift { node, ppm } => {
+                format!("the clock of {} is wrong by {ppm} ppm for {for_ms} ms", name(*node))
+            }
             What::ClientCrash { host } => {
-                format!("{} vanishes, and comes back with other clients after {for_ms} ms", name(self.plan.machines() + host))
+                format!(
+                    "{} vanishes, and comes back with other clients after {for_ms} ms",
+                    name(self.plan.machines() + host)
+                )
             }
             What::Transfer { node } => format!("{} is asked to lead everything", name(*node)),
-            What::Pause { node } => format!("the process of {} is paused for {for_ms} ms", name(*node)),
-            What::Wipe { node } => format!("{} loses its disks, and starts with empty ones after {for_ms} ms", name(*node)),
+            What::Pause { node } => {
+                format!("the process of {} is paused for {for_ms} ms", name(*node))
+            }
+            What::Wipe { node } => format!(
+                "{} loses its disks, and starts with empty ones after {for_ms} ms",
+                name(*node)
+            ),
             What::OldCopy { node } => {
-                format!("{} is stopped, its disks are copied; after {for_ms} ms the copy is put in their place", name(*node))
+                format!(
+                    "{} is stopped, its disks are copied; after {for_ms} ms the copy is put in \
+                     their place",
+                    name(*node)
+                )
             }
             What::Rot { node } => {
-                format!("{} loses its power, a bit of its log flips, and it starts after {for_ms} ms", name(*node))
+                format!(
+                    "{} loses its power, a bit of its log flips, and it starts after {for_ms} ms",
+                    name(*node)
+                )
             }
             What::Join { node } => format!("{} is switched on, and joins", name(*node)),
             What::Leave { node } => format!("{} is decommissioned", name(*node)),
             What::Dead { node } => format!("{} is dead for {for_ms} ms", name(*node)),
-            What::Remove { node } => format!("{} is dead for {for_ms} ms, and is removed meanwhile", name(*node)),
-            What::Apart { nodes } => format!("{} are cut off from the other nodes for {for_ms} ms", of(*nodes)),
+            What::Remove { node } => {
+                format!("{} is dead for {for_ms} ms, and is removed meanwhile", name(*node))
+            }
+            What::Apart { nodes } => {
+                format!("{} are cut off from the other nodes for {for_ms} ms", of(*nodes))
+            }
             What::Stall { nodes, partition } => {
-                let which = partition.map_or_else(|| "any partition".to_owned(), |partition| partition.to_string());
+                let which = partition
+                    .map_or_else(|| "any partition".to_owned(), |partition| partition.to_string());
                 format!("{} apply nothing of {which} for {for_ms} ms", of(*nodes))
             }
             What::Evict { node, partition } => {
-                format!("{} applies nothing of {partition} for {for_ms} ms, and is to lose its replica", name(*node))
+                format!(
+                    "{} applies nothing of {partition} for {for_ms} ms, and is to lose its replica",
+                    name(*node)
+                )
             }
             What::Reshape(order) => format!("the operator is to {order}"),
             What::Ambush(ambush) => {
-                let request = ambush.order.as_ref().map(|order| format!("the operator is to {order}; ")).unwrap_or_default();
+                let request = ambush
+                    .order
+                    .as_ref()
+                    .map(|order| format!("the operator is to {order}; "))
+                    .unwrap_or_default();
                 format!("{request}a fault waits for the entry {:?}", ambush.entry)
             }
         }
@@ -267,7 +342,11 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
         .history(plan.history.clone())
         .snapshots(plan.snapshots.clone())
         .raft(plan.raft.clone());
-    node = if founds { node.node_id(index as u64 + 1).members(members) } else { node.join(founders.iter().map(addr)) };
+    node = if founds {
+        node.node_id(index as u64 + 1).members(members)
+    } else {
+        node.join(founders.iter().map(addr))
+    };
 
     if let Some(budgets) = &plan.budgets {
         node = node.admission(budgets.admission.clone());
@@ -296,8 +375,9 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     let flushes = plan.extras.contains(&Extra::Flushes);
     let away_max = plan.seed.is_multiple_of(2).then(|| Duration::from_millis(plan.dead_after_ms));
     host.serve(Arc::new(move |node: Arc<Node>| {
-        // Make the node keep extra log for lagging replicas. A node enables this by itself only with the default log retention,
-        // which runs do not use because they are too short to reach its limits.
+        // Make the node keep extra log for lagging replicas. A node enables this by itself only
+        // with the default log retention, which runs do not use because they are too short to reach
+        // its limits.
         if let Some((groups, away_max)) = node.groups().zip(away_max) {
             groups.keep_log_for_catch_up(away_max);
         }

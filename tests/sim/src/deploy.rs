@@ -6,11 +6,13 @@
 //!                   Callers ──── write throughout, and verify at the end
 //! ```
 //!
-//! 1. While all old instances of a fully replicated cluster run, nothing that new ones do within `dead_after` costs a quorum.
-//! 2. If each partition has kept its majority, a good release restores full health without an operator.
+//! 1. While all old instances of a fully replicated cluster run, nothing that new ones do within
+//!    `dead_after` costs a quorum.
+//! 2. If each partition has kept its majority, a good release restores full health without an
+//!    operator.
 //!
-//! A run in which the scheduler deletes a majority's directories ends there. So that this cannot hide a false readiness, an
-//! unreachable instance must never be ready.
+//! A run in which the scheduler deletes a majority's directories ends there. So that this cannot
+//! hide a false readiness, an unreachable instance must never be ready.
 
 mod callers;
 mod names;
@@ -40,7 +42,8 @@ const HEALTHY_WITHIN_MS: u64 = 180_000;
 pub enum Ending {
     /// The cluster is healthy, and has all acknowledged writes.
     Healthy,
-    /// The scheduler has deleted the directories of a partition's majority, which no store survives.
+    /// The scheduler has deleted the directories of a partition's majority, which no store
+    /// survives.
     MajorityDeleted,
 }
 
@@ -75,12 +78,20 @@ pub fn run(seed: u64, story: Arc<Story>) -> Result<Ending, String> {
     let scheduler = Scheduler::new(&plan, Arc::clone(&story));
 
     // Dropping the cluster would only waste time.
-    let mut run =
-        ManuallyDrop::new(Run { plan, story, scheduler, quorums: Quorums::default(), callers: Rc::default(), old: None });
+    let mut run = ManuallyDrop::new(Run {
+        plan,
+        story,
+        scheduler,
+        quorums: Quorums::default(),
+        callers: Rc::default(),
+        old: None,
+    });
     match run.live() {
         Ok(()) => Ok(Ending::Healthy),
         Err(Interruption::MajorityDeleted) => Ok(Ending::MajorityDeleted),
-        Err(Interruption::Violation(why)) => Err(format!("{why}\n{}{}", run.scheduler.situation(), run.quorums.situation())),
+        Err(Interruption::Violation(why)) => {
+            Err(format!("{why}\n{}{}", run.scheduler.situation(), run.quorums.situation()))
+        }
     }
 }
 
@@ -115,7 +126,10 @@ impl Run {
     /// Rolls a release out, and then replaces it if it is bad.
     fn deploy(&mut self, deployment: Deployment) -> Result<(), Interruption> {
         let previous = self.scheduler.release();
-        self.old = Some(OldNodes { nodes: self.scheduler.serving(), until_ms: clock::now_ms() + self.plan.dead_after_ms });
+        self.old = Some(OldNodes {
+            nodes: self.scheduler.serving(),
+            until_ms: clock::now_ms() + self.plan.dead_after_ms,
+        });
         self.scheduler.roll_out(deployment.release);
 
         if deployment.release.defect.is_some() {
@@ -131,7 +145,11 @@ impl Run {
 
     fn until_healthy(&mut self) -> Result<(), Interruption> {
         let partitions = self.plan.partitions + 1;
-        self.until(|run| run.scheduler.missing().or_else(|| run.quorums.missing(partitions, &run.scheduler.serving())))?;
+        self.until(|run| {
+            run.scheduler
+                .missing()
+                .or_else(|| run.quorums.missing(partitions, &run.scheduler.serving()))
+        })?;
         self.story.tell("the cluster is healthy");
         Ok(())
     }
@@ -155,7 +173,9 @@ impl Run {
             let Some(why) = missing(self) else { return Ok(()) };
             if clock::now_ms() > deadline_ms {
                 let seconds = HEALTHY_WITHIN_MS / 1000;
-                return Err(Interruption::Violation(format!("a good release has not restored health in {seconds} s: {why}")));
+                return Err(Interruption::Violation(format!(
+                    "a good release has not restored health in {seconds} s: {why}"
+                )));
             }
         }
     }
@@ -184,7 +204,9 @@ impl Run {
         let serving = self.scheduler.serving();
         self.old.take_if(|old| clock::now_ms() >= old.until_ms || !old.nodes.is_subset(&serving));
         match self.old.as_ref().and_then(|old| self.quorums.without_majority_on(&old.nodes)) {
-            Some(partition) => Err(format!("all old instances run, but the quorum of {partition} depends on new ones")),
+            Some(partition) => Err(format!(
+                "all old instances run, but the quorum of {partition} depends on new ones"
+            )),
             None => Ok(()),
         }
     }

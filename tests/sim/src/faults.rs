@@ -1,4 +1,5 @@
-//! Injects the faults of a run. Each starts at its planned time, and ends after its duration or when all faults are healed.
+//! Injects the faults of a run. Each starts at its planned time, and ends after its duration or
+//! when all faults are healed.
 //!
 //! ```text
 //!   kind         the kinds of fault, which a seed may switch off
@@ -9,7 +10,8 @@
 //!   redundancy   whether one more disk may be lost
 //!   rot          chooses the bit to flip in a log
 //!   this         starts and ends faults
-//!   operator     restarts stopped nodes, and wipes or readmits nodes that may not rejoin with their data
+//!   operator     restarts stopped nodes, and wipes or readmits nodes that may not rejoin with
+//!                their data
 //! ```
 
 pub mod ambush;
@@ -69,8 +71,8 @@ pub enum What {
     Crash { nodes: Set, death: Death, silent: bool },
     /// Crashes the node that leads this key's partition when the fault starts.
     KillLeader { key: &'static str, silent: bool },
-    /// The process is killed and restarted, and the power then fails after `calls` modifying calls to the disk that holds its
-    /// Raft log.
+    /// The process is killed and restarted, and the power then fails after `calls` modifying calls
+    /// to the disk that holds its Raft log.
     InterruptedStart { node: usize, calls: u64 },
     /// The machine is frozen: it runs nothing until the fault ends.
     Freeze { node: usize },
@@ -90,8 +92,8 @@ pub enum What {
     ClientCrash { host: usize },
     /// The leadership of every partition is transferred to this node.
     Transfer { node: usize },
-    /// The machine is frozen. When it resumes, the clock of its process additionally leaps forward by the length of the
-    /// pause.
+    /// The machine is frozen. When it resumes, the clock of its process additionally leaps forward
+    /// by the length of the pause.
     Pause { node: usize },
     /// The node's disks are replaced by empty ones.
     Wipe { node: usize },
@@ -109,11 +111,13 @@ pub enum What {
     Remove { node: usize },
     /// These nodes reach each other and the clients, and no other node.
     Apart { nodes: Set },
-    /// These nodes stop applying committed entries of `partition`, or of all partitions if it is `None`.
+    /// These nodes stop applying committed entries of `partition`, or of all partitions if it is
+    /// `None`.
     Stall { nodes: Set, partition: Option<PartitionId> },
     /// The node's replica of `partition` stops applying entries, and is moved to another node.
     Evict { node: usize, partition: PartitionId },
-    /// The operator asks for a split or a merge, changes the settings for automatic ones, or changes a replication factor.
+    /// The operator asks for a split or a merge, changes the settings for automatic ones, or
+    /// changes a replication factor.
     Reshape(Order),
     /// A step of a split, merge, move or commit triggers another fault.
     Ambush(Ambush),
@@ -134,9 +138,11 @@ pub struct Fault {
 pub struct Faults {
     waiting: std::vec::IntoIter<(usize, Fault)>,
     next: Option<(usize, Fault)>,
-    /// The active faults, each with its end time (µs on the simulator's global clock) and its number in the plan.
+    /// The active faults, each with its end time (µs on the simulator's global clock) and its
+    /// number in the plan.
     going_on: Vec<(u64, usize, Fault)>,
-    /// The faults that wait for a log entry to trigger them, each with its number in the plan and its duration.
+    /// The faults that wait for a log entry to trigger them, each with its number in the plan and
+    /// its duration.
     ambushes: Vec<(usize, u64, Waiting)>,
     begun_us: u64,
     /// Whether each machine has been switched on. Spares stay off until they join.
@@ -146,8 +152,8 @@ pub struct Faults {
     operator: Operator,
     dice: Dice,
     healed: bool,
-    /// The earliest start of the next disk hang, in µs on the simulator's global clock. It is ignored if the plan has any faults
-    /// other than disk hangs.
+    /// The earliest start of the next disk hang, in µs on the simulator's global clock. It is
+    /// ignored if the plan has any faults other than disk hangs.
     next_hang_us: u64,
     /// The number of faults started so far.
     pub count: usize,
@@ -190,7 +196,9 @@ impl Faults {
             self.end(cluster, number, &fault);
         }
 
-        while let Some((number, fault)) = self.next.take_if(|(_, fault)| self.begun_us + fault.at_ms * 1000 <= now) {
+        while let Some((number, fault)) =
+            self.next.take_if(|(_, fault)| self.begun_us + fault.at_ms * 1000 <= now)
+        {
             self.next = self.waiting.next();
             changed |= !self.healed && self.launch(cluster, number, fault);
         }
@@ -199,10 +207,16 @@ impl Faults {
             match waiting.look(cluster) {
                 Some(due) => {
                     for what in due {
-                        changed |= self.launch(cluster, number, Fault { at_ms: (now - self.begun_us) / 1000, for_ms, what });
+                        changed |= self.launch(
+                            cluster,
+                            number,
+                            Fault { at_ms: (now - self.begun_us) / 1000, for_ms, what },
+                        );
                     }
                 }
-                None if waiting.has_given_up() => cluster.story().tell(format!("fault {number}: its entry has not come")),
+                None if waiting.has_given_up() => {
+                    cluster.story().tell(format!("fault {number}: its entry has not come"))
+                }
                 None => self.ambushes.push((number, for_ms, waiting)),
             }
         }
@@ -211,7 +225,8 @@ impl Faults {
             self.settle_links(cluster);
         }
 
-        // The operator waits a second before it repairs a node, so checking in every 1 ms step would only waste CPU time.
+        // The operator waits a second before it repairs a node, so checking in every 1 ms step
+        // would only waste CPU time.
         if cluster.steps().is_multiple_of(operator::LOOK_EVERY_STEPS) {
             self.operator.look(cluster, self.healed);
         }
@@ -234,7 +249,9 @@ impl Faults {
         self.count += 1;
         match fault.what {
             What::Reshape(_) => return false,
-            What::Ambush(ambush) => self.ambushes.push((number, fault.for_ms, Waiting::new(ambush))),
+            What::Ambush(ambush) => {
+                self.ambushes.push((number, fault.for_ms, Waiting::new(ambush)))
+            }
             _ => self.going_on.push((until_us, number, fault)),
         }
         true
@@ -260,11 +277,19 @@ impl Faults {
 
     fn settle_links(&self, cluster: &mut Cluster) {
         let nodes = cluster.hosts().len();
-        let troubles: Vec<_> = self.going_on.iter().filter_map(|(_, _, fault)| troubles::of(&fault.what, nodes)).collect();
-        cluster.network().settle(troubles::defects(self.going_on.iter().map(|(_, _, fault)| &fault.what)));
+        let troubles: Vec<_> = self
+            .going_on
+            .iter()
+            .filter_map(|(_, _, fault)| troubles::of(&fault.what, nodes))
+            .collect();
+        cluster
+            .network()
+            .settle(troubles::defects(self.going_on.iter().map(|(_, _, fault)| &fault.what)));
         cluster.settle_links(&troubles);
         let stands = |node| {
-            self.going_on.iter().any(|(_, _, fault)| fault.what == What::Freeze { node } || fault.what == What::Pause { node })
+            self.going_on.iter().any(|(_, _, fault)| {
+                fault.what == What::Freeze { node } || fault.what == What::Pause { node }
+            })
         };
         upsets::note_outage(cluster, (0..nodes).all(stands));
     }
@@ -301,31 +326,49 @@ impl Faults {
             What::Drift { node, ppm } => cluster.hosts()[node].wall.drift(ppm),
             What::ClientCrash { host } => cluster.stop_clients(host),
             What::Transfer { node } => cluster.order(node, Order::Transfer),
-            What::Freeze { node } | What::Pause { node } => cluster.hosts()[node].stall_until_us(until_us),
+            What::Freeze { node } | What::Pause { node } => {
+                cluster.hosts()[node].stall_until_us(until_us)
+            }
             What::Dead { node } => cluster.kill(node, Death::PowerCut, true),
-            What::Wipe { .. } | What::OldCopy { .. } | What::Rot { .. } => return self.take_disk(cluster, what),
-            What::Join { .. } | What::Leave { .. } | What::Remove { .. } => return self.change_members(cluster, what),
+            What::Wipe { .. } | What::OldCopy { .. } | What::Rot { .. } => {
+                return self.take_disk(cluster, what);
+            }
+            What::Join { .. } | What::Leave { .. } | What::Remove { .. } => {
+                return self.change_members(cluster, what);
+            }
             What::Stall { nodes, partition } => {
-                let stalled = cluster.hosts().iter().enumerate().filter(|(node, _)| has(nodes, *node));
+                let stalled =
+                    cluster.hosts().iter().enumerate().filter(|(node, _)| has(nodes, *node));
                 stalled.for_each(|(_, host)| host.applies.stall_until_us(partition, until_us));
             }
             What::Evict { node, partition } => {
                 cluster.hosts()[node].applies.stall_until_us(Some(partition), until_us);
                 cluster.order(node, |node| Order::Evict(node, partition));
             }
-            What::Reshape(ref order) | What::Ambush(Ambush { order: Some(ref order), .. }) => cluster.ask(order.clone()),
+            What::Reshape(ref order) | What::Ambush(Ambush { order: Some(ref order), .. }) => {
+                cluster.ask(order.clone())
+            }
             What::Ambush(_) => {}
             What::Cut { .. } | What::OneWay { .. } | What::Bridge { .. } | What::Apart { .. } => {}
             What::Hold { .. } | What::Delay { .. } | What::Loss { .. } => {}
-            What::ClosedPort { .. } | What::WrongMtu { .. } | What::FailedLookups | What::ExtraAddress { .. } => {}
+            What::ClosedPort { .. }
+            | What::WrongMtu { .. }
+            | What::FailedLookups
+            | What::ExtraAddress { .. } => {}
         }
 
         Ok(())
     }
 
-    /// Makes a disk hang. If hangs are the only faults, they occur one at a time, so that a quorum can always accept
-    /// writes.
-    fn hang(&mut self, cluster: &mut Cluster, node: usize, hang: Hang, until_us: u64) -> Result<(), String> {
+    /// Makes a disk hang. If hangs are the only faults, they occur one at a time, so that a quorum
+    /// can always accept writes.
+    fn hang(
+        &mut self,
+        cluster: &mut Cluster,
+        node: usize,
+        hang: Hang,
+        until_us: u64,
+    ) -> Result<(), String> {
         const CATCHES_UP_US: u64 = 2_000_000;
         if cluster.plan().has_only_hangs() && clock::now_us() < self.next_hang_us {
             return Err("another disk hangs, or its node is catching up".to_owned());
@@ -357,8 +400,9 @@ impl Faults {
                 may_lose(cluster, node, false)?;
                 let ends = ends(cluster);
 
-                // Cut the power first, so that no unsynced writes remain. A later power cut could otherwise undo the bit flip, or
-                // lose the log frames from which the node detects the damage.
+                // Cut the power first, so that no unsynced writes remain. A later power cut could
+                // otherwise undo the bit flip, or lose the log frames from which the node detects
+                // the damage.
                 cluster.kill(node, Death::PowerCut, false);
                 let Some(place) = rot::flip(&cluster.hosts()[node].log, &mut self.dice) else {
                     cluster.revive(node);
@@ -405,11 +449,18 @@ impl Faults {
     fn end(&mut self, cluster: &mut Cluster, number: usize, fault: &Fault) {
         match fault.what {
             What::Crash { nodes, .. } => {
-                for node in (0..cluster.hosts().len()).filter(|node| has(nodes, *node) && self.on[*node]) {
+                for node in
+                    (0..cluster.hosts().len()).filter(|node| has(nodes, *node) && self.on[*node])
+                {
                     cluster.revive(node);
                 }
             }
-            What::Wipe { node } | What::Rot { node } | What::Dead { node } | What::Remove { node } if self.on[node] => {
+            What::Wipe { node }
+            | What::Rot { node }
+            | What::Dead { node }
+            | What::Remove { node }
+                if self.on[node] =>
+            {
                 cluster.revive(node);
             }
             What::InterruptedStart { node, .. } => {
@@ -426,20 +477,29 @@ impl Faults {
             What::Full { node, .. } => cluster.hosts()[node].log.full(None),
             What::Drift { node, .. } => cluster.hosts()[node].wall.drift(0),
             What::ClientCrash { host } => cluster.start_clients(host),
-            What::Error { .. } | What::Jump { .. } | What::Transfer { .. } | What::Join { .. } | What::Leave { .. } => return,
+            What::Error { .. }
+            | What::Jump { .. }
+            | What::Transfer { .. }
+            | What::Join { .. }
+            | What::Leave { .. } => return,
             _ => {}
         }
 
         cluster.story().tell(format!("fault {number} is over"));
     }
 
-    /// Rolls a node's disks back to the saved copy, provided that it is an older copy of the same data directory and the cluster
-    /// can survive the loss.
+    /// Rolls a node's disks back to the saved copy, provided that it is an older copy of the same
+    /// data directory and the cluster can survive the loss.
     fn put_back(&mut self, cluster: &mut Cluster, number: usize, node: usize) {
         let Some(copy) = self.copies.remove(&node) else { return };
         let now = cluster.hosts()[node].who();
-        let is_older = copy.who().store == now.store && copy.who().incarnation.starts < now.incarnation.starts;
-        let may = if is_older { may_lose(cluster, node, true) } else { Err("it is no older copy of what is there".to_owned()) };
+        let is_older =
+            copy.who().store == now.store && copy.who().incarnation.starts < now.incarnation.starts;
+        let may = if is_older {
+            may_lose(cluster, node, true)
+        } else {
+            Err("it is no older copy of what is there".to_owned())
+        };
         if let Err(why) = may {
             cluster.story().tell(format!("fault {number}: the copy is not put back: {why}"));
             return;
@@ -453,12 +513,15 @@ impl Faults {
     }
 }
 
-/// Returns the machine that leads a user key's partition. If several claim to lead it, the newest term wins.
+/// Returns the machine that leads a user key's partition. If several claim to lead it, the newest
+/// term wins.
 fn leader_of(cluster: &Cluster, user_key: &str) -> Option<usize> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
     let term = |node: usize| {
         let groups = cluster.hosts()[node].running()?.groups()?.all();
-        let led = groups.into_iter().find(|group| group.is_leader() && group.descriptor().range.contains(&key))?;
+        let led = groups
+            .into_iter()
+            .find(|group| group.is_leader() && group.descriptor().range.contains(&key))?;
         Some((led.status().term, node))
     };
     (0..cluster.hosts().len()).filter_map(term).max().map(|(_, node)| node)

@@ -1,4 +1,5 @@
-//! The invariants that must hold at every moment, whatever fails. Each has its own file, which cites its source.
+//! The invariants that must hold at every moment, whatever fails. Each has its own file, which
+//! cites its source.
 
 mod bounds;
 mod checks;

@@ -23,8 +23,8 @@ pub struct Judgement {
     pub judged: Vec<String>,
 }
 
-/// Checks that each object is linearizable, each snapshot is consistent, the session guarantees hold, no read is staler than
-/// allowed, and transactions are strictly serializable.
+/// Checks that each object is linearizable, each snapshot is consistent, the session guarantees
+/// hold, no read is staler than allowed, and transactions are strictly serializable.
 pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     let mut judgement = Judgement::default();
     let budget = Budget::default();
@@ -34,13 +34,18 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     match report.verdict() {
         Verdict::Linearizable => {}
         Verdict::Undecided => {
-            let undecided = report.undecided.iter().map(|undecided| format!("undecided: {}: {}", undecided.key, undecided.why));
+            let undecided = report
+                .undecided
+                .iter()
+                .map(|undecided| format!("undecided: {}: {}", undecided.key, undecided.why));
             judgement.violations.extend(undecided);
         }
         Verdict::Violated => {
             for violation in report.violations.iter().take(EXPLAINED_MAX) {
                 let explained = explain::explain(history, violation, budget);
-                judgement.violations.push(format!("not linearizable: {}\n{explained}", violation.key));
+                judgement
+                    .violations
+                    .push(format!("not linearizable: {}\n{explained}", violation.key));
             }
             let more = report.violations.len().saturating_sub(EXPLAINED_MAX);
             if more > 0 {
@@ -50,7 +55,9 @@ pub fn judge(history: &[Operation], transactions: &[Transaction]) -> Judgement {
     }
 
     match serial::check(transactions) {
-        Ok(committed) => judgement.judged.push(format!("{committed} of {} transactions on lists committed", transactions.len())),
+        Ok(committed) => judgement
+            .judged
+            .push(format!("{committed} of {} transactions on lists committed", transactions.len())),
         Err(anomaly) => judgement.violations.push(anomaly),
     }
 
@@ -73,7 +80,8 @@ impl Judgement {
     pub fn add_causal_order(&mut self, history: &[Operation], until_us: u64) {
         let order = causal::check(history, until_us);
         self.judged.push(format!("{} writes in causal order", order.checked));
-        self.violations.extend(order.violations.iter().take(EXPLAINED_MAX).map(ToString::to_string));
+        self.violations
+            .extend(order.violations.iter().take(EXPLAINED_MAX).map(ToString::to_string));
     }
 
     /// Checks that each run of a transaction's closure saw one state.
@@ -84,16 +92,24 @@ impl Judgement {
         }
     }
 
-    /// Checks a run whose only faults were disks hanging one at a time. Every put must succeed within `RESUME_WITHIN_US`.
+    /// Checks a run whose only faults were disks hanging one at a time. Every put must succeed
+    /// within `RESUME_WITHIN_US`.
     pub fn add_resumption(&mut self, history: &[Operation]) {
         let puts = || history.iter().filter(|operation| matches!(operation.call, Call::Put { .. }));
-        let took_us = |put: &Operation| put.end_us.filter(|_| put.is_ok()).map_or(u64::MAX, |end| end - put.start_us);
+        let took_us = |put: &Operation| {
+            put.end_us.filter(|_| put.is_ok()).map_or(u64::MAX, |end| end - put.start_us)
+        };
         match puts().max_by_key(|put| took_us(put)) {
             Some(put) if took_us(put) > RESUME_WITHIN_US => self.violations.push(format!(
-                "writes did not resume within 3 s beside a hanging disk: `{put}` was called at {} ms",
+                "writes did not resume within 3 s beside a hanging disk: `{put}` was called at {} \
+                 ms",
                 put.start_us / 1000
             )),
-            Some(put) => self.judged.push(format!("the slowest of {} puts took {} ms", puts().count(), took_us(put) / 1000)),
+            Some(put) => self.judged.push(format!(
+                "the slowest of {} puts took {} ms",
+                puts().count(),
+                took_us(put) / 1000
+            )),
             None => {}
         }
     }
@@ -101,14 +117,29 @@ impl Judgement {
     /// Checks the observations of the optional workloads (see `Extra`).
     pub fn add_extras(&mut self, ledger: &Ledger) {
         let verdicts = [
-            (watch::check(&ledger.watches, &ledger.written), format!("events told to {} watches", ledger.watches.len())),
-            (ledger.ends.check(), format!("keys of {} leases and timed puts seen to end", ledger.ends.lives.len())),
+            (
+                watch::check(&ledger.watches, &ledger.written),
+                format!("events told to {} watches", ledger.watches.len()),
+            ),
+            (
+                ledger.ends.check(),
+                format!("keys of {} leases and timed puts seen to end", ledger.ends.lives.len()),
+            ),
             (ledger.turns.check_lock(&ledger.ends.upsets), "holders of the lock".to_owned()),
             (ledger.turns.check_queue(), "jobs of the queue".to_owned()),
-            (check_tenants(ledger), format!("expired keys, holders and jobs in {} further namespaces", ledger.tenants.len())),
+            (
+                check_tenants(ledger),
+                format!(
+                    "expired keys, holders and jobs in {} further namespaces",
+                    ledger.tenants.len()
+                ),
+            ),
             (ledger.etcd.check(), "events told to watchers of etcd".to_owned()),
             (Ok(ledger.backups), "backups compared with a scan".to_owned()),
-            (Ok(ledger.retries_answered), "retries in shared sessions got their first answer".to_owned()),
+            (
+                Ok(ledger.retries_answered),
+                "retries in shared sessions got their first answer".to_owned(),
+            ),
             (Ok(ledger.retries_expired), "retries in evicted sessions were refused".to_owned()),
         ];
         for (verdict, what) in verdicts {
@@ -121,7 +152,8 @@ impl Judgement {
     }
 }
 
-/// Checks the leases, locks and queues in the namespaces other than `default`, and returns the number of observations checked.
+/// Checks the leases, locks and queues in the namespaces other than `default`, and returns the
+/// number of observations checked.
 fn check_tenants(ledger: &Ledger) -> Result<usize, String> {
     let upsets = &ledger.ends.upsets;
     let counts = ledger.tenants.iter().map(|(ends, turns)| {

@@ -1,11 +1,12 @@
-//! Simulates a large cluster in three zones through a fixed scenario, and prints the duration and the traffic of each phase.
+//! Simulates a large cluster in three zones through a fixed scenario, and prints the duration and
+//! the traffic of each phase.
 //!
 //! ```text
 //!   three quarters of the nodes ── growth ── a zone loses its power ── rebuilt elsewhere ── the zone returns ── rolling restart
 //! ```
 //!
-//! Nodes have their default timers, except for `dead_after`. Partitions are nearly empty, and computing takes no simulated time,
-//! so the durations are those of the coordination alone.
+//! Nodes have their default timers, except for `dead_after`. Partitions are nearly empty, and
+//! computing takes no simulated time, so the durations are those of the coordination alone.
 
 mod callers;
 mod goal;
@@ -28,7 +29,8 @@ use self::callers::Callers;
 use self::goal::{Goal, ZONES};
 use self::traffic::Traffic;
 
-/// The length of a step, and so the usual round-trip time. The simulated network's cost for one step is cubic in its machines.
+/// The length of a step, and so the usual round-trip time. The simulated network's cost for one
+/// step is cubic in its machines.
 const STEP: Duration = Duration::from_millis(10);
 /// The number of steps between two looks at the cluster.
 const LOOK_EVERY_STEPS: u64 = 20;
@@ -49,7 +51,8 @@ struct Scenario {
     phase_began_ms: u64,
 }
 
-/// Runs the scenario on this thread, with at least five nodes. Prints a table on stdout, and the progress on stderr.
+/// Runs the scenario on this thread, with at least five nodes. Prints a table on stdout, and the
+/// progress on stderr.
 ///
 /// # Errors
 /// If a call fails or reads a wrong value, a node fails, or the cluster does not recover.
@@ -64,15 +67,25 @@ pub fn run(seed: u64, nodes: usize, partitions: usize) -> Result<(), String> {
         callers: Rc::default(),
         phase_began_ms: 0,
     });
-    println!("{nodes} nodes and {partitions} partitions. Rates are per node and second: the mean, and the busiest node's.\n");
-    println!("| phase | simulated s | messages sent | KiB sent | connections opened | slowest call, s |");
+    println!(
+        "{nodes} nodes and {partitions} partitions. Rates are per node and second: the mean, and \
+         the busiest node's.\n"
+    );
+    println!(
+        "| phase | simulated s | messages sent | KiB sent | connections opened | slowest call, s |"
+    );
     println!("|---|--:|--:|--:|--:|--:|");
     scenario.grow(nodes)?;
     scenario.lose_zone()?;
     scenario.restart_each()?;
     scenario.callers.is_stopping.set(true);
-    scenario.until(|now| (!now.callers.has_finished.get()).then(|| "not all keys are verified".to_owned()))?;
-    println!("\n{} calls succeeded, and each read returned the last write.\n", scenario.callers.calls.get());
+    scenario.until(|now| {
+        (!now.callers.has_finished.get()).then(|| "not all keys are verified".to_owned())
+    })?;
+    println!(
+        "\n{} calls succeeded, and each read returned the last write.\n",
+        scenario.callers.calls.get()
+    );
     Ok(())
 }
 
@@ -85,7 +98,11 @@ impl Scenario {
     fn grow(&mut self, nodes: usize) -> Result<(), String> {
         (0..self.founders).for_each(|index| self.add_node(index));
         self.reach(Goal::Led)?;
-        let calling = Rc::clone(&self.callers).run(self.seed, (0..ZONES).map(address).collect(), self.partitions);
+        let calling = Rc::clone(&self.callers).run(
+            self.seed,
+            (0..ZONES).map(address).collect(),
+            self.partitions,
+        );
         self.machines.add_once("callers", calling);
         self.reach(Goal::Balanced)?;
         self.report(&format!("{} nodes create the cluster", self.founders));
@@ -93,7 +110,9 @@ impl Scenario {
         self.reach(Goal::Balanced)?;
         self.report(&format!("{} nodes join: balanced", nodes - self.founders));
         for phase in ["idle groups quiesce", "steady state"] {
-            self.until(|now| (clock::now_ms() < now.phase_began_ms + STEADY_MS).then(|| phase.to_owned()))?;
+            self.until(|now| {
+                (clock::now_ms() < now.phase_began_ms + STEADY_MS).then(|| phase.to_owned())
+            })?;
             self.report(phase);
         }
         Ok(())
@@ -104,8 +123,10 @@ impl Scenario {
         self.reach(Goal::Led)?;
         let hosts = self.machines.hosts();
         let system = |host: &Host| host.running()?.groups()?.get(PartitionId::SYSTEM);
-        let driver = hosts.iter().position(|host| system(host).is_some_and(|group| group.is_leader()));
-        let zone = (driver.ok_or("the system partition has no leader")? % ZONES..hosts.len()).step_by(ZONES);
+        let driver =
+            hosts.iter().position(|host| system(host).is_some_and(|group| group.is_leader()));
+        let zone = (driver.ok_or("the system partition has no leader")? % ZONES..hosts.len())
+            .step_by(ZONES);
         zone.clone().for_each(|index| self.machines.kill(index, Death::PowerCut, true));
         self.reach(Goal::Led)?;
         self.report("a zone fails: all partitions have leaders");
@@ -129,10 +150,16 @@ impl Scenario {
                 }
                 .boxed()
             }));
-            self.until(|_| stopped.try_recv().is_err().then(|| format!("{} is stopping", host.name)))?;
+            self.until(|_| {
+                stopped.try_recv().is_err().then(|| format!("{} is stopping", host.name))
+            })?;
             self.machines.kill(index, Death::Killed, false);
             self.machines.revive(index);
-            self.until(|_| host.running().is_none_or(|node| !node.status().ready).then(|| format!("{} is starting", host.name)))?;
+            self.until(|_| {
+                host.running()
+                    .is_none_or(|node| !node.status().ready)
+                    .then(|| format!("{} is starting", host.name))
+            })?;
         }
         self.report("rolling restart");
         self.reach(Goal::Balanced)?;
@@ -154,11 +181,20 @@ impl Scenario {
 
         if index < self.founders {
             let members = (1..).map(NodeId).zip((0..self.founders).map(address));
-            options = options.node_id(index as u64 + 1).members(members).boundaries((1..self.partitions).map(callers::key));
+            options = options
+                .node_id(index as u64 + 1)
+                .members(members)
+                .boundaries((1..self.partitions).map(callers::key));
         } else {
             options = options.join((0..ZONES).map(address));
         }
-        let host = Host::new(self.seed, name, options, Pace { sync_ms_max: 2, work_ms_max: 4 }, Arc::default());
+        let host = Host::new(
+            self.seed,
+            name,
+            options,
+            Pace { sync_ms_max: 2, work_ms_max: 4 },
+            Arc::default(),
+        );
 
         // The default policy balances leaders only if no node holds most partitions.
         host.set_spread_leaders(self.founders < 3 * ZONES);
@@ -182,9 +218,18 @@ impl Scenario {
                 eprintln!("{:>6} s  {why}", clock::now_ms() / 1000);
             }
             (0..LOOK_EVERY_STEPS).try_for_each(|_| self.machines.step())?;
-            let fault =
-                |host: &Arc<Host>| Some(format!("{}: {}", host.name, host.refused().or_else(|| host.running()?.fault())?));
-            if let Some(failure) = panics::noted().into_iter().next().or_else(|| self.machines.hosts().iter().find_map(fault)) {
+            let fault = |host: &Arc<Host>| {
+                Some(format!(
+                    "{}: {}",
+                    host.name,
+                    host.refused().or_else(|| host.running()?.fault())?
+                ))
+            };
+            if let Some(failure) = panics::noted()
+                .into_iter()
+                .next()
+                .or_else(|| self.machines.hosts().iter().find_map(fault))
+            {
                 return Err(failure);
             }
         }
@@ -193,14 +238,30 @@ impl Scenario {
 
     /// Prints the row of the phase that has just ended, and begins the next phase.
     fn report(&mut self, phase: &str) {
-        let seconds = (clock::now_ms() - std::mem::replace(&mut self.phase_began_ms, clock::now_ms())) as f64 / 1000.0;
+        let seconds =
+            (clock::now_ms() - std::mem::replace(&mut self.phase_began_ms, clock::now_ms())) as f64
+                / 1000.0;
         let all = self.traffic.iter().map(Traffic::take).enumerate();
-        let sent: Vec<_> = all.filter(|(index, _)| self.machines.is_alive(*index)).map(|(_, sent)| sent).collect();
+        let sent: Vec<_> =
+            all.filter(|(index, _)| self.machines.is_alive(*index)).map(|(_, sent)| sent).collect();
         let rate = |count: fn(&traffic::Sent) -> u64| {
-            let rates = || sent.iter().map(|sent| count(sent) as f64 / seconds.max(STEP.as_secs_f64()));
-            format!("{:.0}; {:.0}", rates().sum::<f64>() / sent.len() as f64, rates().fold(0.0, f64::max))
+            let rates =
+                || sent.iter().map(|sent| count(sent) as f64 / seconds.max(STEP.as_secs_f64()));
+            format!(
+                "{:.0}; {:.0}",
+                rates().sum::<f64>() / sent.len() as f64,
+                rates().fold(0.0, f64::max)
+            )
         };
-        let rates = [rate(|sent| sent.messages), rate(|sent| sent.bytes / 1024), rate(|sent| sent.connections)].join(" | ");
-        println!("| {phase} | {seconds:.1} | {rates} | {:.1} |", self.callers.slowest.take().as_secs_f64());
+        let rates = [
+            rate(|sent| sent.messages),
+            rate(|sent| sent.bytes / 1024),
+            rate(|sent| sent.connections),
+        ]
+        .join(" | ");
+        println!(
+            "| {phase} | {seconds:.1} | {rates} | {:.1} |",
+            self.callers.slowest.take().as_secs_f64()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The faults of a network that concern connections and names, where `links` fails a link as a whole. They act at the end that
-//! dials, which resolves names with the production code.
+//! The faults of a network that concern connections and names, where `links` fails a link as a
+//! whole. They act at the end that dials, which resolves names with the production code.
 //!
 //! ```text
 //!   node-2:7601 ── lookup ──> 10.0.0.2:7601 ── open ──> the simulated network ── Filtered: holds back what a defect drops
@@ -74,7 +74,8 @@ impl Network {
 
     /// Applies these defects, and ends all others.
     pub fn settle(&self, defects: Defects) {
-        let before = std::mem::replace(&mut *self.state.lock(), State { defects, blocked: Vec::new() });
+        let before =
+            std::mem::replace(&mut *self.state.lock(), State { defects, blocked: Vec::new() });
         before.blocked.into_iter().for_each(Waker::wake);
     }
 
@@ -115,16 +116,23 @@ impl Dialer {
         let (host, port) = addr.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
         let port: u16 = port.parse().map_err(io::Error::other)?;
         let hosts = &self.network.hosts;
-        let mut nodes: Vec<_> = (0..hosts.len()).filter(|node| host == ALL_NODES || hosts[*node] == host).collect();
+        let mut nodes: Vec<_> =
+            (0..hosts.len()).filter(|node| host == ALL_NODES || hosts[*node] == host).collect();
         nodes.sort_by_key(|node| Some(*node) != self.node);
 
-        let address = |subnet: u8, node: usize| SocketAddr::from(([10, 0, subnet, node as u8 + 1], port));
-        let silent = nodes.iter().filter(|node| has(defects.extra_address, **node)).map(|node| address(SILENT_SUBNET, *node));
+        let address =
+            |subnet: u8, node: usize| SocketAddr::from(([10, 0, subnet, node as u8 + 1], port));
+        let silent = nodes
+            .iter()
+            .filter(|node| has(defects.extra_address, **node))
+            .map(|node| address(SILENT_SUBNET, *node));
         Ok(silent.chain(nodes.iter().map(|node| address(LIVE_SUBNET, *node))).collect())
     }
 
     async fn open(self, addr: SocketAddr) -> io::Result<Box<dyn Io>> {
-        let IpAddr::V4(ip) = addr.ip() else { return Err(io::ErrorKind::NetworkUnreachable.into()) };
+        let IpAddr::V4(ip) = addr.ip() else {
+            return Err(io::ErrorKind::NetworkUnreachable.into());
+        };
         let [10, 0, LIVE_SUBNET, number] = ip.octets() else { return pending().await };
         let to = usize::from(number) - 1;
         let is_node_port = addr.port() == PORT;
@@ -136,7 +144,14 @@ impl Dialer {
         let io = SimulatedDial.dial(format!("{}:{}", self.network.hosts[to], addr.port())).await?;
         let ends = self.node.filter(|from| *from != to).map_or(0, |from| 1 << from | 1 << to);
         let port = if is_node_port { 1 << to } else { 0 };
-        Ok(Box::new(Filtered { io, network: self.network, port, ends, is_write_stuck: false, unread: Vec::new() }))
+        Ok(Box::new(Filtered {
+            io,
+            network: self.network,
+            port,
+            ends,
+            is_write_stuck: false,
+            unread: Vec::new(),
+        }))
     }
 }
 
@@ -156,7 +171,8 @@ impl Dial for Dialer {
         }
         let lookup = std::future::ready(self.look_up(&addr));
         let names = self.names.clone();
-        async move { names.connect(addr, first, lookup, move |ip| this.clone().open(ip)).await }.boxed()
+        async move { names.connect(addr, first, lookup, move |ip| this.clone().open(ip)).await }
+            .boxed()
     }
 
     fn addresses_of_name(&self, addr: String) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> {
@@ -185,7 +201,11 @@ struct Filtered {
 }
 
 impl AsyncRead for Filtered {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let defects = self.network.defects();
         let drops_large = defects.wrong_mtu & self.ends != 0;
         if defects.closed & self.port != 0 || (drops_large && !self.unread.is_empty()) {
@@ -209,9 +229,14 @@ impl AsyncRead for Filtered {
 }
 
 impl AsyncWrite for Filtered {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let defects = self.network.defects();
-        self.is_write_stuck = defects.wrong_mtu & self.ends != 0 && (self.is_write_stuck || buf.len() > PACKET_BYTES_MAX);
+        self.is_write_stuck = defects.wrong_mtu & self.ends != 0
+            && (self.is_write_stuck || buf.len() > PACKET_BYTES_MAX);
         if self.is_write_stuck || defects.closed & self.port != 0 {
             return self.network.block(context);
         }

@@ -1,7 +1,8 @@
-//! A lasting fault at the end of a run, during which `workload::health` checks what the cluster says about itself.
+//! A lasting fault at the end of a run, during which `workload::health` checks what the cluster
+//! says about itself.
 //!
-//! The ordinary faults seldom stop writes for ten seconds. They also follow each other so quickly that a failure after a permitted
-//! stop could not be blamed on `can-stop`.
+//! The ordinary faults seldom stop writes for ten seconds. They also follow each other so quickly
+//! that a failure after a permitted stop could not be blamed on `can-stop`.
 
 use kontiki_testing::links::{How, Trouble};
 
@@ -39,12 +40,16 @@ impl Outage {
         let mut outage = Self { idle_ms: *dice.pick(&[0, 300, 2_000, 7_000]), ..Self::default() };
         outage.rest_ms = *dice.pick(&[0, 6_000]);
 
-        // No node is stopped beside the first three kinds. Nothing reveals a hang or a stall before the next write, and random
-        // delays may spare all the pings of a check.
+        // No node is stopped beside the first three kinds. Nothing reveals a hang or a stall before
+        // the next write, and random delays may spare all the pings of a check.
         match dice.below(10) {
             0 => outage.hung = dice.some_of(machines),
             1 => outage.stalled = dice.some_of(machines),
-            2 => outage.links.push(Trouble { from: Set::MAX, to: Set::MAX, how: How::Delayed { ms_max: 4_000 } }),
+            2 => outage.links.push(Trouble {
+                from: Set::MAX,
+                to: Set::MAX,
+                how: How::Delayed { ms_max: 4_000 },
+            }),
             _ => outage.draw_cuts(&mut dice, machines),
         }
         outage
@@ -55,7 +60,11 @@ impl Outage {
         for (a, b) in (0..machines).flat_map(|a| (0..a).map(move |b| (a, b))) {
             if dice.chance(of_four, 4) {
                 let (from, to) = *dice.pick(&[(a, b), (b, a)]);
-                self.links.push(Trouble { from: 1 << from, to: 1 << to, how: *dice.pick(&[How::Cut, How::OneWay, How::Held]) });
+                self.links.push(Trouble {
+                    from: 1 << from,
+                    to: 1 << to,
+                    how: *dice.pick(&[How::Cut, How::OneWay, How::Held]),
+                });
             }
         }
         if dice.chance(1, 5) {
@@ -79,7 +88,9 @@ impl Outage {
                 cluster.set_hang(node, Hang::Sync, true);
             }
             if has(self.stalled, node) {
-                cluster.hosts()[node].applies.stall_until_us(None, crate::clock::now_us() + 3_600_000_000);
+                cluster.hosts()[node]
+                    .applies
+                    .stall_until_us(None, crate::clock::now_us() + 3_600_000_000);
             }
         }
     }

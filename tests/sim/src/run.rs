@@ -39,7 +39,8 @@ pub struct Report {
     pub simulated_ms: u64,
     /// The number of faults injected.
     pub faults: usize,
-    /// The time from healing all faults until every partition had served a call, in ms. `None` if the run did not get that far.
+    /// The time from healing all faults until every partition had served a call, in ms. `None` if
+    /// the run did not get that far.
     pub served_after_ms: Option<u64>,
     /// The number of times that the invariants were checked.
     pub looks: u64,
@@ -53,14 +54,24 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let count = |of: fn(&Outcome) -> bool| self.history.iter().filter(|operation| of(&operation.outcome)).count();
+        let count = |of: fn(&Outcome) -> bool| {
+            self.history.iter().filter(|operation| of(&operation.outcome)).count()
+        };
         let ok = count(|outcome| matches!(outcome, Outcome::Ok { .. } | Outcome::Refused));
         let unknown = count(|outcome| matches!(outcome, Outcome::Unknown { .. }));
         let failed = count(|outcome| matches!(outcome, Outcome::Failed { .. }));
         let Self { simulated_ms, faults, looks, .. } = self;
-        writeln!(f, "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants")?;
-        writeln!(f, "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown", self.history.len())?;
-        let counts: Vec<_> = self.situations.iter().map(|(name, count)| format!("{name}={count}")).collect();
+        writeln!(
+            f,
+            "{simulated_ms} ms simulated, {faults} faults, {looks} looks at the invariants"
+        )?;
+        writeln!(
+            f,
+            "{} calls: {ok} answered, {failed} certainly without effect, {unknown} unknown",
+            self.history.len()
+        )?;
+        let counts: Vec<_> =
+            self.situations.iter().map(|(name, count)| format!("{name}={count}")).collect();
         writeln!(f, "{} {}", situations::HEADING, counts.join(" "))?;
         if let Some(after) = self.served_after_ms {
             writeln!(f, "after the heal every partition served within {after} ms")?;
@@ -107,7 +118,9 @@ pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Repor
     if let Some(outage) = plan.outage.as_ref().filter(|_| report.failures.is_empty()) {
         match run.suffer(outage) {
             Ok(outcome) => report.judged.push(outcome.to_owned()),
-            Err(why) => report.failures.push(format!("{why}\n{}", situation(&run.cluster, &Seen::look(&run.cluster)))),
+            Err(why) => report
+                .failures
+                .push(format!("{why}\n{}", situation(&run.cluster, &Seen::look(&run.cluster)))),
         }
         report.situations = situations::counts();
     }
@@ -117,7 +130,11 @@ pub fn run(plan: &Plan, story: Arc<Story>, panics: fn() -> Vec<String>) -> Repor
 impl Run {
     fn phases(&mut self, plan: &Plan, served_after_ms: &mut Option<u64>) -> Result<(), String> {
         self.until(START_WITHIN_MS, "every node is ready", |run| {
-            run.cluster.hosts().iter().take(plan.nodes).all(|host| host.running().is_some_and(|node| node.status().ready))
+            run.cluster
+                .hosts()
+                .iter()
+                .take(plan.nodes)
+                .all(|host| host.running().is_some_and(|node| node.status().ready))
         })?;
         self.shared.enter(Phase::Preparing);
         self.until(START_WITHIN_MS, "the users are there", |run| run.shared.is_prepared())?;
@@ -132,10 +149,13 @@ impl Run {
         let healed_us = clock::now_us();
         self.shared.enter(Phase::Healed);
         let letters = plan.letters();
-        let all_serve = |run: &mut Self| letters.iter().all(|letter| run.shared.served().contains_key(letter));
+        let all_serve =
+            |run: &mut Self| letters.iter().all(|letter| run.shared.served().contains_key(letter));
         let what = "every partition takes a write after the heal";
         let serving = self.until(SERVE_WITHIN_MS, what, all_serve);
-        serving.map_err(|why| format!("{why}; served: {:?}", self.shared.served().keys().collect::<Vec<_>>()))?;
+        serving.map_err(|why| {
+            format!("{why}; served: {:?}", self.shared.served().keys().collect::<Vec<_>>())
+        })?;
         let last_us = self.shared.served().values().copied().max().unwrap_or(healed_us);
         *served_after_ms = Some(last_us.saturating_sub(healed_us) / 1000);
         self.steps(AFTER_HEAL_MS)?;
@@ -146,27 +166,42 @@ impl Run {
         self.until(READ_WITHIN_MS, "every key is read", |run| run.shared.is_read())?;
         let deleted = self.shared.ledger().deleted.clone();
         if !deleted.is_empty() {
-            self.until(plan.converge_within_ms(), "no replica holds a lease or a deadline of a deleted namespace", |run| {
-                run.cluster.steps().is_multiple_of(100) && are_purged(&Seen::look(&run.cluster), &deleted)
-            })?;
+            self.until(
+                plan.converge_within_ms(),
+                "no replica holds a lease or a deadline of a deleted namespace",
+                |run| {
+                    run.cluster.steps().is_multiple_of(100)
+                        && are_purged(&Seen::look(&run.cluster), &deleted)
+                },
+            )?;
         }
-        self.until(plan.converge_within_ms(), "all replicas have applied the same, hold the same, and no lock is left", |run| {
-            run.cluster.steps().is_multiple_of(100) && converged(&run.cluster, &Seen::look(&run.cluster))
-        })
+        self.until(
+            plan.converge_within_ms(),
+            "all replicas have applied the same, hold the same, and no lock is left",
+            |run| {
+                run.cluster.steps().is_multiple_of(100)
+                    && converged(&run.cluster, &Seen::look(&run.cluster))
+            },
+        )
     }
 
-    /// Injects the outage, and returns the outcome of the operator's checks. Nothing is repaired any more.
+    /// Injects the outage, and returns the outcome of the operator's checks. Nothing is repaired
+    /// any more.
     fn suffer(&mut self, outage: &Outage) -> Result<&'static str, String> {
         (0..outage.rest_ms).try_for_each(|_| self.cluster.step())?;
         outage.inject(&mut self.cluster);
         (0..outage.idle_ms).try_for_each(|_| self.cluster.step())?;
 
-        let running = |machine: &usize| Some((*machine, self.cluster.hosts()[*machine].running()?.id()));
-        self.shared.inquiry.lock().candidates = outage.candidates.iter().filter_map(running).collect();
+        let running =
+            |machine: &usize| Some((*machine, self.cluster.hosts()[*machine].running()?.id()));
+        self.shared.inquiry.lock().candidates =
+            outage.candidates.iter().filter_map(running).collect();
         self.shared.enter(Phase::Outage);
         for _ in 0..INQUIRE_WITHIN_MS {
             self.cluster.step()?;
-            if let Some(failure) = (self.panics)().into_iter().chain(self.shared.violations()).next() {
+            if let Some(failure) =
+                (self.panics)().into_iter().chain(self.shared.violations()).next()
+            {
                 return Err(failure);
             }
 
@@ -192,7 +227,13 @@ impl Run {
             return Err(format!("panic: {panicked}"));
         }
         // Stop at the first violation, because later events add no information.
-        if let Some(first) = self.watch.violations.first().cloned().or_else(|| self.shared.violations().first().cloned()) {
+        if let Some(first) = self
+            .watch
+            .violations
+            .first()
+            .cloned()
+            .or_else(|| self.shared.violations().first().cloned())
+        {
             return Err(first);
         }
         Ok(())
@@ -202,14 +243,22 @@ impl Run {
         (0..ms).try_for_each(|_| self.step())
     }
 
-    fn until(&mut self, within_ms: u64, what: &str, mut is_so: impl FnMut(&mut Self) -> bool) -> Result<(), String> {
+    fn until(
+        &mut self,
+        within_ms: u64,
+        what: &str,
+        mut is_so: impl FnMut(&mut Self) -> bool,
+    ) -> Result<(), String> {
         for _ in 0..within_ms {
             if is_so(self) {
                 return Ok(());
             }
             self.step()?;
         }
-        Err(format!("not within {within_ms} ms: {what}\n{}", situation(&self.cluster, &Seen::look(&self.cluster))))
+        Err(format!(
+            "not within {within_ms} ms: {what}\n{}",
+            situation(&self.cluster, &Seen::look(&self.cluster))
+        ))
     }
 
     fn report(&mut self, plan: &Plan, served_after_ms: Option<u64>) -> Report {

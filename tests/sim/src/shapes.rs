@@ -1,4 +1,5 @@
-//! Lists the replicas in a node's storage engine, running or not, with their key ranges and applied indexes.
+//! Lists the replicas in a node's storage engine, running or not, with their key ranges and applied
+//! indexes.
 
 use kontiki_storage::engine::{Engine as _, MemoryEngine};
 use kontiki_storage::machine::Machine;

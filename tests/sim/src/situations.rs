@@ -1,5 +1,6 @@
-//! Counts the named situations that a run reaches, and draws its small thresholds. Production code and the simulator both
-//! report through [`kontiki_storage::simulation`]. `tests/sim/situations.txt` lists the names.
+//! Counts the named situations that a run reaches, and draws its small thresholds. Production code
+//! and the simulator both report through [`kontiki_storage::simulation`].
+//! `tests/sim/situations.txt` lists the names.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,7 +46,9 @@ fn count(name: &'static str) {
 }
 
 fn factor(name: &'static str) -> Option<usize> {
-    let thresholds = THRESHOLDS.get().filter(|thresholds| name != "sessions" || thresholds.may_evict_sessions)?;
+    let thresholds = THRESHOLDS
+        .get()
+        .filter(|thresholds| name != "sessions" || thresholds.may_evict_sessions)?;
     let mut dice = Dice::of(thresholds.seed, name);
     // Leave some thresholds alone, because a small one can hide the paths behind another.
     dice.chance(3, 4).then(|| dice.between(1, 4) as usize)

@@ -1,13 +1,15 @@
-//! Inspects all nodes and checks the invariants. The cheap invariants are checked every [`LOOK_EVERY_STEPS`] steps. Those that
-//! hash whole replicas or read disks are checked less often. More frequent checks would leave time for fewer seeds, and more
-//! seeds find more bugs.
+//! Inspects all nodes and checks the invariants. The cheap invariants are checked every
+//! [`LOOK_EVERY_STEPS`] steps. Those that hash whole replicas or read disks are checked less often.
+//! More frequent checks would leave time for fewer seeds, and more seeds find more bugs.
 //!
-//! Periodic checks are enough, because a violation leaves traces. Each invariant compares the current state with what it has seen
-//! before, and examines every log entry since the last check. An invariant misses only violations that heal within 10 ms and
-//! leave no trace in a log, on a disk or at a client. A violation is reported up to one interval late, so read the event log
+//! Periodic checks are enough, because a violation leaves traces. Each invariant compares the
+//! current state with what it has seen before, and examines every log entry since the last check.
+//! An invariant misses only violations that heal within 10 ms and leave no trace in a log, on a
+//! disk or at a client. A violation is reported up to one interval late, so read the event log
 //! backwards from there.
 //!
-//! Checks happen at fixed intervals whereas faults start at any time, so a crash can fall anywhere between two checks.
+//! Checks happen at fixed intervals whereas faults start at any time, so a crash can fall anywhere
+//! between two checks.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -28,7 +30,8 @@ use kontiki_types::{NodeId, limits};
 pub const LOOK_EVERY_STEPS: u64 = 10;
 /// The number of 1 ms steps between two comparisons of the replicas' contents.
 pub const COMPARE_EVERY_STEPS: u64 = 500;
-/// The number of 1 ms steps between two checks of the invariants about durability and about the findings of replica checks.
+/// The number of 1 ms steps between two checks of the invariants about durability and about the
+/// findings of replica checks.
 pub const PLATTERS_EVERY_STEPS: u64 = 100;
 
 /// How far an administrator's versions may be ahead of a leader's wall clock.
@@ -58,8 +61,13 @@ impl Seen {
     }
 
     pub(crate) fn of(all: look::Seen, lost: Lost) -> Self {
-        let shapes =
-            all.nodes.iter().map(|node| shapes::of(&node.engine).expect("invariant: an engine in memory can be read")).collect();
+        let shapes = all
+            .nodes
+            .iter()
+            .map(|node| {
+                shapes::of(&node.engine).expect("invariant: an engine in memory can be read")
+            })
+            .collect();
         Self { all, lost, has_link_trouble: false, hanging_disks: BTreeSet::new(), shapes }
     }
 
@@ -87,7 +95,8 @@ pub struct Watch {
     pub violations: Vec<String>,
     /// The number of checks so far.
     pub looks: u64,
-    /// When the clocks were first so far apart that a node might refuse to order a write after its cause.
+    /// When the clocks were first so far apart that a node might refuse to order a write after its
+    /// cause.
     pub clocks_apart_us: Option<u64>,
 }
 
@@ -114,13 +123,18 @@ impl Watch {
         }
         let seen = Seen::look(cluster);
         self.looks += 1;
-        let widest = cluster.hosts().iter().filter_map(|host| Some(host.running()?.groups()?.widest_window())).max();
+        let widest = cluster
+            .hosts()
+            .iter()
+            .filter_map(|host| Some(host.running()?.groups()?.widest_window()))
+            .max();
         simulation::probe("wide-window", widest >= Some(8));
         if self.clocks_apart_us.is_none() && are_clocks_apart(cluster, &seen) {
             self.clocks_apart_us = Some(clock::now_us().saturating_sub(LOOK_EVERY_STEPS * 1000));
         }
 
-        let mut due: Vec<&mut (dyn Invariant + 'static)> = self.cheap.iter_mut().map(Box::as_mut).collect();
+        let mut due: Vec<&mut (dyn Invariant + 'static)> =
+            self.cheap.iter_mut().map(Box::as_mut).collect();
         if steps.is_multiple_of(COMPARE_EVERY_STEPS) {
             due.extend(self.contents.iter_mut().map(Box::as_mut));
         }
@@ -130,8 +144,15 @@ impl Watch {
         // Injected disk errors are meant for the nodes, so the checks must not consume them.
         cluster.hosts().iter().for_each(|host| host.log.observed(true));
         let held = seen.shapes().flat_map(|(_, shapes)| shapes).map(|shape| &shape.descriptor);
-        let flapping = ("no flapping", self.bounds.check(held, &cluster.asked(), cluster.plan().bounds_stay_ms()));
-        for (name, checked) in due.into_iter().map(|invariant| (invariant.name(), invariant.check(&seen))).chain([flapping]) {
+        let flapping = (
+            "no flapping",
+            self.bounds.check(held, &cluster.asked(), cluster.plan().bounds_stay_ms()),
+        );
+        for (name, checked) in due
+            .into_iter()
+            .map(|invariant| (invariant.name(), invariant.check(&seen)))
+            .chain([flapping])
+        {
             if let Err(why) = checked {
                 let why = format!("{name}: {why}");
                 cluster.story().tell(format!("VIOLATION {why}"));
@@ -145,9 +166,11 @@ impl Watch {
     }
 }
 
-/// Returns whether a partition's clock is further ahead of some wall clock than the run's clients may demand.
+/// Returns whether a partition's clock is further ahead of some wall clock than the run's clients
+/// may demand.
 fn are_clocks_apart(cluster: &Cluster, seen: &Seen) -> bool {
-    let ahead_ms_max = if cluster.plan().is_closed { limits::USER_CLOCK_AHEAD_MS_MAX } else { CLOCK_AHEAD_MS_MAX };
+    let ahead_ms_max =
+        if cluster.plan().is_closed { limits::USER_CLOCK_AHEAD_MS_MAX } else { CLOCK_AHEAD_MS_MAX };
     let slowest_ms = cluster.hosts().iter().map(|host| host.wall.now_ms()).min().unwrap_or(0);
     seen.replicas().any(|(_, group)| group.clock.ms() >= slowest_ms + ahead_ms_max)
 }

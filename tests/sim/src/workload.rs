@@ -1,5 +1,5 @@
-//! The workload: production clients on their own machines. Callers operate on objects of several kinds and record what they
-//! observe. The calls themselves are in `kontiki-workload`.
+//! The workload: production clients on their own machines. Callers operate on objects of several
+//! kinds and record what they observe. The calls themselves are in `kontiki-workload`.
 //!
 //! ```text
 //!   machine ── one Client ── caller   register, counter, set, scan, txn
@@ -16,8 +16,8 @@
 //!            ── access   with authentication: grants and revokes rights, and tries forbidden calls
 //! ```
 //!
-//! The keys of partition `b` are `b/r/0` (registers), `b/c/0` (counters), `b/e/17` (counters with one writer), and `b/s/3/`
-//! (sets, with one key per element).
+//! The keys of partition `b` are `b/r/0` (registers), `b/c/0` (counters), `b/e/17` (counters with
+//! one writer), and `b/s/3/` (sets, with one key per element).
 
 mod access;
 mod backups;
@@ -69,7 +69,8 @@ use crate::story::Story;
 const AFTER_ERROR_MS: u64 = 20;
 /// The timeout of a client call, including all its attempts.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of callers for each role (such as writer or watcher) in an optional workload, spread over the client machines.
+/// The number of callers for each role (such as writer or watcher) in an optional workload, spread
+/// over the client machines.
 const EXTRA_CALLERS: usize = 3;
 
 /// The phase of a run.
@@ -105,11 +106,14 @@ pub enum Order {
     Readmit(String),
     /// Set the cluster's replication factor.
     Replicas(u32),
-    /// Set the replication factor of the namespace `default`, or let it inherit the cluster's factor again.
+    /// Set the replication factor of the namespace `default`, or let it inherit the cluster's
+    /// factor again.
     NamespaceReplicas(Option<u32>),
-    /// Move the node's replica of the partition to a node that has none, as soon as the partition's range changes.
+    /// Move the node's replica of the partition to a node that has none, as soon as the partition's
+    /// range changes.
     Evict(NodeId, PartitionId),
-    /// Move a replica of a user partition to a node that has none. The number is random, and selects the replica.
+    /// Move a replica of a user partition to a node that has none. The number is random, and
+    /// selects the replica.
     Move(usize),
     /// Split at this key.
     Split(String),
@@ -130,13 +134,19 @@ impl fmt::Display for Order {
             Self::Remove(node) => write!(f, "remove {node}"),
             Self::Readmit(addr) => write!(f, "readmit {addr}"),
             Self::Replicas(factor) => write!(f, "keep {factor} replicas"),
-            Self::NamespaceReplicas(Some(factor)) => write!(f, "keep {factor} replicas of the namespace default"),
-            Self::NamespaceReplicas(None) => write!(f, "let the namespace default inherit its replicas"),
+            Self::NamespaceReplicas(Some(factor)) => {
+                write!(f, "keep {factor} replicas of the namespace default")
+            }
+            Self::NamespaceReplicas(None) => {
+                write!(f, "let the namespace default inherit its replicas")
+            }
             Self::Evict(node, partition) => write!(f, "move {partition} off {node}"),
             Self::Move(number) => write!(f, "move replica {number}"),
             Self::Split(key) => write!(f, "split at {key}"),
             Self::Merge(number) => write!(f, "merge at bound {number}"),
-            Self::Automate { split_load_ms } => write!(f, "let partitions merge, and split above {split_load_ms} ms/s"),
+            Self::Automate { split_load_ms } => {
+                write!(f, "let partitions merge, and split above {split_load_ms} ms/s")
+            }
         }
     }
 }
@@ -152,7 +162,8 @@ pub struct Shared {
     is_prepared: AtomicBool,
     recorder: Mutex<Recorder>,
     ledger: Mutex<Ledger>,
-    /// The state that one watcher has saved for another to resume from: its options, its resume token and its copy of the data.
+    /// The state that one watcher has saved for another to resume from: its options, its resume
+    /// token and its copy of the data.
     kept: Mutex<Option<watchers::WatcherState>>,
     phase: AtomicU8,
     busy: AtomicI64,
@@ -162,12 +173,15 @@ pub struct Shared {
     trouble: watch::Sender<bool>,
     /// The newest descriptors that any replica has applied.
     newest_map: watch::Sender<Arc<PartitionMap>>,
-    /// When each partition first served a call after all faults were healed, in µs on the simulator's global clock.
+    /// When each partition first served a call after all faults were healed, in µs on the
+    /// simulator's global clock.
     served: Mutex<BTreeMap<char, u64>>,
-    /// The number of keys that remain to be read in the final phase, or `None` before that phase starts.
+    /// The number of keys that remain to be read in the final phase, or `None` before that phase
+    /// starts.
     unread: Mutex<Option<usize>>,
     pub(crate) asked: Mutex<Asked>,
-    /// The replication factors, if the run changes them. The operator keeps reading them in the final phase.
+    /// The replication factors, if the run changes them. The operator keeps reading them in the
+    /// final phase.
     pub(crate) replication: Mutex<Option<Replication>>,
     /// The number of calls that have asked to readmit the former member at each address.
     pub(crate) readmits: Mutex<BTreeMap<String, usize>>,
@@ -229,7 +243,8 @@ impl Shared {
         self.busy.load(Ordering::Relaxed) == 0
     }
 
-    /// The partitions that have served a call since all faults were healed, and when they first did.
+    /// The partitions that have served a call since all faults were healed, and when they first
+    /// did.
     pub fn served(&self) -> BTreeMap<char, u64> {
         self.served.lock().clone()
     }
@@ -281,7 +296,11 @@ impl Shared {
     /// Returns the key of the most recent write that has been acknowledged to its caller.
     fn written_last(&self) -> Option<String> {
         let recorder = self.recorder.lock();
-        let written = recorder.operations().iter().rev().find(|call| call.is_ok() && call.written().is_some());
+        let written = recorder
+            .operations()
+            .iter()
+            .rev()
+            .find(|call| call.is_ok() && call.written().is_some());
         written.map(|call| call.key.clone())
     }
 
@@ -295,18 +314,30 @@ impl Shared {
 
     /// Connects a client that may read and write.
     async fn connect(&self, seed: u64) -> Client {
-        let dial: Arc<dyn Dial> = if self.plan.has_defects() { self.network.dial(None) } else { Arc::new(SimulatedDial) };
+        let dial: Arc<dyn Dial> =
+            if self.plan.has_defects() { self.network.dial(None) } else { Arc::new(SimulatedDial) };
         self.connect_over(dial, self.credentials.as_ref().map(|all| all.worker.clone()), seed).await
     }
 
-    /// Connects a client with `token`, or as `root` if there is none. No defect of the [`Network`] affects it.
+    /// Connects a client with `token`, or as `root` if there is none. No defect of the [`Network`]
+    /// affects it.
     async fn connect_as(&self, token: Option<UserToken>, seed: u64) -> Client {
         self.connect_over(Arc::new(SimulatedDial), token, seed).await
     }
 
-    async fn connect_over(&self, dial: Arc<dyn Dial>, token: Option<UserToken>, seed: u64) -> Client {
-        let addrs: Vec<String> =
-            self.plan.node_names().into_iter().take(self.plan.nodes).map(|name| format!("{name}:{PORT}")).collect();
+    async fn connect_over(
+        &self,
+        dial: Arc<dyn Dial>,
+        token: Option<UserToken>,
+        seed: u64,
+    ) -> Client {
+        let addrs: Vec<String> = self
+            .plan
+            .node_names()
+            .into_iter()
+            .take(self.plan.nodes)
+            .map(|name| format!("{name}:{PORT}"))
+            .collect();
         let options = ClientOptions {
             timeout: CALL_TIMEOUT,
             attempt_timeout: Duration::from_millis(1_500),
@@ -336,7 +367,11 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
     let mut running = JoinSet::new();
     for number in numbers {
         let is_session = number % 7 == 1;
-        let own = if is_session { shared.connect(shared.plan.seed ^ shared.next_process() << 32).await } else { client.clone() };
+        let own = if is_session {
+            shared.connect(shared.plan.seed ^ shared.next_process() << 32).await
+        } else {
+            client.clone()
+        };
         let caller = Caller::new(&shared, own);
         match number % 7 {
             0 => running.spawn(register::run(caller)),
@@ -353,22 +388,29 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
         running.spawn(txn::run(Caller::new(&shared, client.clone())));
     }
 
-    for (number, extra) in
-        (0..EXTRA_CALLERS).filter(own).flat_map(|number| shared.plan.extras.iter().map(move |extra| (number, extra)))
+    for (number, extra) in (0..EXTRA_CALLERS)
+        .filter(own)
+        .flat_map(|number| shared.plan.extras.iter().map(move |extra| (number, extra)))
     {
         let caller = || Caller::new(&shared, client.clone());
         match extra {
             Extra::SmallBudgets | Extra::SmallThresholds | Extra::Flushes => {}
             Extra::Deletes => drop((number == 0).then(|| running.spawn(deletes::run(caller())))),
-            Extra::Watchers if number == 0 => {
-                drop((running.spawn(watchers::write(caller())), running.spawn(watchers::run(caller()))))
-            }
+            Extra::Watchers if number == 0 => drop((
+                running.spawn(watchers::write(caller())),
+                running.spawn(watchers::run(caller())),
+            )),
             Extra::Watchers => drop(running.spawn(watchers::run(caller()))),
             Extra::Backups => drop((number == 0).then(|| running.spawn(backups::run(caller())))),
             Extra::Ends => drop(running.spawn(expiry::run(caller()))),
             Extra::Namespaces => drop(running.spawn(namespaces::run(caller()))),
-            Extra::Etcd => drop((running.spawn(etcd::write(caller())), running.spawn(etcd::watch(caller())))),
-            Extra::Recipes => drop((running.spawn(recipes::contend(caller())), running.spawn_local(recipes::queue(caller())))),
+            Extra::Etcd => {
+                drop((running.spawn(etcd::write(caller())), running.spawn(etcd::watch(caller()))))
+            }
+            Extra::Recipes => drop((
+                running.spawn(recipes::contend(caller())),
+                running.spawn_local(recipes::queue(caller())),
+            )),
         }
     }
 
@@ -487,7 +529,8 @@ impl kontiki_workload::Caller for Caller {
     }
 
     fn end(&self, ticket: Ticket, outcome: Outcome) {
-        // A denial is a violation, except for the client embedded in a node that has been removed from the cluster.
+        // A denial is a violation, except for the client embedded in a node that has been removed
+        // from the cluster.
         if let Outcome::Failed { error } = &outcome
             && error.starts_with("denied")
             && !error.contains("which was removed")

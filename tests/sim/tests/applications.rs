@@ -1,7 +1,9 @@
-//! Runs three applications, each with an instance beside the leader, one beside a follower and a remote one.
+//! Runs three applications, each with an instance beside the leader, one beside a follower and a
+//! remote one.
 //!
-//! Without faults, a run is compared with recorded figures, so that a change which starves one place fails here. If a change
-//! makes the figures better, or worse for a good reason, record the printed ones here.
+//! Without faults, a run is compared with recorded figures, so that a change which starves one
+//! place fails here. If a change makes the figures better, or worse for a good reason, record the
+//! printed ones here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +18,8 @@ use tokio::time::{Instant, sleep};
 
 const PLACES: [&str; 3] = ["beside the leader", "beside a follower", "remote"];
 const CALM_FOR: Duration = Duration::from_secs(10);
-/// Every read of a remote transaction takes a round trip, so it can lose to embedded rivals for seconds.
+/// Every read of a remote transaction takes a round trip, so it can lose to embedded rivals for
+/// seconds.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(60);
 const FAULTS: u64 = 5;
 
@@ -25,8 +28,9 @@ const SHARE_RATIO_MAX: f64 = 1.5;
 /// The number of gets that measure a round trip.
 const PROBES: u32 = 32;
 
-/// For each place: commits, runs, the mean call in round trips, and the slowest call in ms of simulated time. Each is the worst of
-/// four seeds (`KONTIKI_TESTING_SEED`), because any change to the order of tasks acts like a new seed.
+/// For each place: commits, runs, the mean call in round trips, and the slowest call in ms of
+/// simulated time. Each is the worst of four seeds (`KONTIKI_TESTING_SEED`), because any change to
+/// the order of tasks acts like a new seed.
 type Recorded = [(u64, u64, f64, u64); 3];
 
 const SHOP: Recorded = [(203, 221, 115.5, 343), (192, 214, 128.9, 352), (193, 208, 137.8, 471)];
@@ -34,8 +38,14 @@ const IDENTITY: Recorded = [(312, 336, 3.0, 79), (309, 328, 10.4, 164), (297, 33
 const JOBS: Recorded = [(319, 329, 1.6, 15), (305, 331, 2.6, 28), (320, 342, 2.7, 35)];
 
 /// Where the runs with faults split the data, so that their transactions span partitions.
-const SPLIT_KEYS: [&str; 6] =
-    ["identity/grants-05", "identity/users/.r", "jobs/j", "jobs/mail/.queue/jobs/32", "shop/e", "shop/p"];
+const SPLIT_KEYS: [&str; 6] = [
+    "identity/grants-05",
+    "identity/users/.r",
+    "jobs/j",
+    "jobs/mail/.queue/jobs/32",
+    "shop/e",
+    "shop/p",
+];
 
 async fn install<A: Application>(cluster: &Cluster, scale: u64) -> Outcome<Arc<Deployment<A>>> {
     let size = Size { scale, ranges_max: u64::MAX };
@@ -44,10 +54,13 @@ async fn install<A: Application>(cluster: &Cluster, scale: u64) -> Outcome<Arc<D
     let seed = cluster.seed();
 
     let leader = cluster.leader_of(A::NAME).await?;
-    Ok(cluster.on(leader, async move |node| Deployment::install(&node.client(), size, clock, seed).await).await??)
+    Ok(cluster
+        .on(leader, async move |node| Deployment::install(&node.client(), size, clock, seed).await)
+        .await??)
 }
 
-/// Runs an instance in a node's process. The outer error means that the process is not running, or has died.
+/// Runs an instance in a node's process. The outer error means that the process is not running, or
+/// has died.
 async fn embedded<A: Application>(
     cluster: &Cluster,
     node: NodeId,
@@ -58,7 +71,11 @@ async fn embedded<A: Application>(
 }
 
 /// Runs an instance that starts again with its node.
-async fn restarting<A: Application>(cluster: &Cluster, node: NodeId, deployment: &Arc<Deployment<A>>) -> Result<Figures, Error> {
+async fn restarting<A: Application>(
+    cluster: &Cluster,
+    node: NodeId,
+    deployment: &Arc<Deployment<A>>,
+) -> Result<Figures, Error> {
     loop {
         match embedded(cluster, node, deployment).await {
             Ok(figures) => return figures,
@@ -78,7 +95,8 @@ async fn round_trip(client: Client, key: &'static str) -> Result<Duration, Error
 
 /// Returns the figures of each place, with its mean call in round trips.
 fn run_without_faults<A: Application>(scale: u64) -> [(Figures, f64); 3] {
-    let builder = Cluster::builder().configure(|node| node.balance(false)).within(Duration::from_secs(900));
+    let builder =
+        Cluster::builder().configure(|node| node.balance(false)).within(Duration::from_secs(900));
     builder.run(async move |cluster| {
         let deployment = install::<A>(&cluster, scale).await?;
         let client = cluster.client().await?;
@@ -101,7 +119,13 @@ fn run_without_faults<A: Application>(scale: u64) -> [(Figures, f64); 3] {
         });
 
         for (place, (seen, round_trips)) in PLACES.iter().zip(&figures) {
-            println!("{} {place}: ({}, {}, {round_trips:.1}, {})", A::NAME, seen.commits, seen.runs, seen.slowest.as_millis());
+            println!(
+                "{} {place}: ({}, {}, {round_trips:.1}, {})",
+                A::NAME,
+                seen.commits,
+                seen.runs,
+                seen.slowest.as_millis()
+            );
             assert!(seen.errors.is_empty(), "requests have failed {place}: {:?}", seen.errors);
         }
         deployment.check(&client).await?;
@@ -112,21 +136,36 @@ fn run_without_faults<A: Application>(scale: u64) -> [(Figures, f64); 3] {
 fn assert_not_worse<A: Application>(recorded: Recorded) {
     let figures = run_without_faults::<A>(1);
     let shares = figures.each_ref().map(|(seen, _)| seen.commits as f64);
-    let is_fair = shares.iter().all(|one| shares.iter().all(|other| *one <= SHARE_RATIO_MAX * other));
+    let is_fair =
+        shares.iter().all(|one| shares.iter().all(|other| *one <= SHARE_RATIO_MAX * other));
     assert!(is_fair, "the commits {PLACES:?} are {shares:?}");
 
-    for ((place, (seen, mean)), (commits, runs, round_trips, slowest_ms)) in PLACES.iter().zip(figures).zip(recorded) {
-        assert!(seen.commits >= commits * 4 / 5, "{} commits {place}, and {commits} are recorded", seen.commits);
+    for ((place, (seen, mean)), (commits, runs, round_trips, slowest_ms)) in
+        PLACES.iter().zip(figures).zip(recorded)
+    {
+        assert!(
+            seen.commits >= commits * 4 / 5,
+            "{} commits {place}, and {commits} are recorded",
+            seen.commits
+        );
         assert!(seen.runs <= runs * 3 / 2, "{} runs {place}, and {runs} are recorded", seen.runs);
-        assert!(mean <= 1.5 * round_trips, "a call {place} takes {mean:.1} round trips, and {round_trips} are recorded");
+        assert!(
+            mean <= 1.5 * round_trips,
+            "a call {place} takes {mean:.1} round trips, and {round_trips} are recorded"
+        );
 
         let recorded = Duration::from_millis(slowest_ms);
         let limit = 2 * recorded + Duration::from_millis(250);
-        assert!(seen.slowest <= limit, "the slowest call {place} took {:?}, and {recorded:?} is recorded", seen.slowest);
+        assert!(
+            seen.slowest <= limit,
+            "the slowest call {place} took {:?}, and {recorded:?} is recorded",
+            seen.slowest
+        );
     }
 }
 
-/// Injects one fault at a time, and repairs it. Every second one hits the leader of the application's journal.
+/// Injects one fault at a time, and repairs it. Every second one hits the leader of the
+/// application's journal.
 async fn inject_faults(cluster: &Cluster, client: &Client, name: &str) -> Outcome<()> {
     let mut dice = Dice::of(cluster.seed(), name);
     let mut kinds: Vec<u64> = (0..FAULTS).collect();
@@ -134,7 +173,8 @@ async fn inject_faults(cluster: &Cluster, client: &Client, name: &str) -> Outcom
 
     for (round, kind) in kinds.into_iter().enumerate() {
         sleep(Duration::from_millis(dice.between(500, 1500))).await;
-        let split_keys: Vec<_> = SPLIT_KEYS.into_iter().filter(|key| key.starts_with(name)).collect();
+        let split_keys: Vec<_> =
+            SPLIT_KEYS.into_iter().filter(|key| key.starts_with(name)).collect();
         if let Some(key) = split_keys.get(round) {
             client.split_at(*key).await?;
         }
@@ -193,7 +233,11 @@ async fn split_at_sampled_key(client: &Client, name: &str, dice: &mut Dice) -> O
 }
 
 /// Restarts one node after the other with the next release, and then upgrades the tables.
-async fn roll_out<A: Application>(cluster: &Cluster, client: &Client, deployment: &Deployment<A>) -> Outcome<()> {
+async fn roll_out<A: Application>(
+    cluster: &Cluster,
+    client: &Client,
+    deployment: &Deployment<A>,
+) -> Outcome<()> {
     let mut dice = Dice::of(cluster.seed(), "splits");
     sleep(Duration::from_secs(1)).await;
     deployment.deploy_next_release();
@@ -206,17 +250,24 @@ async fn roll_out<A: Application>(cluster: &Cluster, client: &Client, deployment
         sleep(Duration::from_secs(2)).await;
     }
 
-    let (upgraded, split) = tokio::join!(deployment.upgrade(client), split_at_sampled_key(client, A::NAME, &mut dice));
+    let (upgraded, split) =
+        tokio::join!(deployment.upgrade(client), split_at_sampled_key(client, A::NAME, &mut dice));
     upgraded?;
     sleep(Duration::from_secs(1)).await;
     split
 }
 
-/// Copies all keys into a new namespace as a restore does, in large writes that give rows and entries the same versions.
+/// Copies all keys into a new namespace as a restore does, in large writes that give rows and
+/// entries the same versions.
 async fn restore(client: &Client) -> Outcome<Client> {
     let copy = client.create_namespace("restored", Default::default()).await?;
     for rows in client.scan(ScanOptions::all()).fetch().await?.chunks(2000) {
-        copy.write(rows.iter().fold(WriteBatch::new(), |batch, row| batch.put(row.key.clone(), row.value.clone()))).await?;
+        copy.write(
+            rows.iter().fold(WriteBatch::new(), |batch, row| {
+                batch.put(row.key.clone(), row.value.clone())
+            }),
+        )
+        .await?;
     }
     Ok(copy)
 }
@@ -226,7 +277,9 @@ fn run_through_a_deploy<A: Application>(seed: u64, scale: u64) {
         let deployment = install::<A>(&cluster, scale).await?;
         let client = cluster.client().await?.with_timeout(REMOTE_TIMEOUT);
 
-        let instances = try_join_all(cluster.nodes().into_iter().map(|node| restarting(&cluster, node, &deployment)));
+        let instances = try_join_all(
+            cluster.nodes().into_iter().map(|node| restarting(&cluster, node, &deployment)),
+        );
         let rollout = async {
             let rolled_out = roll_out(&cluster, &client, &deployment).await;
             deployment.stop();
@@ -234,7 +287,10 @@ fn run_through_a_deploy<A: Application>(seed: u64, scale: u64) {
         };
         let (instances, rolled_out) = tokio::join!(instances, rollout);
         rolled_out?;
-        assert!(instances?.iter().all(|figures| figures.commits > 0), "an instance of the next release has not committed");
+        assert!(
+            instances?.iter().all(|figures| figures.commits > 0),
+            "an instance of the next release has not committed"
+        );
 
         deployment.check(&client).await?;
         Ok(deployment.check_copy(&client, &restore(&client).await?).await?)

@@ -1,4 +1,5 @@
-//! Scripted cases of bad releases: wrong addresses, crash loops, and restarts after a leave. `sim deploy` draws the combinations.
+//! Scripted cases of bad releases: wrong addresses, crash loops, and restarts after a leave.
+//! `sim deploy` draws the combinations.
 
 use std::time::Duration;
 
@@ -25,7 +26,14 @@ async fn start_with_join(cluster: &Cluster, machine: u64) -> Outcome {
 /// Returns the join request of a node that does not run.
 fn request(cluster: &Cluster, addr: String, store: u8) -> Outcome<Join> {
     let cluster_name = cluster.status(1)?.ok_or("it runs")?.cluster_name;
-    Ok(Join { addr, store: StoreId([store; 16]), zone: String::new(), cluster_name, former: None, level: Level::NEWEST })
+    Ok(Join {
+        addr,
+        store: StoreId([store; 16]),
+        zone: String::new(),
+        cluster_name,
+        former: None,
+        level: Level::NEWEST,
+    })
 }
 
 /// Returns the id of a machine's node once it is ready.
@@ -34,11 +42,16 @@ async fn ready(cluster: &Cluster, machine: u64) -> Outcome<u64> {
 }
 
 async fn why_unready(cluster: &Cluster, machine: u64) -> Outcome<String> {
-    Ok(cluster.on(machine, async |node| node.ready(5 * SECOND).await).await?.expect_err("it must not be ready").to_string())
+    Ok(cluster
+        .on(machine, async |node| node.ready(5 * SECOND).await)
+        .await?
+        .expect_err("it must not be ready")
+        .to_string())
 }
 
 async fn entry(client: &Client, node: u64) -> Outcome<(NodeState, String)> {
-    let listed = client.refresh_map().await?.node(NodeId(node)).cloned().ok_or("it is not listed")?;
+    let listed =
+        client.refresh_map().await?.node(NodeId(node)).cloned().ok_or("it is not listed")?;
     Ok((listed.state, listed.addr))
 }
 
@@ -66,7 +79,11 @@ fn a_node_with_a_wrong_address_names_it_and_is_not_ready() {
         start_with_join(&cluster, 4).await?;
         let why = why_unready(&cluster, 4).await?;
         assert!(why.contains("but not at node-4:7777"), "{why}");
-        assert_eq!(entry(&client, 4).await?.1, format!("node-4:{PORT}"), "a member keeps the address that works");
+        assert_eq!(
+            entry(&client, 4).await?.1,
+            format!("node-4:{PORT}"),
+            "a member keeps the address that works"
+        );
         Ok(())
     });
 }
@@ -78,7 +95,11 @@ fn a_new_node_that_advertises_the_address_of_a_stopped_member_does_not_replace_i
         let join = request(&cluster, format!("node-3:{PORT}"), 4)?;
         cluster.on(3, async |node| node.stop().await).await?;
 
-        let refused = client.with_timeout(3 * SECOND).join(join).await.expect_err("the node is not at that address");
+        let refused = client
+            .with_timeout(3 * SECOND)
+            .join(join)
+            .await
+            .expect_err("the node is not at that address");
         assert!(refused.to_string().contains("accepts no connections at node-3"), "{refused}");
         assert_eq!(entry(&client, 3).await?.0, NodeState::Active);
         Ok(())
@@ -95,8 +116,14 @@ fn silent_and_empty_members_make_room_and_harm_nothing() {
 
         start_with_join(&cluster, 4).await?;
         assert_eq!(ready(&cluster, 4).await?, 65);
-        assert!(!cluster.status(4)?.ok_or("it runs")?.partitions.is_empty(), "it gets replicas at once");
-        assert_eq!([entry(&client, 4).await?.0, entry(&client, 5).await?.0], [NodeState::Gone, NodeState::Active]);
+        assert!(
+            !cluster.status(4)?.ok_or("it runs")?.partitions.is_empty(),
+            "it gets replicas at once"
+        );
+        assert_eq!(
+            [entry(&client, 4).await?.0, entry(&client, 5).await?.0],
+            [NodeState::Gone, NodeState::Active]
+        );
 
         let problems = client.problems().await?;
         assert!(problems.iter().all(|problem| problem.severity == Severity::Note), "{problems:?}");
@@ -114,13 +141,21 @@ fn probation_ends_after_ten_minutes_and_is_listed_while_a_move_waits() {
         .configure(|node| node.replicas(1).dead_after(30 * 24 * 60 * MINUTE));
     builder.run(async |cluster| {
         let client = cluster.client().await?;
-        let waiting = async || Outcome::Ok(client.problems().await?.into_iter().find(|one| one.code == "move-waits"));
-        let has_replicas = || Outcome::Ok(!cluster.status(2)?.ok_or("it runs")?.partitions.is_empty());
+        let waiting = async || {
+            Outcome::Ok(client.problems().await?.into_iter().find(|one| one.code == "move-waits"))
+        };
+        let has_replicas =
+            || Outcome::Ok(!cluster.status(2)?.ok_or("it runs")?.partitions.is_empty());
         start_with_join(&cluster, 2).await?;
 
         sleep(MINUTE / 2).await;
         let note = waiting().await?.ok_or("it is not listed")?;
-        assert!(note.severity == Severity::Note && note.summary.ends_with("of n2") && note.remedy.contains("600 s"), "{note}");
+        assert!(
+            note.severity == Severity::Note
+                && note.summary.ends_with("of n2")
+                && note.remedy.contains("600 s"),
+            "{note}"
+        );
         assert!(!has_replicas()?);
 
         sleep(10 * MINUTE).await;

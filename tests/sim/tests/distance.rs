@@ -1,4 +1,5 @@
-//! Shows that a cluster with default settings makes progress in a steady term while its nodes are far apart.
+//! Shows that a cluster with default settings makes progress in a steady term while its nodes are
+//! far apart.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -39,7 +40,13 @@ fn run(round_trips: RoundTrips, test: impl AsyncFnOnce(&Cluster) -> Outcome + Se
         }
 
         for ((one, other), range) in [(1, 2), (1, 3), (2, 3)].into_iter().zip(round_trips) {
-            cluster.set_latency(NodeId(one), NodeId(other), ms(range.start() / 2)..=ms(range.end() / 2)).await?;
+            cluster
+                .set_latency(
+                    NodeId(one),
+                    NodeId(other),
+                    ms(range.start() / 2)..=ms(range.end() / 2),
+                )
+                .await?;
         }
         test(&cluster).await
     });
@@ -56,7 +63,12 @@ async fn put(cluster: &Cluster, on: NodeId, key: &'static str) -> Result<Duratio
 
 fn terms(cluster: &Cluster) -> BTreeMap<(NodeId, PartitionId), u64> {
     let replicas = |node| cluster.status(node).expect("a node").expect("it runs").partitions;
-    NODES.into_iter().flat_map(|node| replicas(node).into_iter().map(move |replica| ((node, replica.id), replica.term))).collect()
+    NODES
+        .into_iter()
+        .flat_map(|node| {
+            replicas(node).into_iter().map(move |replica| ((node, replica.id), replica.term))
+        })
+        .collect()
 }
 
 fn puts_take_one_round_trip(round_trips: RoundTrips) {
@@ -99,24 +111,30 @@ fn a_put_takes_one_jittering_round_trip() {
 fn reads_and_transactions_succeed_on_every_node() {
     run(FAR, async |cluster| {
         let before = terms(cluster);
-        let calls = NODES.map(|node| {
-            cluster.on(node, async |node| {
-                let keys = KEYS.map(|key| format!("{key}/{}", node.id()));
-                for key in &keys {
-                    node.client().write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), "all"))).await?;
-                    assert!(node.client().get(key.clone()).await?.is_some());
-                    node.client().snapshot_version().await?;
-                }
-                Ok::<_, Error>(())
-            })
-        });
+        let calls =
+            NODES.map(|node| {
+                cluster.on(node, async |node| {
+                    let keys = KEYS.map(|key| format!("{key}/{}", node.id()));
+                    for key in &keys {
+                        node.client()
+                            .write(keys.iter().fold(WriteBatch::new(), |batch, key| {
+                                batch.put(key.clone(), "all")
+                            }))
+                            .await?;
+                        assert!(node.client().get(key.clone()).await?.is_some());
+                        node.client().snapshot_version().await?;
+                    }
+                    Ok::<_, Error>(())
+                })
+            });
         try_join_all(calls).await?.into_iter().collect::<Result<(), _>>()?;
         assert_eq!(terms(cluster), before);
         Ok(())
     });
 }
 
-/// Lets a caller on each node add to its counters in one write, several times. No call may fail, and each must count once.
+/// Lets a caller on each node add to its counters in one write, several times. No call may fail,
+/// and each must count once.
 fn contend(round_trips: RoundTrips, counters: [&'static [&'static str]; 3], within: Duration) {
     const WRITES: usize = 4;
     run(round_trips, async move |cluster| {
@@ -125,7 +143,9 @@ fn contend(round_trips: RoundTrips, counters: [&'static [&'static str]; 3], with
                 let client = node.client().with_timeout(within);
                 for _ in 0..WRITES {
                     let since = Instant::now();
-                    client.write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1))).await?;
+                    client
+                        .write(keys.iter().fold(WriteBatch::new(), |batch, key| batch.add(*key, 1)))
+                        .await?;
                     println!("{} took {:?}", node.id(), since.elapsed());
                 }
                 Ok::<_, Error>(())
@@ -150,7 +170,8 @@ fn contended_writes_across_three_partitions_commit() {
 
 #[test]
 fn contended_writes_with_different_coordinators_commit_with_a_longer_timeout() {
-    // Coordinators on different nodes share no queue, so one of them may lose until the others have finished.
+    // Coordinators on different nodes share no queue, so one of them may lose until the others have
+    // finished.
     contend(FAR, [&["b", "n", "y"], &["n", "y"], &["c", "y"]], 3 * DEFAULT_TIMEOUT);
 }
 
@@ -211,12 +232,16 @@ async fn silence_the_leader(cluster: &Cluster, limit: Duration) -> Outcome {
     cluster.isolate(NODES[0]).await?;
     let silent_at = Instant::now();
 
-    let election = async { cluster.next_leader_of("a", NODES[0]).await.map(|_| silent_at.elapsed()) };
+    let election =
+        async { cluster.next_leader_of("a", NODES[0]).await.map(|_| silent_at.elapsed()) };
     let puts = try_join_all(NODES[1..].iter().map(|node| put(cluster, *node, "a")));
     let (elected_after, took) = tokio::try_join!(election, puts)?;
 
     assert!(elected_after <= ms(1300) + limit, "elected after {elected_after:?}");
-    assert!(took.iter().all(|took| *took <= elected_after + limit), "{took:?}, elected after {elected_after:?}");
+    assert!(
+        took.iter().all(|took| *took <= elected_after + limit),
+        "{took:?}, elected after {elected_after:?}"
+    );
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! Shows that leaders gather, spread under load, stay where an operator puts them, and fail over as fast as spread ones.
+//! Shows that leaders gather, spread under load, stay where an operator puts them, and fail over as
+//! fast as spread ones.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,8 +33,9 @@ async fn until_led_by(cluster: &Cluster, nodes: usize) -> Outcome {
 
 /// Checks that no partition has an election for some time.
 async fn nothing_moves(cluster: &Cluster, time: Duration) -> Outcome {
-    let terms =
-        || -> Outcome<Vec<u64>> { Ok(cluster.status(2)?.ok_or("n2 is down")?.partitions.iter().map(|of| of.term).collect()) };
+    let terms = || -> Outcome<Vec<u64>> {
+        Ok(cluster.status(2)?.ok_or("n2 is down")?.partitions.iter().map(|of| of.term).collect())
+    };
     let before = terms()?;
     sleep(time).await;
     assert_eq!(terms()?, before);
@@ -111,7 +113,8 @@ fn a_transfer_does_not_outlast_its_term() {
     });
 }
 
-/// Returns the simulated time from the loss of the first node until every partition has accepted a write.
+/// Returns the simulated time from the loss of the first node until every partition has accepted a
+/// write.
 fn failover(seed: u64, always_spreads: bool, is_silent: bool) -> Duration {
     gathering().seed(seed).spread_leaders(always_spreads).run(move |cluster| async move {
         let client = cluster.client().await?;
@@ -132,10 +135,11 @@ fn failover(seed: u64, always_spreads: bool, is_silent: bool) -> Duration {
 #[test]
 fn gathered_leaders_fail_over_about_as_fast_as_spread_ones() {
     for is_silent in [false, true] {
-        let [gathered, spread] = [false, true].map(|spreads| [1, 2, 3].map(|seed| failover(seed, spreads, is_silent)));
+        let [gathered, spread] =
+            [false, true].map(|spreads| [1, 2, 3].map(|seed| failover(seed, spreads, is_silent)));
         println!("silent {is_silent}: gathered {gathered:?}, spread {spread:?}");
-        // The slowest of six elections counts, instead of the slowest of two. A lucky run with spread leaders, which can be a
-        // whole second faster, says nothing about gathered ones.
+        // The slowest of six elections counts, instead of the slowest of two. A lucky run with
+        // spread leaders, which can be a whole second faster, says nothing about gathered ones.
         let usual = spread.into_iter().max().expect("there are runs");
         assert!(gathered.iter().sum::<Duration>() / 3 <= usual + SECOND / 10);
     }

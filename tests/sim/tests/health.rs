@@ -1,4 +1,5 @@
-//! Scripts the outages under which the two invariants of health are checked, and tests the problems of links and elections.
+//! Scripts the outages under which the two invariants of health are checked, and tests the problems
+//! of links and elections.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -36,12 +37,26 @@ fn suffer(outage: Outage, outcome: &'static str) {
             extras: Some([].into()),
             ..Cuts::default()
         };
-        let plan = Plan { outage: Some(outage), transactors: 0, check_period_ms: None, ..Plan::draw(1, &cuts) };
+        let plan = Plan {
+            outage: Some(outage),
+            transactors: 0,
+            check_period_ms: None,
+            ..Plan::draw(1, &cuts)
+        };
         let story = Arc::new(Story::new(false));
         let report = run(&plan, Arc::clone(&story), panics::noted);
-        assert!(report.judged.iter().any(|line| line.ends_with(outcome)), "{}{report}", story.text());
+        assert!(
+            report.judged.iter().any(|line| line.ends_with(outcome)),
+            "{}{report}",
+            story.text()
+        );
     };
-    std::thread::Builder::new().stack_size(64 * 1024 * 1024).spawn(running).expect("a thread").join().expect("no panic");
+    std::thread::Builder::new()
+        .stack_size(64 * 1024 * 1024)
+        .spawn(running)
+        .expect("a thread")
+        .join()
+        .expect("no panic");
 }
 
 #[test]
@@ -58,7 +73,10 @@ fn a_confirmed_leader_that_completes_no_write_lists_a_problem() {
 #[test]
 fn the_node_that_connects_the_others_is_not_stopped() {
     let links = vec![Trouble { from: 0b010, to: 0b100, how: How::OneWay }];
-    suffer(Outage { links, rest_ms: 7_000, candidates: vec![0, 1, 2], ..Outage::default() }, "a permitted stop");
+    suffer(
+        Outage { links, rest_ms: 7_000, candidates: vec![0, 1, 2], ..Outage::default() },
+        "a permitted stop",
+    );
 }
 
 /// Waits until exactly these codes are listed, apart from notes.
@@ -66,7 +84,10 @@ async fn comes_to_list(client: &Client, within_s: u32, expected: &[&str]) -> Out
     let mut problems = Vec::new();
     for _ in 0..=within_s {
         problems = client.problems().await?;
-        let codes = problems.iter().filter(|one| one.severity > Severity::Note).map(|one| one.code.as_str());
+        let codes = problems
+            .iter()
+            .filter(|one| one.severity > Severity::Note)
+            .map(|one| one.code.as_str());
         if codes.collect::<BTreeSet<_>>() == expected.iter().copied().collect() {
             return Ok(());
         }
@@ -84,7 +105,10 @@ fn broken_and_slow_links_are_listed_until_they_work() {
 
         cluster.partition([NodeId(1)], [NodeId(2)]).await?;
         comes_to_list(&client, 8, &["link-broken", "no-majority"]).await?;
-        assert!(client.problems().await?.iter().all(|one| !one.remedy.contains("recover")), "no data is lost");
+        assert!(
+            client.problems().await?.iter().all(|one| !one.remedy.contains("recover")),
+            "no data is lost"
+        );
 
         cluster.heal().await;
         comes_to_list(&client, 70, &[]).await?;
@@ -126,7 +150,10 @@ fn the_third_lost_leader_is_a_problem_and_transfers_are_none() {
 fn a_quota_is_listed_while_it_refuses_all_writes() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        for (name, quota) in [("small", QuotaChange::default().bytes(1000)), ("slow", QuotaChange::default().writes(10))] {
+        for (name, quota) in [
+            ("small", QuotaChange::default().bytes(1000)),
+            ("slow", QuotaChange::default().writes(10)),
+        ] {
             let namespace = client.create_namespace(name, quota).await?;
             namespace.put("key", vec![0; 100_000]).await?;
             comes_to_list(&client, 5, &["quota-reached"]).await?;

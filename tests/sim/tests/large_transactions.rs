@@ -49,7 +49,9 @@ fn on_one_node(test: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'stat
 async fn fill(client: &Client, prefix: &str, rows: usize) -> Result<(), Error> {
     let keys: Vec<_> = (0..rows).map(|number| format!("{prefix}{number:05}")).collect();
     for chunk in keys.chunks(4_000) {
-        client.write(chunk.iter().fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), ""))).await?;
+        client
+            .write(chunk.iter().fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), "")))
+            .await?;
     }
     Ok(())
 }
@@ -120,7 +122,8 @@ fn overlapping_and_adjacent_ranges_notice_a_write() {
             for _ in 0..40 {
                 let head = tx.scan(ScanOptions::prefix("job/").limit(1)).await?.remove(0);
                 tx.delete(head.key);
-                // The next page has a higher version, and a row that is newer than the earlier pages.
+                // The next page has a higher version, and a row that is newer than the earlier
+                // pages.
                 rival.put("job/00050", "").await?;
             }
             tx.scan(ScanOptions::range("job/00030", "job/00060")).await?;
@@ -199,7 +202,9 @@ fn an_unchecked_error_does_not_rest_on_a_scanned_page() {
             if tx.scan(ScanOptions::prefix("cart/")).await?.is_empty() {
                 rival.put("cart/tea", "").await?;
             }
-            tx.get("cart/tea").await?.ok_or_else(|| Error::new(ErrorKind::Other, "the row is missing"))
+            tx.get("cart/tea")
+                .await?
+                .ok_or_else(|| Error::new(ErrorKind::Other, "the row is missing"))
         };
         client.transact(find).await?;
         Ok(())
@@ -227,17 +232,30 @@ fn a_write_depends_on_hundreds_of_ranges() {
 #[test]
 fn an_error_about_a_limit_names_the_prefix_and_a_remedy() {
     on_one_node(async |_, client| {
-        let keys = |count: usize| (0..count).map(|number| Bytes::from(format!("cart/{number}"))).collect::<Vec<_>>();
+        let keys = |count: usize| {
+            (0..count).map(|number| Bytes::from(format!("cart/{number}"))).collect::<Vec<_>>()
+        };
         let deletes = keys(8193).into_iter().fold(WriteBatch::new(), WriteBatch::delete);
         let errors = [
             (1024, client.transact(async |tx| query_and_put(tx, 1025).await).await),
-            (8192, client.transact(async |tx| tx.get("total").await.map(|_| tx.also(deletes.clone()))).await),
+            (
+                8192,
+                client
+                    .transact(async |tx| tx.get("total").await.map(|_| tx.also(deletes.clone())))
+                    .await,
+            ),
         ];
 
         for (expected, result) in errors {
             let error = result.expect_err("it is too large");
             assert_eq!(error.kind(), ErrorKind::Invalid);
-            assert!(matches!(error.reject(), Some(Reject::TooLarge { limit, .. }) if *limit == expected), "{error}");
+            assert!(
+                matches!(
+                    error.reject(),
+                    Some(Reject::TooLarge { limit, .. }) if *limit == expected
+                ),
+                "{error}"
+            );
             for words in ["`cart/`", "several transactions"] {
                 assert!(error.message().contains(words), "{error}");
             }

@@ -1,10 +1,13 @@
-//! Instances that a scheduler replaces: each new one has an empty disk and a new address, and each old one calls `Node::leave`.
+//! Instances that a scheduler replaces: each new one has an empty disk and a new address, and each
+//! old one calls `Node::leave`.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use futures::future::{Either, select, try_join, try_join_all};
-use kontiki_client::{Client, ClientOptions, Error, ErrorKind, NodeId, NodeState, Secret, WriteBatch};
+use kontiki_client::{
+    Client, ClientOptions, Error, ErrorKind, NodeId, NodeState, Secret, WriteBatch,
+};
 use kontiki_testing::machines::PORT;
 use kontiki_testing::{Cluster, Outcome};
 use tokio::time::sleep;
@@ -40,7 +43,14 @@ async fn retire(cluster: &Cluster, machine: u64) -> Result<(), Error> {
 }
 
 async fn members(client: &Client) -> Outcome<Vec<u64>> {
-    Ok(client.refresh_map().await?.nodes.iter().filter(|node| node.state.is_member()).map(|node| node.id.0).collect())
+    Ok(client
+        .refresh_map()
+        .await?
+        .nodes
+        .iter()
+        .filter(|node| node.state.is_member())
+        .map(|node| node.id.0)
+        .collect())
 }
 
 /// Counts in both partitions at once.
@@ -48,60 +58,65 @@ async fn count(client: Client) -> Result<(), Error> {
     client.write(WriteBatch::new().add("a", 1).add("z", 1)).await.map(drop)
 }
 
-/// Replaces all three instances one by one, and then again, two of them together. Each instance writes from when it is ready until
-/// it is told to end, and a remote client that was given only the first addresses writes throughout.
+/// Replaces all three instances one by one, and then again, two of them together. Each instance
+/// writes from when it is ready until it is told to end, and a remote client that was given only
+/// the first addresses writes throughout.
 fn replace_twice(secret: Option<Secret>) {
     let options = ClientOptions { secret: secret.clone(), ..ClientOptions::default() };
     let builder = Cluster::builder().boundaries(["m"]).with_spares(6);
-    builder.configure(move |node| secret.iter().cloned().fold(node, |node, secret| node.secret(secret))).run(async |cluster| {
-        let remote = cluster.client_with(options.clone()).await?;
-        let idle = cluster.client_with(options).await?;
-        let written = Cell::new(0);
-        let ready_up_to = Cell::new(3);
-        let ending_up_to = Cell::new(0);
-        let gone_up_to = Cell::new(0);
-        let is_over = Cell::new(false);
+    builder
+        .configure(move |node| {
+            secret.iter().cloned().fold(node, |node, secret| node.secret(secret))
+        })
+        .run(async |cluster| {
+            let remote = cluster.client_with(options.clone()).await?;
+            let idle = cluster.client_with(options).await?;
+            let written = Cell::new(0);
+            let ready_up_to = Cell::new(3);
+            let ending_up_to = Cell::new(0);
+            let gone_up_to = Cell::new(0);
+            let is_over = Cell::new(false);
 
-        let instance = async |machine: u64| {
-            wait_for(|| ready_up_to.get() >= machine).await;
-            while ending_up_to.get() < machine && !is_over.get() {
-                cluster.on(machine, |node| count(node.client())).await??;
-                written.update(|count| count + 1);
-                sleep(WRITE_EVERY).await;
-            }
-            if !is_over.get() {
-                retire(&cluster, machine).await?;
-                gone_up_to.update(|count| count + 1);
-            }
-            Outcome::Ok(())
-        };
-        let remote_writer = async {
-            while !is_over.get() {
-                count(remote.clone()).await?;
-                written.update(|count| count + 1);
-                sleep(WRITE_EVERY).await;
-            }
-            Ok(())
-        };
-        let scheduler = async {
-            for old in [1..=1, 2..=2, 3..=3, 4..=5, 6..=6] {
-                let last = *old.end();
-                try_join_all(old.map(|old| join(&cluster, old + 3, old))).await?;
-                ready_up_to.set(last + 3);
-                ending_up_to.set(last);
-                wait_for(|| gone_up_to.get() == last).await;
-            }
-            is_over.set(true);
-            Ok(())
-        };
-        futures::try_join!(try_join_all((1..=9).map(instance)), remote_writer, scheduler)?;
+            let instance = async |machine: u64| {
+                wait_for(|| ready_up_to.get() >= machine).await;
+                while ending_up_to.get() < machine && !is_over.get() {
+                    cluster.on(machine, |node| count(node.client())).await??;
+                    written.update(|count| count + 1);
+                    sleep(WRITE_EVERY).await;
+                }
+                if !is_over.get() {
+                    retire(&cluster, machine).await?;
+                    gone_up_to.update(|count| count + 1);
+                }
+                Outcome::Ok(())
+            };
+            let remote_writer = async {
+                while !is_over.get() {
+                    count(remote.clone()).await?;
+                    written.update(|count| count + 1);
+                    sleep(WRITE_EVERY).await;
+                }
+                Ok(())
+            };
+            let scheduler = async {
+                for old in [1..=1, 2..=2, 3..=3, 4..=5, 6..=6] {
+                    let last = *old.end();
+                    try_join_all(old.map(|old| join(&cluster, old + 3, old))).await?;
+                    ready_up_to.set(last + 3);
+                    ending_up_to.set(last);
+                    wait_for(|| gone_up_to.get() == last).await;
+                }
+                is_over.set(true);
+                Ok(())
+            };
+            futures::try_join!(try_join_all((1..=9).map(instance)), remote_writer, scheduler)?;
 
-        println!("{} writes in {:?}", written.get(), cluster.now());
-        assert_eq!([idle.add("a", 0).await?, idle.add("z", 0).await?], [written.get(); 2]);
-        assert_eq!(members(&idle).await?, [7, 8, 9]);
-        assert!(idle.can_stop(&[NodeId(9)]).await?.is_safe());
-        Ok(())
-    });
+            println!("{} writes in {:?}", written.get(), cluster.now());
+            assert_eq!([idle.add("a", 0).await?, idle.add("z", 0).await?], [written.get(); 2]);
+            assert_eq!(members(&idle).await?, [7, 8, 9]);
+            assert!(idle.can_stop(&[NodeId(9)]).await?.is_safe());
+            Ok(())
+        });
 }
 
 async fn wait_for(is_so: impl Fn() -> bool) {
@@ -145,7 +160,11 @@ fn one_replacement_lets_one_of_two_nodes_leave() {
 fn the_last_node_serves_until_it_has_a_successor() {
     Cluster::builder().nodes(1).with_spares(1).run(async |cluster| {
         let alone = leave(&cluster, 1, 2 * SECOND).await.expect_err("nobody can take the data");
-        assert!(alone.kind() == ErrorKind::Unavailable && alone.to_string().contains("add a node first"), "{alone}");
+        assert!(
+            alone.kind() == ErrorKind::Unavailable
+                && alone.to_string().contains("add a node first"),
+            "{alone}"
+        );
         cluster.on(1, |node| count(node.client())).await??;
 
         join(&cluster, 2, 1).await?;
@@ -157,7 +176,10 @@ fn the_last_node_serves_until_it_has_a_successor() {
         assert_eq!(cluster.on(2, async |node| node.client().add("a", 0).await).await??, 1);
 
         cluster.on(2, async |node| node.stop().await).await?;
-        assert_eq!(leave(&cluster, 2, MINUTE).await.map_err(|error| error.kind()), Err(ErrorKind::Stopped));
+        assert_eq!(
+            leave(&cluster, 2, MINUTE).await.map_err(|error| error.kind()),
+            Err(ErrorKind::Stopped)
+        );
         Ok(())
     });
 }
@@ -175,7 +197,10 @@ fn the_cluster_completes_an_interrupted_leave_and_the_directory_does_not_return(
         }
 
         start(&cluster, 2).await?;
-        let unready = cluster.on(2, async |node| node.ready(3 * SECOND).await).await?.expect_err("it has left");
+        let unready = cluster
+            .on(2, async |node| node.ready(3 * SECOND).await)
+            .await?
+            .expect_err("it has left");
         assert!(unready.to_string().contains("n2 was decommissioned"), "{unready}");
         Ok(leave(&cluster, 2, SECOND).await?)
     });

@@ -1,4 +1,5 @@
-//! Scripts lasting faults of connections and names. The random faults end too soon to show that a cluster serves beside them.
+//! Scripts lasting faults of connections and names. The random faults end too soon to show that a
+//! cluster serves beside them.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -38,7 +39,12 @@ fn play(test: impl FnOnce() + Send + 'static) {
         interpose::begin(Some(1));
         test();
     };
-    std::thread::Builder::new().stack_size(64 * 1024 * 1024).spawn(running).expect("a thread").join().expect("no panic");
+    std::thread::Builder::new()
+        .stack_size(64 * 1024 * 1024)
+        .spawn(running)
+        .expect("a thread")
+        .join()
+        .expect("no panic");
 }
 
 fn address(node: usize) -> String {
@@ -56,7 +62,13 @@ impl Scene {
                 .listen(format!("0.0.0.0:{PORT}"))
                 .advertise(advertised(node))
                 .log(LogOptions { segment_bytes: 256 * 1024, ..LogOptions::default() });
-            let host = Host::new(1, name, options, Pace { sync_ms_max: 2, work_ms_max: 2 }, Arc::default());
+            let host = Host::new(
+                1,
+                name,
+                options,
+                Pace { sync_ms_max: 2, work_ms_max: 2 },
+                Arc::default(),
+            );
             host.set_spread_leaders(false);
             host.find_itself_among(members.to_vec());
             machines.add_host_with(host, network.for_node(node));
@@ -80,7 +92,11 @@ impl Scene {
     }
 
     /// Makes calls with a new client on a machine of its own.
-    fn call<T: 'static>(&mut self, timeout_s: u64, calls: impl AsyncFnOnce(Client) -> T + 'static) -> T {
+    fn call<T: 'static>(
+        &mut self,
+        timeout_s: u64,
+        calls: impl AsyncFnOnce(Client) -> T + 'static,
+    ) -> T {
         let result = Rc::new(RefCell::new(None));
         let done = Rc::clone(&result);
         let dial = self.network.dial(None);
@@ -120,8 +136,23 @@ impl Scene {
 
     /// Returns the term and the machine of the newest leader.
     fn leader(&self) -> (u64, usize) {
-        let term = |host: &Host| Some(host.running()?.groups()?.get(PARTITION).filter(|group| group.is_leader())?.status().term);
-        self.machines.hosts().iter().enumerate().filter_map(|(node, host)| Some((term(host)?, node))).max().expect("a leader")
+        let term = |host: &Host| {
+            Some(
+                host.running()?
+                    .groups()?
+                    .get(PARTITION)
+                    .filter(|group| group.is_leader())?
+                    .status()
+                    .term,
+            )
+        };
+        self.machines
+            .hosts()
+            .iter()
+            .enumerate()
+            .filter_map(|(node, host)| Some((term(host)?, node)))
+            .max()
+            .expect("a leader")
     }
 
     fn clusters(&self) -> usize {
@@ -157,17 +188,26 @@ fn leader_gives_way(defects: fn(u64) -> Defects, cause: &'static str) {
 
 #[test]
 fn a_leader_whose_port_is_closed_gives_way() {
-    leader_gives_way(|closed| Defects { closed, ..Defects::default() }, "link-broken: nX runs and reaches");
+    leader_gives_way(
+        |closed| Defects { closed, ..Defects::default() },
+        "link-broken: nX runs and reaches",
+    );
 }
 
 #[test]
 fn a_leader_that_accepts_no_new_connections_gives_way() {
-    leader_gives_way(|closed_to_new| Defects { closed_to_new, ..Defects::default() }, "link-broken: nX runs and reaches");
+    leader_gives_way(
+        |closed_to_new| Defects { closed_to_new, ..Defects::default() },
+        "link-broken: nX runs and reaches",
+    );
 }
 
 #[test]
 fn a_leader_with_a_wrong_mtu_gives_way() {
-    leader_gives_way(|wrong_mtu| Defects { wrong_mtu, ..Defects::default() }, "link-broken: large packets are lost between nX");
+    leader_gives_way(
+        |wrong_mtu| Defects { wrong_mtu, ..Defects::default() },
+        "link-broken: large packets are lost between nX",
+    );
 }
 
 #[test]
@@ -198,7 +238,9 @@ fn nodes_reconnect_while_no_name_resolves() {
 
 #[test]
 fn nodes_behind_one_name_never_create_two_clusters() {
-    for (advertises_it, is_staggered) in [(false, false), (false, true), (true, false), (true, true)] {
+    for (advertises_it, is_staggered) in
+        [(false, false), (false, true), (true, false), (true, true)]
+    {
         play(move || {
             let name = format!("{ALL_NODES}:{PORT}");
             let advertised = |node| if advertises_it { name.clone() } else { address(node) };
@@ -209,7 +251,10 @@ fn nodes_behind_one_name_never_create_two_clusters() {
                 [1, 2].into_iter().for_each(|node| scene.machines.revive(node));
             }
             scene.pass(20);
-            assert!(scene.clusters() <= 1, "advertised: {advertises_it}, staggered: {is_staggered}");
+            assert!(
+                scene.clusters() <= 1,
+                "advertised: {advertises_it}, staggered: {is_staggered}"
+            );
         });
     }
 }
@@ -220,7 +265,10 @@ fn a_single_node_starts_although_its_own_name_has_another_address() {
         let mut scene = Scene::new(&[address(0)], address);
         scene.network.settle(Defects { extra_address: 0b1, ..Defects::default() });
         scene.pass(10);
-        assert!(scene.machines.hosts().iter().all(|host| host.running().is_some()), "it starts, and the others join");
+        assert!(
+            scene.machines.hosts().iter().all(|host| host.running().is_some()),
+            "it starts, and the others join"
+        );
         assert_eq!(scene.clusters(), 1);
     });
 }

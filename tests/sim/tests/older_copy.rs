@@ -1,6 +1,7 @@
-//! Starts a node from an older copy of its data directory, and restarts it each time as soon as it has detected that the
-//! directory is a copy. However high the copy's start count gets, it must never be accepted as the original, because it lacks
-//! writes that the original acknowledged. Real processes cannot be stopped at that exact moment, so this test is simulated.
+//! Starts a node from an older copy of its data directory, and restarts it each time as soon as it
+//! has detected that the directory is a copy. However high the copy's start count gets, it must
+//! never be accepted as the original, because it lacks writes that the original acknowledged. Real
+//! processes cannot be stopped at that exact moment, so this test is simulated.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -30,14 +31,17 @@ fn until(cluster: &mut Cluster, what: &str, is_so: impl Fn(&Cluster) -> bool) {
     panic!("not within {START_WITHIN_MS} ms: {what}\n{}", cluster.story().text());
 }
 
-/// Returns whether all nodes are ready and know the first node's current incarnation, which identifies its latest start.
+/// Returns whether all nodes are ready and know the first node's current incarnation, which
+/// identifies its latest start.
 fn settled(cluster: &Cluster) -> bool {
     let own = cluster.hosts()[0].who();
     cluster.hosts().iter().all(|host| {
         let Some(node) = host.running().filter(|node| node.status().ready) else { return false };
         let system = node.groups().and_then(|groups| groups.get(PartitionId::SYSTEM));
         let map = system.and_then(|system| system::read_map(system.reader()).ok());
-        map.is_some_and(|map| map.node(own.node).is_some_and(|info| info.incarnation == own.incarnation))
+        map.is_some_and(|map| {
+            map.node(own.node).is_some_and(|info| info.incarnation == own.incarnation)
+        })
     })
 }
 
@@ -45,7 +49,8 @@ fn settled(cluster: &Cluster) -> bool {
 fn an_older_copy_is_refused_for_good_from_when_it_knows_what_it_is() {
     let run = move || {
         interpose::begin(Some(SEED));
-        let plan = Plan::draw(SEED, &Cuts { nodes: Some(3), only: Some([].into()), ..Cuts::default() });
+        let plan =
+            Plan::draw(SEED, &Cuts { nodes: Some(3), only: Some([].into()), ..Cuts::default() });
         let plan = Plan { is_closed: false, ..plan };
         let mut cluster = Cluster::new(&plan, &Shared::new(&plan, Arc::new(Story::new(false))));
         until(&mut cluster, "all are ready", settled);
@@ -57,8 +62,8 @@ fn an_older_copy_is_refused_for_good_from_when_it_knows_what_it_is() {
         cluster.kill(0, Death::Killed, false);
         cluster.hosts()[0].replace_disks(Some(&copy));
 
-        // The time that the node needs to durably record that it is a copy, once it has detected that. The time allows for the
-        // node being busy with a check of its directory.
+        // The time that the node needs to durably record that it is a copy, once it has detected
+        // that. The time allows for the node being busy with a check of its directory.
         let written_after_ms = 2 * (plan.pace.work_ms_max + plan.pace.sync_ms_max) + 10;
         for attempt in 1..=4 {
             cluster.revive(0);
@@ -69,5 +74,10 @@ fn an_older_copy_is_refused_for_good_from_when_it_knows_what_it_is() {
             cluster.kill(0, Death::Killed, false);
         }
     };
-    std::thread::Builder::new().stack_size(64 * 1024 * 1024).spawn(run).expect("a thread").join().expect("no panic");
+    std::thread::Builder::new()
+        .stack_size(64 * 1024 * 1024)
+        .spawn(run)
+        .expect("a thread")
+        .join()
+        .expect("no panic");
 }

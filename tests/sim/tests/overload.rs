@@ -9,10 +9,12 @@ use tokio::time::sleep;
 
 const LEADER: NodeId = NodeId(1);
 const FOLLOWERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
-/// The longest delay of a slow disk. It is longer than the leader lease, but too short to count as a hung disk.
+/// The longest delay of a slow disk. It is longer than the leader lease, but too short to count as
+/// a hung disk.
 const DELAY_MAX: Duration = Duration::from_millis(900);
 
-/// Sends ten writes a second straight to the leader, without retries. Returns the errors that say that a write was not applied.
+/// Sends ten writes a second straight to the leader, without retries. Returns the errors that say
+/// that a write was not applied.
 async fn refusals(cluster: &Cluster, seconds: u64) -> Outcome<Vec<Retry>> {
     let key = key::internal(NamespaceId::DEFAULT, b"key");
     let write = async move |node: std::sync::Arc<kontiki_server::Node>| {
@@ -28,7 +30,9 @@ async fn refusals(cluster: &Cluster, seconds: u64) -> Outcome<Vec<Retry>> {
     let results = cluster.on(LEADER, write).await?;
     Ok(results
         .into_iter()
-        .filter_map(|result| if let Err(CallError::Retry(retry)) = result { Some(retry) } else { None })
+        .filter_map(
+            |result| if let Err(CallError::Retry(retry)) = result { Some(retry) } else { None },
+        )
         .collect())
 }
 
@@ -48,7 +52,11 @@ fn followers_with_slow_disks_cause_overload_and_no_outage() {
             cluster.slow_disk(node, DELAY_MAX).await?;
         }
         let refusals = refusals(&cluster, 30).await?;
-        assert!(!refusals.is_empty() && refusals.iter().all(|retry| matches!(retry, Retry::Overloaded { .. })), "{refusals:#?}");
+        assert!(
+            !refusals.is_empty()
+                && refusals.iter().all(|retry| matches!(retry, Retry::Overloaded { .. })),
+            "{refusals:#?}"
+        );
         Ok(())
     });
 }
@@ -61,7 +69,11 @@ fn followers_whose_disks_stay_hung_cause_an_outage() {
         }
         refusals(&cluster, 5).await?;
         let refusals = refusals(&cluster, 2).await?;
-        assert!(refusals.len() == 20 && !refusals.iter().any(|retry| matches!(retry, Retry::Overloaded { .. })), "{refusals:#?}");
+        assert!(
+            refusals.len() == 20
+                && !refusals.iter().any(|retry| matches!(retry, Retry::Overloaded { .. })),
+            "{refusals:#?}"
+        );
         Ok(())
     });
 }

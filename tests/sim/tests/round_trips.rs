@@ -87,7 +87,10 @@ async fn scan_and_read_again(tx: &mut Transaction) -> Result<(), Error> {
 }
 
 /// Returns the time that it has spent waiting for the writer.
-async fn read_absent_keys_beside_writer(tx: &mut Transaction, client: &Client) -> Result<Duration, Error> {
+async fn read_absent_keys_beside_writer(
+    tx: &mut Transaction,
+    client: &Client,
+) -> Result<Duration, Error> {
     read(tx, &ABSENT[..1]).await?;
 
     let since = Instant::now();
@@ -107,24 +110,36 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
     match operation {
         Operation::Get => client.get("a").await.map(drop)?,
         Operation::Put => client.put("a", "").await.map(drop)?,
-        Operation::BatchOverTwoPartitions => client.write(WriteBatch::new().put("a", "").put("b", "")).await.map(drop)?,
+        Operation::BatchOverTwoPartitions => {
+            client.write(WriteBatch::new().put("a", "").put("b", "")).await.map(drop)?
+        }
         Operation::GetManyOverFivePartitions => client.get_many(APART).await.map(drop)?,
         Operation::ScanOfOnePartition => scan(ScanOptions::prefix("a")).await?,
         Operation::ShortScan => scan(ScanOptions::all().limit(5)).await?,
-        Operation::ShortScanNotResumable => scan(ScanOptions::all().limit(5).not_resumable()).await?,
+        Operation::ShortScanNotResumable => {
+            scan(ScanOptions::all().limit(5).not_resumable()).await?
+        }
         Operation::FiveReads => client.transact(async |tx| read(tx, &TOGETHER).await).await?,
         Operation::FiveReadsAndCommit => read_and_commit(client, &TOGETHER).await?,
         Operation::BatchOfFiveAndCommit => {
-            client.transact(async |tx| tx.batch_get(TOGETHER).await.map(|_| tx.put("a-sum", ""))).await?;
+            client
+                .transact(async |tx| tx.batch_get(TOGETHER).await.map(|_| tx.put("a-sum", "")))
+                .await?;
         }
         Operation::FiveScansAndCommit => client.transact(scan_and_put).await?,
         Operation::ScanAndFiveOfItsRowsAndCommit => client.transact(scan_and_read_again).await?,
         Operation::FiveAbsentKeysAndCommitBesideWriter => {
-            since += client.transact(async |tx| read_absent_keys_beside_writer(tx, client).await).await?;
+            since += client
+                .transact(async |tx| read_absent_keys_beside_writer(tx, client).await)
+                .await?;
         }
         Operation::TwoPartitionsAndCommit => read_and_commit(client, &APART[..2]).await?,
-        Operation::FivePartitionsOldestFirst => client.transact(async |tx| read(tx, &APART).await).await?,
-        Operation::VersionedPut => Table::<u64, u64>::new(client, "plain")?.version(1).put(&1, &number).await?,
+        Operation::FivePartitionsOldestFirst => {
+            client.transact(async |tx| read(tx, &APART).await).await?
+        }
+        Operation::VersionedPut => {
+            Table::<u64, u64>::new(client, "plain")?.version(1).put(&1, &number).await?
+        }
         Operation::PutWithUniqueIndex => {
             let table = Table::<u64, u64>::new(client, "indexed")?.version(1);
             table.unique_index("value", |value| *value)?;
@@ -137,20 +152,24 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
 
 #[test]
 fn each_operation_takes_its_round_trips() {
-    let builder = Cluster::builder().boundaries(["b", "c", "d", "e"]).configure(|node| node.balance(false));
+    let builder =
+        Cluster::builder().boundaries(["b", "c", "d", "e"]).configure(|node| node.balance(false));
     builder.run(async |cluster| {
         let client = cluster.client().await?;
         for partition in 2..7 {
             client.transfer_leader(PartitionId(partition), LEADER).await?;
         }
-        client.write(TOGETHER.into_iter().fold(WriteBatch::new(), |batch, key| batch.put(key, ""))).await?;
+        client
+            .write(TOGETHER.into_iter().fold(WriteBatch::new(), |batch, key| batch.put(key, "")))
+            .await?;
 
         let mut number = 0;
         let mut measure_all = async |pause| {
             let mut measured = EXPECTED;
             for (operation, counts) in &mut measured {
                 for (node, count) in [LEADER, FOLLOWER].into_iter().zip(counts) {
-                    // Each partition is newer than the one before, which is the worst order for a reader.
+                    // Each partition is newer than the one before, which is the worst order for a
+                    // reader.
                     for key in APART {
                         client.put(key, "").await?;
                     }
@@ -158,7 +177,9 @@ fn each_operation_takes_its_round_trips() {
 
                     number += 1;
                     let operation = *operation;
-                    let took = cluster.on(node, async move |node| time(&node.client(), operation, number).await).await??;
+                    let took = cluster
+                        .on(node, async move |node| time(&node.client(), operation, number).await)
+                        .await??;
                     println!("{operation:?} on {node} took {took:?}");
                     *count = took.div_duration_f64(ROUND_TRIP).round() as u32;
                 }
@@ -169,7 +190,9 @@ fn each_operation_takes_its_round_trips() {
         // The first pass opens the sessions, and creates the tables.
         measure_all(Duration::ZERO).await?;
         for (one, other) in [(1, 2), (1, 3), (2, 3)] {
-            cluster.set_latency(NodeId(one), NodeId(other), ROUND_TRIP / 2..=ROUND_TRIP / 2).await?;
+            cluster
+                .set_latency(NodeId(one), NodeId(other), ROUND_TRIP / 2..=ROUND_TRIP / 2)
+                .await?;
         }
         assert_eq!(measure_all(ROUND_TRIP).await?, EXPECTED);
         Ok(())

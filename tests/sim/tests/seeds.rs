@@ -1,5 +1,10 @@
-//! The seeds that every test run simulates. They are fixed, so that a run can be repeated; `make drill NAME=seeds` tries new ones.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts the program under test")]
+//! The seeds that every test run simulates. They are fixed, so that a run can be repeated;
+//! `make drill NAME=seeds` tries new ones.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that starts the program under test"
+)]
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
@@ -9,19 +14,24 @@ use kontiki_sim::plan::{Cuts, Plan};
 
 /// Reads `seeds.txt`, whose seeds together have every kind of fault.
 fn fixed_seeds() -> String {
-    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/seeds.txt")).expect("the list of seeds");
+    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/seeds.txt"))
+        .expect("the list of seeds");
     text.lines().filter(|line| !line.starts_with('#')).collect()
 }
 
 fn fixed_plans() -> Vec<Plan> {
-    fixed_seeds().split(',').map(|seed| Plan::draw(seed.parse().expect("a seed"), &Cuts::default())).collect()
+    fixed_seeds()
+        .split(',')
+        .map(|seed| Plan::draw(seed.parse().expect("a seed"), &Cuts::default()))
+        .collect()
 }
 
 fn sim(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_sim")).args(args).output().expect("the program starts")
 }
 
-/// Runs a sweep that must reach these situations. A failing seed is printed with the command that replays it.
+/// Runs a sweep that must reach these situations. A failing seed is printed with the command that
+/// replays it.
 fn sweep(seeds: &str, situations: &str, overrides: &str) {
     let line = format!("sweep --jobs 2 --list {seeds} --reach {situations} {overrides}");
     let output = sim(&line.split_whitespace().collect::<Vec<_>>());
@@ -34,7 +44,8 @@ fn sweep(seeds: &str, situations: &str, overrides: &str) {
 fn fixed_seeds_have_every_kind_of_fault() {
     // Each kind of fault in a seed's plan occurs at least once.
     let there: BTreeSet<_> = fixed_plans().into_iter().flat_map(|plan| plan.kinds).collect();
-    let missing: Vec<_> = Kind::all().filter(|kind| !there.contains(kind)).map(Kind::name).collect();
+    let missing: Vec<_> =
+        Kind::all().filter(|kind| !there.contains(kind)).map(Kind::name).collect();
     assert!(missing.is_empty(), "in none of the seeds: {missing:?}; choose others");
 }
 
@@ -52,21 +63,27 @@ fn some_fixed_seeds_spread_their_leaders_and_some_gather_them() {
 
 #[test]
 fn some_fixed_seeds_check_their_replicas_and_some_do_not() {
-    let checks: BTreeSet<_> = fixed_plans().iter().map(|plan| plan.check_period_ms.is_some()).collect();
+    let checks: BTreeSet<_> =
+        fixed_plans().iter().map(|plan| plan.check_period_ms.is_some()).collect();
     assert_eq!(checks, [false, true].into());
 }
 
 #[test]
 fn a_sweep_fails_if_it_never_reaches_a_situation() {
-    let line = "sweep --list 1 --reach follower-read,merge --only none --extras none --partitions 1 --nodes 3 --clients 1 --ms 1";
+    let line = "sweep --list 1 --reach follower-read,merge --only none --extras none --partitions \
+                1 --nodes 3 --clients 1 --ms 1";
     let output = sim(&line.split_whitespace().collect::<Vec<_>>());
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(!output.status.success() && said.ends_with("covering seeds: 1\nnever reached: merge\n"), "{said}");
+    assert!(
+        !output.status.success() && said.ends_with("covering seeds: 1\nnever reached: merge\n"),
+        "{said}"
+    );
 }
 
 #[test]
 fn writes_resume_beside_a_disk_that_hangs() {
-    let overrides = "--only sync-hang,write-hang,read-hang --extras none --clients 2 --partitions 2";
+    let overrides =
+        "--only sync-hang,write-hang,read-hang --extras none --clients 2 --partitions 2";
     for nodes in [3, 5] {
         sweep("3,4", "follower-read", &format!("{overrides} --nodes {nodes}"));
     }
@@ -74,13 +91,23 @@ fn writes_resume_beside_a_disk_that_hangs() {
 
 #[test]
 fn many_clients_on_slow_disks_widen_the_window_amid_faults() {
-    sweep("108", "wide-window", "--only kill,transfer,split,sync-hang --extras none --partitions 1 --clients 24 --ms 6000");
+    sweep(
+        "108",
+        "wide-window",
+        "--only kill,transfer,split,sync-hang --extras none --partitions 1 --clients 24 --ms 6000",
+    );
 }
 
 #[test]
 fn on_small_machines_the_planner_splits_and_merges_with_its_defaults() {
-    let seed = (0..).find(|seed| Plan::draw(*seed, &Cuts::default()).millicores().is_some()).expect("a quarter have them");
-    sweep(&seed.to_string(), "automatic-split,automatic-merge", "--only automatic --extras none --nodes 3 --ms 14000");
+    let seed = (0..)
+        .find(|seed| Plan::draw(*seed, &Cuts::default()).millicores().is_some())
+        .expect("a quarter have them");
+    sweep(
+        &seed.to_string(),
+        "automatic-split,automatic-merge",
+        "--only automatic --extras none --nodes 3 --ms 14000",
+    );
 }
 
 #[test]
@@ -93,7 +120,11 @@ fn decommissioned_nodes_return_once_they_are_readmitted() {
 fn fixed_deployments_keep_the_quorums_and_restore_health() {
     let output = sim(&["deploy", "--from", "1", "--seeds", "10", "--jobs", "2"]);
     let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && !said.contains(" 0 healthy"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success() && !said.contains(" 0 healthy"),
+        "{said}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Shows that a leader that falls silent costs its callers little more than the election, and that one that is slow costs nothing.
+//! Shows that a leader that falls silent costs its callers little more than the election, and that
+//! one that is slow costs nothing.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ async fn end_of<T>(call: impl Future<Output = Result<T, Error>>) -> Result<Insta
 #[test]
 fn callers_resume_soon_after_the_election() {
     run(|cluster, client| async move {
-        let embedded = || cluster.on(FOLLOWERS[0], async |node| node.client().put("key", "embedded").await);
+        let embedded =
+            || cluster.on(FOLLOWERS[0], async |node| node.client().put("key", "embedded").await);
         embedded().await??;
         let sessionless = cluster.client().await?;
         sessionless.get("key").await?;
@@ -42,7 +44,9 @@ fn callers_resume_soon_after_the_election() {
             end_of(async { embedded().await? }),
         )?;
 
-        for (caller, end) in [("write", added), ("read", read), ("first write", opened), ("embedded write", put)] {
+        for (caller, end) in
+            [("write", added), ("read", read), ("first write", opened), ("embedded write", put)]
+        {
             let late = end.saturating_duration_since(elected);
             assert!(late <= RESUMES_WITHIN, "the {caller} ends {late:?} after the election");
         }
@@ -56,7 +60,9 @@ async fn calls(cluster: &Cluster, nodes: &[NodeId], method: &str) -> Outcome<u64
     let mut sum = 0;
     for node in nodes {
         let metrics = cluster.on(*node, async |node| node.metrics()).await?;
-        let series = metrics.lines().filter(|line| line.starts_with("kontiki_grpc_requests_total") && line.contains(method));
+        let series = metrics.lines().filter(|line| {
+            line.starts_with("kontiki_grpc_requests_total") && line.contains(method)
+        });
         sum += series.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
     }
     Ok(sum)
@@ -80,7 +86,11 @@ fn a_leader_that_is_healthy_or_slow_causes_no_further_calls() {
             client.put("key", "slow").await?;
             slow_writes += u32::from(since.elapsed() > Duration::from_millis(650));
         }
-        assert_eq!(calls(&cluster, &FOLLOWERS, "Kv/Clock").await?, probes, "the client has looked for another leader");
+        assert_eq!(
+            calls(&cluster, &FOLLOWERS, "Kv/Clock").await?,
+            probes,
+            "the client has looked for another leader"
+        );
         Ok(())
     });
 }

@@ -39,7 +39,11 @@ struct Members {
 
 fn members(client: &Client) -> Result<Members, Error> {
     let table = Table::<u64, Member>::new(client, "t")?.version(1);
-    Ok(Members { by_name: table.unique_index("name", |row| row.0)?, by_team: table.index("team", |row| row.1)?, table })
+    Ok(Members {
+        by_name: table.unique_index("name", |row| row.0)?,
+        by_team: table.index("team", |row| row.1)?,
+        table,
+    })
 }
 
 /// Writes the rows of some teams directly.
@@ -104,27 +108,32 @@ async fn slow_down(cluster: &Cluster) -> Outcome {
 
 fn check(boundaries: Vec<Key>, expected: Expected) {
     let partitions = boundaries.len() as u64 + 1;
-    Cluster::builder().boundaries(boundaries).configure(|node| node.balance(false)).run(move |cluster| async move {
-        let client = cluster.client().await?;
-        gather_leaders(&client, partitions).await?;
-        load(&client, 4).await?;
+    Cluster::builder().boundaries(boundaries).configure(|node| node.balance(false)).run(
+        move |cluster| async move {
+            let client = cluster.client().await?;
+            gather_leaders(&client, partitions).await?;
+            load(&client, 4).await?;
 
-        let calls = expected.map(|(call, _)| call);
-        let measure_all = async |team: u64| {
-            let counts = [
-                cluster.on(LEADER, move |node| measure(node.client(), team, calls)).await??,
-                cluster.on(FOLLOWER, move |node| measure(node.client(), team + 1, calls)).await??,
-            ];
-            let measured: Expected = std::array::from_fn(|at| (calls[at], [counts[0][at], counts[1][at]]));
-            Ok::<_, Error>(measured)
-        };
+            let calls = expected.map(|(call, _)| call);
+            let measure_all = async |team: u64| {
+                let counts = [
+                    cluster.on(LEADER, move |node| measure(node.client(), team, calls)).await??,
+                    cluster
+                        .on(FOLLOWER, move |node| measure(node.client(), team + 1, calls))
+                        .await??,
+                ];
+                let measured: Expected =
+                    std::array::from_fn(|at| (calls[at], [counts[0][at], counts[1][at]]));
+                Ok::<_, Error>(measured)
+            };
 
-        // The first pass opens the sessions.
-        measure_all(0).await?;
-        slow_down(&cluster).await?;
-        assert_eq!(measure_all(2).await?, expected);
-        Ok(())
-    });
+            // The first pass opens the sessions.
+            measure_all(0).await?;
+            slow_down(&cluster).await?;
+            assert_eq!(measure_all(2).await?, expected);
+            Ok(())
+        },
+    );
 }
 
 #[test]
@@ -175,7 +184,8 @@ fn an_upgrade_and_a_delete_overlap_their_pages() {
         load(&client, 200).await?;
         slow_down(&cluster).await?;
 
-        let [upgrade, delete] = cluster.on(LEADER, |node| upgrade_and_delete(node.client(), 200 * TEAM_ROWS)).await??;
+        let [upgrade, delete] =
+            cluster.on(LEADER, |node| upgrade_and_delete(node.client(), 200 * TEAM_ROWS)).await??;
         assert!(upgrade <= 28 && delete <= 14, "{upgrade} and {delete} round trips");
         Ok(())
     });
@@ -187,7 +197,8 @@ async fn impatient_table(client: Client, timeout: Duration) -> Result<Table<u64,
     Ok(table)
 }
 
-/// The direct write of an existing row fails after one round trip, and the transaction needs another.
+/// The direct write of an existing row fails after one round trip, and the transaction needs
+/// another.
 #[test]
 fn a_direct_write_and_its_transaction_share_one_timeout() {
     Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
@@ -197,7 +208,8 @@ fn a_direct_write_and_its_transaction_share_one_timeout() {
 
         let timeout = ROUND_TRIP * 3 / 2;
         cluster.on(LEADER, |node| impatient_table(node.client(), 100 * ROUND_TRIP)).await??;
-        let table = cluster.on(LEADER, move |node| impatient_table(node.client(), timeout)).await??;
+        let table =
+            cluster.on(LEADER, move |node| impatient_table(node.client(), timeout)).await??;
         slow_down(&cluster).await?;
 
         let insert = async move {

@@ -1,4 +1,5 @@
-//! Transactions that compete for the same keys from every place: beside the leader, beside each follower, and remote.
+//! Transactions that compete for the same keys from every place: beside the leader, beside each
+//! follower, and remote.
 
 use std::future::pending;
 use std::sync::atomic::AtomicU32;
@@ -37,12 +38,14 @@ struct Figures {
 }
 
 fn play(schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
-    Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(async move |cluster| {
-        let client = cluster.client().await?;
-        client.transfer_leader(PartitionId(2), LEADER).await?;
-        client.transfer_leader(PartitionId(3), NodeId(2)).await?;
-        schedule(cluster, client).await
-    });
+    Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(
+        async move |cluster| {
+            let client = cluster.client().await?;
+            client.transfer_leader(PartitionId(2), LEADER).await?;
+            client.transfer_leader(PartitionId(3), NodeId(2)).await?;
+            schedule(cluster, client).await
+        },
+    );
 }
 
 fn number(row: Option<&Row>) -> u32 {
@@ -86,13 +89,20 @@ async fn keep_calling(client: Client, work: Work, place: usize) -> Result<Figure
     Ok(Figures { runs: runs.into_inner(), ..figures })
 }
 
-/// Checks that no place commits more than `ratio` times as often as another, that a commit takes at most `runs` runs on average,
-/// and that no call takes a second.
+/// Checks that no place commits more than `ratio` times as often as another, that a commit takes at
+/// most `runs` runs on average, and that no call takes a second.
 fn assert_fair(work: Work, ratio: f64, runs: f64) {
     play(async move |cluster, client| {
-        let beside = |place: usize| cluster.on(NodeId(place as u64 + 1), move |node| keep_calling(node.client(), work, place));
-        let (first, second, third, remote) =
-            tokio::join!(beside(0), beside(1), beside(2), keep_calling(client.clone(), work, PLACES - 1));
+        let beside = |place: usize| {
+            cluster
+                .on(NodeId(place as u64 + 1), move |node| keep_calling(node.client(), work, place))
+        };
+        let (first, second, third, remote) = tokio::join!(
+            beside(0),
+            beside(1),
+            beside(2),
+            keep_calling(client.clone(), work, PLACES - 1)
+        );
         let figures = [first??, second??, third??, remote?];
         println!("{figures:?}");
 
@@ -100,8 +110,15 @@ fn assert_fair(work: Work, ratio: f64, runs: f64) {
         assert_eq!(number(client.get("a/1").await?.as_ref()), commits);
 
         let fewest = figures.iter().map(|place| place.commits).min().unwrap_or_default();
-        assert!(figures.iter().all(|place| f64::from(place.commits) <= ratio * f64::from(fewest)), "{figures:?}");
-        assert!(f64::from(figures.iter().map(|place| place.runs).sum::<u32>()) <= runs * f64::from(commits), "{figures:?}");
+        assert!(
+            figures.iter().all(|place| f64::from(place.commits) <= ratio * f64::from(fewest)),
+            "{figures:?}"
+        );
+        assert!(
+            f64::from(figures.iter().map(|place| place.runs).sum::<u32>())
+                <= runs * f64::from(commits),
+            "{figures:?}"
+        );
         assert!(figures.iter().all(|place| place.slowest < SECOND), "{figures:?}");
         Ok(())
     });
@@ -182,12 +199,16 @@ fn writers_of_a_busy_key_do_not_wait_for_slow_readers() {
             commits = write() => commits?,
             () = reading => return Err("a reader has failed".into()),
         };
-        assert!(3 * beside >= 2 * alone, "{beside} commits beside a reader, and {alone} without it");
+        assert!(
+            3 * beside >= 2 * alone,
+            "{beside} commits beside a reader, and {alone} without it"
+        );
         Ok(())
     });
 }
 
-/// Commits a transaction of fifty reads beside a follower, while `write` changes the first key that it reads and writes.
+/// Commits a transaction of fifty reads beside a follower, while `write` changes the first key that
+/// it reads and writes.
 fn commit_despite_plain_writes(write: fn(WriteBatch) -> WriteBatch) {
     play(async move |cluster, client| {
         let items = || (0..50).map(|item| format!("item/{item}"));
@@ -238,7 +259,10 @@ fn a_final_conflict_names_its_key() {
         });
 
         let error = ordered.await.expect_err("every run conflicts");
-        assert!(error.kind() == ErrorKind::Conflict && error.message().contains("last at `item`"), "{error}");
+        assert!(
+            error.kind() == ErrorKind::Conflict && error.message().contains("last at `item`"),
+            "{error}"
+        );
         Ok(())
     });
 }

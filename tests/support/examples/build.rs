@@ -1,6 +1,9 @@
-//! Extracts from the manual the code blocks that `manual.rs` and `released.rs` name with `example!`, and from the client's sources
-//! the examples that `reference.rs` runs.
-#![allow(clippy::disallowed_methods, reason = "a build script reads its environment and writes files")]
+//! Extracts from the manual the code blocks that `manual.rs` and `released.rs` name with
+//! `example!`, and from the client's sources the examples that `reference.rs` runs.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a build script reads its environment and writes files"
+)]
 
 use std::error::Error;
 use std::fs;
@@ -16,7 +19,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let sources = "../../../crates/kontiki-client/src/client";
     println!("cargo:rerun-if-changed={sources}");
     let examples = examples_below(Path::new(sources))?;
-    fs::write(Path::new(&std::env::var("OUT_DIR")?).join("reference.rs"), format!("examples! {{\n{examples}}}\n"))?;
+    fs::write(
+        Path::new(&std::env::var("OUT_DIR")?).join("reference.rs"),
+        format!("examples! {{\n{examples}}}\n"),
+    )?;
     Ok(())
 }
 
@@ -33,10 +39,17 @@ fn examples_below(path: &Path) -> Result<String, Box<dyn Error>> {
     let parts: Vec<_> = source.split("/// ```\n").collect();
     let mut examples = String::new();
     for pair in parts.windows(2).filter(|pair| pair[0].contains(SIGNATURE)) {
-        let (_, signature) = pair[1].split_once(" fn ").ok_or("an example must precede its method")?;
+        let (_, signature) =
+            pair[1].split_once(" fn ").ok_or("an example must precede its method")?;
         let method = signature.split(['(', '<']).next().unwrap_or_default();
-        let lines: Vec<_> = pair[0].lines().map(|line| line.trim().trim_start_matches("///").trim_start_matches(" # ")).collect();
-        examples += &format!("{method} {{\n{}}}\n", lines.join("\n").replace("kontiki_client::", "kontiki::"));
+        let lines: Vec<_> = pair[0]
+            .lines()
+            .map(|line| line.trim().trim_start_matches("///").trim_start_matches(" # "))
+            .collect();
+        examples += &format!(
+            "{method} {{\n{}}}\n",
+            lines.join("\n").replace("kontiki_client::", "kontiki::")
+        );
     }
     Ok(examples)
 }
@@ -56,13 +69,24 @@ fn released_page(page: &str) -> Result<String, Box<dyn Error>> {
 }
 
 /// Writes the blocks that a program's source names into the folder of that program.
-fn extract(program: &str, source: &str, text_of: impl Fn(&str) -> Result<String, Box<dyn Error>>) -> Result<(), Box<dyn Error>> {
+fn extract(
+    program: &str,
+    source: &str,
+    text_of: impl Fn(&str) -> Result<String, Box<dyn Error>>,
+) -> Result<(), Box<dyn Error>> {
     for call in source.lines().filter_map(|line| line.trim().strip_prefix("example!(\"")) {
-        let (page, number) = call.trim_end_matches(");").split_once("\", ").ok_or("example! takes a page and a number")?;
+        let (page, number) = call
+            .trim_end_matches(");")
+            .split_once("\", ")
+            .ok_or("example! takes a page and a number")?;
         let text = text_of(page)?;
-        let block = text.split("```rust,no_run\n").nth(number.parse()?).and_then(|rest| rest.split_once("```"));
-        let (code, _) =
-            block.ok_or_else(|| format!("{program}.rs names the `rust,no_run` block {number}, which {page} lacks"))?;
+        let block = text
+            .split("```rust,no_run\n")
+            .nth(number.parse()?)
+            .and_then(|rest| rest.split_once("```"));
+        let (code, _) = block.ok_or_else(|| {
+            format!("{program}.rs names the `rust,no_run` block {number}, which {page} lacks")
+        })?;
         let folder = Path::new(&std::env::var("OUT_DIR")?).join(program).join(page);
         fs::create_dir_all(&folder)?;
         fs::write(folder.join(format!("{number}.rs")), code)?;

@@ -1,8 +1,14 @@
-//! The Rust examples of the manual that cannot run as doc tests, because they use fixed directories and addresses. They share
-//! one program, so that the store is linked once. `tests/integration/manual/programs.rs` runs it in a private network.
+//! The Rust examples of the manual that cannot run as doc tests, because they use fixed directories
+//! and addresses. They share one program, so that the store is linked once.
+//! `tests/integration/manual/programs.rs` runs it in a private network.
 //!
-//! `manual.rs` runs today's examples. `released.rs` is its copy from the last release, and runs that release's examples.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "applications with real files and sockets")]
+//! `manual.rs` runs today's examples. `released.rs` is its copy from the last release, and runs
+//! that release's examples.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "applications with real files and sockets"
+)]
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -10,7 +16,16 @@ use std::process::Command;
 /// Includes a page's `rust,no_run` block with this number, counted from 1. `build.rs` extracts it.
 macro_rules! example {
     ($page:literal, $number:literal) => {
-        include!(concat!(env!("OUT_DIR"), "/", env!("CARGO_CRATE_NAME"), "/", $page, "/", $number, ".rs"));
+        include!(concat!(
+            env!("OUT_DIR"),
+            "/",
+            env!("CARGO_CRATE_NAME"),
+            "/",
+            $page,
+            "/",
+            $number,
+            ".rs"
+        ));
     };
 }
 
@@ -28,8 +43,8 @@ const PROGRAMS: [(&str, Program); 8] = [
     ("console", console::run),
 ];
 
-/// Runs the example whose name the program was started under. Under any other name, it runs all of `PROGRAMS`, each in its own
-/// process and directory.
+/// Runs the example whose name the program was started under. Under any other name, it runs all of
+/// `PROGRAMS`, each in its own process and directory.
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let own_name = std::env::args().next().unwrap_or_default();
     if own_name.ends_with("/links") {
@@ -40,7 +55,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     for (name, _) in PROGRAMS {
         std::fs::create_dir(name)?;
-        let status = Command::new(std::env::current_exe()?).arg0(name).current_dir(name).status()?;
+        let status =
+            Command::new(std::env::current_exe()?).arg0(name).current_dir(name).status()?;
         assert!(status.success(), "{name} has failed: {status}");
     }
     Ok(())
@@ -49,7 +65,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Starts one of the two members that the examples leave to other machines.
 async fn other_member(at: usize) -> Result<kontiki::Node, kontiki::Error> {
     let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
-    kontiki::Node::builder(format!("./{at}")).listen(members[at]).member_addresses(members).insecure().start().await
+    kontiki::Node::builder(format!("./{at}"))
+        .listen(members[at])
+        .member_addresses(members)
+        .insecure()
+        .start()
+        .await
 }
 
 mod one_node {
@@ -65,7 +86,8 @@ mod three_nodes {
 
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), kontiki::Error> {
-        let (first, _second, _third) = tokio::try_join!(start(0), super::other_member(1), super::other_member(2))?;
+        let (first, _second, _third) =
+            tokio::try_join!(start(0), super::other_member(1), super::other_member(2))?;
         first.ready(std::time::Duration::from_secs(30)).await?;
         Ok(())
     }
@@ -111,7 +133,10 @@ mod replaced {
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
         let _nodes = super::member::start_three().await?;
-        instance("10.0.0.1:7602", "10.0.0.2:7601", async |client| assert!(client.put("k", "v").await.is_ok())).await
+        instance("10.0.0.1:7602", "10.0.0.2:7601", async |client| {
+            assert!(client.put("k", "v").await.is_ok())
+        })
+        .await
     }
 }
 

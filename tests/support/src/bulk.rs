@@ -1,4 +1,5 @@
-//! Bulk data that a test writes in addition to its regular load, so that sending a snapshot takes a while.
+//! Bulk data that a test writes in addition to its regular load, so that sending a snapshot takes a
+//! while.
 
 use kontiki_client::Client;
 use kontiki_types::PartitionId;
@@ -37,7 +38,8 @@ impl Bulk {
         PartitionId(groups()[0].partition)
     }
 
-    /// Checks that all values are intact, and deletes them because the load's checker does not know them.
+    /// Checks that all values are intact, and deletes them because the load's checker does not know
+    /// them.
     ///
     /// # Panics
     ///
@@ -45,7 +47,11 @@ impl Bulk {
     pub async fn check_and_remove(self, client: &Client) {
         for at in 0..self.values {
             let found = client.get(key(at)).await.expect("get");
-            assert!(found.is_some_and(|found| found.value == noise(at + 1)), "{} is not what was put", key(at));
+            assert!(
+                found.is_some_and(|found| found.value == noise(at + 1)),
+                "{} is not what was put",
+                key(at)
+            );
             client.delete(key(at)).await.expect("delete");
         }
     }

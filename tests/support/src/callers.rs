@@ -1,7 +1,8 @@
-//! Runs the calls of `kontiki_workload` against real processes. Each caller has one [`Role`] and calls without a pause, and
-//! all calls are recorded in one [`History`].
+//! Runs the calls of `kontiki_workload` against real processes. Each caller has one [`Role`] and
+//! calls without a pause, and all calls are recorded in one [`History`].
 //!
-//! **Invariant:** the callers only get, put and compare-and-swap, because the upgrade tests run them against every release.
+//! **Invariant:** the callers only get, put and compare-and-swap, because the upgrade tests run
+//! them against every release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,22 +60,36 @@ impl History {
         let seen = self.seen.borrow();
         let to_us = self.now_us();
         let window = Window { name: String::new(), from_us, to_us };
-        let rows = availability::report(seen.recorder.operations(), &[window], to_us, |operation| operation.call.changes());
-        rows.iter().filter_map(|row| Some((row.group?, Duration::from_micros(row.longest_gap_us)))).collect()
+        let rows =
+            availability::report(seen.recorder.operations(), &[window], to_us, |operation| {
+                operation.call.changes()
+            });
+        rows.iter()
+            .filter_map(|row| Some((row.group?, Duration::from_micros(row.longest_gap_us))))
+            .collect()
     }
 
-    /// Waits until each of `partitions` has acknowledged a write that was issued after this call began.
+    /// Waits until each of `partitions` has acknowledged a write that was issued after this call
+    /// began.
     ///
     /// # Errors
     ///
     /// On timeout, lists the partitions that have not.
     pub async fn served(&self, partitions: &[u64], within: Duration) -> Result<(), String> {
         let since_us = self.now_us();
-        let is_served = |seen: &Seen, partition: u64| seen.newest_us.get(&Some(partition)).is_some_and(|at| *at > since_us);
-        if self.until(|seen| partitions.iter().all(|partition| is_served(seen, *partition)), within).await {
+        let is_served = |seen: &Seen, partition: u64| {
+            seen.newest_us.get(&Some(partition)).is_some_and(|at| *at > since_us)
+        };
+        if self
+            .until(|seen| partitions.iter().all(|partition| is_served(seen, *partition)), within)
+            .await
+        {
             return Ok(());
         }
-        let silent: Vec<_> = partitions.iter().filter(|partition| !is_served(&self.seen.borrow(), **partition)).collect();
+        let silent: Vec<_> = partitions
+            .iter()
+            .filter(|partition| !is_served(&self.seen.borrow(), **partition))
+            .collect();
         Err(format!("no write was acknowledged for {within:?} in partitions {silent:?}"))
     }
 
@@ -120,7 +135,8 @@ impl History {
     }
 }
 
-/// What a caller does with its key. Counters are recorded as registers, so that their versions are checked too.
+/// What a caller does with its key. Counters are recorded as registers, so that their versions are
+/// checked too.
 #[derive(Clone, Copy, Debug)]
 pub enum Role {
     /// Puts unique values.
@@ -129,10 +145,12 @@ pub enum Role {
     Get,
     /// Increments a counter by reading it and then using compare-and-swap on its version.
     Count,
-    /// Increments a counter that no other caller writes, and never reads it. The caller knows the version of its last write, so
-    /// if a retry is applied twice, the next condition fails. It stops when the outcome of a write is unknown.
+    /// Increments a counter that no other caller writes, and never reads it. The caller knows the
+    /// version of its last write, so if a retry is applied twice, the next condition fails. It
+    /// stops when the outcome of a write is unknown.
     CountAlone,
-    /// Uses its key as a prefix, and writes each key with that prefix once, on the condition that it is absent.
+    /// Uses its key as a prefix, and writes each key with that prefix once, on the condition that
+    /// it is absent.
     Claim,
 }
 
@@ -148,13 +166,24 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// Starts a caller whose calls are attributed to `partition` in the history. Callers are numbered from 1.
+    /// Starts a caller whose calls are attributed to `partition` in the history. Callers are
+    /// numbered from 1.
     pub fn spawn(&mut self, client: &Client, partition: u64, role: Role, key: String) {
         let history = Arc::clone(&self.history);
         let stopping = Arc::clone(&self.stopping);
         let id = self.running.len() as u64 + 1;
         self.running.spawn(
-            Caller { id, client: client.clone(), partition, key, values: 0, pause: self.pause, history, stopping }.run(role),
+            Caller {
+                id,
+                client: client.clone(),
+                partition,
+                key,
+                values: 0,
+                pause: self.pause,
+                history,
+                stopping,
+            }
+            .run(role),
         );
     }
 
@@ -171,7 +200,9 @@ impl Callers {
             }
             Ok(self.history.record(|recorder, _| recorder.operations().to_vec()))
         };
-        timeout(within, all).await.unwrap_or_else(|_| Err(format!("a call has not ended within {within:?}")))
+        timeout(within, all)
+            .await
+            .unwrap_or_else(|_| Err(format!("a call has not ended within {within:?}")))
     }
 }
 
@@ -196,18 +227,31 @@ impl Caller {
         while self.turn().await {
             let fine = match role {
                 Role::Put => register::put(&mut self, &key, None).await,
-                Role::Get => register::get(&self, &key, ReadLevel::Linearizable, None).await.is_ok(),
+                Role::Get => {
+                    register::get(&self, &key, ReadLevel::Linearizable, None).await.is_ok()
+                }
                 Role::Count => self.count().await,
-                Role::CountAlone => match register::put_if_version(&self, &key, version, (count + 1).to_string()).await {
-                    Ok(at) => {
-                        count += 1;
-                        version = at;
-                        true
+                Role::CountAlone => {
+                    match register::put_if_version(&self, &key, version, (count + 1).to_string())
+                        .await
+                    {
+                        Ok(at) => {
+                            count += 1;
+                            version = at;
+                            true
+                        }
+                        Err(error)
+                            if matches!(
+                                error.kind(),
+                                ErrorKind::Unavailable | ErrorKind::Overloaded
+                            ) =>
+                        {
+                            false
+                        }
+                        // The checks decide whether the error was legitimate.
+                        Err(_) => return,
                     }
-                    Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded) => false,
-                    // The checks decide whether the error was legitimate.
-                    Err(_) => return,
-                },
+                }
                 Role::Claim => {
                     let key = format!("{key}{:08}", self.values);
                     register::compare_value(&mut self, &key, None).await
@@ -219,13 +263,20 @@ impl Caller {
         }
     }
 
-    /// Tries to increment the counter once. Returns `false` on an error other than a failed condition.
+    /// Tries to increment the counter once. Returns `false` on an error other than a failed
+    /// condition.
     async fn count(&self) -> bool {
-        let Ok(row) = register::get(self, &self.key, ReadLevel::Linearizable, None).await else { return false };
+        let Ok(row) = register::get(self, &self.key, ReadLevel::Linearizable, None).await else {
+            return false;
+        };
         let (count, version) = row.map_or((0_u64, Version::ZERO), |row| {
-            (String::from_utf8_lossy(&row.value).parse().expect("a counter holds a number"), row.version)
+            (
+                String::from_utf8_lossy(&row.value).parse().expect("a counter holds a number"),
+                row.version,
+            )
         });
-        let result = register::put_if_version(self, &self.key, version, (count + 1).to_string()).await;
+        let result =
+            register::put_if_version(self, &self.key, version, (count + 1).to_string()).await;
         result.err().is_none_or(|error| error.kind() == ErrorKind::ConditionFailed)
     }
 }
@@ -273,11 +324,15 @@ impl kontiki_workload::Caller for Caller {
     }
 
     fn begin(&self, operation: Operation) -> Ticket {
-        self.record(|recorder, now_us| recorder.begin(Operation { group: Some(self.partition), ..operation }, now_us))
+        self.record(|recorder, now_us| {
+            recorder.begin(Operation { group: Some(self.partition), ..operation }, now_us)
+        })
     }
 
     fn state_age(&self, ticket: &Ticket, age_us: u64) {
-        self.record(|recorder, _| recorder.mark(ticket, |operation| operation.age_us = Some(age_us)));
+        self.record(|recorder, _| {
+            recorder.mark(ticket, |operation| operation.age_us = Some(age_us))
+        });
     }
 
     fn end(&self, ticket: Ticket, outcome: Outcome) {
@@ -306,7 +361,10 @@ mod tests {
     async fn only_acknowledged_writes_end_a_wait_or_a_stall() {
         let history = History::default();
         let ok = || Outcome::Ok { reply: Reply::Done, version: Some(1) };
-        let (served, ()) = tokio::join!(history.served(&[2], Duration::from_secs(5)), call(&history, 2, Call::Delete, ok()));
+        let (served, ()) = tokio::join!(
+            history.served(&[2], Duration::from_secs(5)),
+            call(&history, 2, Call::Delete, ok())
+        );
         served.expect("written meanwhile");
         call(&history, 7, Call::Get, ok()).await;
         call(&history, 7, Call::Delete, Outcome::Unknown { error: "?".into() }).await;
@@ -317,6 +375,9 @@ mod tests {
         assert!(error.contains("only 1 of 2"), "{error}");
         let now_us = history.now_us();
         let stalls = history.stalls(0);
-        assert!(stalls[&7] >= Duration::from_micros(now_us) && stalls[&2] < stalls[&7], "{stalls:?}");
+        assert!(
+            stalls[&7] >= Duration::from_micros(now_us) && stalls[&2] < stalls[&7],
+            "{stalls:?}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Realistic test documents that are available in every build: the `cargo metadata` descriptions of the build's own packages.
+//! Realistic test documents that are available in every build: the `cargo metadata` descriptions of
+//! the build's own packages.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,16 +9,21 @@ use tokio::process::Command;
 /// Maps `name/version` to the package's document, as JSON text.
 pub type Catalogue = BTreeMap<String, String>;
 
-/// Returns the catalogue of the workspace at `root`, limited to the packages that are compiled for this machine.
+/// Returns the catalogue of the workspace at `root`, limited to the packages that are compiled for
+/// this machine.
 ///
 /// # Errors
 ///
 /// If `rustc` or `cargo` fails.
 pub async fn of_this_build(root: &Path) -> Result<Catalogue, String> {
     let version = output(Command::new("rustc").arg("-vV"), root).await?;
-    let host = version.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc -vV names no host")?;
+    let host = version
+        .lines()
+        .find_map(|line| line.strip_prefix("host: "))
+        .ok_or("rustc -vV names no host")?;
     let args = ["metadata", "--format-version", "1", "--locked", "--filter-platform", host];
-    // Try offline first. All packages are already on this machine, unless a development dependency has not been needed yet.
+    // Try offline first. All packages are already on this machine, unless a development dependency
+    // has not been needed yet.
     let offline = output(Command::new("cargo").args(args).arg("--offline"), root).await;
     let json = match offline {
         Ok(json) => json,
@@ -27,7 +33,11 @@ pub async fn of_this_build(root: &Path) -> Result<Catalogue, String> {
 }
 
 async fn output(command: &mut Command, root: &Path) -> Result<String, String> {
-    let done = command.current_dir(root).output().await.map_err(|error| format!("cargo cannot be started: {error}"))?;
+    let done = command
+        .current_dir(root)
+        .output()
+        .await
+        .map_err(|error| format!("cargo cannot be started: {error}"))?;
     if !done.status.success() {
         return Err(format!("cargo failed:\n{}", String::from_utf8_lossy(&done.stderr)));
     }
@@ -36,16 +46,19 @@ async fn output(command: &mut Command, root: &Path) -> Result<String, String> {
 
 /// The packages in the output of `cargo metadata`.
 fn parse(json: &str) -> Result<Catalogue, String> {
-    let metadata: serde_json::Value = serde_json::from_str(json).map_err(|error| error.to_string())?;
+    let metadata: serde_json::Value =
+        serde_json::from_str(json).map_err(|error| error.to_string())?;
     let packages = metadata["packages"].as_array().ok_or("the metadata has no packages")?;
     let entry = |package: &serde_json::Value| {
-        let word = |name: &str| package[name].as_str().ok_or_else(|| format!("a package has no {name}"));
+        let word =
+            |name: &str| package[name].as_str().ok_or_else(|| format!("a package has no {name}"));
         Ok((format!("{}/{}", word("name")?, word("version")?), package.to_string()))
     };
     packages.iter().map(entry).collect()
 }
 
-/// Returns split keys that divide a catalogue into `parts` parts with about the same number of documents.
+/// Returns split keys that divide a catalogue into `parts` parts with about the same number of
+/// documents.
 pub fn even_cuts(catalogue: &Catalogue, parts: usize) -> Vec<String> {
     let mut cuts: Vec<String> = (1..parts)
         .filter_map(|part| catalogue.keys().nth(part * catalogue.len() / parts))
@@ -67,12 +80,15 @@ mod tests {
         assert_eq!(catalogue.keys().collect::<Vec<_>>(), ["a/0.1.0", "b/1.0.0"]);
         assert_eq!(catalogue["b/1.0.0"], r#"{"name":"b","version":"1.0.0","x":[1]}"#);
         assert!(parse("{}").expect_err("none").contains("no packages"));
-        assert!(parse(r#"{"packages":[{"name":"b"}]}"#).expect_err("no version").contains("version"));
+        assert!(
+            parse(r#"{"packages":[{"name":"b"}]}"#).expect_err("no version").contains("version")
+        );
     }
 
     #[test]
     fn cuts_lie_between_packages_and_rise() {
-        let catalogue: Catalogue = (0..90).map(|at| (format!("p{:02}/{}", at / 3, at % 3), String::new())).collect();
+        let catalogue: Catalogue =
+            (0..90).map(|at| (format!("p{:02}/{}", at / 3, at % 3), String::new())).collect();
         assert_eq!(even_cuts(&catalogue, 3), ["p10", "p20"]);
         assert_eq!(even_cuts(&catalogue, 1), Vec::<String>::new());
         assert!(even_cuts(&catalogue, 60).windows(2).all(|pair| pair[0] < pair[1]));

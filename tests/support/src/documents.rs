@@ -1,5 +1,6 @@
-//! Compiles and runs the examples in the documentation as doc tests. They are included here because a packaged crate does not
-//! contain the documentation. `tests/support/examples` runs the examples that are marked `no_run`, except one that needs S3.
+//! Compiles and runs the examples in the documentation as doc tests. They are included here because
+//! a packaged crate does not contain the documentation. `tests/support/examples` runs the examples
+//! that are marked `no_run`, except one that needs S3.
 
 #[doc = include_str!("../../../README.md")]
 struct Readme;

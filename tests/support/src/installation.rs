@@ -1,4 +1,5 @@
-//! Follows a node's snapshot installation through its log and metrics, for tests that kill the node at a particular step.
+//! Follows a node's snapshot installation through its log and metrics, for tests that kill the node
+//! at a particular step.
 
 use std::path::PathBuf;
 
@@ -47,15 +48,16 @@ impl Receiver {
         Self { http, log, before, partition: format!("partition={partition}") }
     }
 
-    /// Counts the log lines about the partition that contain `what`, since the receiver was created.
+    /// Counts the log lines about the partition that contain `what`, since the receiver was
+    /// created.
     fn said(&self, what: &str) -> usize {
         let log = program::tail(&self.log, usize::MAX);
         let since = log.get(self.before..).unwrap_or_default();
         since.lines().filter(|line| line.contains(what) && line.contains(&self.partition)).count()
     }
 
-    /// Returns whether the node's log output shows that it is at the stage `moment`. Check again after killing the node, because
-    /// it may have advanced in between.
+    /// Returns whether the node's log output shows that it is at the stage `moment`. Check again
+    /// after killing the node, because it may have advanced in between.
     pub fn is_at(&self, moment: Moment) -> bool {
         match moment {
             Moment::Received(_) => self.said(INSTALLED) == 0,
@@ -67,10 +69,13 @@ impl Receiver {
 
     /// Returns a metric from the node's `/metrics`, or 0 if the node does not respond.
     pub async fn figure(&self, name: &str) -> u64 {
-        processes::get(&self.http, "/metrics").await.map_or(0, |(_, metrics)| figure(&metrics, name))
+        processes::get(&self.http, "/metrics")
+            .await
+            .map_or(0, |(_, metrics)| figure(&metrics, name))
     }
 
-    /// Waits until the node reaches `moment`, or until the snapshot is installed, in which case the moment was missed.
+    /// Waits until the node reaches `moment`, or until the snapshot is installed, in which case the
+    /// moment was missed.
     ///
     /// # Panics
     ///
@@ -79,14 +84,20 @@ impl Receiver {
         let until = Instant::now() + DEADLINE;
         loop {
             let is_there = match moment {
-                Moment::Received(bytes) => self.figure("kontiki_snapshot_received_bytes_total").await >= bytes,
+                Moment::Received(bytes) => {
+                    self.figure("kontiki_snapshot_received_bytes_total").await >= bytes
+                }
                 // The other stages are so brief that only the log output can be polled fast enough.
                 _ => self.is_at(moment),
             };
             if is_there || self.said(INSTALLED) > 0 {
                 return;
             }
-            assert!(Instant::now() < until, "{moment:?} does not come:\n{}", program::tail(&self.log, 30));
+            assert!(
+                Instant::now() < until,
+                "{moment:?} does not come:\n{}",
+                program::tail(&self.log, 30)
+            );
             sleep(ASK_EVERY).await;
         }
     }

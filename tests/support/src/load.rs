@@ -1,5 +1,5 @@
-//! The background load of a test: [`Callers`] on three partitions. Their stalls are reported, and their history is checked
-//! at the end.
+//! The background load of a test: [`Callers`] on three partitions. Their stalls are reported, and
+//! their history is checked at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ const ENOUGH: usize = 200;
 const PREFIXES: [&str; 3] = ["a/", "b/", "c/"];
 /// The polling interval.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// The longest tolerated gap between acknowledged writes when no node has crashed. It allows for a leadership handover or
-/// two on a busy machine.
+/// The longest tolerated gap between acknowledged writes when no node has crashed. It allows for a
+/// leadership handover or two on a busy machine.
 const GOES_ON_WITHIN_MS: u128 = 5_000;
 /// The longest tolerated gap when nodes have crashed, which also allows for one or more elections.
 const RECOVERS_WITHIN_MS: u128 = 10_000;
@@ -50,7 +50,10 @@ pub fn groups() -> Vec<Group> {
 
 /// Like `groups`, with `folder` appended to each prefix.
 fn groups_in(folder: &str) -> Vec<Group> {
-    (2..).zip(PREFIXES).map(|(partition, prefix)| Group { partition, prefix: format!("{prefix}{folder}") }).collect()
+    (2..)
+        .zip(PREFIXES)
+        .map(|(partition, prefix)| Group { partition, prefix: format!("{prefix}{folder}") })
+        .collect()
 }
 
 /// A running workload, with the checks to apply at the end.
@@ -73,7 +76,8 @@ impl Load {
         Self::of(cluster.client().await, patient(cluster).await).await
     }
 
-    /// Like [`Load::start`], but uses separate keys, for a cluster that holds the data of an earlier load.
+    /// Like [`Load::start`], but uses separate keys, for a cluster that holds the data of an
+    /// earlier load.
     ///
     /// # Panics
     ///
@@ -82,8 +86,8 @@ impl Load {
         Self::on(cluster.client().await, patient(cluster).await, groups_in("again/")).await
     }
 
-    /// Like [`Load::start`], but with the given clients. The timeout of `patient` must exceed any outage in the test, or
-    /// the callers that use it stop.
+    /// Like [`Load::start`], but with the given clients. The timeout of `patient` must exceed any
+    /// outage in the test, or the callers that use it stop.
     ///
     /// # Panics
     ///
@@ -101,13 +105,20 @@ impl Load {
         Self::paced(client, patient, groups, Duration::ZERO).await
     }
 
-    /// Like [`Load::start`], but with about 200 calls a second, for a test that mostly waits or has unoptimised nodes.
+    /// Like [`Load::start`], but with about 200 calls a second, for a test that mostly waits or has
+    /// unoptimised nodes.
     ///
     /// # Panics
     ///
     /// If a partition acknowledges no write in time.
     pub async fn start_light(cluster: &Cluster) -> Self {
-        Self::paced(cluster.client().await, patient(cluster).await, groups(), Duration::from_millis(100)).await
+        Self::paced(
+            cluster.client().await,
+            patient(cluster).await,
+            groups(),
+            Duration::from_millis(100),
+        )
+        .await
     }
 
     async fn paced(client: Client, patient: Client, groups: Vec<Group>, pause: Duration) -> Self {
@@ -115,7 +126,12 @@ impl Load {
         callers.pause = pause;
         for Group { partition, prefix } in &groups {
             let mut spawn = |client, role, name: &str| {
-                callers.spawn(client, *partition, role, format!("{}{name}", prefix.trim_end_matches('/')));
+                callers.spawn(
+                    client,
+                    *partition,
+                    role,
+                    format!("{}{name}", prefix.trim_end_matches('/')),
+                );
             };
             for _ in 0..2 {
                 spawn(&client, Role::Count, SHARED_COUNTER);
@@ -157,7 +173,10 @@ impl Load {
     pub async fn knows(&self, nodes: usize) {
         let until = Instant::now() + DEADLINE;
         while [&self.client, &self.patient].iter().any(|client| client.map().nodes.len() < nodes) {
-            assert!(Instant::now() < until, "a client knows fewer than {nodes} nodes after {DEADLINE:?}");
+            assert!(
+                Instant::now() < until,
+                "a client knows fewer than {nodes} nodes after {DEADLINE:?}"
+            );
             sleep(ASK_EVERY).await;
         }
     }
@@ -172,20 +191,23 @@ impl Load {
         self.history().written(done + more, DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
     }
 
-    /// Prints each partition's longest time without an acknowledged write since `from_us`. Returns the maximum, in ms.
+    /// Prints each partition's longest time without an acknowledged write since `from_us`. Returns
+    /// the maximum, in ms.
     pub fn tell(&self, what: &str, from_us: u64) -> u128 {
         let stalls = self.history().stalls(from_us);
         let now = self.history().now_us();
-        let stalls: Vec<u128> = self.groups.iter().map(|group| stalls[&group.partition].as_millis()).collect();
+        let stalls: Vec<u128> =
+            self.groups.iter().map(|group| stalls[&group.partition].as_millis()).collect();
         println!(
-            "{what}: took {} ms, longest time without an acknowledgement by partition, ms: {stalls:?}",
+            "{what}: took {} ms, longest time without an acknowledgement by partition, ms: \
+             {stalls:?}",
             (now - from_us) / 1000
         );
         stalls.into_iter().max().unwrap_or(0)
     }
 
-    /// Asserts that the clients kept making progress since `from_us`, with no long gap between acknowledgements in any
-    /// partition.
+    /// Asserts that the clients kept making progress since `from_us`, with no long gap between
+    /// acknowledgements in any partition.
     ///
     /// # Panics
     ///
@@ -205,19 +227,28 @@ impl Load {
 
     fn stalled_below(&self, most_ms: u128, what: &str, from_us: u64) {
         let stalled = self.tell(what, from_us);
-        assert!(stalled < most_ms, "{what}: some partition acknowledged no write for {stalled} ms, the limit is {most_ms} ms");
+        assert!(
+            stalled < most_ms,
+            "{what}: some partition acknowledged no write for {stalled} ms, the limit is {most_ms} \
+             ms"
+        );
     }
 
-    /// Lets the clients finish their calls, whether or not the cluster responds, and returns the history.
+    /// Lets the clients finish their calls, whether or not the cluster responds, and returns the
+    /// history.
     ///
     /// # Panics
     ///
     /// If a client does not finish, or there was too little load.
     pub async fn stop(self) -> Vec<Operation> {
         let operations = self.callers.stop(DEADLINE).await.unwrap_or_else(|why| panic!("{why}"));
-        let acknowledged = operations.iter().filter(|operation| operation.is_acknowledged_write()).count();
+        let acknowledged =
+            operations.iter().filter(|operation| operation.is_acknowledged_write()).count();
         println!("{} calls, {acknowledged} writes acknowledged", operations.len());
-        assert!(acknowledged >= ENOUGH, "only {acknowledged} writes were acknowledged: this proves little");
+        assert!(
+            acknowledged >= ENOUGH,
+            "only {acknowledged} writes were acknowledged: this proves little"
+        );
         operations
     }
 
@@ -246,7 +277,9 @@ impl Load {
         for (key, value) in others {
             match finals.remove(key) {
                 Some((found, _)) if found == *value => {}
-                found => violations.push(format!("{key}: nobody has changed it, it was {value}, and now it is {found:?}")),
+                found => violations.push(format!(
+                    "{key}: nobody has changed it, it was {value}, and now it is {found:?}"
+                )),
             }
         }
         violations.extend(judge(&operations, &finals));
@@ -257,7 +290,9 @@ impl Load {
 
 /// Connects a client whose timeout exceeds any outage in a test.
 pub async fn patient(cluster: &Cluster) -> Client {
-    cluster.client_with(ClientOptions { timeout: Duration::from_secs(90), ..ClientOptions::default() }).await
+    cluster
+        .client_with(ClientOptions { timeout: Duration::from_secs(90), ..ClientOptions::default() })
+        .await
 }
 
 /// Returns everything in a store, read with one scan at one version.
@@ -266,7 +301,9 @@ pub async fn patient(cluster: &Cluster) -> Client {
 /// If it cannot be read.
 pub async fn finals(client: &Client) -> Finals {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let rows = client.scan(ScanOptions::default()).map_ok(|row| (text(&row.key), (text(&row.value), row.version.0)));
+    let rows = client
+        .scan(ScanOptions::default())
+        .map_ok(|row| (text(&row.key), (text(&row.value), row.version.0)));
     rows.try_collect().await.expect("the store can be read")
 }
 
@@ -290,9 +327,16 @@ pub fn none(violations: &[String]) {
 }
 
 /// Groups the operations and the rows by user partition, according to their key prefixes.
-pub fn by_partition(operations: &[Operation], rows: &Rows) -> BTreeMap<u64, (Vec<Operation>, Rows)> {
+pub fn by_partition(
+    operations: &[Operation],
+    rows: &Rows,
+) -> BTreeMap<u64, (Vec<Operation>, Rows)> {
     let part = |Group { partition, prefix }| {
-        let of_group = operations.iter().filter(|operation| operation.key.starts_with(&prefix)).cloned().collect();
+        let of_group = operations
+            .iter()
+            .filter(|operation| operation.key.starts_with(&prefix))
+            .cloned()
+            .collect();
         let rows = rows.iter().filter(|(key, _)| key.starts_with(&prefix));
         (partition, (of_group, rows.map(|(key, value)| (key.clone(), value.clone())).collect()))
     };

@@ -1,6 +1,6 @@
-//! A cluster of real `kontiki server` processes on loopback, with their data directories and log files in one temporary
-//! folder. Only processes that this program started are killed, by their id. Dropping the [`Cluster`] kills those that
-//! remain and removes the folder.
+//! A cluster of real `kontiki server` processes on loopback, with their data directories and log
+//! files in one temporary folder. Only processes that this program started are killed, by their id.
+//! Dropping the [`Cluster`] kills those that remain and removes the folder.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -50,21 +50,33 @@ pub struct Server {
 }
 
 impl Server {
-    /// A server that is not started yet. `members` are the addresses of all nodes in the order of their ids, from 1.
+    /// A server that is not started yet. `members` are the addresses of all nodes in the order of
+    /// their ids, from 1.
     pub fn new(folder: &Path, id: u64, members: &[String], cuts: &Cuts) -> Self {
         let addr = members[id as usize - 1].clone();
         let http = free_addr();
         let data = folder.join(format!("node-{id}"));
-        let list: Vec<String> = (1..).zip(members).map(|(id, addr)| format!("{id}={addr}")).collect();
+        let list: Vec<String> =
+            (1..).zip(members).map(|(id, addr)| format!("{id}={addr}")).collect();
         let cuts = match cuts {
             Cuts::Even(count) => ["--partitions".to_owned(), count.to_string()],
             Cuts::At(keys) => ["--boundaries".to_owned(), keys.join(",")],
         };
 
-        let fixed =
-            ["server", "--data", &data.to_string_lossy(), "--node-id", &id.to_string(), "--listen", &addr, "--http", &http]
-                .map(str::to_owned);
-        let args = fixed.into_iter().chain(["--members".to_owned(), list.join(",")]).chain(cuts).collect();
+        let fixed = [
+            "server",
+            "--data",
+            &data.to_string_lossy(),
+            "--node-id",
+            &id.to_string(),
+            "--listen",
+            &addr,
+            "--http",
+            &http,
+        ]
+        .map(str::to_owned);
+        let args =
+            fixed.into_iter().chain(["--members".to_owned(), list.join(",")]).chain(cuts).collect();
         Self {
             id,
             addr,
@@ -88,11 +100,12 @@ impl Server {
         Self::new(folder, 1, &[free_addr()], cuts).without("--members")
     }
 
-    /// Creates a server that joins a cluster through the addresses `join`, without starting it. `id` is the node id that it
-    /// will be assigned.
+    /// Creates a server that joins a cluster through the addresses `join`, without starting it.
+    /// `id` is the node id that it will be assigned.
     pub fn joining(folder: &Path, id: u64, join: &[String]) -> Self {
         let addrs: Vec<String> = (0..id).map(|_| free_addr()).collect();
-        let server = Self::new(folder, id, &addrs, &Cuts::Even(1)).without("--members").without("--node-id");
+        let server =
+            Self::new(folder, id, &addrs, &Cuts::Even(1)).without("--members").without("--node-id");
         server.without("--partitions").with("--join", &join.join(","))
     }
 
@@ -139,8 +152,11 @@ impl Server {
     ///
     /// If the server does not have that option.
     pub fn set(&mut self, option: &str, value: &str) {
-        let at =
-            self.args.iter().position(|arg| arg == option).unwrap_or_else(|| panic!("{option} is not among {:?}", self.args));
+        let at = self
+            .args
+            .iter()
+            .position(|arg| arg == option)
+            .unwrap_or_else(|| panic!("{option} is not among {:?}", self.args));
         self.args[at + 1] = value.to_owned();
     }
 
@@ -160,8 +176,11 @@ impl Server {
     ///
     /// If the server does not have that option.
     pub fn remove(&mut self, option: &str) {
-        let at =
-            self.args.iter().position(|arg| arg == option).unwrap_or_else(|| panic!("{option} is not among {:?}", self.args));
+        let at = self
+            .args
+            .iter()
+            .position(|arg| arg == option)
+            .unwrap_or_else(|| panic!("{option} is not among {:?}", self.args));
         self.args.drain(at..at + 2);
     }
 
@@ -186,13 +205,15 @@ impl Server {
     pub fn start(&mut self) {
         assert!(self.process.is_none(), "node {} runs already", self.id);
         let mut command = kontiki_launcher::command(&self.program);
-        let started = log_to(command.args(&self.args).envs(self.env.clone()), &self.log).and_then(Process::spawn);
+        let started = log_to(command.args(&self.args).envs(self.env.clone()), &self.log)
+            .and_then(Process::spawn);
         self.process = Some(started.expect("the server can be started"));
     }
 
     /// Sends a signal.
     fn signal(&self, signal: Signal) {
-        let process = self.process.as_ref().unwrap_or_else(|| panic!("node {} does not run", self.id));
+        let process =
+            self.process.as_ref().unwrap_or_else(|| panic!("node {} does not run", self.id));
         process.signal(signal).expect("own children can be signalled");
     }
 
@@ -227,9 +248,15 @@ impl Server {
     ///
     /// If it is not running, or does not exit in time.
     pub async fn ended(&mut self) -> ExitStatus {
-        let status = self.process.as_mut().unwrap_or_else(|| panic!("node {} does not run", self.id)).ended(DEADLINE).await;
+        let status = self
+            .process
+            .as_mut()
+            .unwrap_or_else(|| panic!("node {} does not run", self.id))
+            .ended(DEADLINE)
+            .await;
         self.process = None;
-        status.unwrap_or_else(|why| panic!("node {}, {why}:\n{}", self.id, self.log_tail(LOG_LINES)))
+        status
+            .unwrap_or_else(|why| panic!("node {}, {why}:\n{}", self.id, self.log_tail(LOG_LINES)))
     }
 
     /// Waits until `/readyz` returns 200.
@@ -241,14 +268,15 @@ impl Server {
         self.ready_or_says(&[]).await
     }
 
-    /// Like [`Server::ready`], but does not wait for replicas that are moving to the node. It is for tests that disturb
-    /// those moves.
+    /// Like [`Server::ready`], but does not wait for replicas that are moving to the node. It is
+    /// for tests that disturb those moves.
     ///
     /// # Errors
     ///
     /// The same as [`Server::ready`].
     pub async fn ready_or_receiving(&mut self) -> Result<(), String> {
-        self.ready_or_says(&["is still being copied", "lacks a replica", "may still move replicas"]).await
+        self.ready_or_says(&["is still being copied", "lacks a replica", "may still move replicas"])
+            .await
     }
 
     async fn ready_or_says(&mut self, reasons: &[&str]) -> Result<(), String> {
@@ -259,16 +287,29 @@ impl Server {
                 && let Some(status) = process.child.try_wait().map_err(|error| error.to_string())?
             {
                 self.process = None;
-                return Err(format!("node {} ended ({status}) before it was ready:\n{}", self.id, self.log_tail(LOG_LINES)));
+                return Err(format!(
+                    "node {} ended ({status}) before it was ready:\n{}",
+                    self.id,
+                    self.log_tail(LOG_LINES)
+                ));
             }
             match get(&self.http, "/readyz").await {
-                Ok((code, body)) if code == 200 || reasons.iter().any(|reason| body.contains(reason)) => return Ok(()),
+                Ok((code, body))
+                    if code == 200 || reasons.iter().any(|reason| body.contains(reason)) =>
+                {
+                    return Ok(());
+                }
                 Ok((code, body)) => last = format!("/readyz said {code}: {body}"),
-                Err(error) => last = format!("/readyz: {error} (before: {last})").chars().take(300).collect(),
+                Err(error) => {
+                    last = format!("/readyz: {error} (before: {last})").chars().take(300).collect()
+                }
             }
             if Instant::now() > deadline {
                 let tail = self.log_tail(LOG_LINES);
-                return Err(format!("node {} is not ready after {DEADLINE:?}: {last}\n{tail}", self.id));
+                return Err(format!(
+                    "node {} is not ready after {DEADLINE:?}: {last}\n{tail}",
+                    self.id
+                ));
             }
             sleep(ASK_EVERY).await;
         }
@@ -280,7 +321,8 @@ impl Server {
     ///
     /// If neither text appears in time.
     pub async fn says(&self, words: &str, or: &str) {
-        self.logs(&format!("`{words}` or `{or}`"), |log| log.contains(words) || log.contains(or)).await;
+        self.logs(&format!("`{words}` or `{or}`"), |log| log.contains(words) || log.contains(or))
+            .await;
     }
 
     /// Waits until the log contains `words` at least `times` times, counted over all starts.
@@ -289,15 +331,22 @@ impl Server {
     ///
     /// If that does not happen in time.
     pub async fn says_often(&self, words: &str, times: usize) {
-        self.logs(&format!("`{words}` {times} times"), |log| log.matches(words).count() >= times).await;
+        self.logs(&format!("`{words}` {times} times"), |log| log.matches(words).count() >= times)
+            .await;
     }
 
     async fn logs(&self, what: &str, holds: impl Fn(&str) -> bool) {
-        let logged = until(DEADLINE, ASK_EVERY, || std::future::ready(ensure(holds(&self.log_text()), what))).await;
-        logged.unwrap_or_else(|why| panic!("node {} has not logged, {why}\n{}", self.id, self.log_text()));
+        let logged = until(DEADLINE, ASK_EVERY, || {
+            std::future::ready(ensure(holds(&self.log_text()), what))
+        })
+        .await;
+        logged.unwrap_or_else(|why| {
+            panic!("node {} has not logged, {why}\n{}", self.id, self.log_text())
+        });
     }
 
-    /// Returns a handle for following the installation of a partition's snapshot. Call this before the server is started.
+    /// Returns a handle for following the installation of a partition's snapshot. Call this before
+    /// the server is started.
     pub fn receiver(&self, of: PartitionId) -> Receiver {
         Receiver::new(self.http.clone(), self.log.clone(), of)
     }
@@ -324,7 +373,12 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- the last of node {} ({})\n{}", self.id, self.addr, self.log_tail(LOG_LINES));
+            eprintln!(
+                "--- the last of node {} ({})\n{}",
+                self.id,
+                self.addr,
+                self.log_tail(LOG_LINES)
+            );
         }
     }
 }
@@ -347,13 +401,16 @@ pub async fn get(addr: &str, path: &str) -> std::io::Result<(u16, String)> {
     let answer = timeout(Duration::from_secs(5), exchange).await.map_err(timed_out)??;
     let code = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
     let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-    code.map(|code| (code, body.to_owned())).ok_or_else(|| std::io::Error::other(format!("no HTTP answer: {answer}")))
+    code.map(|code| (code, body.to_owned()))
+        .ok_or_else(|| std::io::Error::other(format!("no HTTP answer: {answer}")))
 }
 
 /// Extracts a metric from the output of `/metrics`, ignoring labels. Returns 0 if it is missing.
 pub fn figure(metrics: &str, name: &str) -> u64 {
     let line = metrics.lines().find(|line| line.starts_with(name) && !line.starts_with('#'));
-    line.and_then(|line| line.split_whitespace().last()).and_then(|value| value.parse::<f64>().ok()).unwrap_or(0.0) as u64
+    line.and_then(|line| line.split_whitespace().last())
+        .and_then(|value| value.parse::<f64>().ok())
+        .unwrap_or(0.0) as u64
 }
 
 /// Several servers that form one cluster.
@@ -386,9 +443,11 @@ impl Cluster {
     async fn launch(mut cluster: Self) -> Self {
         cluster.start_all();
         cluster.all_ready().await;
-        // Wait for the cluster level (feature version) to rise. Nodes may be ready before it does, and it cannot rise once a test
-        // has killed one of them.
-        crate::progress::level_risen(&cluster.client().await, DEADLINE).await.expect("the cluster level rises");
+        // Wait for the cluster level (feature version) to rise. Nodes may be ready before it does,
+        // and it cannot rise once a test has killed one of them.
+        crate::progress::level_risen(&cluster.client().await, DEADLINE)
+            .await
+            .expect("the cluster level rises");
         cluster
     }
 
@@ -405,20 +464,25 @@ impl Cluster {
     /// # Panics
     /// If no temporary folder can be made.
     pub fn prepare_in(parent: &Path, nodes: u64, cuts: Cuts) -> Self {
-        let folder = tempfile::Builder::new().prefix("kontiki-").tempdir_in(parent).expect("a temporary folder");
+        let folder = tempfile::Builder::new()
+            .prefix("kontiki-")
+            .tempdir_in(parent)
+            .expect("a temporary folder");
         let members: Vec<String> = (0..nodes).map(|_| free_addr()).collect();
-        let servers = (1..=nodes).map(|id| Server::new(folder.path(), id, &members, &cuts)).collect();
+        let servers =
+            (1..=nodes).map(|id| Server::new(folder.path(), id, &members, &cuts)).collect();
         Self { servers, folder }
     }
 
-    /// Creates a cluster from individually configured servers, without starting them. `make` receives the folder for their
-    /// data.
+    /// Creates a cluster from individually configured servers, without starting them. `make`
+    /// receives the folder for their data.
     ///
     /// # Panics
     ///
     /// If no temporary folder can be made.
     pub fn of(make: impl FnOnce(&Path) -> Vec<Server>) -> Self {
-        let folder = tempfile::Builder::new().prefix("kontiki-").tempdir().expect("a temporary folder");
+        let folder =
+            tempfile::Builder::new().prefix("kontiki-").tempdir().expect("a temporary folder");
         Self { servers: make(folder.path()), folder }
     }
 
@@ -451,7 +515,10 @@ impl Cluster {
 
     /// Adds an option to every server, with a separate value for each.
     pub fn each_with_values(&mut self, option: &str, mut value: impl FnMut() -> &'static str) {
-        self.servers = std::mem::take(&mut self.servers).into_iter().map(|server| server.with(option, value())).collect();
+        self.servers = std::mem::take(&mut self.servers)
+            .into_iter()
+            .map(|server| server.with(option, value()))
+            .collect();
     }
 
     /// Starts the processes of all nodes; does not wait.
@@ -479,7 +546,8 @@ impl Cluster {
 
     /// Sends SIGKILL to the given nodes at once, and waits until they are gone.
     pub async fn kill_together(&mut self, ids: &[u64]) {
-        let mut chosen: Vec<&mut Server> = self.servers.iter_mut().filter(|server| ids.contains(&server.id)).collect();
+        let mut chosen: Vec<&mut Server> =
+            self.servers.iter_mut().filter(|server| ids.contains(&server.id)).collect();
         // Send all signals before waiting, so that no node outlives another for long.
         chosen.iter().for_each(|server| server.signal(Signal::SIGKILL));
         for server in &mut chosen {
@@ -520,7 +588,9 @@ impl Cluster {
     /// # Panics
     /// If it cannot connect.
     pub async fn client_with(&self, options: ClientOptions) -> Client {
-        let connected = timeout(DEADLINE, Client::connect_with(self.addrs(), options)).await.expect("connecting ends");
+        let connected = timeout(DEADLINE, Client::connect_with(self.addrs(), options))
+            .await
+            .expect("connecting ends");
         connected.expect("a node answers")
     }
 }

@@ -42,7 +42,13 @@ impl Said {
     /// If the command failed.
     #[track_caller]
     pub fn expect_ok(self) -> String {
-        assert_eq!(self.code, Some(0), "the command failed\n--- out\n{}\n--- err\n{}", self.out, self.err);
+        assert_eq!(
+            self.code,
+            Some(0),
+            "the command failed\n--- out\n{}\n--- err\n{}",
+            self.out,
+            self.err
+        );
         self.out
     }
 
@@ -52,7 +58,13 @@ impl Said {
     /// If either check fails.
     #[track_caller]
     pub fn expect_failure(&self, code: i32, words: &[&str]) {
-        assert_eq!(self.code, Some(code), "another exit code was expected\n--- out\n{}\n--- err\n{}", self.out, self.err);
+        assert_eq!(
+            self.code,
+            Some(code),
+            "another exit code was expected\n--- out\n{}\n--- err\n{}",
+            self.out,
+            self.err
+        );
         for word in words {
             assert!(self.err.contains(word), "`{word}` is missing in what it said:\n{}", self.err);
         }
@@ -60,13 +72,17 @@ impl Said {
     }
 }
 
-/// Builds a command of the program without starting it. It has no standard input, and is killed when its handle is dropped.
+/// Builds a command of the program without starting it. It has no standard input, and is killed
+/// when its handle is dropped.
 pub fn command<S: AsRef<std::ffi::OsStr>>(args: impl IntoIterator<Item = S>) -> Command {
     command_of(&kontiki(), args)
 }
 
 /// Like `command`, for another program such as an older version.
-pub fn command_of<S: AsRef<std::ffi::OsStr>>(program: &Path, args: impl IntoIterator<Item = S>) -> Command {
+pub fn command_of<S: AsRef<std::ffi::OsStr>>(
+    program: &Path,
+    args: impl IntoIterator<Item = S>,
+) -> Command {
     let mut command = Command::from(kontiki_launcher::command(program));
     command.args(args).kill_on_drop(true);
     command
@@ -87,7 +103,9 @@ pub async fn run<S: AsRef<std::ffi::OsStr>>(args: impl IntoIterator<Item = S>) -
 /// If it does not finish in time.
 pub async fn end(mut command: Command) -> Said {
     let output = command.output();
-    let output = tokio::time::timeout(COMMAND_TIMEOUT, output).await.expect("the command ends within its time");
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, output)
+        .await
+        .expect("the command ends within its time");
     Said::new(output.expect("the command can be started"))
 }
 

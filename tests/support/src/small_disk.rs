@@ -1,4 +1,5 @@
-//! A file system of a few MiB that a test can fill, without filling the machine's disk. It lives in memory.
+//! A file system of a few MiB that a test can fill, without filling the machine's disk. It lives in
+//! memory.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,14 +16,15 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a file system of `mib` MiB. If this process may not mount anything, it [skips](skip) the test and returns
-    /// `None`.
+    /// Mounts a file system of `mib` MiB. If this process may not mount anything, it [skips](skip)
+    /// the test and returns `None`.
     ///
     /// # Panics
     ///
     /// If no temporary folder can be made.
     pub fn mount(mib: u32) -> Option<Self> {
-        let folder = tempfile::Builder::new().prefix("kontiki-disk-").tempdir().expect("a temporary folder");
+        let folder =
+            tempfile::Builder::new().prefix("kontiki-disk-").tempdir().expect("a temporary folder");
         if mount(&["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"], folder.path()) {
             return Some(Self { folder });
         }
@@ -36,7 +38,10 @@ impl SmallDisk {
     ///
     /// If that fails.
     pub fn resize(&self, mib: u32) {
-        assert!(mount(&["-o", &format!("remount,size={mib}m")], self.path()), "it cannot be made {mib} MiB large");
+        assert!(
+            mount(&["-o", &format!("remount,size={mib}m")], self.path()),
+            "it cannot be made {mib} MiB large"
+        );
     }
 
     /// Returns the total and the free size, in MiB.
@@ -47,7 +52,9 @@ impl SmallDisk {
     pub fn mib(&self) -> (u64, u64) {
         let about = statvfs(self.path()).expect("it can be asked");
         #[allow(clippy::useless_conversion, reason = "the count has 32 bits on macOS")]
-        let mib = |blocks: nix::libc::fsblkcnt_t| u64::from(blocks) * about.fragment_size() / (1024 * 1024);
+        let mib = |blocks: nix::libc::fsblkcnt_t| {
+            u64::from(blocks) * about.fragment_size() / (1024 * 1024)
+        };
         (mib(about.blocks()), mib(about.blocks_available()))
     }
 
@@ -63,7 +70,8 @@ fn mount(args: &[&str], at: &Path) -> bool {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Unmount lazily, so that a process with an open file keeps the file system until it closes the file.
+        // Unmount lazily, so that a process with an open file keeps the file system until it closes
+        // the file.
         let _ = Command::new("umount").arg("-l").arg(self.path()).status();
     }
 }

@@ -1,5 +1,5 @@
-//! The client library's part of a call: routing, sequence numbers and timers. The node behind it is a stub that responds
-//! immediately.
+//! The client library's part of a call: routing, sequence numbers and timers. The node behind it is
+//! a stub that responds immediately.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    Bytes, CallError, Level, NodeId, OpResult, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Row, SessionId, Version,
-    Write, WriteReply,
+    Bytes, CallError, Level, NodeId, OpResult, PartitionId, PartitionMap, Read, ReadLevel,
+    ReadReply, Row, SessionId, Version, Write, WriteReply,
 };
 use tokio::runtime::Runtime;
 
@@ -45,17 +45,30 @@ impl Endpoint for Willing {
     }
 
     fn commit(&self, _route: Route, txn: Txn, _timeout: Duration) -> Answer<(Branch, WriteReply)> {
-        now(Ok((Branch::Then, WriteReply { version: VERSION, results: vec![OpResult::Put; txn.write.ops.len()] })))
+        now(Ok((
+            Branch::Then,
+            WriteReply { version: VERSION, results: vec![OpResult::Put; txn.write.ops.len()] },
+        )))
     }
 
     fn open_session(&self, route: Route, _timeout: Duration) -> Answer<SessionId> {
         now(Ok(SessionId { partition: route.partition, opened: VERSION }))
     }
 
-    fn read(&self, _route: Route, _level: ReadLevel, read: Read, _timeout: Duration) -> Answer<ReadReply> {
+    fn read(
+        &self,
+        _route: Route,
+        _level: ReadLevel,
+        read: Read,
+        _timeout: Duration,
+    ) -> Answer<ReadReply> {
         let Read::Get { keys } = read else { return not_asked() };
         let row = |key| Some(Row { key, value: self.value.clone(), version: VERSION });
-        now(Ok(ReadReply { clock: VERSION, age_ms: 0, data: ReadData::Values(keys.into_iter().map(row).collect()) }))
+        now(Ok(ReadReply {
+            clock: VERSION,
+            age_ms: 0,
+            data: ReadData::Values(keys.into_iter().map(row).collect()),
+        }))
     }
 
     fn advance_clock(&self, _route: Route, _to: Version, _timeout: Duration) -> Answer<Version> {
@@ -70,7 +83,12 @@ impl Endpoint for Willing {
         not_asked()
     }
 
-    fn transfer_leader(&self, _partition: PartitionId, _to: NodeId, _timeout: Duration) -> Answer<()> {
+    fn transfer_leader(
+        &self,
+        _partition: PartitionId,
+        _to: NodeId,
+        _timeout: Duration,
+    ) -> Answer<()> {
         not_asked()
     }
 }
@@ -85,17 +103,21 @@ struct Caller {
 }
 
 impl Caller {
-    /// Creates the client and writes to every partition, so that the map and the sessions are ready.
+    /// Creates the client and writes to every partition, so that the map and the sessions are
+    /// ready.
     fn new() -> Result<Self, Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(Failure::doing("starting the runtime"))?;
         let value = source().value();
-        let map = PartitionMap::new(initial_partitions(&even_boundaries(PARTITIONS), &[NODE]), vec![]);
+        let map =
+            PartitionMap::new(initial_partitions(&even_boundaries(PARTITIONS), &[NODE]), vec![]);
         let map = PartitionMap { level: Level::NEWEST, ..map };
         let options = ClientOptions { seed: Some(SEED), ..ClientOptions::default() };
         let node = Arc::new(Willing { map, value: value.clone() });
-        let client = runtime.block_on(async { Client::embedded(NODE, node, Arc::new(TcpDial), options) });
-        let mut caller = Self { runtime, client, keys: (0..1024).map(workload::key).collect(), value, turn: 0 };
+        let client =
+            runtime.block_on(async { Client::embedded(NODE, node, Arc::new(TcpDial), options) });
+        let mut caller =
+            Self { runtime, client, keys: (0..1024).map(workload::key).collect(), value, turn: 0 };
         for _ in 0..caller.keys.len() {
             caller.put()?;
         }
@@ -119,7 +141,9 @@ impl Caller {
         let turn = self.next_turn();
         let key = &self.keys[turn][..];
         let value = self.value.clone();
-        black_box(self.runtime.block_on(self.client.put(key, value)).map_err(Failure::doing("a put"))?);
+        black_box(
+            self.runtime.block_on(self.client.put(key, value)).map_err(Failure::doing("a put"))?,
+        );
         Ok(())
     }
 }

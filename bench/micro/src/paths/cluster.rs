@@ -1,6 +1,7 @@
-//! All layers together: test kit nodes on one thread, with simulated network, disks and time. Timers, threads and batch
-//! sizes are the same in each run, so the instruction count is exactly reproducible, unlike with real nodes. The count
-//! includes the simulated network, and the engine is the in-memory one.
+//! All layers together: test kit nodes on one thread, with simulated network, disks and time.
+//! Timers, threads and batch sizes are the same in each run, so the instruction count is exactly
+//! reproducible, unlike with real nodes. The count includes the simulated network, and the engine
+//! is the in-memory one.
 
 use std::error::Error;
 
@@ -54,7 +55,12 @@ async fn calls(client: &Client, callers: u64, call: Call, count: u64) -> Result<
     Ok(())
 }
 
-async fn counted(client: Client, callers: u64, call: Call, count: u64) -> Result<Allocated, Failure> {
+async fn counted(
+    client: Client,
+    callers: u64,
+    call: Call,
+    count: u64,
+) -> Result<Allocated, Failure> {
     calls(&client, WRITERS, Call::Put, KEYS).await?;
     let begun = counting_begins();
     calls(&client, callers, call, count).await?;
@@ -72,16 +78,17 @@ fn node(call: Call, count: u64) -> Result<Allocated, Failure> {
 
 /// Counts calls to three nodes over the network.
 fn cluster(partitions: u32, callers: u64, call: Call, count: u64) -> Result<Allocated, Failure> {
-    let run = Cluster::builder().seed(SEED).partitions(partitions).check(move |cluster| async move {
-        let client = cluster.client().await?;
-        if partitions > 1 {
-            // Leadership transfers must not count as the cost of the calls.
-            leaders::wait_until_gathered(&client).await?;
-        }
+    let run =
+        Cluster::builder().seed(SEED).partitions(partitions).check(move |cluster| async move {
+            let client = cluster.client().await?;
+            if partitions > 1 {
+                // Leadership transfers must not count as the cost of the calls.
+                leaders::wait_until_gathered(&client).await?;
+            }
 
-        let ended = counted(client, callers, call, count).await;
-        ended.map_err(|failure| Box::<dyn Error>::from(failure.to_string()))
-    });
+            let ended = counted(client, callers, call, count).await;
+            ended.map_err(|failure| Box::<dyn Error>::from(failure.to_string()))
+        });
     run.map_err(Failure::doing("a simulated cluster"))
 }
 

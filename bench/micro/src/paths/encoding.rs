@@ -1,5 +1,5 @@
-//! Measures command encoding and decoding. A log entry is encoded once when it is proposed, and decoded on every replica that
-//! applies it.
+//! Measures command encoding and decoding. A log entry is encoded once when it is proposed, and
+//! decoded on every replica that applies it.
 
 use std::hint::black_box;
 

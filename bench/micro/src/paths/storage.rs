@@ -8,7 +8,8 @@ use kontiki_bench::Failure;
 use kontiki_bench::workload::Source;
 use kontiki_storage::disk::FileDisk;
 use kontiki_storage::engine::{
-    Batch, CacheBudget, Cursor, Engine, EngineStats, Horizons, MemoryEngine, Part, RocksEngine, RocksOptions, Sample, Stage, View,
+    Batch, CacheBudget, Cursor, Engine, EngineStats, Horizons, MemoryEngine, Part, RocksEngine,
+    RocksOptions, Sample, Stage, View,
 };
 use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_storage::machine::{Entry, Machine, MachineReader};
@@ -16,14 +17,15 @@ use kontiki_storage::mvcc;
 use kontiki_storage::schema::Key;
 use kontiki_types::read::Scan;
 use kontiki_types::{
-    Bytes, Command, Descriptor, Fault, KeyRange, NamespaceId, NodeId, Read, ReplicaId, Reply, SessionId, StoreId, Version,
-    encoding,
+    Bytes, Command, Descriptor, Fault, KeyRange, NamespaceId, NodeId, Read, ReplicaId, Reply,
+    SessionId, StoreId, Version, encoding,
 };
 use tempfile::TempDir;
 
 use super::{KEYS, Operation, PARTITION, WRITERS, command, internal, session, source};
 
-/// The number of entries that the log keeps. Older ones are purged, so that a long measurement does not fill the disk.
+/// The number of entries that the log keeps. Older ones are purged, so that a long measurement does
+/// not fill the disk.
 const ENTRIES_KEPT: u64 = 1000;
 
 fn directory() -> Result<TempDir, Failure> {
@@ -31,7 +33,8 @@ fn directory() -> Result<TempDir, Failure> {
 }
 
 fn rocks(dir: &TempDir) -> Result<Arc<RocksEngine>, Failure> {
-    RocksEngine::open(dir.path(), RocksOptions::default()).map_err(Failure::doing("opening RocksDB"))
+    RocksEngine::open(dir.path(), RocksOptions::default())
+        .map_err(Failure::doing("opening RocksDB"))
 }
 
 struct Append {
@@ -44,12 +47,19 @@ struct Append {
 
 pub(super) fn append() -> Result<Box<dyn Operation>, Failure> {
     let dir = directory()?;
-    let disk = FileDisk::open(dir.path()).map_err(Failure::doing("opening the directory of the log"))?;
-    let (log, _) =
-        Log::open(Arc::new(disk), StoreId([1; 16]), LogOptions::default()).map_err(Failure::doing("opening the log"))?;
+    let disk =
+        FileDisk::open(dir.path()).map_err(Failure::doing("opening the directory of the log"))?;
+    let (log, _) = Log::open(Arc::new(disk), StoreId([1; 16]), LogOptions::default())
+        .map_err(Failure::doing("opening the log"))?;
     let body = encoding::encode(&command(&mut source(), session(Version(1)), 1));
     // `head` has the length of the header that Raft puts before a command.
-    Ok(Box::new(Append { log, head: Bytes::from_static(&[1; 18]), body: Bytes::from(body), index: 0, _dir: dir }))
+    Ok(Box::new(Append {
+        log,
+        head: Bytes::from_static(&[1; 18]),
+        body: Bytes::from(body),
+        index: 0,
+        _dir: dir,
+    }))
 }
 
 impl Operation for Append {
@@ -61,7 +71,12 @@ impl Operation for Append {
 
     fn run(&mut self) -> Result<(), Failure> {
         self.index += 1;
-        let entry = Record::Entry { group: PARTITION, index: self.index, head: self.head.clone(), body: self.body.clone() };
+        let entry = Record::Entry {
+            group: PARTITION,
+            index: self.index,
+            head: self.head.clone(),
+            body: self.body.clone(),
+        };
         self.log.write(&[entry]).map_err(Failure::doing("appending"))
     }
 }
@@ -79,14 +94,23 @@ struct Apply {
 
 impl Apply {
     fn new(engine: Arc<dyn Engine>) -> Result<Self, Failure> {
-        let descriptor = Descriptor::new(PARTITION, KeyRange::namespace(NamespaceId::DEFAULT), &[NodeId(1)]);
-        let mut machine = Machine::create(engine, descriptor, ReplicaId(1)).map_err(Failure::doing("creating a replica"))?;
+        let descriptor =
+            Descriptor::new(PARTITION, KeyRange::namespace(NamespaceId::DEFAULT), &[NodeId(1)]);
+        let mut machine = Machine::create(engine, descriptor, ReplicaId(1))
+            .map_err(Failure::doing("creating a replica"))?;
         let open = encoding::encode(&Command::<Bytes>::OpenSession { stamp_ms: 1_700_000_000_000 });
         let reply = apply_one(&mut machine, 1, &open)?;
         let Some(Reply::SessionOpened(session)) = reply else {
             return Err(Failure::new(format!("the session was not opened: {reply:?}")));
         };
-        Ok(Self { machine, source: source(), session, made: 0, commands: VecDeque::new(), index: 1 })
+        Ok(Self {
+            machine,
+            source: source(),
+            session,
+            made: 0,
+            commands: VecDeque::new(),
+            index: 1,
+        })
     }
 }
 
@@ -99,17 +123,23 @@ fn apply_one(machine: &mut Machine, index: u64, command: &[u8]) -> Result<Option
 impl Operation for Apply {
     fn prepare(&mut self, count: u64) -> Result<(), Failure> {
         for _ in 0..count {
-            self.commands.push_back(encoding::encode(&command(&mut self.source, self.session, self.made)));
+            self.commands.push_back(encoding::encode(&command(
+                &mut self.source,
+                self.session,
+                self.made,
+            )));
             self.made += 1;
         }
         Ok(())
     }
 
     fn run(&mut self) -> Result<(), Failure> {
-        let command = self.commands.pop_front().ok_or_else(|| Failure::new("no command was prepared"))?;
+        let command =
+            self.commands.pop_front().ok_or_else(|| Failure::new("no command was prepared"))?;
         self.index += 1;
         match apply_one(&mut self.machine, self.index, &command)? {
-            // Fail if a write was rejected, because a rejected write is cheap and would look like an improvement.
+            // Fail if a write was rejected, because a rejected write is cheap and would look like
+            // an improvement.
             Some(Reply::Writes(outcomes)) if outcomes.iter().all(Result::is_ok) => Ok(()),
             other => Err(Failure::new(format!("the writes were answered with {other:?}"))),
         }
@@ -188,7 +218,9 @@ impl Filled {
     /// Returns gets of random keys.
     fn gets() -> Vec<Read> {
         let mut source = source();
-        let key = |source: &mut Source| kontiki_types::key::internal(NamespaceId::DEFAULT, &source.key(KEYS));
+        let key = |source: &mut Source| {
+            kontiki_types::key::internal(NamespaceId::DEFAULT, &source.key(KEYS))
+        };
         (0..1024).map(|_| Read::Get { keys: vec![key(&mut source)] }).collect()
     }
 }
@@ -212,7 +244,8 @@ pub(super) fn get() -> Result<Box<dyn Operation>, Failure> {
 pub(super) fn get_kept() -> Result<Box<dyn Operation>, Failure> {
     let filled = Filled::new()?;
     let reads = Filled::gets();
-    // The row cache admits a key on only a fraction of its reads, so many passes are needed until it holds all keys.
+    // The row cache admits a key on only a fraction of its reads, so many passes are needed until
+    // it holds all keys.
     for read in reads.iter().cycle().take(64 * reads.len()) {
         filled.read(read, None)?;
     }
@@ -224,7 +257,13 @@ pub(super) fn scan() -> Result<Box<dyn Operation>, Failure> {
     let mut source = source();
     let page = |start: Bytes| {
         let range = KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &[]);
-        Read::Scan(Scan { range, reverse: false, keys_only: false, rows_max: 100, bytes_max: 1024 * 1024 })
+        Read::Scan(Scan {
+            range,
+            reverse: false,
+            keys_only: false,
+            rows_max: 100,
+            bytes_max: 1024 * 1024,
+        })
     };
     let reads = (0..64).map(|_| page(source.key(KEYS))).collect();
     let at = filled.older();

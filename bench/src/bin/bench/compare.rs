@@ -12,8 +12,8 @@ use kontiki_bench::{Failure, processes, slow_sync};
 
 use super::{Common, Output, baseline, beside_this_program, seconds};
 
-/// The defaults of `compare` if no option in `Chosen` is given: the number of leaders killed per round and system, and the number
-/// of partitions in the idle cluster.
+/// The defaults of `compare` if no option in `Chosen` is given: the number of leaders killed per
+/// round and system, and the number of partitions in the idle cluster.
 const KILLS: u32 = 4;
 const IDLE_PARTITIONS: u32 = 200;
 
@@ -34,7 +34,12 @@ pub(crate) struct Compare {
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
     /// Also measure the puts of ZooKeeper [default JAR: that of Debian's libzookeeper-java]
-    #[arg(long, value_name = "JAR", num_args = 0..=1, default_missing_value = zookeeper::DEBIAN_JAR)]
+    #[arg(
+        long,
+        value_name = "JAR",
+        num_args = 0..=1,
+        default_missing_value = zookeeper::DEBIAN_JAR
+    )]
     zookeeper: Option<PathBuf>,
     /// How long ZooKeeper takes puts before its first turn, so that the JVM compiles its code
     #[arg(long, value_name = "SECONDS", default_value_t = 60.0)]
@@ -46,14 +51,19 @@ pub(crate) struct Compare {
     #[arg(long, conflicts_with_all = ["Chosen", "main"])]
     quick: bool,
     /// How often everything is measured
-    #[arg(long, default_value_t = 5, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        default_value_t = 5,
+        default_value_if("quick", "true", "1"),
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     rounds: u32,
-    /// Number of leaders killed, and as many paused, per round and system [default: 4; 0 if any option under "What is
-    /// measured" is given]
+    /// Number of leaders killed, and as many paused, per round and system
+    /// [default: 4; 0 if any option under "What is measured" is given]
     #[arg(long)]
     kills: Option<u32>,
-    /// Also measure the cost of an idle cluster with each of these partition counts [default: 200; none if any option under "What
-    /// is measured" is given]
+    /// Also measure the cost of an idle cluster with each of these partition counts
+    /// [default: 200; none if any option under "What is measured" is given]
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1000))]
     idle: Vec<u32>,
     /// How many seconds each configuration is measured
@@ -62,7 +72,8 @@ pub(crate) struct Compare {
     /// Seconds before counting starts
     #[arg(long, default_value_t = 0.5)]
     warm_up: f64,
-    /// Number of keys loaded before measuring [default: 20000, or fewer if the data would exceed 128 MiB]
+    /// Number of keys loaded before measuring
+    /// [default: 20000, or fewer if the data would exceed 128 MiB]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1000..=10_000_000))]
     keys: Option<u64>,
     /// Seed of keys and values
@@ -76,8 +87,8 @@ pub(crate) struct Compare {
     chosen: Chosen,
 }
 
-/// Every combination of the given values is measured. If none are given, the run measures the configurations that the performance
-/// targets need.
+/// Every combination of the given values is measured. If none are given, the run measures the
+/// configurations that the performance targets need.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "What is measured [default: what the targets ask for]")]
 struct Chosen {
@@ -112,13 +123,20 @@ struct Chosen {
 
 impl Chosen {
     fn is_all(&self) -> bool {
-        let lists = [self.way.len(), self.operation.len(), self.distribution.len(), self.clients.len(), self.partitions.len()];
+        let lists = [
+            self.way.len(),
+            self.operation.len(),
+            self.distribution.len(),
+            self.clients.len(),
+            self.partitions.len(),
+        ];
         let others = [self.value_bytes.len(), self.rate.len()];
         let lists = lists.iter().chain(&others).all(|chosen| *chosen == 0);
         lists && self.connections.is_none() && self.library_clients.is_none()
     }
 
-    /// Returns the configurations that are measured in every round, and those that are measured in the first round only.
+    /// Returns the configurations that are measured in every round, and those that are measured in
+    /// the first round only.
     fn cells(&self) -> (Vec<Cell>, Vec<Cell>) {
         if self.is_all() && slow_sync::delay_ms().is_some() {
             return (compare::of_slow_disk(), Vec::new());
@@ -134,7 +152,9 @@ impl Chosen {
             distributions: or(self.distribution.clone(), default.distributions),
             clients: or(sizes(&self.clients), default.clients),
             connections: self.connections.map_or(default.connections, |count| count as usize),
-            library_clients: self.library_clients.map_or(default.library_clients, |count| count as usize),
+            library_clients: self
+                .library_clients
+                .map_or(default.library_clients, |count| count as usize),
             partitions: or(self.partitions.clone(), default.partitions),
             value_bytes: or(sizes(&self.value_bytes), default.value_bytes),
             rates: self.rate.clone(),
@@ -167,14 +187,21 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
         server: processes::server_binary(asked.common.server.clone())?,
         etcd,
         baseline: baseline(asked.baseline.as_deref())?,
-        zookeeper: asked.zookeeper.as_ref().map(|jar| ZooKeeper::find(jar, zookeeper_warm_up)).transpose()?,
+        zookeeper: asked
+            .zookeeper
+            .as_ref()
+            .map(|jar| ZooKeeper::find(jar, zookeeper_warm_up))
+            .transpose()?,
         out: asked.out.clone().unwrap_or_else(|| beside.join("bench.json")),
         directory: asked.common.dir.clone().unwrap_or_else(|| beside.clone()),
         cells,
         once,
         rounds: asked.rounds,
         kills: asked.kills.unwrap_or(if is_all { KILLS } else { 0 }),
-        idle: or(asked.idle.clone(), if is_all && !asked.main && !asked.quick { vec![IDLE_PARTITIONS] } else { Vec::new() }),
+        idle: or(
+            asked.idle.clone(),
+            if is_all && !asked.main && !asked.quick { vec![IDLE_PARTITIONS] } else { Vec::new() },
+        ),
         keys: asked.keys,
         warm_up: seconds("warm-up", asked.warm_up)?,
         window: seconds("seconds", asked.seconds)?,
@@ -188,7 +215,12 @@ pub(crate) async fn run(asked: &Compare) -> Result<(), Failure> {
 
     let report = compare::run(&plan, &|line| eprintln!("{line}")).await?;
     match asked.output {
-        Output::Table => println!("{}took {} s; JSON in {}", report.text(), report.took_ms / 1000, plan.out.display()),
+        Output::Table => println!(
+            "{}took {} s; JSON in {}",
+            report.text(),
+            report.took_ms / 1000,
+            plan.out.display()
+        ),
         Output::Json => println!("{}", report.json()?),
     }
     Ok(())

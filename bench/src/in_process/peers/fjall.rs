@@ -23,7 +23,8 @@ pub(super) fn open(directory: &Path, cache_bytes: usize) -> Outcome<Fjall> {
 impl Peer for Fjall {
     fn write(&self, rows: &[(Key, Bytes)]) -> Outcome<()> {
         let mut batch = self.database.batch().durability(Some(PersistMode::SyncData));
-        rows.iter().for_each(|(key, value)| batch.insert(&self.data, key.as_slice(), value.as_ref()));
+        rows.iter()
+            .for_each(|(key, value)| batch.insert(&self.data, key.as_slice(), value.as_ref()));
         Ok(batch.commit()?)
     }
 

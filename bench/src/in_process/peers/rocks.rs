@@ -40,7 +40,9 @@ impl Peer for DB {
         cursor.seek(keys.start);
 
         let mut count = 0;
-        while count < limit && black_box(cursor.item()).is_some_and(|(key, _)| key < keys.end.as_slice()) {
+        while count < limit
+            && black_box(cursor.item()).is_some_and(|(key, _)| key < keys.end.as_slice())
+        {
             count += 1;
             cursor.next();
         }

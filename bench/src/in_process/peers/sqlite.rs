@@ -34,7 +34,8 @@ impl Sqlite {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a query of two columns, and reads up to `limit` rows. A bound `LIMIT` could make SQLite plan the query again.
+    /// Runs a query of two columns, and reads up to `limit` rows. A bound `LIMIT` could make SQLite
+    /// plan the query again.
     fn count(&self, query: &str, values: impl Params, limit: u32) -> Outcome<u32> {
         let connection = self.connection();
         let mut statement = connection.prepare_cached(query)?;
@@ -56,7 +57,9 @@ impl Peer for Sqlite {
         let mut connection = self.connection();
         let transaction = connection.transaction()?;
         for (key, value) in rows {
-            transaction.prepare_cached("REPLACE INTO data VALUES (?, ?)")?.execute([key.as_slice(), value.as_ref()])?;
+            transaction
+                .prepare_cached("REPLACE INTO data VALUES (?, ?)")?
+                .execute([key.as_slice(), value.as_ref()])?;
         }
         Ok(transaction.commit()?)
     }
@@ -67,7 +70,11 @@ impl Peer for Sqlite {
 
     fn scan(&self, keys: Range<Key>, limit: u32) -> Outcome<u32> {
         let bounds = [keys.start.as_slice(), keys.end.as_slice()];
-        self.count("SELECT key, value FROM data WHERE key >= ? AND key < ? ORDER BY key", bounds, limit)
+        self.count(
+            "SELECT key, value FROM data WHERE key >= ? AND key < ? ORDER BY key",
+            bounds,
+            limit,
+        )
     }
 
     fn load_teams(&self) -> Outcome<()> {

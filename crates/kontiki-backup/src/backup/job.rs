@@ -27,7 +27,8 @@ use crate::store::Location;
 use crate::summary::Summary;
 use crate::target::{Destination, Target};
 
-/// The maximum number of pages of rows queued for the thread that writes the files. Each page is at most 1 MiB.
+/// The maximum number of pages of rows queued for the thread that writes the files. Each page is at
+/// most 1 MiB.
 const PAGES_WAITING_MAX: usize = 4;
 
 pub(super) struct Job {
@@ -56,15 +57,17 @@ impl Job {
         let manifest = written?;
         let dir = self.target.dir.clone();
         let base = self.base.as_ref().map(|base| base.dir.clone());
-        let committing = self.target.run(move |destination| destination.commit(&manifest, base.as_ref()).map(|()| manifest));
+        let committing = self.target.run(move |destination| {
+            destination.commit(&manifest, base.as_ref()).map(|()| manifest)
+        });
         Ok(Summary::of(&dir, &committing.await?))
     }
 
     /// Writes all parts, and returns their manifest.
     async fn write_parts(&self) -> Result<Manifest, Error> {
         let ended = match self.complete(self.begin().await?).await {
-            // A namespace was replaced during the backup. Start over only once, so that frequent replacements cause an error
-            // instead of an endless backup.
+            // A namespace was replaced during the backup. Start over only once, so that frequent
+            // replacements cause an error instead of an endless backup.
             Err(failure) if self.only.is_none() && failure.kind() == ErrorKind::NoNamespace => {
                 self.reporter.note(format!("{failure}; starting over"));
                 self.complete(self.begin().await?).await
@@ -77,11 +80,21 @@ impl Job {
     /// Chooses the snapshot version, and clears the location.
     async fn begin(&self) -> Result<Manifest, Error> {
         let base = self.recorded_base().await?;
-        let mut manifest = contents::manifest(&self.client, self.only.as_deref(), self.cluster, base, &self.reporter).await?;
+        let mut manifest = contents::manifest(
+            &self.client,
+            self.only.as_deref(),
+            self.cluster,
+            base,
+            &self.reporter,
+        )
+        .await?;
         if let Some(base) = &self.base {
             check_selection(base, &manifest)?;
         }
-        manifest.set_origin(Origin { taken_ms: Some(self.client.users().await?.now_ms), ..Origin::default() });
+        manifest.set_origin(Origin {
+            taken_ms: Some(self.client.users().await?.now_ms),
+            ..Origin::default()
+        });
         self.target.run(move |destination| destination.begin()).await?;
         Ok(manifest)
     }
@@ -103,10 +116,12 @@ impl Job {
         let (sender, receiver) = mpsc::channel(PAGES_WAITING_MAX);
         let folder = self.target.dir.join(PARTS);
         let part_bytes = self.part_bytes;
-        let writing = self.target.run(move |destination| write(destination, &folder, manifest, part_bytes, receiver));
+        let writing = self
+            .target
+            .run(move |destination| write(destination, &folder, manifest, part_bytes, receiver));
         let read = self.read(pages, sender).await;
-        // Check the writer's result first. A writer that fails closes the channel, so its error is the cause of any error in
-        // sending.
+        // Check the writer's result first. A writer that fails closes the channel, so its error is
+        // the cause of any error in sending.
         let manifest = writing.await?;
         read.map(|()| manifest)
     }
@@ -127,10 +142,16 @@ impl Job {
         }
     }
 
-    /// Reads back the new part files. If they continue earlier backups, also compares the result with the cluster.
-    /// This is done last, because an earlier backup may be deleted while this one runs.
+    /// Reads back the new part files. If they continue earlier backups, also compares the result
+    /// with the cluster. This is done last, because an earlier backup may be deleted while this one
+    /// runs.
     async fn read_back(&self, manifest: Manifest) -> Result<Manifest, Error> {
-        let new = Arc::new(Stored { dir: self.target.dir.clone(), manifest, manifest_crc32: 0, is_one_file: false });
+        let new = Arc::new(Stored {
+            dir: self.target.dir.clone(),
+            manifest,
+            manifest_crc32: 0,
+            is_one_file: false,
+        });
         new.verify(self.pace).await?;
 
         let mut manifest = new.manifest.clone();
@@ -142,18 +163,30 @@ impl Job {
         };
 
         if is_compared {
-            let chain = blocking(move || Chain::ending_in(new, base.as_ref())).await.map_err(broken_chain)?;
+            let chain = blocking(move || Chain::ending_in(new, base.as_ref()))
+                .await
+                .map_err(broken_chain)?;
             let checked = lineage::check(&self.client, chain, self.pace).await;
-            let advice = "an incremental backup on this base could not be restored: make a full one, without --base";
-            checked.map_err(|error| if error.is_bad_file() { error.with_advice(advice) } else { error })?;
+            let advice = "an incremental backup on this base could not be restored: make a full \
+                          one, without --base";
+            checked.map_err(
+                |error| if error.is_bad_file() { error.with_advice(advice) } else { error },
+            )?;
         } else if base.is_some() && self.lineage.is_none() {
-            self.reporter
-                .note("the chain is not compared with the cluster; if a disk was reverted since the base, make a full backup");
+            self.reporter.note(
+                "the chain is not compared with the cluster; if a disk was reverted since the \
+                 base, make a full backup",
+            );
         }
 
         if let Some(lineage) = &self.lineage {
             let position = Some(lineage.advance(&self.client).await?);
-            manifest.set_origin(Origin { position, replaces: lineage.replaces, is_fork: lineage.is_fork, ..manifest.origin() });
+            manifest.set_origin(Origin {
+                position,
+                replaces: lineage.replaces,
+                is_fork: lineage.is_fork,
+                ..manifest.origin()
+            });
         }
         Ok(manifest)
     }
@@ -162,12 +195,14 @@ impl Job {
     fn advised(&self, failure: Error) -> Error {
         match failure.kind() {
             ErrorKind::Version => failure.with_advice(
-                "the cluster no longer keeps the history that this backup needs: begin a full backup in a new directory or in this \
-                 one, and set the servers' --retention above the time that a backup takes, plus the time since its --base",
+                "the cluster no longer keeps the history that this backup needs: begin a full \
+                 backup in a new directory or in this one, and set the servers' --retention above \
+                 the time that a backup takes, plus the time since its --base",
             ),
-            ErrorKind::NoNamespace => {
-                failure.with_advice("it was deleted during the backup; if another namespace has its name now, run the backup again")
-            }
+            ErrorKind::NoNamespace => failure.with_advice(
+                "it was deleted during the backup; if another namespace has its name now, run the \
+                 backup again",
+            ),
             // File errors already include advice.
             ErrorKind::Storage => failure,
             // Another backup would meet the same damage.
@@ -177,8 +212,8 @@ impl Job {
     }
 }
 
-/// Checks that the base has the same `--namespace` selection. Otherwise a restore would lack the data that the incremental backup
-/// omits as unchanged.
+/// Checks that the base has the same `--namespace` selection. Otherwise a restore would lack the
+/// data that the incremental backup omits as unchanged.
 fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
     let dir = &base.dir;
     match (base.manifest.only(), manifest.only()) {
@@ -189,14 +224,17 @@ fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
             let was = was.id;
             let now = now.id;
             Err(usage(format!(
-                "the base {dir} is a backup of a former namespace {name} ({was}), and {now} has the name now; make a full backup, \
-                 without --base"
+                "the base {dir} is a backup of a former namespace {name} ({was}), and {now} has \
+                 the name now; make a full backup, without --base"
             )))
         }
         (was, _) => {
-            let held = was.map_or("all namespaces".to_owned(), |only| format!("the namespace {} ({})", only.name, only.id));
+            let held = was.map_or("all namespaces".to_owned(), |only| {
+                format!("the namespace {} ({})", only.name, only.id)
+            });
             Err(usage(format!(
-                "the base {dir} is a backup of {held}; ask for the same with --namespace (KONTIKI_NAMESPACE), or leave --base out"
+                "the base {dir} is a backup of {held}; ask for the same with --namespace \
+                 (KONTIKI_NAMESPACE), or leave --base out"
             )))
         }
     }
@@ -210,7 +248,11 @@ pub(super) fn broken_chain(failure: Error) -> Error {
 }
 
 fn size_of_page(page: &Page) -> Copied {
-    let bytes: usize = page.changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len)).sum();
+    let bytes: usize = page
+        .changes
+        .iter()
+        .map(|change| change.key.len() + change.value.as_ref().map_or(0, Bytes::len))
+        .sum();
     Copied { rows: page.changes.len() as u64, bytes: bytes as u64 }
 }
 
@@ -224,7 +266,8 @@ fn write(
 ) -> Result<Manifest, Error> {
     let mut part: Option<PartWriter> = None;
 
-    // In an increment, a pinned namespace begins with a new part, so that later increments can read its changes alone.
+    // In an increment, a pinned namespace begins with a new part, so that later increments can read
+    // its changes alone.
     let pinned = manifest.pinned().into_keys().filter(|_| manifest.base.is_some());
     let split_keys: Vec<Bytes> = pinned.map(|id| kontiki_types::key::internal(id, b"")).collect();
     while let Some(page) = pages.blocking_recv() {

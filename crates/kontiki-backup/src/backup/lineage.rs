@@ -1,15 +1,17 @@
-//! Ties a backup to the history that its cluster really had. A cluster whose disks were reverted keeps its id, and its versions
-//! soon pass those of the backups, so neither shows that the changes since a base are changes of another state.
+//! Ties a backup to the history that its cluster really had. A cluster whose disks were reverted
+//! keeps its id, and its versions soon pass those of the backups, so neither shows that the changes
+//! since a base are changes of another state.
 //!
-//! Two mechanisms show it. An increment is compared with the cluster before it is completed. And a schedule counts its backups in
-//! a key of the cluster, which is reverted together with the data:
+//! Two mechanisms show it. An increment is compared with the cluster before it is completed. And a
+//! schedule counts its backups in a key of the cluster, which is reverted together with the data:
 //!
 //! ```text
 //!   in the location    history a:  1  2  3  4  5        history b:  6  7
 //!   in the cluster     a = 3, so 4 and 5 never happened here ─────┘
 //! ```
 //!
-//! **Invariant:** the counter is written before the manifest, and read after the location is listed.
+//! **Invariant:** the counter is written before the manifest, and read after the location is
+//! listed.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -58,10 +60,17 @@ fn counter_key(history: u32) -> String {
 }
 
 impl Lineage {
-    /// Finds the history in the location `to` that the cluster has passed through entirely, or else begins a new one.
-    pub(crate) async fn read(client: &Client, cluster: ClusterId, to: &Location, found: &[Found]) -> Result<Self, Error> {
+    /// Finds the history in the location `to` that the cluster has passed through entirely, or else
+    /// begins a new one.
+    pub(crate) async fn read(
+        client: &Client,
+        cluster: ClusterId,
+        to: &Location,
+        found: &[Found],
+    ) -> Result<Self, Error> {
         let own = histories(found).into_iter().filter(|history| history.cluster == cluster);
-        let mut ends: Vec<(u32, u64)> = own.filter_map(|history| Some((history.id, *history.sequences?.end()))).collect();
+        let mut ends: Vec<(u32, u64)> =
+            own.filter_map(|history| Some((history.id, *history.sequences?.end()))).collect();
         if ends.is_empty() {
             // The first id is not random, so that two overlapping leaders agree on it.
             ends.push((crc32fast::hash(format!("{cluster}{to}").as_bytes()), 0));
@@ -83,7 +92,10 @@ impl Lineage {
             namespace => namespace?.get_many(keys).await?,
         };
         let passed = ends.into_iter().zip(counters).filter_map(|((history, end), counter)| {
-            let sequence = counter.as_ref().and_then(|row| std::str::from_utf8(&row.value).ok()?.parse().ok()).unwrap_or(0);
+            let sequence = counter
+                .as_ref()
+                .and_then(|row| std::str::from_utf8(&row.value).ok()?.parse().ok())
+                .unwrap_or(0);
             (sequence >= end).then(|| at(history, sequence, counter.map(|row| row.version)))
         });
         Ok(passed.max_by_key(|one| one.version).unwrap_or_else(|| at(0, 0, None).fork()))
@@ -95,8 +107,8 @@ impl Lineage {
         Self { reached, version: None, is_fork: true, ..self }
     }
 
-    /// Returns whether no node has restarted since this worker took the base. Otherwise the disk of a single node may have been
-    /// reverted, which the counter need not show.
+    /// Returns whether no node has restarted since this worker took the base. Otherwise the disk of
+    /// a single node may have been reverted, which the counter need not show.
     pub(super) async fn is_unbroken(&self, client: &Client) -> bool {
         let Some(age) = self.base_begun.map(|begun| begun.elapsed()) else { return false };
         let Ok(statuses) = client.with_timeout(STATUS_TIMEOUT).status().await else { return false };
@@ -111,12 +123,19 @@ impl Lineage {
             Some(version) => WriteBatch::new().if_version(key.clone(), version),
             None => WriteBatch::new().if_absent(key.clone()),
         };
-        match client.namespace(ELECTIONS).await?.write(unchanged.put(key, sequence.to_string())).await {
+        match client
+            .namespace(ELECTIONS)
+            .await?
+            .write(unchanged.put(key, sequence.to_string()))
+            .await
+        {
             Ok(_) => Ok(Position { sequence, ..self.reached }),
-            Err(error) if error.kind() == ErrorKind::ConditionFailed => {
-                Err(Error::new(ErrorKind::Conflict, "another node has taken a scheduled backup meanwhile"))
-            }
-            // A cluster that accepts no writes, such as one with full disks, needs its backups all the more.
+            Err(error) if error.kind() == ErrorKind::ConditionFailed => Err(Error::new(
+                ErrorKind::Conflict,
+                "another node has taken a scheduled backup meanwhile",
+            )),
+            // A cluster that accepts no writes, such as one with full disks, needs its backups all
+            // the more.
             Err(error) => {
                 tracing::info!(%error, "the cluster could not count this backup");
                 Ok(self.reached)
@@ -125,20 +144,28 @@ impl Lineage {
     }
 }
 
-/// Checks that a chain, whose newest backup is not committed yet, would restore the rows that the cluster had at its version.
+/// Checks that a chain, whose newest backup is not committed yet, would restore the rows that the
+/// cluster had at its version.
 pub(super) async fn check(client: &Client, chain: Chain, pace: Pace) -> Result<(), Error> {
-    // While versions are ahead of the wall clock they merely count, so two histories can give one version to different values.
-    let is_ahead = chain.links().iter().any(|link| is_after(link.manifest.version.ms(), link.manifest.time_ms()));
+    // While versions are ahead of the wall clock they merely count, so two histories can give one
+    // version to different values.
+    let is_ahead = chain
+        .links()
+        .iter()
+        .any(|link| is_after(link.manifest.version.ms(), link.manifest.time_ms()));
     let chain = Arc::new(chain);
     let depth = if is_ahead { Depth::Values } else { Depth::Versions };
     let scratch = chain.newest().dir.local();
     let mut tally = compare(client, &chain, depth, pace, scratch).await?;
-    // An increment raises the versions in a namespace that its base lacks, so only the values can show that such rows differ.
+    // An increment raises the versions in a namespace that its base lacks, so only the values can
+    // show that such rows differ.
     if depth == Depth::Versions && tally.changed > 0 {
         tally = compare(client, &chain, Depth::Values, pace, scratch).await?;
     }
     match tally.first {
         None => Ok(()),
-        Some(_) => Err(bad_file(format!("the backup would differ from the cluster ({tally}), so {DIVERGED}"))),
+        Some(_) => Err(bad_file(format!(
+            "the backup would differ from the cluster ({tally}), so {DIVERGED}"
+        ))),
     }
 }

@@ -1,4 +1,5 @@
-//! Reduces the rows of a pinned (etcd-compatible) namespace to those that differ from the base of an incremental backup.
+//! Reduces the rows of a pinned (etcd-compatible) namespace to those that differ from the base of
+//! an incremental backup.
 //!
 //! ```text
 //!   all pairs at the new revision ──┐
@@ -6,10 +7,11 @@
 //!   the rows that the base restores ┘
 //! ```
 //!
-//! The namespace's own history cannot replace this comparison. Its clients compact it (Kubernetes does so every five minutes),
-//! and an import changes keys without recording any history.
+//! The namespace's own history cannot replace this comparison. Its clients compact it (Kubernetes
+//! does so every five minutes), and an import changes keys without recording any history.
 //!
-//! **Invariant:** the base with these changes equals the pairs that were read, whatever has happened to the cluster meanwhile.
+//! **Invariant:** the base with these changes equals the pairs that were read, whatever has
+//! happened to the cluster meanwhile.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +31,8 @@ use crate::format::pinned;
 use crate::format::row::SavedRow;
 use crate::report::Reporter;
 
-/// The size of the removals at which a page ends. Any number of keys may have been deleted between two remaining ones.
+/// The size of the removals at which a page ends. Any number of keys may have been deleted between
+/// two remaining ones.
 const REMOVED_BYTES_MAX: usize = 1024 * 1024;
 
 /// A pinned namespace that the base of the backup holds too.
@@ -42,7 +45,8 @@ pub(super) struct Continued {
 }
 
 impl Continued {
-    /// Returns the changes that lead from the base to the rows in `all`. If the base cannot be used, notes why, and returns `all`.
+    /// Returns the changes that lead from the base to the rows in `all`. If the base cannot be
+    /// used, notes why, and returns `all`.
     pub(super) fn changes(self, all: Pages) -> Pages {
         self.open(all).try_flatten_stream().boxed()
     }
@@ -50,7 +54,8 @@ impl Continued {
     async fn open(self, all: Pages) -> Result<Pages, Error> {
         let Self { namespace: Namespace { id, name, .. }, base, after, reporter } = self;
         let in_full = format!("this incremental backup holds all keys of the namespace {name}");
-        let mut older = Rows::read(move |feed| feed.send(pinned::rows(&pinned::links(base, id)?, id)?));
+        let mut older =
+            Rows::read(move |feed| feed.send(pinned::rows(&pinned::links(base, id)?, id)?));
         let old = match older.next().await {
             // Every row is a change, so the backup needs no newer format.
             Ok(None) => return Ok(all),
@@ -59,7 +64,9 @@ impl Continued {
                 return Err(unreadable(error));
             }
             Err(error) => {
-                reporter.note(format!("{in_full}, because it cannot be compared with the earlier backups: {error}"));
+                reporter.note(format!(
+                    "{in_full}, because it cannot be compared with the earlier backups: {error}"
+                ));
                 return Ok(all);
             }
         };
@@ -69,7 +76,10 @@ impl Continued {
 }
 
 fn unreadable(error: Error) -> Error {
-    bad_file(format!("{error}; an incremental backup on this base could not be restored: make a full one, without --base"))
+    bad_file(format!(
+        "{error}; an incremental backup on this base could not be restored: make a full one, \
+         without --base"
+    ))
 }
 
 struct Comparison {
@@ -97,17 +107,26 @@ impl Comparison {
         while let Some(old) = self.old.take_if(|old| next.is_empty() || old.key < next) {
             changes.extend(rows.drain(..rows.partition_point(|row| row.key < old.key)));
             if removed_bytes >= REMOVED_BYTES_MAX {
-                self.unfinished = Some((std::mem::take(&mut rows), std::mem::replace(&mut next, old.key.clone())));
+                self.unfinished = Some((
+                    std::mem::take(&mut rows),
+                    std::mem::replace(&mut next, old.key.clone()),
+                ));
                 self.old = Some(old);
                 break;
             }
 
             if rows.front().is_some_and(|row| row.key == old.key) {
-                changes.extend(rows.pop_front().filter(|row| row.value.as_ref() != Some(&old.value)));
+                changes
+                    .extend(rows.pop_front().filter(|row| row.value.as_ref() != Some(&old.value)));
             } else {
                 removed_bytes += old.key.len() + size_of::<Entry>();
                 // The key is copied, because it would keep its whole block of the base in memory.
-                changes.push(Entry { key: Bytes::copy_from_slice(&old.key), value: None, version: Version::ZERO, ttl_ms: None });
+                changes.push(Entry {
+                    key: Bytes::copy_from_slice(&old.key),
+                    value: None,
+                    version: Version::ZERO,
+                    ttl_ms: None,
+                });
             }
             self.old = self.older.next().await.map_err(unreadable)?.map(|(_, row)| row);
         }

@@ -1,5 +1,5 @@
-//! Decides which dates of backups can be believed. There are three clocks, and any of them may be wrong: the cluster's, the
-//! store's, and that of the machine which restores.
+//! Decides which dates of backups can be believed. There are three clocks, and any of them may be
+//! wrong: the cluster's, the store's, and that of the machine which restores.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -24,7 +24,10 @@ pub(crate) fn is_after(one_ms: u64, other_ms: u64) -> bool {
 }
 
 impl Moment {
-    #[allow(clippy::disallowed_methods, reason = "this crate's interface to the wall clock: a restore has no cluster to ask")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this crate's interface to the wall clock: a restore has no cluster to ask"
+    )]
     pub(super) fn new(at_ms: u64) -> Self {
         Self { at_ms, now_ms: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis) }
     }
@@ -35,23 +38,32 @@ impl Moment {
 
     /// Whether a backup is dated after its manifest was written, or in the future.
     pub(super) fn is_ahead(self, backup: &Member<'_>) -> bool {
-        is_after(backup.time_ms, backup.found.completed_ms) || (!self.is_future() && is_after(backup.time_ms, self.now_ms))
+        is_after(backup.time_ms, backup.found.completed_ms)
+            || (!self.is_future() && is_after(backup.time_ms, self.now_ms))
     }
 
-    /// Whether both its version and the store date a backup after the requested time, although the cluster's wall clock does not.
+    /// Whether both its version and the store date a backup after the requested time, although the
+    /// cluster's wall clock does not.
     pub(super) fn is_backdated(self, backup: &Member<'_>) -> bool {
         let version_ms = backup.manifest.version.ms();
         is_after(version_ms, self.at_ms) && !is_after(version_ms, backup.found.completed_ms)
     }
 
-    /// Returns a backup that precedes `chosen` in its history although the clocks say that it is newer. Then `chosen` may hold
-    /// writes from after the requested time, or may not be the newest.
-    pub(super) fn contradiction<'a>(self, earlier: &[Member<'a>], chosen: &Member<'_>) -> Option<Member<'a>> {
+    /// Returns a backup that precedes `chosen` in its history although the clocks say that it is
+    /// newer. Then `chosen` may hold writes from after the requested time, or may not be the
+    /// newest.
+    pub(super) fn contradiction<'a>(
+        self,
+        earlier: &[Member<'a>],
+        chosen: &Member<'_>,
+    ) -> Option<Member<'a>> {
         earlier.iter().rev().copied().find(|other| {
             let is_order_known = other.sequence.and(chosen.sequence).is_some();
-            let is_dated_later = is_after(other.time_ms, chosen.time_ms) && !(is_order_known && self.at_ms == LATEST);
-            let is_written_later =
-                !is_order_known && self.is_ahead(chosen) && other.found.completed_ms > chosen.found.completed_ms;
+            let is_dated_later = is_after(other.time_ms, chosen.time_ms)
+                && !(is_order_known && self.at_ms == LATEST);
+            let is_written_later = !is_order_known
+                && self.is_ahead(chosen)
+                && other.found.completed_ms > chosen.found.completed_ms;
             !self.is_ahead(other) && (is_dated_later || is_written_later)
         })
     }

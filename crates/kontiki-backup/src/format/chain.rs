@@ -15,9 +15,11 @@ use crate::pace::Pace;
 use crate::report::Copied;
 use crate::store::{Location, local, scheme};
 
-/// The maximum number of incremental backups in a chain. None of them can be deleted while the chain is needed.
+/// The maximum number of incremental backups in a chain. None of them can be deleted while the
+/// chain is needed.
 pub(crate) const LINKS_MAX: usize = 1000;
-/// The size of the byte ranges in which a remote backup is read, unless many backups are read at once.
+/// The size of the byte ranges in which a remote backup is read, unless many backups are read at
+/// once.
 pub(super) const RANGE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// One complete backup.
@@ -42,11 +44,15 @@ impl Stored {
 
     /// Describes this backup as the base of a new backup in the directory `to`, which must exist.
     pub(crate) fn as_base_of(&self, to: &Location) -> Result<Base, Error> {
-        // Resolve symbolic links, because a link such as `latest` may later point to another backup.
+        // Resolve symbolic links, because a link such as `latest` may later point to another
+        // backup.
         let own = self.dir.resolved()?;
         let to = to.resolved()?;
-        // A relative path lets sibling backups find each other even after their parent folder has moved.
-        let beside = own.shares_store(&to) && own.path.parent().is_some() && own.path.parent() == to.path.parent();
+        // A relative path lets sibling backups find each other even after their parent folder has
+        // moved.
+        let beside = own.shares_store(&to)
+            && own.path.parent().is_some()
+            && own.path.parent() == to.path.parent();
         let directory = match own.path.file_name() {
             Some(name) if beside => Path::new("..").join(name),
             _ => own.local().map_or_else(|| PathBuf::from(own.to_string()), Path::to_path_buf),
@@ -61,12 +67,14 @@ impl Stored {
         for (at, part) in self.manifest.parts.iter().enumerate() {
             let backup = Arc::clone(self);
             last = blocking(move || {
-                let mut entries = Entries { number: at, end: at + 1, last, ..backup.entries(RANGE_BYTES) };
+                let mut entries =
+                    Entries { number: at, end: at + 1, last, ..backup.entries(RANGE_BYTES) };
                 entries.try_for_each(|entry| entry.map(drop))?;
                 Ok(entries.last)
             })
             .await?;
-            pace.after_verifying(Copied { rows: part.rows + part.removed, bytes: part.bytes }).await;
+            pace.after_verifying(Copied { rows: part.rows + part.removed, bytes: part.bytes })
+                .await;
         }
         Ok(())
     }
@@ -79,18 +87,30 @@ impl Stored {
     /// Like [`Stored::entries`], but skips the first `parts` parts.
     pub(super) fn entries_after(&self, parts: usize, range_bytes: u64) -> Entries<'_> {
         let end = self.manifest.parts.len();
-        Entries { backup: self, range_bytes, number: parts, end, part: None, last: Bytes::new(), failed: false }
+        Entries {
+            backup: self,
+            range_bytes,
+            number: parts,
+            end,
+            part: None,
+            last: Bytes::new(),
+            failed: false,
+        }
     }
 }
 
-/// Returns the location at which the base of the incremental backup in `dir` is expected, or `None` if the base is in another
-/// bucket.
+/// Returns the location at which the base of the incremental backup in `dir` is expected, or `None`
+/// if the base is in another bucket.
 ///
-/// Older Kontiki versions could record a symbolic link, which may now point to another backup. In that case, the siblings of the
-/// link's target are searched too.
+/// Older Kontiki versions could record a symbolic link, which may now point to another backup. In
+/// that case, the siblings of the link's target are searched too.
 pub(super) fn recorded_place(dir: &Location, base: &Base) -> Option<Location> {
     if scheme(&base.directory).is_some() {
-        let key = base.directory.to_str()?.strip_prefix(dir.store.root()).filter(|_| dir.local().is_none())?;
+        let key = base
+            .directory
+            .to_str()?
+            .strip_prefix(dir.store.root())
+            .filter(|_| dir.local().is_none())?;
         return Some(dir.at(key.into()));
     }
     if dir.local().is_none() {
@@ -100,11 +120,18 @@ pub(super) fn recorded_place(dir: &Location, base: &Base) -> Option<Location> {
         });
     }
     let recorded = dir.join(&base.directory);
-    // Canonicalize the path. Otherwise it would grow with each backup of a chain, until it is too long to open.
+    // Canonicalize the path. Otherwise it would grow with each backup of a chain, until it is too
+    // long to open.
     let Ok(place) = recorded.resolved() else { return Some(recorded) };
-    let Some(neighbours) = local::beside_target(&recorded.path, &place.path) else { return Some(place) };
-    let is_base = |other: &Location| Manifest::load(other).is_ok_and(|(_, crc32)| crc32 == base.manifest_crc32);
-    let found = std::iter::once(place.clone()).chain(neighbours.into_iter().map(Location::directory)).find(is_base);
+    let Some(neighbours) = local::beside_target(&recorded.path, &place.path) else {
+        return Some(place);
+    };
+    let is_base = |other: &Location| {
+        Manifest::load(other).is_ok_and(|(_, crc32)| crc32 == base.manifest_crc32)
+    };
+    let found = std::iter::once(place.clone())
+        .chain(neighbours.into_iter().map(Location::directory))
+        .find(is_base);
     Some(found.unwrap_or(place))
 }
 
@@ -128,7 +155,10 @@ impl Entries<'_> {
             if let Some(change) = self.part.as_mut().and_then(Iterator::next) {
                 let change = change?;
                 if change.key <= self.last {
-                    return Err(bad_file(format!("{dir} is damaged: part {} is not in key order", self.number)));
+                    return Err(bad_file(format!(
+                        "{dir} is damaged: part {} is not in key order",
+                        self.number
+                    )));
                 }
                 self.last = change.key.clone();
                 return Ok(Some(change));
@@ -166,31 +196,42 @@ pub(crate) struct Chain {
 }
 
 impl Chain {
-    /// Opens the backup in `dir` and all earlier backups in its chain. Each base is looked up first in `bases`, then at its
-    /// recorded location.
+    /// Opens the backup in `dir` and all earlier backups in its chain. Each base is looked up first
+    /// in `bases`, then at its recorded location.
     pub(crate) fn open(dir: &Location, bases: &[Location]) -> Result<Self, Error> {
         Self::open_advising(dir, bases, "; say where it is with --base DIR")
     }
 
-    /// Opens and checks a snapshot (a backup in one file). Returns `None` unless the location is a local file.
+    /// Opens and checks a snapshot (a backup in one file). Returns `None` unless the location is a
+    /// local file.
     pub(crate) fn of_file(file: &Location) -> Result<Option<Self>, Error> {
         let Some(length) = file.local().and_then(local::file_bytes) else { return Ok(None) };
         let (manifest, manifest_crc32) = snapshot::load(file, length)?;
-        Ok(Some(Self { links: vec![Arc::new(Stored { dir: file.clone(), manifest, manifest_crc32, is_one_file: true })] }))
+        Ok(Some(Self {
+            links: vec![Arc::new(Stored {
+                dir: file.clone(),
+                manifest,
+                manifest_crc32,
+                is_one_file: true,
+            })],
+        }))
     }
 
     /// Opens the chain that a new incremental backup is to continue.
     pub(crate) fn to_continue(dir: &Location) -> Result<Self, Error> {
         let chain = Self::open_advising(dir, &[], "")?;
         if chain.links.len() > LINKS_MAX {
-            return Err(bad_file(format!("{dir} depends on {LINKS_MAX} backups, which is the limit")));
+            return Err(bad_file(format!(
+                "{dir} depends on {LINKS_MAX} backups, which is the limit"
+            )));
         }
         Ok(chain)
     }
 
     /// Returns the chain that a backup will have once it is complete.
     pub(crate) fn ending_in(new: Arc<Stored>, base: Option<&Location>) -> Result<Self, Error> {
-        let mut links = base.map(Self::to_continue).transpose()?.map(|chain| chain.links).unwrap_or_default();
+        let mut links =
+            base.map(Self::to_continue).transpose()?.map(|chain| chain.links).unwrap_or_default();
         links.push(new);
         Ok(Self { links })
     }
@@ -199,14 +240,23 @@ impl Chain {
     fn open_advising(dir: &Location, bases: &[Location], advice: &str) -> Result<Self, Error> {
         let given: Vec<Arc<Stored>> = bases.iter().map(Stored::open).collect::<Result<_, _>>()?;
         let mut links = vec![Stored::open(dir)?];
-        while let Some((newest, base)) = links.last().and_then(|last| Some((last, last.manifest.base.as_ref()?))) {
+        while let Some((newest, base)) =
+            links.last().and_then(|last| Some((last, last.manifest.base.as_ref()?)))
+        {
             if links.len() > LINKS_MAX {
                 return Err(bad_file(format!("{dir} depends on more than {LINKS_MAX} backups")));
             }
 
-            let wanted =
-                |why: String| bad_file(format!("{} continues a backup of version {}, {why}{advice}", newest.dir, base.version));
-            let place = given.iter().find(|given| given.manifest_crc32 == base.manifest_crc32).map(|given| given.dir.clone());
+            let wanted = |why: String| {
+                bad_file(format!(
+                    "{} continues a backup of version {}, {why}{advice}",
+                    newest.dir, base.version
+                ))
+            };
+            let place = given
+                .iter()
+                .find(|given| given.manifest_crc32 == base.manifest_crc32)
+                .map(|given| given.dir.clone());
             let Some(place) = place.or_else(|| recorded_place(&newest.dir, base)) else {
                 return Err(wanted(format!("which was in {}", base.directory.display())));
             };
@@ -215,7 +265,9 @@ impl Chain {
             }
 
             let found = Stored::open(&place)?;
-            if found.manifest_crc32 != base.manifest_crc32 || found.manifest.cluster != newest.manifest.cluster {
+            if found.manifest_crc32 != base.manifest_crc32
+                || found.manifest.cluster != newest.manifest.cluster
+            {
                 return Err(wanted(format!("but {place} holds a different backup")));
             }
             links.push(found);

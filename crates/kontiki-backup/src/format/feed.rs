@@ -1,4 +1,5 @@
-//! Passes rows in key order from a thread that reads files to the task that writes the rows. Only a few MiB are buffered.
+//! Passes rows in key order from a thread that reads files to the task that writes the rows. Only a
+//! few MiB are buffered.
 
 use futures::future::BoxFuture;
 use kontiki_types::{Error, NamespaceId};
@@ -9,7 +10,8 @@ use crate::blocking::blocking;
 
 /// The size at which a group of rows is passed on.
 const GROUP_BYTES: usize = 256 * 1024;
-/// The minimum size that is counted for a row, because a small row keeps the whole block that it was read from in memory.
+/// The minimum size that is counted for a row, because a small row keeps the whole block that it
+/// was read from in memory.
 const ROW_BYTES_MIN: usize = 1024;
 /// The maximum number of groups that are waiting to be written.
 const GROUPS_WAITING_MAX: usize = 2;
@@ -21,9 +23,12 @@ type Group = Vec<(NamespaceId, SavedRow)>;
 pub(crate) struct Feed(mpsc::Sender<Group>);
 
 impl Feed {
-    /// Passes on rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
-    /// writer has given up. Blocks while the writer is behind.
-    pub(crate) fn send(&self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
+    /// Passes on rows in key order, each with the id of its namespace in the old cluster. Stops at
+    /// the first error, or when the writer has given up. Blocks while the writer is behind.
+    pub(crate) fn send(
+        &self,
+        rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>,
+    ) -> Result<(), Error> {
         let mut group = Group::new();
         let mut bytes = 0;
         for found in rows {
@@ -58,7 +63,11 @@ impl Rows {
     /// Starts `read` on the blocking pool.
     pub(crate) fn read(read: impl FnOnce(&Feed) -> Result<(), Error> + Send + 'static) -> Self {
         let (sender, groups) = mpsc::channel(GROUPS_WAITING_MAX);
-        Self { groups, group: Group::new().into_iter(), reading: Some(blocking(move || read(&Feed(sender)))) }
+        Self {
+            groups,
+            group: Group::new().into_iter(),
+            reading: Some(blocking(move || read(&Feed(sender)))),
+        }
     }
 
     /// Returns the next row, or `None` once the reading thread has ended without an error.

@@ -1,4 +1,5 @@
-//! The manifest of a complete backup. It is JSON, followed by a line with the CRC-32 of all preceding lines.
+//! The manifest of a complete backup. It is JSON, followed by a line with the CRC-32 of all
+//! preceding lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -41,7 +42,8 @@ const FORMAT_WITH_TENANTS: u32 = 4;
 const FORMAT_WITH_TTLS: u32 = 3;
 /// The format of a backup with a `cluster_name`.
 const FORMAT_WITH_NAME: u32 = 2;
-/// The format version of a backup without a `cluster_name`. Even a Kontiki release that supports only format 1 can read it.
+/// The format version of a backup without a `cluster_name`. Even a Kontiki release that supports
+/// only format 1 can read it.
 const FORMAT_WITHOUT_NAME: u32 = 1;
 
 /// A reference to the base of an incremental backup.
@@ -53,7 +55,8 @@ pub(crate) struct Base {
     pub version: Version,
     /// The checksum of the base's manifest, which identifies the base regardless of its location.
     pub manifest_crc32: u32,
-    /// The base's location when the incremental backup was made. A relative path is relative to the incremental backup.
+    /// The base's location when the incremental backup was made. A relative path is relative to the
+    /// incremental backup.
     pub directory: PathBuf,
 }
 
@@ -82,8 +85,8 @@ pub(crate) struct Manifest {
     pub version: Version,
     /// The base, if the backup is incremental.
     pub base: Option<Base>,
-    /// The namespaces in the backup, ordered by id. If this list is present, each key is prefixed with the id of its
-    /// namespace.
+    /// The namespaces in the backup, ordered by id. If this list is present, each key is prefixed
+    /// with the id of its namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     namespaces: Option<Vec<SavedNamespace>>,
     /// Whether the user asked to back up a single namespace rather than all namespaces.
@@ -107,7 +110,12 @@ pub(crate) struct Manifest {
 
 impl Manifest {
     /// The manifest of a backup that holds nothing yet.
-    pub(crate) fn new(cluster: ClusterId, version: Version, base: Option<Base>, boundaries: Vec<Bytes>) -> Self {
+    pub(crate) fn new(
+        cluster: ClusterId,
+        version: Version,
+        base: Option<Base>,
+        boundaries: Vec<Bytes>,
+    ) -> Self {
         let format = FORMAT_WITHOUT_NAME;
         let made_by = env!("CARGO_PKG_VERSION").to_owned();
         Self {
@@ -137,8 +145,9 @@ impl Manifest {
         self
     }
 
-    /// Records the namespaces in the backup. `of_one` means that a single namespace was requested. If a whole cluster is backed
-    /// up and has only the namespace `default`, without quotas, nothing is recorded and the format version is not raised.
+    /// Records the namespaces in the backup. `of_one` means that a single namespace was requested.
+    /// If a whole cluster is backed up and has only the namespace `default`, without quotas,
+    /// nothing is recorded and the format version is not raised.
     #[must_use]
     pub(crate) fn of_namespaces(mut self, namespaces: &[Namespace], of_one: bool) -> Self {
         if of_one || namespaces != self.namespaces() {
@@ -157,19 +166,31 @@ impl Manifest {
     pub(crate) fn with_pinned(mut self, pinned: &Pinned) -> Self {
         for saved in self.namespaces.iter_mut().flatten() {
             saved.revision = pinned.get(&Namespace::from(&*saved).id).copied();
-            self.format = if saved.revision.is_some() { self.format.max(FORMAT_WITH_PINNED) } else { self.format };
+            self.format = if saved.revision.is_some() {
+                self.format.max(FORMAT_WITH_PINNED)
+            } else {
+                self.format
+            };
         }
         self
     }
 
     /// Returns the pinned (etcd-compatible) namespaces with their revisions.
     pub(crate) fn pinned(&self) -> Pinned {
-        self.namespaces.iter().flatten().filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?))).collect()
+        self.namespaces
+            .iter()
+            .flatten()
+            .filter_map(|saved| Some((Namespace::from(saved).id, saved.revision?)))
+            .collect()
     }
 
-    /// Returns whether the backup holds only the changes of a pinned namespace, instead of all its keys.
+    /// Returns whether the backup holds only the changes of a pinned namespace, instead of all its
+    /// keys.
     pub(crate) fn continues_pinned(&self, id: NamespaceId) -> bool {
-        self.namespaces.iter().flatten().any(|saved| saved.id == id.0 && saved.after_revision.is_some())
+        self.namespaces
+            .iter()
+            .flatten()
+            .any(|saved| saved.id == id.0 && saved.after_revision.is_some())
     }
 
     /// Returns the single namespace that was requested, or `None` if all were.
@@ -179,22 +200,29 @@ impl Manifest {
 
     /// Removes a namespace from the list. Readers then skip its entries.
     pub(crate) fn leave_out(&mut self, id: NamespaceId) {
-        self.namespaces.iter_mut().for_each(|all| all.retain(|saved| Namespace::from(saved).id != id));
+        self.namespaces
+            .iter_mut()
+            .for_each(|all| all.retain(|saved| Namespace::from(saved).id != id));
     }
 
     /// Records the users, which a restored cluster inherits.
     #[must_use]
     pub(crate) fn with_users(mut self, users: Users) -> Self {
         if users.mode == Mode::Closed || !users.users.is_empty() {
-            let has_authorities = users.users.values().flat_map(|user| &user.keys).any(|key| key.authority.is_some());
-            self.format = self.format.max(if has_authorities { FORMAT_WITH_AUTHORITIES } else { FORMAT_WITH_TENANTS });
+            let has_authorities =
+                users.users.values().flat_map(|user| &user.keys).any(|key| key.authority.is_some());
+            self.format = self.format.max(if has_authorities {
+                FORMAT_WITH_AUTHORITIES
+            } else {
+                FORMAT_WITH_TENANTS
+            });
             self.rules = Some(users.into());
         }
         self
     }
 
-    /// Records the revoked public keys of removed nodes, so that a restored cluster rejects them too. Call this after
-    /// [`Manifest::with_users`].
+    /// Records the revoked public keys of removed nodes, so that a restored cluster rejects them
+    /// too. Call this after [`Manifest::with_users`].
     #[must_use]
     pub(crate) fn with_revoked(mut self, revoked: &BTreeMap<Fingerprint, NodeId>) -> Self {
         if !revoked.is_empty() {
@@ -217,7 +245,8 @@ impl Manifest {
     /// Records the settings, which a restored cluster inherits.
     #[must_use]
     pub(crate) fn with_settings(self, settings: SavedSettings) -> Self {
-        let format = if settings.is_default() { self.format } else { self.format.max(FORMAT_WITH_SETTINGS) };
+        let format =
+            if settings.is_default() { self.format } else { self.format.max(FORMAT_WITH_SETTINGS) };
         Self { format, settings, ..self }
     }
 
@@ -229,7 +258,9 @@ impl Manifest {
     /// Returns the namespaces in the backup, ordered by id.
     pub(crate) fn namespaces(&self) -> Vec<Namespace> {
         let only_default = || vec![Namespace::new(NamespaceId::DEFAULT, namespace::DEFAULT_NAME)];
-        self.namespaces.as_ref().map_or_else(only_default, |saved| saved.iter().map(Into::into).collect())
+        self.namespaces
+            .as_ref()
+            .map_or_else(only_default, |saved| saved.iter().map(Into::into).collect())
     }
 
     /// Returns the ids of the namespaces in the backup.
@@ -238,13 +269,16 @@ impl Manifest {
     }
 
     /// Returns the users, and whether the cluster required authentication.
-    #[cfg_attr(not(any(test, feature = "rocksdb")), expect(dead_code, reason = "only a new cluster gets the users"))]
+    #[cfg_attr(
+        not(any(test, feature = "rocksdb")),
+        expect(dead_code, reason = "only a new cluster gets the users")
+    )]
     pub(crate) fn rules(&self) -> Option<Rules> {
         self.rules.as_ref().map(Into::into)
     }
 
-    /// Returns whether the keys in the part files are internal keys, prefixed with a namespace id. If not, they are plain keys of
-    /// the namespace `default`.
+    /// Returns whether the keys in the part files are internal keys, prefixed with a namespace id.
+    /// If not, they are plain keys of the namespace `default`.
     pub(crate) fn has_internal_keys(&self) -> bool {
         self.namespaces.is_some()
     }
@@ -259,7 +293,8 @@ impl Manifest {
         self.cluster_name.as_deref().unwrap_or(DEFAULT_NAME)
     }
 
-    /// Returns the version of the base, or zero if there is none. The backup contains only later writes.
+    /// Returns the version of the base, or zero if there is none. The backup contains only later
+    /// writes.
     pub(crate) fn after(&self) -> Version {
         self.base.as_ref().map_or(Version::ZERO, |base| base.version)
     }
@@ -283,7 +318,8 @@ impl Manifest {
         self.parts.push(part);
     }
 
-    /// Records that the backup holds only the changes of a pinned namespace since the revision `after`.
+    /// Records that the backup holds only the changes of a pinned namespace since the revision
+    /// `after`.
     pub(crate) fn continue_pinned(&mut self, id: NamespaceId, after: i64) {
         self.format = self.format.max(FORMAT_WITH_PINNED_CHANGES);
         if let Some(saved) = self.namespaces.iter_mut().flatten().find(|saved| saved.id == id.0) {
@@ -300,8 +336,13 @@ impl Manifest {
     pub(crate) fn load(dir: &Location) -> Result<(Self, u32), Error> {
         match load::<Self>(&dir.join(MANIFEST))? {
             Some(found) => Ok(found),
-            None if dir.join(WRITER).exists()? || (dir.local().is_some() && dir.join(PARTS).exists()?) => {
-                Err(bad_file(format!("the backup in {dir} is not complete: it is still being written, or was interrupted")))
+            None if dir.join(WRITER).exists()?
+                || (dir.local().is_some() && dir.join(PARTS).exists()?) =>
+            {
+                Err(bad_file(format!(
+                    "the backup in {dir} is not complete: it is still being written, or was \
+                     interrupted"
+                )))
             }
             None => Err(bad_file(format!("{dir} is not a backup: it has no {MANIFEST}"))),
         }
@@ -317,9 +358,14 @@ impl Manifest {
         unseal(file, bytes)
     }
 
-    /// Writes the manifest, which marks the backup as complete, unless the directory already has one.
+    /// Writes the manifest, which marks the backup as complete, unless the directory already has
+    /// one.
     pub(crate) fn save(&self, dir: &Location) -> Result<(), Error> {
-        if create_once(&dir.join(MANIFEST), seal(self)?.as_bytes())? { Ok(()) } else { Err(complete_already(dir)) }
+        if create_once(&dir.join(MANIFEST), seal(self)?.as_bytes())? {
+            Ok(())
+        } else {
+            Err(complete_already(dir))
+        }
     }
 }
 
@@ -331,7 +377,8 @@ pub(crate) fn complete_already(dir: &Location) -> Error {
 /// Writes a file unless it exists, and returns whether the file now has these bytes.
 pub(crate) fn create_once(file: &Location, bytes: &[u8]) -> Result<bool, Error> {
     let created = file.create_new(bytes);
-    // An object store may have carried out a request whose response was lost. A retry then finds the file of the first attempt.
+    // An object store may have carried out a request whose response was lost. A retry then finds
+    // the file of the first attempt.
     if !matches!(created, Ok(true))
         && file.local().is_none()
         && let Ok(Some(found)) = file.read()
@@ -343,7 +390,8 @@ pub(crate) fn create_once(file: &Location, bytes: &[u8]) -> Result<bool, Error> 
 
 /// Serializes a document and appends its checksum.
 fn seal(document: &impl Serialize) -> Result<String, Error> {
-    let json = serde_json::to_string_pretty(document).map_err(|error| internal(error.to_string()))? + "\n";
+    let json =
+        serde_json::to_string_pretty(document).map_err(|error| internal(error.to_string()))? + "\n";
     let line = checksum_line(&json);
     Ok(json + &line)
 }
@@ -358,17 +406,24 @@ fn load<T: DeserializeOwned>(path: &Location) -> Result<Option<(T, u32)>, Error>
 }
 
 fn unseal<T: DeserializeOwned>(path: &Location, bytes: Vec<u8>) -> Result<(T, u32), Error> {
-    let damaged = |why: &str| bad_file(format!("{path} is damaged: {why}; use another copy of this backup"));
+    let damaged =
+        |why: &str| bad_file(format!("{path} is damaged: {why}; use another copy of this backup"));
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
-    let Some(checksum_at) = text.rfind("crc32 ") else { return Err(damaged("it has no checksum: it is truncated")) };
+    let Some(checksum_at) = text.rfind("crc32 ") else {
+        return Err(damaged("it has no checksum: it is truncated"));
+    };
     let (json, line) = text.split_at(checksum_at);
     if line != checksum_line(json) {
         return Err(damaged("its checksum does not match"));
     }
     // Check the format first, because a newer program may have written different fields.
-    let format = serde_json::from_str::<Formatted>(json).map_err(|error| damaged(&error.to_string()))?.format;
+    let format = serde_json::from_str::<Formatted>(json)
+        .map_err(|error| damaged(&error.to_string()))?
+        .format;
     if format > FORMAT {
-        return Err(bad_file(format!("{path} has format {format}, this program knows {FORMAT}; use a newer one")));
+        return Err(bad_file(format!(
+            "{path} has format {format}, this program knows {FORMAT}; use a newer one"
+        )));
     }
     let document = serde_json::from_str(json).map_err(|error| damaged(&error.to_string()))?;
     Ok((document, crc32fast::hash(json.as_bytes())))
@@ -379,16 +434,22 @@ struct Formatted {
     format: u32,
 }
 
-/// Serializes versions as strings, because they exceed the 53-bit integer precision of many JSON readers.
+/// Serializes versions as strings, because they exceed the 53-bit integer precision of many JSON
+/// readers.
 mod as_text {
     use kontiki_types::Version;
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(version: &Version, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        version: &Version,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_str(version)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Version, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Version, D::Error> {
         String::deserialize(deserializer)?.parse().map(Version).map_err(de::Error::custom)
     }
 }
@@ -397,13 +458,19 @@ mod as_uuid {
     use kontiki_types::ClusterId;
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(cluster: &ClusterId, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        cluster: &ClusterId,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_str(cluster)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ClusterId, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<ClusterId, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let id = ClusterId::parse(&text).ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))?;
+        let id = ClusterId::parse(&text)
+            .ok_or_else(|| de::Error::custom(format!("`{text}` is not a cluster id")))?;
         Ok(id)
     }
 }
@@ -412,12 +479,19 @@ mod as_hex {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(keys: &[Bytes], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        keys: &[Bytes],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(keys.iter().map(hex::encode))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Bytes>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<Bytes>, D::Error> {
         let keys = Vec::<String>::deserialize(deserializer)?;
-        keys.iter().map(|key| hex::decode(key).map(Bytes::from).map_err(de::Error::custom)).collect()
+        keys.iter()
+            .map(|key| hex::decode(key).map(Bytes::from).map_err(de::Error::custom))
+            .collect()
     }
 }

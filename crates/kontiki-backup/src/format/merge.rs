@@ -1,7 +1,8 @@
 //! Merges the backups of a chain into one stream of rows in key order.
 //!
-//! Each backup that is being read holds a block and a read buffer in memory. The increments of a long chain are therefore first
-//! merged in groups, each into a temporary file, so that memory does not grow with the length of the chain.
+//! Each backup that is being read holds a block and a read buffer in memory. The increments of a
+//! long chain are therefore first merged in groups, each into a temporary file, so that memory does
+//! not grow with the length of the chain.
 
 use std::cmp::Ordering;
 use std::collections::binary_heap::PeekMut;
@@ -17,27 +18,32 @@ use super::row::{Found, SavedRow};
 use super::spool::Spool;
 use crate::error::cancelled;
 
-/// The maximum number of increments that are read at once. The square of this number exceeds the length of any chain, so one
-/// round of temporary files is enough.
+/// The maximum number of increments that are read at once. The square of this number exceeds the
+/// length of any chain, so one round of temporary files is enough.
 pub(super) const SOURCES_MAX: usize = 64;
 
-/// An iterator over the entries of one backup, with keys in internal form (prefixed with the namespace id).
+/// An iterator over the entries of one backup, with keys in internal form (prefixed with the
+/// namespace id).
 pub(super) type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>;
 
-/// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest entry of each key, unless that
-/// entry is a deletion. If a backup lacks a namespace, all older backups are ignored for that namespace, because the first later
-/// backup that includes the namespace has a full copy. A TTL from an older backup is shortened by the time between that backup
-/// and the newest.
+/// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest
+/// entry of each key, unless that entry is a deletion. If a backup lacks a namespace, all older
+/// backups are ignored for that namespace, because the first later backup that includes the
+/// namespace has a full copy. A TTL from an older backup is shortened by the time between that
+/// backup and the newest.
 ///
-/// Temporary files are created in `scratch`, or else in the system's temporary folder. Reading fails once `is_wanted` returns
-/// `false`.
+/// Temporary files are created in `scratch`, or else in the system's temporary folder. Reading
+/// fails once `is_wanted` returns `false`.
 pub(crate) fn rows<'a>(
     chain: &'a Chain,
     namespaces: BTreeSet<NamespaceId>,
     scratch: Option<&Path>,
     is_wanted: &'a dyn Fn() -> bool,
 ) -> Result<Box<dyn Iterator<Item = Found> + 'a>, Error> {
-    Ok(Box::new(merged(chain, namespaces, scratch, is_wanted)?.filter_map(|entry| entry.map(row_of).transpose())))
+    Ok(Box::new(
+        merged(chain, namespaces, scratch, is_wanted)?
+            .filter_map(|entry| entry.map(row_of).transpose()),
+    ))
 }
 
 /// Like [`rows`], but yields entries with internal keys, deletions included.
@@ -47,32 +53,41 @@ pub(crate) fn merged<'a>(
     scratch: Option<&Path>,
     is_wanted: &'a dyn Fn() -> bool,
 ) -> Result<Merged<'a>, Error> {
-    let shared_range_bytes = RANGE_BYTES.min(4 * RANGE_BYTES / chain.links().len().min(SOURCES_MAX) as u64);
+    let shared_range_bytes =
+        RANGE_BYTES.min(4 * RANGE_BYTES / chain.links().len().min(SOURCES_MAX) as u64);
     let mut sources: Vec<Source<'a>> = Vec::new();
     for backup in chain.links().iter().rev() {
         namespaces = &namespaces & &backup.manifest.namespace_ids();
         let manifest = &backup.manifest;
         let selected = namespaces.clone();
         let age_ms = chain.newest().manifest.time_ms().saturating_sub(manifest.time_ms());
-        let entries = backup.entries(if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes });
+        let entries =
+            backup.entries(if manifest.base.is_none() { RANGE_BYTES } else { shared_range_bytes });
         sources.push(Box::new(entries.filter_map(move |entry| match entry {
             Ok(_) if !is_wanted() => Some(Err(cancelled())),
             Ok(entry) => {
                 let key = manifest.internal(entry.key);
-                let ttl_ms = entry.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(age_ms).max(TTL_MS_MIN));
-                selected.contains(&key::namespace_of(&key)).then_some(Ok(Entry { key, ttl_ms, ..entry }))
+                let ttl_ms =
+                    entry.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(age_ms).max(TTL_MS_MIN));
+                selected.contains(&key::namespace_of(&key)).then_some(Ok(Entry {
+                    key,
+                    ttl_ms,
+                    ..entry
+                }))
             }
             Err(error) => Some(Err(error)),
         })));
 
-        namespaces = &namespaces - &manifest.pinned().into_keys().filter(|id| !manifest.continues_pinned(*id)).collect();
+        namespaces = &namespaces
+            - &manifest.pinned().into_keys().filter(|id| !manifest.continues_pinned(*id)).collect();
     }
 
     sources.reverse();
     let mut increments = sources.split_off(1);
     let is_long = increments.len() > SOURCES_MAX;
     while is_long && !increments.is_empty() {
-        let group: Vec<Source<'a>> = increments.drain(..SOURCES_MAX.min(increments.len())).collect();
+        let group: Vec<Source<'a>> =
+            increments.drain(..SOURCES_MAX.min(increments.len())).collect();
         let mut spool = Spool::create(scratch)?;
         Merged::of(group)?.try_for_each(|entry| spool.push(entry?))?;
         sources.push(spool.into_entries()?);
@@ -82,13 +97,17 @@ pub(crate) fn merged<'a>(
     Merged::of(sources)
 }
 
-/// Converts an entry with an internal key to a namespace id and a row. Returns `None` for a deletion.
+/// Converts an entry with an internal key to a namespace id and a row. Returns `None` for a
+/// deletion.
 pub(crate) fn row_of(Entry { key, value, ttl_ms, .. }: Entry) -> Option<(NamespaceId, SavedRow)> {
-    Some((key::namespace_of(&key), SavedRow::new(key.slice(key::NAMESPACE_PREFIX_BYTES..), value?, ttl_ms)))
+    Some((
+        key::namespace_of(&key),
+        SavedRow::new(key.slice(key::NAMESPACE_PREFIX_BYTES..), value?, ttl_ms),
+    ))
 }
 
-/// The next entry of one source. Heads are ordered so that the greatest has the smallest key and, among equal keys, the newest
-/// source.
+/// The next entry of one source. Heads are ordered so that the greatest has the smallest key and,
+/// among equal keys, the newest source.
 struct Head {
     entry: Entry,
     source: usize,
@@ -130,7 +149,8 @@ impl<'a> Merged<'a> {
         Ok(Self { sources, heads })
     }
 
-    /// Returns the next entry in merge order, which is that of the greatest `Head`, and advances the source that it came from.
+    /// Returns the next entry in merge order, which is that of the greatest `Head`, and advances
+    /// the source that it came from.
     fn pop(&mut self) -> Result<Option<Entry>, Error> {
         let Some(mut head) = self.heads.peek_mut() else { return Ok(None) };
         Ok(Some(match self.sources[head.source].next().transpose()? {

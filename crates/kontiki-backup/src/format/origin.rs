@@ -1,7 +1,8 @@
 //! When a backup was taken, and where it stands in the history of its cluster.
 //!
-//! These facts follow the program's version in the manifest's field `made_by`, as words of the form `NAME=NUMBER`. A restore does
-//! not need them, and new fields would make every backup unreadable for the older nodes of a cluster that is being upgraded.
+//! These facts follow the program's version in the manifest's field `made_by`, as words of the form
+//! `NAME=NUMBER`. A restore does not need them, and new fields would make every backup unreadable
+//! for the older nodes of a cluster that is being upgraded.
 
 use super::manifest::Manifest;
 
@@ -28,23 +29,34 @@ pub(crate) struct Origin {
 
 impl Manifest {
     pub(crate) fn origin(&self) -> Origin {
-        let word = |name: &str| self.made_by.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        let word = |name: &str| {
+            self.made_by.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+        };
         let number = |name: &str| word(name)?.parse::<u64>().ok();
         let id = |name: &str| u32::from_str_radix(word(name)?, 16).ok();
-        let position = id("history").zip(number("sequence")).map(|(history, sequence)| Position { history, sequence });
-        Origin { taken_ms: number("taken_ms"), position, replaces: id("replaces"), is_fork: number("fork") == Some(1) }
+        let position = id("history")
+            .zip(number("sequence"))
+            .map(|(history, sequence)| Position { history, sequence });
+        Origin {
+            taken_ms: number("taken_ms"),
+            position,
+            replaces: id("replaces"),
+            is_fork: number("fork") == Some(1),
+        }
     }
 
     pub(crate) fn set_origin(&mut self, Origin { taken_ms, position, replaces, is_fork }: Origin) {
         self.made_by.truncate(self.made_by.find(' ').unwrap_or(self.made_by.len()));
         self.made_by.extend(taken_ms.map(|ms| format!(" taken_ms={ms}")));
-        self.made_by.extend(position.map(|at| format!(" history={:08x} sequence={}", at.history, at.sequence)));
+        self.made_by.extend(
+            position.map(|at| format!(" history={:08x} sequence={}", at.history, at.sequence)),
+        );
         self.made_by.extend(replaces.map(|chain| format!(" replaces={chain:08x}")));
         self.made_by.extend(is_fork.then_some(" fork=1"));
     }
 
-    /// Returns the time of the state in the backup. The version alone does not give it, because versions stay in the future after
-    /// a clock was ahead.
+    /// Returns the time of the state in the backup. The version alone does not give it, because
+    /// versions stay in the future after a clock was ahead.
     pub(crate) fn time_ms(&self) -> u64 {
         self.version.ms().min(self.origin().taken_ms.unwrap_or(u64::MAX))
     }
@@ -65,9 +77,14 @@ mod tests {
 
     #[test]
     fn the_documented_words_are_read_and_others_are_skipped() {
-        let manifest = made_by("0.1.2 taken_ms=7 later=x history=0000001f sequence=12 replaces=00000010 fork=1");
+        let manifest = made_by(
+            "0.1.2 taken_ms=7 later=x history=0000001f sequence=12 replaces=00000010 fork=1",
+        );
         let position = Some(Position { history: 31, sequence: 12 });
-        assert_eq!(manifest.origin(), Origin { taken_ms: Some(7), position, replaces: Some(16), is_fork: true });
+        assert_eq!(
+            manifest.origin(),
+            Origin { taken_ms: Some(7), position, replaces: Some(16), is_fork: true }
+        );
         assert_eq!((manifest.time_ms(), made_by("0.1.0").time_ms()), (7, 9));
     }
 

@@ -9,8 +9,9 @@
 //!            kind 3: a put with a TTL; the TTL in ms (8 bytes) precedes the key
 //! ```
 //!
-//! Numbers are little endian. The header and the end marker each end with the CRC-32 of their own other bytes, and a
-//! block's checksum is the CRC-32 of its body. The manifest also stores a checksum of the whole file.
+//! Numbers are little endian. The header and the end marker each end with the CRC-32 of their own
+//! other bytes, and a block's checksum is the CRC-32 of its body. The manifest also stores a
+//! checksum of the whole file.
 
 use std::io::{self, Read};
 
@@ -36,8 +37,8 @@ const PUT: u8 = 1;
 const REMOVED: u8 = 2;
 /// The entry kind of a put with a TTL. It requires manifest format 3 or later.
 const PUT_WITH_TTL: u8 = 3;
-/// The maximum combined size of a key and its value. There is one limit for both because a pinned (etcd-compatible) namespace
-/// does not limit them separately.
+/// The maximum combined size of a key and its value. There is one limit for both because a pinned
+/// (etcd-compatible) namespace does not limit them separately.
 const ROW_BYTES_MAX: usize = limits::PINNED_CHANGE_BYTES_MAX;
 
 /// A backup's entry for one key.
@@ -67,8 +68,9 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Returns the range of versions that an entry may have. The range is never empty, because an incremental backup with the
-    /// same version as its base may still contain the entries of a new namespace.
+    /// Returns the range of versions that an entry may have. The range is never empty, because an
+    /// incremental backup with the same version as its base may still contain the entries of a new
+    /// namespace.
     pub(crate) fn versions(&self) -> std::ops::RangeInclusive<Version> {
         Version(self.after.0.saturating_add(1)).min(self.version)..=self.version
     }
@@ -138,7 +140,14 @@ impl PartWriter {
 
     /// Starts a part in an empty file.
     pub(super) fn over(sink: Box<dyn Sink>, header: &Header) -> Result<Self, Error> {
-        let part = Part { file: name_of(header.number), bytes: 0, rows: 0, timed: 0, removed: 0, crc32: 0 };
+        let part = Part {
+            file: name_of(header.number),
+            bytes: 0,
+            rows: 0,
+            timed: 0,
+            removed: 0,
+            crc32: 0,
+        };
         let mut writer = Self { sink, sum: crc32fast::Hasher::new(), block: Vec::new(), part };
         writer.write(&header.encode())?;
         Ok(writer)
@@ -224,20 +233,36 @@ pub(super) struct PartReader {
 
 impl PartReader {
     /// Opens a part that the manifest lists, and checks its header.
-    pub(super) fn open(folder: &Location, expected: &Part, header: Header, range_bytes: u64) -> Result<Self, Error> {
+    pub(super) fn open(
+        folder: &Location,
+        expected: &Part,
+        header: Header,
+        range_bytes: u64,
+    ) -> Result<Self, Error> {
         let path = folder.join(name_of(header.number));
         if expected.file != name_of(header.number) {
-            return Err(bad_file(format!("the manifest lists `{}` where {path} should be", expected.file)));
+            return Err(bad_file(format!(
+                "the manifest lists `{}` where {path} should be",
+                expected.file
+            )));
         }
-        let opened = path.store.open(&path.path, range_bytes).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => bad_file(format!("{path} is missing; the backup is incomplete")),
-            _ => failed("reading", &path, &error),
-        })?;
+        let opened =
+            path.store.open(&path.path, range_bytes).map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => {
+                    bad_file(format!("{path} is missing; the backup is incomplete"))
+                }
+                _ => failed("reading", &path, &error),
+            })?;
         Self::over(opened, path.to_string(), expected, header)
     }
 
     /// Starts reading an open file, and checks its header.
-    pub(super) fn over((file, length): Opened, path: String, expected: &Part, header: Header) -> Result<Self, Error> {
+    pub(super) fn over(
+        (file, length): Opened,
+        path: String,
+        expected: &Part,
+        header: Header,
+    ) -> Result<Self, Error> {
         let mut reader = Self {
             file,
             path,
@@ -252,8 +277,15 @@ impl PartReader {
         };
 
         if length != expected.bytes {
-            let what = if length < expected.bytes { "it is truncated" } else { "something was added to it" };
-            return Err(reader.damaged(&format!("it has {length} bytes, the manifest says {}: {what}", expected.bytes)));
+            let what = if length < expected.bytes {
+                "it is truncated"
+            } else {
+                "something was added to it"
+            };
+            return Err(reader.damaged(&format!(
+                "it has {length} bytes, the manifest says {}: {what}",
+                expected.bytes
+            )));
         }
 
         let found: [u8; HEADER_BYTES] = reader.read()?;
@@ -264,7 +296,10 @@ impl PartReader {
         let crc = crc32fast::hash(&found[..HEADER_BYTES - 4]).to_le_bytes();
         if found[HEADER_BYTES - 4..] == crc && found[8] > FORMAT {
             let path = &reader.path;
-            return Err(bad_file(format!("{path} has format {}, this program knows {FORMAT}; use a newer one", found[8])));
+            return Err(bad_file(format!(
+                "{path} has format {}, this program knows {FORMAT}; use a newer one",
+                found[8]
+            )));
         }
 
         if found != header.encode() {
@@ -274,7 +309,10 @@ impl PartReader {
     }
 
     fn damaged(&self, why: &str) -> Error {
-        bad_file(format!("{} is damaged: {why}; use another copy of this backup, or another backup", self.path))
+        bad_file(format!(
+            "{} is damaged: {why}; use another copy of this backup, or another backup",
+            self.path
+        ))
     }
 
     fn read<const N: usize>(&mut self) -> Result<[u8; N], Error> {
@@ -301,16 +339,19 @@ impl PartReader {
         }
         let crc = u32::from_le_bytes(self.read()?);
         if length as usize > BLOCK_BYTES_MAX {
-            return Err(
-                self.damaged(&format!("a block of {length} bytes at byte {}, above the maximum block size", self.bytes - 8))
-            );
+            return Err(self.damaged(&format!(
+                "a block of {length} bytes at byte {}, above the maximum block size",
+                self.bytes - 8
+            )));
         }
         let mut block = vec![0; length as usize];
         self.fill(&mut block)?;
         let found = crc32fast::hash(&block);
         if found != crc {
             let at = self.bytes - u64::from(length);
-            return Err(self.damaged(&format!("the checksum of the block at byte {at} is {found:08x}, it says {crc:08x}")));
+            return Err(self.damaged(&format!(
+                "the checksum of the block at byte {at} is {found:08x}, it says {crc:08x}"
+            )));
         }
         self.block = Bytes::from(block);
         Ok(true)
@@ -320,20 +361,26 @@ impl PartReader {
         let counted: [u8; 8] = self.read()?;
         let crc: [u8; 4] = self.read()?;
         let whole = [&END.to_le_bytes()[..], &counted].concat();
-        if crc32fast::hash(&whole).to_le_bytes() != crc || u64::from_le_bytes(counted) != self.rows + self.removed {
+        if crc32fast::hash(&whole).to_le_bytes() != crc
+            || u64::from_le_bytes(counted) != self.rows + self.removed
+        {
             return Err(self.damaged("its trailer does not match its contents"));
         }
         let found = self.sum.clone().finalize();
         let Part { bytes, rows, removed, crc32, .. } = self.expected;
         if (self.bytes, self.rows, self.removed, found) != (bytes, rows, removed, crc32) {
-            return Err(self.damaged(&format!("its checksum is {found:08x}, the manifest says {crc32:08x}")));
+            return Err(self
+                .damaged(&format!("its checksum is {found:08x}, the manifest says {crc32:08x}")));
         }
         Ok(())
     }
 
     fn entry(&mut self) -> Result<Entry, Error> {
-        let parsed = parse(&mut self.block).filter(|change| self.header.versions().contains(&change.version));
-        let change = parsed.ok_or_else(|| self.damaged(&format!("an entry before byte {} is malformed", self.bytes)))?;
+        let parsed = parse(&mut self.block)
+            .filter(|change| self.header.versions().contains(&change.version));
+        let change = parsed.ok_or_else(|| {
+            self.damaged(&format!("an entry before byte {} is malformed", self.bytes))
+        })?;
         *(if change.value.is_some() { &mut self.rows } else { &mut self.removed }) += 1;
         Ok(change)
     }
@@ -360,9 +407,13 @@ fn parse(block: &mut Bytes) -> Option<Entry> {
     let version = Version(u64::from_le_bytes(head.get(9..17)?.try_into().ok()?));
     let mut ttl_ms = None;
     if head[0] == PUT_WITH_TTL {
-        ttl_ms = Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
+        ttl_ms =
+            Some(block.try_get_u64_le().ok().filter(|ttl_ms| limits::check_ttl(*ttl_ms).is_ok())?);
     }
-    if key_bytes == 0 || key_bytes > ROW_BYTES_MAX || block.len() < key_bytes.checked_add(value_bytes)? {
+    if key_bytes == 0
+        || key_bytes > ROW_BYTES_MAX
+        || block.len() < key_bytes.checked_add(value_bytes)?
+    {
         return None;
     }
     let key = block.split_to(key_bytes);

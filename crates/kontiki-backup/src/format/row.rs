@@ -1,6 +1,7 @@
-//! How backups, exports and recoveries treat keys that expire. A key with a TTL keeps the time that it had left, which runs again
-//! once the key is written to the new store. A key attached to a lease is left out, because the lease's holder is unknown to the
-//! new store and would never release it.
+//! How backups, exports and recoveries treat keys that expire. A key with a TTL keeps the time that
+//! it had left, which runs again once the key is written to the new store. A key attached to a
+//! lease is left out, because the lease's holder is unknown to the new store and would never
+//! release it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use kontiki_types::lease::{Expiring, Lifetime};
 use kontiki_types::pinned::{NO_LEASE, Pair, Revision};
 use kontiki_types::{Error, NamespaceId, Version, key};
 
-/// The pinned (etcd-compatible) namespaces in a backup or recovery, each with the revision at which it was read.
+/// The pinned (etcd-compatible) namespaces in a backup or recovery, each with the revision at which
+/// it was read.
 pub(crate) type Pinned = BTreeMap<NamespaceId, Revision>;
 
 /// A row, with the id of its namespace in the old cluster.
@@ -44,8 +46,9 @@ impl SavedRow {
         }
     }
 
-    /// Converts a key-value pair of a pinned (etcd-compatible) namespace to a row. The pair's create revision, mod revision and
-    /// version are prepended to the value. Returns `None` for a key attached to a lease.
+    /// Converts a key-value pair of a pinned (etcd-compatible) namespace to a row. The pair's
+    /// create revision, mod revision and version are prepended to the value. Returns `None` for a
+    /// key attached to a lease.
     pub fn of_pair(pair: Pair) -> Option<Self> {
         let numbers = [pair.created, pair.modified, pair.version].map(i64::to_le_bytes);
         let value = [numbers.as_flattened(), &pair.value].concat().into();
@@ -70,9 +73,14 @@ impl SavedRow {
     }
 }
 
-/// Returns the TTL or lease, as of `version`, of every expiring key in the range that `keys` spans, both ends included. `keys`
-/// must be sorted in ascending order, and must have been read at `version`.
-pub async fn lifetimes(client: &Client, keys: Vec<Bytes>, version: Version) -> Result<BTreeMap<Bytes, Expiring>, Error> {
+/// Returns the TTL or lease, as of `version`, of every expiring key in the range that `keys` spans,
+/// both ends included. `keys` must be sorted in ascending order, and must have been read at
+/// `version`.
+pub async fn lifetimes(
+    client: &Client,
+    keys: Vec<Bytes>,
+    version: Version,
+) -> Result<BTreeMap<Bytes, Expiring>, Error> {
     let Some((first, last)) = keys.first().zip(keys.last()) else { return Ok(BTreeMap::new()) };
     Ok(client
         .lifetimes(first.clone(), key::successor(last), version)

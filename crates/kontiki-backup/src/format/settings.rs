@@ -21,7 +21,12 @@ pub(crate) struct SavedSettings {
 /// What a manifest without settings stands for.
 impl Default for SavedSettings {
     fn default() -> Self {
-        Self { replicas: 3, namespace_replicas: BTreeMap::new(), split_size: SplitLimit::Auto, split_load: SplitLimit::Auto }
+        Self {
+            replicas: 3,
+            namespace_replicas: BTreeMap::new(),
+            split_size: SplitLimit::Auto,
+            split_load: SplitLimit::Auto,
+        }
     }
 }
 
@@ -29,7 +34,11 @@ impl SavedSettings {
     pub(crate) fn new(replication: &Replication, limits: PartitionSettings) -> Self {
         Self {
             replicas: replication.cluster,
-            namespace_replicas: replication.namespaces.iter().map(|(id, factor)| (id.0, *factor)).collect(),
+            namespace_replicas: replication
+                .namespaces
+                .iter()
+                .map(|(id, factor)| (id.0, *factor))
+                .collect(),
             split_size: limits.split_size,
             split_load: limits.split_load,
         }
@@ -40,13 +49,23 @@ impl SavedSettings {
     }
 }
 
-#[cfg_attr(not(feature = "rocksdb"), expect(dead_code, reason = "only a new cluster gets the settings"))]
+#[cfg_attr(
+    not(feature = "rocksdb"),
+    expect(dead_code, reason = "only a new cluster gets the settings")
+)]
 impl SavedSettings {
     pub(crate) fn replication(&self) -> Replication {
-        Replication::new(self.replicas, self.namespace_replicas.iter().map(|(id, factor)| (NamespaceId(*id), *factor)).collect())
+        Replication::new(
+            self.replicas,
+            self.namespace_replicas
+                .iter()
+                .map(|(id, factor)| (NamespaceId(*id), *factor))
+                .collect(),
+        )
     }
 
-    /// Returns the split limits, unless both are automatic. Merging is off, because a backup does not say why a boundary exists.
+    /// Returns the split limits, unless both are automatic. Merging is off, because a backup does
+    /// not say why a boundary exists.
     pub(crate) fn split_limits(&self) -> Option<PartitionSettings> {
         let mut limits = PartitionSettings::default();
         limits.split_size = self.split_size;

@@ -1,10 +1,12 @@
-//! A snapshot: a full backup with one part, as a single file that can be written as a stream. `etcdctl snapshot save` receives it.
+//! A snapshot: a full backup with one part, as a single file that can be written as a stream.
+//! `etcdctl snapshot save` receives it.
 //!
 //! ```text
 //!   MAGIC   part   MANIFEST   zeros   length of MANIFEST: 8   SHA-256 of all preceding bytes: 32
 //! ```
 //!
-//! The zeros make the checksum start at a multiple of 512 bytes, because etcd's clients accept no other file.
+//! The zeros make the checksum start at a multiple of 512 bytes, because etcd's clients accept no
+//! other file.
 
 use std::io::{self, Read as _};
 use std::sync::Arc;
@@ -77,7 +79,8 @@ impl SnapshotWriter {
         let mut bytes = std::mem::take(&mut *unsent.0.lock());
         let unpadded = manifest_at + text.len() as u64 + LENGTH_BYTES;
         bytes.extend_from_slice(text.as_bytes());
-        bytes.resize(bytes.len() + (unpadded.next_multiple_of(SECTOR_BYTES) - unpadded) as usize, 0);
+        bytes
+            .resize(bytes.len() + (unpadded.next_multiple_of(SECTOR_BYTES) - unpadded) as usize, 0);
         bytes.extend((text.len() as u64).to_le_bytes());
         checksum.update(&bytes);
         bytes.extend_from_slice(&checksum.finalize());
@@ -88,45 +91,60 @@ impl SnapshotWriter {
 /// Reads at most `bytes` bytes of a local file, from the offset `start` on.
 fn read(file: &Location, start: u64, bytes: u64) -> Result<Vec<u8>, Error> {
     let mut found = Vec::new();
-    let read = local::open_range(&file.path, start, bytes).and_then(|mut range| range.read_to_end(&mut found));
+    let read = local::open_range(&file.path, start, bytes)
+        .and_then(|mut range| range.read_to_end(&mut found));
     read.map_err(|error| failed("reading", file, &error))?;
     Ok(found)
 }
 
-/// Verifies every byte of a local file that has `length` bytes, and returns its manifest and the manifest's checksum.
+/// Verifies every byte of a local file that has `length` bytes, and returns its manifest and the
+/// manifest's checksum.
 pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Error> {
     let head = read(file, 0, MAGIC.len() as u64)?;
     if head.get(OF_ETCD.1..).is_some_and(|rest| rest.starts_with(&OF_ETCD.0.to_le_bytes())) {
         return Err(bad_file(format!(
-            "{file} is a snapshot of etcd itself; restore it with `etcdutl`, start that etcd, and run `kontiki etcd import`"
+            "{file} is a snapshot of etcd itself; restore it with `etcdutl`, start that etcd, and \
+             run `kontiki etcd import`"
         )));
     }
 
     if head != MAGIC {
-        return Err(bad_file(format!("{file} is not a backup: it is neither a directory nor a snapshot from Kontiki")));
+        return Err(bad_file(format!(
+            "{file} is not a backup: it is neither a directory nor a snapshot from Kontiki"
+        )));
     }
 
-    let damaged = |why: &str| bad_file(format!("{file} is damaged: {why}; use another copy of this snapshot, or another backup"));
+    let damaged = |why: &str| {
+        bad_file(format!(
+            "{file} is damaged: {why}; use another copy of this snapshot, or another backup"
+        ))
+    };
     if length < SECTOR_BYTES || length % SECTOR_BYTES != CHECKSUM_BYTES {
         return Err(damaged("it is truncated, or something was added to it"));
     }
 
     let checksum_at = length - CHECKSUM_BYTES;
     let mut checksum = Sha256::new();
-    let hashed = local::open_range(&file.path, 0, checksum_at).and_then(|mut range| io::copy(&mut range, &mut checksum));
+    let hashed = local::open_range(&file.path, 0, checksum_at)
+        .and_then(|mut range| io::copy(&mut range, &mut checksum));
     hashed.map_err(|error| failed("reading", file, &error))?;
     if checksum.finalize().to_vec() != read(file, checksum_at, CHECKSUM_BYTES)? {
         return Err(damaged("its checksum does not match"));
     }
 
     let length_at = checksum_at - LENGTH_BYTES;
-    let manifest_bytes = <[u8; 8]>::try_from(read(file, length_at, LENGTH_BYTES)?).map_or(u64::MAX, u64::from_le_bytes);
-    let Some(latest_start) = length_at.checked_sub(manifest_bytes) else { return Err(damaged("it has no manifest")) };
+    let manifest_bytes = <[u8; 8]>::try_from(read(file, length_at, LENGTH_BYTES)?)
+        .map_or(u64::MAX, u64::from_le_bytes);
+    let Some(latest_start) = length_at.checked_sub(manifest_bytes) else {
+        return Err(damaged("it has no manifest"));
+    };
 
-    // A manifest neither begins nor ends with a zero byte, so the zero bytes before the manifest's length are the padding.
+    // A manifest neither begins nor ends with a zero byte, so the zero bytes before the manifest's
+    // length are the padding.
     let padded = read(file, length_at.saturating_sub(SECTOR_BYTES), length_at.min(SECTOR_BYTES))?;
     let zeros = padded.iter().rev().take_while(|byte| **byte == 0).count() as u64;
-    let (manifest, crc32) = Manifest::unseal(file, read(file, latest_start.saturating_sub(zeros), manifest_bytes)?)?;
+    let (manifest, crc32) =
+        Manifest::unseal(file, read(file, latest_start.saturating_sub(zeros), manifest_bytes)?)?;
     if manifest.base.is_some() || manifest.parts.len() != 1 {
         return Err(damaged("its manifest is not that of a full backup with one part"));
     }
@@ -134,7 +152,11 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
 }
 
 /// Opens the part of a snapshot, and checks its header.
-pub(super) fn open_part(file: &Location, expected: &Part, header: Header) -> Result<PartReader, Error> {
+pub(super) fn open_part(
+    file: &Location,
+    expected: &Part,
+    header: Header,
+) -> Result<PartReader, Error> {
     let range = local::open_range(&file.path, MAGIC.len() as u64, expected.bytes);
     PartReader::over(
         (range.map_err(|error| failed("reading", file, &error))?, expected.bytes),
@@ -164,10 +186,14 @@ mod tests {
         sizes.iter().enumerate().map(entry).collect()
     }
 
-    /// Returns the pieces of a snapshot: one for each entry, and a final one with the rest of the file.
+    /// Returns the pieces of a snapshot: one for each entry, and a final one with the rest of the
+    /// file.
     fn written(entries: &[Entry]) -> Vec<Bytes> {
-        let mut writer = SnapshotWriter::new(Manifest::new(ClusterId([7; 16]), Version::ZERO, None, Vec::new())).unwrap();
-        let mut pieces: Vec<Bytes> = entries.chunks(1).map(|page| writer.push(page).unwrap()).collect();
+        let mut writer =
+            SnapshotWriter::new(Manifest::new(ClusterId([7; 16]), Version::ZERO, None, Vec::new()))
+                .unwrap();
+        let mut pieces: Vec<Bytes> =
+            entries.chunks(1).map(|page| writer.push(page).unwrap()).collect();
         pieces.push(writer.finish().unwrap());
         pieces
     }
@@ -183,7 +209,11 @@ mod tests {
     #[test]
     fn the_file_has_the_documented_layout() {
         let file = written(&entries(&[3])).concat();
-        assert_eq!(&file[..72], b"KONTIKI SNAPSHOT, for `kontiki restore`, not for etcd's tools.\n\0KONTIKIB");
+        assert_eq!(
+            &file[..72],
+            b"KONTIKI SNAPSHOT, for `kontiki restore`, not for etcd's tools.\n\
+              \0KONTIKIB"
+        );
         let (before, checksum) = file.split_at(file.len() - 32);
         assert_eq!((before.len() % 512, Sha256::digest(before).to_vec()), (0, checksum.to_vec()));
         let manifest_bytes = u64::from_le_bytes(*before.last_chunk().unwrap()) as usize;
@@ -206,10 +236,16 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(7),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
-        fn any_snapshot_is_read_back_and_any_damage_is_found(sizes in prop::collection::vec(0..600_usize, 0..5), at: usize) {
+        fn any_snapshot_is_read_back_and_any_damage_is_found(
+            sizes in prop::collection::vec(0..600_usize, 0..5),
+            at: usize
+        ) {
             let entries = entries(&sizes);
             let mut file = written(&entries).concat();
             prop_assert_eq!(read_back(&file).unwrap(), entries);

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki_types::access::{AuthorityId, Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users};
+use kontiki_types::access::{
+    AuthorityId, Fingerprint, Grant, Mode, Right, Rules, User, UserKey, Users,
+};
 use kontiki_types::logins::{Account, Logins, Password, Permission};
 use kontiki_types::namespace::{Namespace, Quotas};
 use kontiki_types::{NamespaceId, NodeId};
@@ -19,7 +21,8 @@ pub(crate) struct SavedNamespace {
     reads: Option<u64>,
     writes: Option<u64>,
     weight: u32,
-    /// For a pinned (etcd-compatible) namespace, the revision at which its key-value pairs were read.
+    /// For a pinned (etcd-compatible) namespace, the revision at which its key-value pairs were
+    /// read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
     /// The base's revision, if the backup holds only the changes of a pinned namespace since then.
@@ -31,8 +34,9 @@ pub(crate) struct SavedNamespace {
 
 impl From<&Namespace> for SavedNamespace {
     fn from(Namespace { id, name, aliases, quotas, .. }: &Namespace) -> Self {
-        let [bytes, reads, writes, total_bytes] = [quotas.bytes, quotas.reads, quotas.writes, quotas.total_bytes]
-            .map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
+        let [bytes, reads, writes, total_bytes] =
+            [quotas.bytes, quotas.reads, quotas.writes, quotas.total_bytes]
+                .map(|quota| (quota != Quotas::UNLIMITED).then_some(quota));
         Self {
             id: id.0,
             name: name.clone(),
@@ -53,14 +57,16 @@ impl From<&SavedNamespace> for Namespace {
         let mut namespace = Self::new(NamespaceId(saved.id), &saved.name);
         let quotas = &mut namespace.quotas;
         [quotas.bytes, quotas.reads, quotas.writes, quotas.total_bytes] =
-            [saved.bytes, saved.reads, saved.writes, saved.total_bytes].map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
+            [saved.bytes, saved.reads, saved.writes, saved.total_bytes]
+                .map(|quota| quota.unwrap_or(Quotas::UNLIMITED));
         quotas.weight = saved.weight;
         namespace.aliases = saved.aliases.clone();
         namespace
     }
 }
 
-/// The users, and whether the cluster required authentication. Contains hashes of public keys, but no secrets.
+/// The users, and whether the cluster required authentication. Contains hashes of public keys, but
+/// no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedRules {
@@ -73,7 +79,8 @@ pub(crate) struct SavedRules {
 impl SavedRules {
     /// Adds the revoked public keys of removed nodes.
     pub(crate) fn revoke(&mut self, keys: &BTreeMap<Fingerprint, NodeId>) {
-        self.revoked.extend(keys.iter().map(|(key, node)| RevokedKey { sha256: key.0, node: node.0 }));
+        self.revoked
+            .extend(keys.iter().map(|(key, node)| RevokedKey { sha256: key.0, node: node.0 }));
     }
 }
 
@@ -145,20 +152,27 @@ impl From<&SavedRules> for Rules {
             authority: key.authority.map(|id| AuthorityId(id.0)),
         };
         let grant = |SavedGrant { right, namespace, prefix }: &SavedGrant| {
-            let grant = if prefix.is_empty() { right.everywhere() } else { right.on_prefix(prefix) };
+            let grant =
+                if prefix.is_empty() { right.everywhere() } else { right.on_prefix(prefix) };
             namespace.map_or(grant.clone(), |id| grant.within(NamespaceId(id)))
         };
-        let user =
-            |one: &SavedUser| User { keys: one.keys.iter().map(key).collect(), grants: one.grants.iter().map(grant).collect() };
+        let user = |one: &SavedUser| User {
+            keys: one.keys.iter().map(key).collect(),
+            grants: one.grants.iter().map(grant).collect(),
+        };
         let users = saved.users.iter().map(|(name, one)| (name.clone(), user(one))).collect();
-        let mut rules = Self { users, ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open }) };
-        rules.head.revoked = saved.revoked.iter().map(|key| (Fingerprint(key.sha256), NodeId(key.node))).collect();
+        let mut rules = Self {
+            users,
+            ..Self::empty(Self::ASSUMED, if saved.closed { Mode::Closed } else { Mode::Open })
+        };
+        rules.head.revoked =
+            saved.revoked.iter().map(|key| (Fingerprint(key.sha256), NodeId(key.node))).collect();
         rules
     }
 }
 
-/// etcd's accounts and roles, and whether etcd's authentication was enabled. Contains password hashes, but not the key that signs
-/// tokens.
+/// etcd's accounts and roles, and whether etcd's authentication was enabled. Contains password
+/// hashes, but not the key that signs tokens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SavedLogins {
@@ -187,7 +201,10 @@ struct SavedPermission {
 
 impl From<&Logins> for SavedLogins {
     fn from(logins: &Logins) -> Self {
-        let account = |one: &Account| SavedAccount { password: one.password.clone(), roles: one.roles.clone() };
+        let account = |one: &Account| SavedAccount {
+            password: one.password.clone(),
+            roles: one.roles.clone(),
+        };
         let permission = |one: &Permission| SavedPermission {
             key: one.key.to_vec(),
             end: one.end.to_vec(),
@@ -196,18 +213,31 @@ impl From<&Logins> for SavedLogins {
         };
         Self {
             enabled: logins.enabled,
-            accounts: logins.accounts.iter().map(|(name, one)| (name.clone(), account(one))).collect(),
-            roles: logins.roles.iter().map(|(name, all)| (name.clone(), all.iter().map(permission).collect())).collect(),
+            accounts: logins
+                .accounts
+                .iter()
+                .map(|(name, one)| (name.clone(), account(one)))
+                .collect(),
+            roles: logins
+                .roles
+                .iter()
+                .map(|(name, all)| (name.clone(), all.iter().map(permission).collect()))
+                .collect(),
         }
     }
 }
 
 impl From<&SavedLogins> for Logins {
     fn from(saved: &SavedLogins) -> Self {
-        let permission = |one: &SavedPermission| Permission::new(&one.key, &one.end, one.reads, one.writes);
+        let permission =
+            |one: &SavedPermission| Permission::new(&one.key, &one.end, one.reads, one.writes);
         let mut logins = Self::default();
         logins.enabled = saved.enabled;
-        logins.roles = saved.roles.iter().map(|(name, all)| (name.clone(), all.iter().map(permission).collect())).collect();
+        logins.roles = saved
+            .roles
+            .iter()
+            .map(|(name, all)| (name.clone(), all.iter().map(permission).collect()))
+            .collect();
         for (name, one) in &saved.accounts {
             let account = logins.accounts.entry(name.clone()).or_default();
             account.password = one.password.clone();
@@ -220,11 +250,18 @@ impl From<&SavedLogins> for Logins {
 mod as_hex {
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(crate) fn serialize<S: Serializer>(bytes: &impl AsRef<[u8]>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        bytes: &impl AsRef<[u8]>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&hex::encode(bytes))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: hex::FromHex<Error = hex::FromHexError>>(
+    pub(crate) fn deserialize<
+        'de,
+        D: Deserializer<'de>,
+        T: hex::FromHex<Error = hex::FromHexError>,
+    >(
         from: D,
     ) -> Result<T, D::Error> {
         T::from_hex(String::deserialize(from)?).map_err(de::Error::custom)

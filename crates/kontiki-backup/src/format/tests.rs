@@ -31,9 +31,11 @@ fn made(dir: &Path, version: u64, base: Option<&Stored>, parts: &[&[Entry]]) -> 
     std::fs::create_dir_all(dir.join(PARTS)).expect("made");
     let dir = &Location::from(dir);
     let base = base.map(|base| base.as_base_of(dir).expect("a base"));
-    let mut manifest = Manifest::new(CLUSTER, Version(version), base, vec![Bytes::from_static(b"m")]);
+    let mut manifest =
+        Manifest::new(CLUSTER, Version(version), base, vec![Bytes::from_static(b"m")]);
     for (number, entries) in (1..).zip(parts) {
-        let mut writer = PartWriter::create(&dir.join(PARTS), &manifest.header(number)).expect("begins");
+        let mut writer =
+            PartWriter::create(&dir.join(PARTS), &manifest.header(number)).expect("begins");
         entries.iter().for_each(|entry| writer.push(entry).expect("pushes"));
         manifest.add_part(writer.finish().expect("ends"));
     }
@@ -54,14 +56,22 @@ fn overwrite(manifest: &Manifest, dir: &Path) {
 /// Writes a manifest without the fsyncs of `save`, which would make a long chain slow.
 fn save_quickly(manifest: &Manifest, dir: &Path) {
     let json = serde_json::to_string(manifest).expect("JSON") + "\n";
-    std::fs::write(dir.join("MANIFEST"), format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()))).expect("written");
+    std::fs::write(
+        dir.join("MANIFEST"),
+        format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes())),
+    )
+    .expect("written");
 }
 
 fn rows(dir: &Path, bases: &[PathBuf]) -> Result<Vec<String>, Error> {
     let chain = Chain::open(&dir.into(), &bases.iter().map(Location::from).collect::<Vec<_>>())?;
     let told = |Entry { key, value, version, ttl_ms }| {
         let ttl = ttl_ms.map(|ttl_ms| format!(" for {ttl_ms}")).unwrap_or_default();
-        Some(format!("{}={}@{version}{ttl}", String::from_utf8_lossy(&key[4..]), String::from_utf8_lossy(&value?)))
+        Some(format!(
+            "{}={}@{version}{ttl}",
+            String::from_utf8_lossy(&key[4..]),
+            String::from_utf8_lossy(&value?)
+        ))
     };
     let entries = merge::merged(&chain, chain.newest().manifest.namespace_ids(), None, &|| true)?;
     entries.filter_map(|entry| entry.map(told).transpose()).collect()
@@ -72,13 +82,22 @@ fn golden_bytes_of_a_part() {
     let folder = tempfile::tempdir().expect("a folder");
     made(folder.path(), 9, None, &[&[put("a", "one", 7)]]);
     let bytes = std::fs::read(folder.path().join("parts/000001")).expect("readable");
-    let expected =
-        ["4b4f4e54494b4942", "01000000", "01000000", "c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1", "0000000000000000", "0900000000000000"]
-            .concat();
+    let expected = [
+        "4b4f4e54494b4942",
+        "01000000",
+        "01000000",
+        "c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1",
+        "0000000000000000",
+        "0900000000000000",
+    ]
+    .concat();
     assert_eq!(hex::encode(&bytes[..48]), expected);
     assert_eq!(bytes[48..52], crc32fast::hash(&bytes[..48]).to_le_bytes());
     let body = ["01", "01000000", "03000000", "0700000000000000", "61", "6f6e65"].concat();
-    assert_eq!((hex::encode(&bytes[52..56]), hex::encode(&bytes[60..81])), ("15000000".to_owned(), body));
+    assert_eq!(
+        (hex::encode(&bytes[52..56]), hex::encode(&bytes[60..81])),
+        ("15000000".to_owned(), body)
+    );
     assert_eq!(bytes[56..60], crc32fast::hash(&bytes[60..81]).to_le_bytes());
     assert_eq!(hex::encode(&bytes[81..93]), "ffffffff0100000000000000");
     assert_eq!(bytes[93..], crc32fast::hash(&bytes[81..93]).to_le_bytes());
@@ -89,22 +108,46 @@ fn only_a_backup_with_timed_keys_has_the_third_format() {
     let folder = tempfile::tempdir().expect("a folder");
     let at = |name: &str| folder.path().join(name);
     let timed = |key, version, ttl_ms| Entry { ttl_ms: Some(ttl_ms), ..put(key, "one", version) };
-    let full = made(&at("full"), 9, None, &[&[timed("a", 7, 500), timed("b", 8, 60_000)], &[put("c", "one", 9)]]);
-    let body = ["03", "01000000", "03000000", "0700000000000000", "f401000000000000", "61", "6f6e65"].concat();
-    assert_eq!(hex::encode(&std::fs::read(at("full/parts/000001")).expect("readable")[60..89]), body);
+    let full = made(
+        &at("full"),
+        9,
+        None,
+        &[&[timed("a", 7, 500), timed("b", 8, 60_000)], &[put("c", "one", 9)]],
+    );
+    let body =
+        ["03", "01000000", "03000000", "0700000000000000", "f401000000000000", "61", "6f6e65"]
+            .concat();
+    assert_eq!(
+        hex::encode(&std::fs::read(at("full/parts/000001")).expect("readable")[60..89]),
+        body
+    );
     made(&at("next"), 20, Some(&*full), &[&[put("a", "two", 11)]]);
-    assert_eq!(rows(&at("next"), &[]).expect("whole"), ["a=two@11", "b=one@8 for 60000", "c=one@9"]);
-    let [full, next] = ["full/MANIFEST", "next/MANIFEST"].map(|name| std::fs::read_to_string(at(name)).expect("readable"));
+    assert_eq!(
+        rows(&at("next"), &[]).expect("whole"),
+        ["a=two@11", "b=one@8 for 60000", "c=one@9"]
+    );
+    let [full, next] = ["full/MANIFEST", "next/MANIFEST"]
+        .map(|name| std::fs::read_to_string(at(name)).expect("readable"));
     assert!(full.contains("\"format\": 3,") && full.contains("\"timed\": 2,"), "{full}");
     assert!(next.contains("\"format\": 1,") && !next.contains("timed"), "{next}");
     made(&at("short"), 9, None, &[&[timed("a", 7, 499)]]);
-    assert!(rows(&at("short"), &[]).expect_err("no key has this TTL").message().contains("is malformed"));
+    assert!(
+        rows(&at("short"), &[])
+            .expect_err("no key has this TTL")
+            .message()
+            .contains("is malformed")
+    );
 }
 
 #[test]
 fn every_flipped_bit_of_every_file_is_found() {
     let folder = tempfile::tempdir().expect("a folder");
-    made(folder.path(), 9, None, &[&[put("a", "one", 7), put("b", "", 8)], &[put("c", "three", 9)]]);
+    made(
+        folder.path(),
+        9,
+        None,
+        &[&[put("a", "one", 7), put("b", "", 8)], &[put("c", "three", 9)]],
+    );
     assert_eq!(rows(folder.path(), &[]).expect("whole"), ["a=one@7", "b=@8", "c=three@9"]);
 
     for name in ["MANIFEST", "parts/000001", "parts/000002"] {
@@ -116,7 +159,8 @@ fn every_flipped_bit_of_every_file_is_found() {
             std::fs::write(&path, bad).expect("writable");
             let failure = rows(folder.path(), &[]).expect_err("damaged");
             assert!(
-                failure.kind() == ErrorKind::Storage && failure.message().contains(&*folder.path().to_string_lossy()),
+                failure.kind() == ErrorKind::Storage
+                    && failure.message().contains(&*folder.path().to_string_lossy()),
                 "{name}, bit {bit}: {failure}"
             );
         }
@@ -136,21 +180,42 @@ fn every_flipped_bit_of_every_file_is_found() {
 fn a_chain_gives_the_newest_of_each_key() {
     let folder = tempfile::tempdir().expect("a folder");
     let at = |name: &str| folder.path().join(name);
-    let full = made(&at("full"), 10, None, &[&[put("a", "1", 1), put("b", "1", 2)], &[put("c", "1", 3), put("d", "1", 4)]]);
-    let second = made(&at("second"), 20, Some(&*full), &[&[put("a", "2", 11), removed("b", 12), put("e", "2", 13)]]);
-    made(&at("third"), 30, Some(&*second), &[&[put("b", "3", 21), removed("c", 22)], &[removed("e", 23), put("f", "3", 30)]]);
+    let full = made(
+        &at("full"),
+        10,
+        None,
+        &[&[put("a", "1", 1), put("b", "1", 2)], &[put("c", "1", 3), put("d", "1", 4)]],
+    );
+    let second = made(
+        &at("second"),
+        20,
+        Some(&*full),
+        &[&[put("a", "2", 11), removed("b", 12), put("e", "2", 13)]],
+    );
+    made(
+        &at("third"),
+        30,
+        Some(&*second),
+        &[&[put("b", "3", 21), removed("c", 22)], &[removed("e", 23), put("f", "3", 30)]],
+    );
     assert_eq!(rows(&at("second"), &[]).expect("whole"), ["a=2@11", "c=1@3", "d=1@4", "e=2@13"]);
     assert_eq!(rows(&at("third"), &[]).expect("whole"), ["a=2@11", "b=3@21", "d=1@4", "f=3@30"]);
 
     std::fs::rename(at("second"), at("elsewhere")).expect("moves");
     let failure = rows(&at("third"), &[]).expect_err("its base is gone");
     assert!(
-        failure.message().contains("continues a backup of version 20") && failure.message().contains("--base DIR"),
+        failure.message().contains("continues a backup of version 20")
+            && failure.message().contains("--base DIR"),
         "{failure}"
     );
     assert_eq!(rows(&at("third"), &[at("elsewhere")]).expect("given").len(), 4);
     made(&at("second"), 20, Some(&*full), &[&[put("a", "other", 11)]]);
-    assert!(rows(&at("third"), &[]).expect_err("another one").message().contains("holds a different backup"));
+    assert!(
+        rows(&at("third"), &[])
+            .expect_err("another one")
+            .message()
+            .contains("holds a different backup")
+    );
 }
 
 #[test]
@@ -182,14 +247,20 @@ fn what_is_no_backup_or_newer_is_named() {
     let json = "{ \"format\": 10, \"what\": \"of later\" }\n";
     let sealed = format!("{json}crc32 {:08x}\n", crc32fast::hash(json.as_bytes()));
     std::fs::write(folder.path().join("MANIFEST"), sealed).expect("writable");
-    assert!(open(folder.path()).expect_err("newer").message().contains("has format 10, this program knows 9"));
+    assert!(
+        open(folder.path())
+            .expect_err("newer")
+            .message()
+            .contains("has format 10, this program knows 9")
+    );
 }
 
 #[test]
 fn a_backup_keeps_the_name_of_its_cluster_and_older_programs_read_those_without_one() {
     let folder = tempfile::tempdir().expect("a folder");
     for (name, format) in [("kontiki", 1), ("", 1), ("prod", 2)] {
-        let manifest = Manifest::new(CLUSTER, Version(5), None, vec![]).of_cluster_called(name.to_owned());
+        let manifest =
+            Manifest::new(CLUSTER, Version(5), None, vec![]).of_cluster_called(name.to_owned());
         overwrite(&manifest, folder.path());
         let text = std::fs::read_to_string(folder.path().join("MANIFEST")).expect("readable");
         assert!(text.contains(&format!("\"format\": {format},")), "{text}");
@@ -204,9 +275,16 @@ fn entries_out_of_order_or_out_of_their_versions_are_damage() {
     let folder = tempfile::tempdir().expect("a folder");
     let at = |name: &str| folder.path().join(name);
     made(&at("order"), 9, None, &[&[put("b", "1", 1)], &[put("a", "1", 1)]]);
-    assert!(rows(&at("order"), &[]).expect_err("not in order").message().contains("not in key order"));
+    assert!(
+        rows(&at("order"), &[]).expect_err("not in order").message().contains("not in key order")
+    );
     made(&at("late"), 9, None, &[&[put("a", "1", 10)]]);
-    assert!(rows(&at("late"), &[]).expect_err("newer than the backup").message().contains("is malformed"));
+    assert!(
+        rows(&at("late"), &[])
+            .expect_err("newer than the backup")
+            .message()
+            .contains("is malformed")
+    );
 }
 
 #[test]
@@ -214,27 +292,46 @@ fn only_a_backup_with_revoked_keys_has_the_sixth_format() {
     let folder = tempfile::tempdir().expect("a folder");
     let revoked = [(Fingerprint([0xab; 32]), NodeId(2))].into();
     let saved = |revoked| {
-        overwrite(&Manifest::new(CLUSTER, Version(5), None, vec![]).with_revoked(revoked), folder.path());
-        std::fs::read_to_string(folder.path().join("MANIFEST")).expect("readable").split_whitespace().collect::<String>()
+        overwrite(
+            &Manifest::new(CLUSTER, Version(5), None, vec![]).with_revoked(revoked),
+            folder.path(),
+        );
+        std::fs::read_to_string(folder.path().join("MANIFEST"))
+            .expect("readable")
+            .split_whitespace()
+            .collect::<String>()
     };
     let none = Default::default();
     assert!(saved(&none).contains(r#""format":1,"#));
     let text = saved(&revoked);
-    let rules = format!(r#""rules":{{"closed":false,"users":{{}},"revoked":[{{"sha256":"{}","node":2}}]}}"#, "ab".repeat(32));
+    let rules = format!(
+        r#""rules":{{"closed":false,"users":{{}},"revoked":[{{"sha256":"{}","node":2}}]}}"#,
+        "ab".repeat(32)
+    );
     assert!(text.contains(r#""format":6,"#) && text.contains(&rules), "{text}");
-    assert_eq!(open(folder.path()).expect("opens").manifest.rules().expect("rules").head.revoked, revoked);
+    assert_eq!(
+        open(folder.path()).expect("opens").manifest.rules().expect("rules").head.revoked,
+        revoked
+    );
 }
 
 #[test]
 fn only_a_backup_with_a_quota_of_total_bytes_has_the_seventh_format() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut etcd = kontiki_types::namespace::Namespace::new(kontiki_types::NamespaceId(2), "etcd");
-    for (quota, format, field) in [(u64::MAX, 4, r#""weight":1}"#), (9, 7, r#""weight":1,"total_bytes":9}"#)] {
+    for (quota, format, field) in
+        [(u64::MAX, 4, r#""weight":1}"#), (9, 7, r#""weight":1,"total_bytes":9}"#)]
+    {
         etcd.quotas.total_bytes = quota;
         let all = std::slice::from_ref(&etcd);
-        overwrite(&Manifest::new(CLUSTER, Version(5), None, vec![]).of_namespaces(all, true), folder.path());
-        let text: String =
-            std::fs::read_to_string(folder.path().join("MANIFEST")).expect("readable").split_whitespace().collect();
+        overwrite(
+            &Manifest::new(CLUSTER, Version(5), None, vec![]).of_namespaces(all, true),
+            folder.path(),
+        );
+        let text: String = std::fs::read_to_string(folder.path().join("MANIFEST"))
+            .expect("readable")
+            .split_whitespace()
+            .collect();
         assert!(text.contains(&format!(r#""format":{format},"#)) && text.contains(field), "{text}");
         assert_eq!(open(folder.path()).expect("opens").manifest.namespaces(), all);
     }
@@ -247,13 +344,19 @@ fn the_longest_chain_opens_and_cannot_be_continued() {
     let mut base = None;
     for number in 0..=1000 {
         std::fs::create_dir(at(number)).expect("made");
-        let recorded = base.map(|base: Arc<Stored>| base.as_base_of(&at(number).into()).expect("a base"));
+        let recorded =
+            base.map(|base: Arc<Stored>| base.as_base_of(&at(number).into()).expect("a base"));
         save_quickly(&Manifest::new(CLUSTER, Version(number), recorded, vec![]), &at(number));
         base = Some(open(&at(number)).expect("opens"));
     }
     assert_eq!(Chain::open(&at(1000).into(), &[]).expect("opens").links().len(), 1001);
     Chain::to_continue(&at(999).into()).expect("there is room for one more");
-    assert!(Chain::to_continue(&at(1000).into()).expect_err("full").message().contains("which is the limit"));
+    assert!(
+        Chain::to_continue(&at(1000).into())
+            .expect_err("full")
+            .message()
+            .contains("which is the limit")
+    );
 }
 
 #[test]
@@ -272,11 +375,15 @@ fn a_chain_that_is_merged_through_temporary_files_gives_the_same_rows() {
         let entries = [entry(3), entry(67), entry(7)];
         for Entry { key, value, .. } in &entries {
             let name = String::from_utf8_lossy(key).into_owned();
-            expected.insert(name.clone(), value.is_some().then(|| format!("{name}={number}@{number}")));
+            expected
+                .insert(name.clone(), value.is_some().then(|| format!("{name}={number}@{number}")));
         }
         base = Some(made(&at(number), number, base.as_deref(), &[&entries]));
     }
-    assert_eq!(rows(&at(70), &[]).expect("whole"), expected.into_values().flatten().collect::<Vec<_>>());
+    assert_eq!(
+        rows(&at(70), &[]).expect("whole"),
+        expected.into_values().flatten().collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -307,12 +414,19 @@ fn a_target_is_locked_and_loses_only_the_files_of_its_backup() {
     drop(Locked::claim(&dir).expect("new"));
     assert!(!dir.exists(), "nothing was written");
     let target = Locked::claim(&dir).expect("new");
-    assert!(Locked::claim(&dir).expect_err("in use").message().contains("another backup is writing"));
+    assert!(
+        Locked::claim(&dir).expect_err("in use").message().contains("another backup is writing")
+    );
     target.begin().expect("begins");
     for name in ["parts/000001", "parts/000002.new", "parts/notes", "PROGRESS"] {
         std::fs::write(dir.join(name), "x").expect("written");
     }
     drop(target);
-    let left = |dir: PathBuf| std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("an entry").file_name());
-    assert_eq!(left(dir.clone()).chain(left(dir.join(PARTS))).collect::<Vec<_>>(), ["parts", "notes"]);
+    let left = |dir: PathBuf| {
+        std::fs::read_dir(dir).expect("listed").map(|entry| entry.expect("an entry").file_name())
+    };
+    assert_eq!(
+        left(dir.clone()).chain(left(dir.join(PARTS))).collect::<Vec<_>>(),
+        ["parts", "notes"]
+    );
 }

@@ -19,13 +19,22 @@ pub(crate) struct Targets {
 
 /// Creates a namespace without quotas.
 pub(crate) async fn create(client: &Client, name: &str, is_pinned: bool) -> Result<Client, Error> {
-    if is_pinned { client.pin_namespace(name).await } else { client.create_namespace(name, QuotaChange::default()).await }
+    if is_pinned {
+        client.pin_namespace(name).await
+    } else {
+        client.create_namespace(name, QuotaChange::default()).await
+    }
 }
 
 impl Targets {
     /// Creates a mapping that directs the rows of the old namespace `old` to an existing namespace.
     pub(crate) fn one(old: NamespaceId, client: &Client, pinned: Pinned) -> Self {
-        Self { default: client.clone(), old: Vec::new(), pinned, clients: BTreeMap::from([(old, client.clone())]) }
+        Self {
+            default: client.clone(),
+            old: Vec::new(),
+            pinned,
+            clients: BTreeMap::from([(old, client.clone())]),
+        }
     }
 
     /// The pinned (etcd-compatible) namespaces, by their old ids.
@@ -33,8 +42,13 @@ impl Targets {
         self.pinned.clone()
     }
 
-    /// Creates each namespace with its name and aliases. Quotas are set later, so that they do not throttle the rows.
-    pub(crate) async fn create(default: &Client, old: Vec<Namespace>, pinned: Pinned) -> Result<Self, Error> {
+    /// Creates each namespace with its name and aliases. Quotas are set later, so that they do not
+    /// throttle the rows.
+    pub(crate) async fn create(
+        default: &Client,
+        old: Vec<Namespace>,
+        pinned: Pinned,
+    ) -> Result<Self, Error> {
         let mut clients = BTreeMap::from([(NamespaceId::DEFAULT, default.clone())]);
         for Namespace { id, name, aliases, .. } in &old {
             if *id == NamespaceId::DEFAULT {
@@ -44,7 +58,13 @@ impl Targets {
             clients.insert(*id, create(default, first, pinned.contains_key(id)).await?);
             let later: Vec<String> = aliases.iter().chain([name]).skip(1).cloned().collect();
             for to in later {
-                default.change_namespace(NamespaceChange::Rename { name: first.clone(), to, keep: true }).await?;
+                default
+                    .change_namespace(NamespaceChange::Rename {
+                        name: first.clone(),
+                        to,
+                        keep: true,
+                    })
+                    .await?;
             }
         }
         Ok(Self { default: default.clone(), old, pinned, clients })
@@ -64,14 +84,19 @@ impl Targets {
         }
     }
 
-    /// Returns the client for the new namespace that corresponds to the id `old`, if that namespace has been created.
+    /// Returns the client for the new namespace that corresponds to the id `old`, if that namespace
+    /// has been created.
     pub(crate) fn known(&self, old: NamespaceId) -> Option<&Client> {
         self.clients.get(&old)
     }
 
-    /// Returns the client for a namespace's rows. If the rows survived but the namespace's metadata did not, creates a namespace
-    /// that is named after the old id.
-    pub(crate) async fn for_rows(&mut self, old: NamespaceId, reporter: &Reporter) -> Result<Client, Error> {
+    /// Returns the client for a namespace's rows. If the rows survived but the namespace's metadata
+    /// did not, creates a namespace that is named after the old id.
+    pub(crate) async fn for_rows(
+        &mut self,
+        old: NamespaceId,
+        reporter: &Reporter,
+    ) -> Result<Client, Error> {
         if let Some(known) = self.known(old) {
             return Ok(known.clone());
         }
@@ -86,16 +111,24 @@ impl Targets {
     pub(crate) async fn finish(&self) -> Result<(), Error> {
         for Namespace { id, name, quotas, gone_at_ms, .. } in &self.old {
             let mut quotas = *quotas;
-            // Only a pinned (etcd-compatible) namespace may have the quota `total_bytes`. Drop the quota otherwise: if all
-            // replicas of a namespace are lost, a recovery cannot know that the namespace was pinned.
+            // Only a pinned (etcd-compatible) namespace may have the quota `total_bytes`. Drop the
+            // quota otherwise: if all replicas of a namespace are lost, a recovery cannot know that
+            // the namespace was pinned.
             if !self.pinned.contains_key(id) {
                 quotas.total_bytes = Quotas::UNLIMITED;
             }
             if quotas != Quotas::default() {
-                self.default.change_namespace(NamespaceChange::SetQuotas { name: name.clone(), quotas: quotas.into() }).await?;
+                self.default
+                    .change_namespace(NamespaceChange::SetQuotas {
+                        name: name.clone(),
+                        quotas: quotas.into(),
+                    })
+                    .await?;
             }
             if gone_at_ms.is_some() {
-                self.default.change_namespace(NamespaceChange::Delete { name: name.clone(), now: false }).await?;
+                self.default
+                    .change_namespace(NamespaceChange::Delete { name: name.clone(), now: false })
+                    .await?;
             }
         }
         Ok(())

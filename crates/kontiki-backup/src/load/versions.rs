@@ -1,8 +1,9 @@
 //! Keeps versions, revisions and fencing tokens increasing across a restore.
 //!
-//! A backup cannot record the numbers that its cluster issued after the backup, or that an earlier restore of the same backup
-//! issued. The wall clock covers both cases: ordinary versions are timestamps already, and a pinned (etcd-compatible) namespace
-//! restarts at a revision derived from the clock.
+//! A backup cannot record the numbers that its cluster issued after the backup, or that an earlier
+//! restore of the same backup issued. The wall clock covers both cases: ordinary versions are
+//! timestamps already, and a pinned (etcd-compatible) namespace restarts at a revision derived from
+//! the clock.
 
 use bytes::Bytes;
 use kontiki_client::Client;
@@ -10,16 +11,19 @@ use kontiki_types::namespace::Selection;
 use kontiki_types::pinned::{Call, Freshness, Query, Revision};
 use kontiki_types::{Error, Version, key};
 
-/// A restored pinned (etcd-compatible) namespace starts at a revision equal to the Unix time in ms multiplied by this factor. No
-/// namespace gains that many revisions per millisecond, and the result stays below 2^53, so JavaScript clients can represent it.
+/// A restored pinned (etcd-compatible) namespace starts at a revision equal to the Unix time in ms
+/// multiplied by this factor. No namespace gains that many revisions per millisecond, and the
+/// result stays below 2^53, so JavaScript clients can represent it.
 const REVISIONS_PER_MS: i64 = 1000;
 /// A wall clock that shows less than this Unix time (September 2001) is assumed to be unset.
 const PLAUSIBLE_MS_MIN: i64 = 1_000_000_000_000;
-/// If the wall clock is unusable, a restored namespace starts this many revisions above the revision at which it was copied.
+/// If the wall clock is unusable, a restored namespace starts this many revisions above the
+/// revision at which it was copied.
 const REVISIONS_SKIPPED: i64 = 1_000_000_000;
 
-/// Returns the first revision for a restored pinned (etcd-compatible) namespace, based on the cluster's wall clock. Watches that
-/// resume from an earlier revision fail with etcd's "compacted" error.
+/// Returns the first revision for a restored pinned (etcd-compatible) namespace, based on the
+/// cluster's wall clock. Watches that resume from an earlier revision fail with etcd's "compacted"
+/// error.
 pub(crate) async fn first_revision(client: &Client, copied: Revision) -> Result<Revision, Error> {
     let now_ms = client.list_namespaces(Selection::All).await?.now_ms;
     Ok(revision_after(copied, now_ms.try_into().unwrap_or(0)))
@@ -27,9 +31,13 @@ pub(crate) async fn first_revision(client: &Client, copied: Revision) -> Result<
 
 fn revision_after(copied: Revision, now_ms: i64) -> Revision {
     let floor = now_ms.saturating_mul(REVISIONS_PER_MS);
-    // Prefer `floor` even if `copied + REVISIONS_SKIPPED` is higher. The revision could otherwise run ahead of the clock, and the
-    // next restore could start below it.
-    if now_ms >= PLAUSIBLE_MS_MIN && floor > copied { floor } else { copied.saturating_add(REVISIONS_SKIPPED) }
+    // Prefer `floor` even if `copied + REVISIONS_SKIPPED` is higher. The revision could otherwise
+    // run ahead of the clock, and the next restore could start below it.
+    if now_ms >= PLAUSIBLE_MS_MIN && floor > copied {
+        floor
+    } else {
+        copied.saturating_add(REVISIONS_SKIPPED)
+    }
 }
 
 /// Returns the current revision of the client's namespace, which must be pinned (etcd-compatible).
@@ -37,16 +45,17 @@ pub(crate) async fn revision(client: &Client) -> Result<Revision, Error> {
     Ok(client.pinned(Call::Query(Query::Members, Freshness::Linearizable)).await?.revision)
 }
 
-/// Ensures that every later write in the client's namespace gets a version above `floor`. The namespace must not be pinned
-/// (etcd-compatible).
+/// Ensures that every later write in the client's namespace gets a version above `floor`. The
+/// namespace must not be pinned (etcd-compatible).
 pub(crate) async fn raise_clocks(client: &Client, floor: Version) -> Result<(), Error> {
     let id = client.namespace_id();
     let mut next = Some(Bytes::new());
     while let Some(at) = next {
         client.advance_clock(at.clone(), floor).await?;
         let end = client.map().lookup(&key::internal(id, &at)).map(|home| home.range.end.clone());
-        next =
-            end.filter(|end| !end.is_empty() && key::namespace_of(end) == id).map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..));
+        next = end
+            .filter(|end| !end.is_empty() && key::namespace_of(end) == id)
+            .map(|end| end.slice(key::NAMESPACE_PREFIX_BYTES..));
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Reads the cluster's side of a comparison. It does not use the reader of backups, so that a bug there cannot hide itself.
+//! Reads the cluster's side of a comparison. It does not use the reader of backups, so that a bug
+//! there cannot hide itself.
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions};
@@ -35,19 +36,31 @@ pub(super) struct Reader {
 
 impl Reader {
     /// Sends the rows at `version`, or those at `revision` if the namespace is pinned.
-    pub(super) async fn read(&self, version: Version, revision: Option<Revision>, depth: Depth) -> Result<(), Error> {
+    pub(super) async fn read(
+        &self,
+        version: Version,
+        revision: Option<Revision>,
+        depth: Depth,
+    ) -> Result<(), Error> {
         let read = match revision {
             Some(revision) => self.pairs(revision).await,
             None => self.rows(version, depth).await.map(|()| false),
         };
-        let is_partial = read.or_else(|error| if error.kind() == ErrorKind::NoNamespace { Ok(true) } else { Err(error) })?;
-        self.send(Page { entries: Vec::new(), ends: Some(self.client.namespace_id()), is_partial }, Instant::now()).await;
+        let is_partial = read.or_else(|error| {
+            if error.kind() == ErrorKind::NoNamespace { Ok(true) } else { Err(error) }
+        })?;
+        self.send(
+            Page { entries: Vec::new(), ends: Some(self.client.namespace_id()), is_partial },
+            Instant::now(),
+        )
+        .await;
         Ok(())
     }
 
     async fn rows(&self, version: Version, depth: Depth) -> Result<(), Error> {
         let all = ScanOptions::all().level(ReadLevel::Snapshot(version));
-        let mut pages = self.client.scan_pages(if depth == Depth::Versions { all.keys_only() } else { all });
+        let mut pages =
+            self.client.scan_pages(if depth == Depth::Versions { all.keys_only() } else { all });
         loop {
             let asked = Instant::now();
             let Some(page) = pages.try_next().await? else { return Ok(()) };
@@ -62,8 +75,8 @@ impl Reader {
         }
     }
 
-    /// Sends the pairs at `revision`. Kubernetes compacts every five minutes, so once that revision is gone, this continues with
-    /// the pairs that have not changed since, and returns `true`.
+    /// Sends the pairs at `revision`. Kubernetes compacts every five minutes, so once that revision
+    /// is gone, this continues with the pairs that have not changed since, and returns `true`.
     async fn pairs(&self, revision: Revision) -> Result<bool, Error> {
         let mut range = Range::first_page(revision);
         loop {
@@ -75,32 +88,52 @@ impl Reader {
                 (Ok(page), _) => {
                     let next = range.next_page(&page);
                     let unchanged = page.pairs.into_iter().filter(|pair| pair.modified <= revision);
-                    let entries = unchanged.filter_map(SavedRow::of_pair).map(|row| self.entry(row, Version::ZERO)).collect();
+                    let entries = unchanged
+                        .filter_map(SavedRow::of_pair)
+                        .map(|row| self.entry(row, Version::ZERO))
+                        .collect();
                     self.send(Page { entries, ends: None, is_partial }, asked).await;
                     let Some(next) = next else { return Ok(is_partial) };
                     next
                 }
                 (Err(Refusal::AnswerTooLarge), Some(smaller)) => smaller,
-                (Err(Refusal::Compacted), _) if range.revision != NEWEST => Range { revision: NEWEST, ..range },
+                (Err(Refusal::Compacted), _) if range.revision != NEWEST => {
+                    Range { revision: NEWEST, ..range }
+                }
                 (Err(Refusal::FutureRevision), _) => {
                     return Err(bad_file(format!(
-                        "the backup holds etcd's revision {revision}, which the cluster has not reached"
+                        "the backup holds etcd's revision {revision}, which the cluster has not \
+                         reached"
                     )));
                 }
-                (Err(refusal), _) => return Err(internal(format!("reading a pinned namespace was refused: {refusal:?}"))),
+                (Err(refusal), _) => {
+                    return Err(internal(format!(
+                        "reading a pinned namespace was refused: {refusal:?}"
+                    )));
+                }
             };
         }
     }
 
     fn entry(&self, SavedRow { key, value, ttl_ms }: SavedRow, version: Version) -> Entry {
-        Entry { key: key::internal(self.client.namespace_id(), &key), value: Some(value), version, ttl_ms }
+        Entry {
+            key: key::internal(self.client.namespace_id(), &key),
+            value: Some(value),
+            version,
+            ttl_ms,
+        }
     }
 
     async fn send(&self, page: Page, asked: Instant) {
-        let bytes: usize = page.entries.iter().map(|row| row.key.len() + row.value.as_deref().unwrap_or_default().len()).sum();
+        let bytes: usize = page
+            .entries
+            .iter()
+            .map(|row| row.key.len() + row.value.as_deref().unwrap_or_default().len())
+            .sum();
         let copied = Copied { rows: page.entries.len() as u64, bytes: bytes as u64 };
         let waited = asked.elapsed();
-        // The channel closes early only if reading the chain has failed, and that error ends the comparison.
+        // The channel closes early only if reading the chain has failed, and that error ends the
+        // comparison.
         let _ = self.pages.send(page).await;
         self.pace.after_page(copied, waited).await;
     }

@@ -1,11 +1,17 @@
-//! The data directory that a rebuild creates. It counts as complete only once its last file is in place.
+//! The data directory that a rebuild creates. It counts as complete only once its last file is in
+//! place.
 //!
 //! ```text
-//!   DATA/restoring/node    the node's directory while rows are written. No node starts in DATA: it has no IDENTITY
+//!   DATA/restoring/node    the node's directory while rows are written. No node starts in DATA: it
+//!                          has no IDENTITY
 //!   DATA/data, DATA/log    moved up once all rows are durable
 //!   DATA/IDENTITY          moved up last: it completes the data directory
 //! ```
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "clears and moves the files of a data directory")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "clears and moves the files of a data directory"
+)]
 
 use std::path::{Path, PathBuf};
 
@@ -19,20 +25,25 @@ use crate::store::local::{FolderLock, create_dir, sync_folder};
 const UNFINISHED: &str = "restoring";
 /// The directory, inside `UNFINISHED`, of the node being filled.
 const NODE: &str = "node";
-/// The directory, inside `UNFINISHED`, that holds the copies that `recover` makes of the surviving data directories.
+/// The directory, inside `UNFINISHED`, that holds the copies that `recover` makes of the surviving
+/// data directories.
 const SOURCES: &str = "sources";
-/// The files and folders of a node's directory that are moved into the final data directory before `IDENTITY`.
-const NODE_ENTRIES: [&str; 8] = ["data", "log", "ACCESS", "LINEAGE", "MEMBERS", "OPENED", "STARTS", RESTORED];
+/// The files and folders of a node's directory that are moved into the final data directory before
+/// `IDENTITY`.
+const NODE_ENTRIES: [&str; 8] =
+    ["data", "log", "ACCESS", "LINEAGE", "MEMBERS", "OPENED", "STARTS", RESTORED];
 /// The folder that a new file system already contains.
 const LOST_AND_FOUND: &str = "lost+found";
 /// The file that is moved into place last.
 const IDENTITY: &str = "IDENTITY";
-/// The marker file of a restored directory. It lets the node start with the settings of any member of the old cluster.
+/// The marker file of a restored directory. It lets the node start with the settings of any member
+/// of the old cluster.
 const RESTORED: &str = "RESTORED";
 /// The lock file, which belongs to the process and is not moved with the data.
 const LOCK: &str = "LOCK";
 
-/// The data directory that is being built. It is marked as incomplete until the rebuild finishes. Its methods block.
+/// The data directory that is being built. It is marked as incomplete until the rebuild finishes.
+/// Its methods block.
 #[derive(Debug)]
 pub struct TargetDir {
     pub(super) data: PathBuf,
@@ -41,11 +52,13 @@ pub struct TargetDir {
 }
 
 impl TargetDir {
-    /// Claims a directory that is new, empty, or left over from an interrupted rebuild. It must not contain any of the
-    /// `sources`, which are the directories that the rows come from.
+    /// Claims a directory that is new, empty, or left over from an interrupted rebuild. It must not
+    /// contain any of the `sources`, which are the directories that the rows come from.
     pub fn claim(data: &Path, sources: &[PathBuf]) -> Result<Self, Error> {
         if let Ok(target) = data.canonicalize()
-            && let Some(source) = sources.iter().find(|source| source.canonicalize().is_ok_and(|at| at.starts_with(&target)))
+            && let Some(source) = sources
+                .iter()
+                .find(|source| source.canonicalize().is_ok_and(|at| at.starts_with(&target)))
         {
             return Err(not_empty(data, format_args!("the source {}", source.display())));
         }
@@ -53,7 +66,8 @@ impl TargetDir {
         let Some(lock) = FolderLock::try_new(data)? else {
             let data = data.display();
             return Err(bad_file(format!(
-                "another restore or recovery is writing to {data}; wait for it, or give a new directory"
+                "another restore or recovery is writing to {data}; wait for it, or give a new \
+                 directory"
             )));
         };
         clear(data)?;
@@ -86,7 +100,8 @@ impl TargetDir {
     /// Abandons the rebuild, leaving the directory empty.
     pub fn give_up(self) -> Result<(), Error> {
         let path = self.data.join(UNFINISHED);
-        std::fs::remove_dir_all(&path).map_err(|error| io_error(format!("removing {}", path.display()), &error))
+        std::fs::remove_dir_all(&path)
+            .map_err(|error| io_error(format!("removing {}", path.display()), &error))
     }
 }
 
@@ -100,21 +115,27 @@ fn names(dir: &Path) -> Result<Vec<String>, Error> {
 }
 
 fn not_empty(data: &Path, held: impl std::fmt::Display) -> Error {
-    bad_file(format!("{} is not empty: it holds {held}; give a new directory for the new cluster", data.display()))
+    bad_file(format!(
+        "{} is not empty: it holds {held}; give a new directory for the new cluster",
+        data.display()
+    ))
 }
 
-/// Whether the entry `name` of the data directory was left by an interrupted rebuild. `below` lists the entries of the rebuild's
-/// temporary node directory.
+/// Whether the entry `name` of the data directory was left by an interrupted rebuild. `below` lists
+/// the entries of the rebuild's temporary node directory.
 fn is_left_over(name: &str, below: &[String]) -> bool {
     let is_below = |name: &str| below.iter().any(|other| other == name);
-    // `data` and `log` are common names, so they may be the user's. Treat them as leftovers only if the temporary node directory
-    // is complete and they have been moved out of it.
+    // `data` and `log` are common names, so they may be the user's. Treat them as leftovers only if
+    // the temporary node directory is complete and they have been moved out of it.
     let is_moving = is_below(IDENTITY);
-    let is_moved = is_moving && !is_below(name) && NODE_ENTRIES.contains(&name.strip_suffix(".new").unwrap_or(name));
+    let is_moved = is_moving
+        && !is_below(name)
+        && NODE_ENTRIES.contains(&name.strip_suffix(".new").unwrap_or(name));
     is_moved || [UNFINISHED, LOCK].contains(&name)
 }
 
-/// Checks that the directory is empty or holds only an interrupted rebuild, empties it, and marks it as incomplete.
+/// Checks that the directory is empty or holds only an interrupted rebuild, empties it, and marks
+/// it as incomplete.
 fn clear(data: &Path) -> Result<(), Error> {
     let mut found = names(data)?;
     found.retain(|name| name != LOST_AND_FOUND);
@@ -124,14 +145,20 @@ fn clear(data: &Path) -> Result<(), Error> {
     if let Some(name) = found.iter().find(|name| !is_marked || !is_left_over(name, &below)) {
         return Err(not_empty(data, format_args!("`{name}`")));
     }
-    if let Some(name) = names(&mark)?.iter().find(|name| ![NODE, SOURCES].contains(&name.as_str())) {
+    if let Some(name) = names(&mark)?.iter().find(|name| ![NODE, SOURCES].contains(&name.as_str()))
+    {
         return Err(not_empty(data, format_args!("`{UNFINISHED}/{name}`")));
     }
-    // Remove the marker folder last, so that the directory is still recognized as incomplete if this is interrupted.
+    // Remove the marker folder last, so that the directory is still recognized as incomplete if
+    // this is interrupted.
     found.sort_by_key(|name| name == UNFINISHED);
     for name in found {
         let path = data.join(name);
-        let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
+        let removed = if path.is_dir() {
+            std::fs::remove_dir_all(&path)
+        } else {
+            std::fs::remove_file(&path)
+        };
         removed.map_err(|error| io_error(format!("removing {}", path.display()), &error))?;
     }
     let made = create_dir(&mark);
@@ -147,14 +174,20 @@ fn move_up(data: &Path, reporter: &Reporter) -> Result<(), Error> {
     for group in [rest, identity] {
         for name in group {
             let moved = std::fs::rename(from.join(&name), data.join(&name));
-            moved.map_err(|error| io_error(format!("moving {name} to {}", data.display()), &error))?;
+            moved.map_err(|error| {
+                io_error(format!("moving {name} to {}", data.display()), &error)
+            })?;
         }
         sync_folder(data)?;
     }
     let mark = data.join(UNFINISHED);
     if let Err(error) = std::fs::remove_dir_all(&mark) {
         // Once `IDENTITY` is in place, the directory is complete despite any leftovers.
-        reporter.note(format!("{} is complete; {} can be removed ({error})", data.display(), mark.display()));
+        reporter.note(format!(
+            "{} is complete; {} can be removed ({error})",
+            data.display(),
+            mark.display()
+        ));
     }
     sync_folder(data)
 }

@@ -1,5 +1,5 @@
-//! Writes rows into the table files of a stopped node, on the thread that reads them. Rows that need a running node are set
-//! aside in a temporary file, so that their source is read only once.
+//! Writes rows into the table files of a stopped node, on the thread that reads them. Rows that
+//! need a running node are set aside in a temporary file, so that their source is read only once.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,7 +25,8 @@ const REPORT_EVERY_BYTES: u64 = 1024 * 1024;
 /// Receives the rows of a new data directory. Its methods block.
 pub struct Intake {
     loader: Loader,
-    /// Maps the old id to the new id of each namespace whose rows are written directly into table files.
+    /// Maps the old id to the new id of each namespace whose rows are written directly into table
+    /// files.
     ids: BTreeMap<NamespaceId, NamespaceId>,
     /// The rows of the namespaces that are not in `ids`, if there are any.
     rest: Option<Spool>,
@@ -42,9 +43,12 @@ impl std::fmt::Debug for Intake {
 }
 
 impl Intake {
-    /// Accepts rows in key order, each with the id of its namespace in the old cluster. Stops at the first error, or when the
-    /// rebuild is abandoned.
-    pub fn send(&mut self, rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>) -> Result<(), Error> {
+    /// Accepts rows in key order, each with the id of its namespace in the old cluster. Stops at
+    /// the first error, or when the rebuild is abandoned.
+    pub fn send(
+        &mut self,
+        rows: impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>>,
+    ) -> Result<(), Error> {
         let mut report_at = self.copied.bytes;
         for found in rows {
             let (old, row) = found?;
@@ -77,12 +81,18 @@ impl Intake {
             None => Spool::create(Some(self.scratch.as_path()))?,
         };
         let SavedRow { key: user, value, ttl_ms } = row;
-        self.rest.insert(rest).push(Entry { key: key::internal(old, &user), value: Some(value), version: Version::ZERO, ttl_ms })
+        self.rest.insert(rest).push(Entry {
+            key: key::internal(old, &user),
+            value: Some(value),
+            version: Version::ZERO,
+            ttl_ms,
+        })
     }
 }
 
-/// Stores the rows that `read` sends for the namespaces in `ids`. Returns their number and size, and the rows of all other
-/// namespaces, with internal keys. If the future is dropped, the reading thread stops at its next row.
+/// Stores the rows that `read` sends for the namespaces in `ids`. Returns their number and size,
+/// and the rows of all other namespaces, with internal keys. If the future is dropped, the reading
+/// thread stops at its next row.
 pub(super) async fn write(
     place: &TargetDir,
     ids: BTreeMap<NamespaceId, NamespaceId>,
@@ -92,10 +102,20 @@ pub(super) async fn write(
     let node = place.node();
     let scratch = place.scratch();
     let abandoned = Arc::new(AtomicBool::new(false));
-    let _abandon_on_drop = scopeguard::guard(Arc::clone(&abandoned), |abandoned| abandoned.store(true, Ordering::Relaxed));
+    let _abandon_on_drop = scopeguard::guard(Arc::clone(&abandoned), |abandoned| {
+        abandoned.store(true, Ordering::Relaxed)
+    });
     let writing = blocking(move || {
         let loader = Loader::open(&Env::production(), &node)?;
-        let mut intake = Intake { loader, ids, rest: None, scratch, copied: Copied::default(), reporter, abandoned };
+        let mut intake = Intake {
+            loader,
+            ids,
+            rest: None,
+            scratch,
+            copied: Copied::default(),
+            reporter,
+            abandoned,
+        };
         read(&mut intake)?;
         if intake.abandoned.load(Ordering::Relaxed) {
             return Err(cancelled());

@@ -17,10 +17,12 @@ use crate::rebuild::place::TargetDir;
 use crate::store::Location;
 use crate::summary::Summary;
 
-/// A restore into a new data directory, on which a node can then be started. It needs no running cluster and opens no port.
+/// A restore into a new data directory, on which a node can then be started. It needs no running
+/// cluster and opens no port.
 ///
-/// The new cluster has its own id, so it rejects the clients of the old one. It keeps the old cluster's name, split keys,
-/// split limits, replication factors and users, unless they are overridden.
+/// The new cluster has its own id, so it rejects the clients of the old one. It keeps the old
+/// cluster's name, split keys, split limits, replication factors and users, unless they are
+/// overridden.
 ///
 /// If a restore fails or its future is dropped, no node can start on the directory, and
 /// repeating the call starts over.
@@ -29,7 +31,8 @@ use crate::summary::Summary;
 pub struct DirectoryRestore {
     restore: Restore,
     data: PathBuf,
-    /// The number of partitions that divide the key space evenly, and the split keys. `None` keeps the old cluster's split keys.
+    /// The number of partitions that divide the key space evenly, and the split keys. `None` keeps
+    /// the old cluster's split keys.
     partitioning: Option<(u32, Vec<Bytes>)>,
     replicas: Option<u32>,
     cluster_name: Option<String>,
@@ -49,12 +52,14 @@ pub struct RestoredDirectory {
     pub cluster: ClusterId,
     /// The new cluster's name.
     pub cluster_name: String,
-    /// Whether the new cluster requires authentication, so that its nodes need a secret or certificates.
+    /// Whether the new cluster requires authentication, so that its nodes need a secret or
+    /// certificates.
     pub is_closed: bool,
 }
 
 impl Restore {
-    /// Restores everything in the backup into a data directory that is new or empty. Needs the default feature `rocksdb`.
+    /// Restores everything in the backup into a data directory that is new or empty. Needs the
+    /// default feature `rocksdb`.
     pub fn into_directory(self, data: impl Into<PathBuf>) -> DirectoryRestore {
         let data = data.into();
         DirectoryRestore {
@@ -77,10 +82,17 @@ impl DirectoryRestore {
 
     /// Uses these split keys instead of the old ones.
     pub fn boundaries(self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
-        Self { partitioning: Some((1, keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect())), ..self }
+        Self {
+            partitioning: Some((
+                1,
+                keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect(),
+            )),
+            ..self
+        }
     }
 
-    /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is the old cluster's number.
+    /// Sets the number of replicas per partition, once the cluster has enough nodes. The default is
+    /// the old cluster's number.
     pub fn replicas(self, replicas: u32) -> Self {
         Self { replicas: Some(replicas), ..self }
     }
@@ -90,7 +102,8 @@ impl DirectoryRestore {
         Self { cluster_name: Some(name.into()), ..self }
     }
 
-    /// Builds the directory at this cluster level (feature version) instead of the newest, for nodes that run with a `level_max`.
+    /// Builds the directory at this cluster level (feature version) instead of the newest, for
+    /// nodes that run with a `level_max`.
     pub fn level_max(self, level: Level) -> Self {
         Self { level_max: Some(level), ..self }
     }
@@ -103,8 +116,14 @@ impl DirectoryRestore {
     /// Builds the directory.
     pub async fn run(self) -> Result<RestoredDirectory, Error> {
         Location::directory(&self.data).check()?;
-        if let Some(level) = self.level_max.filter(|level| !(Level::OLDEST..=Level::NEWEST).contains(level)) {
-            return Err(usage(format!("level_max is {level}; give a level from {} to {}", Level::OLDEST, Level::NEWEST)));
+        if let Some(level) =
+            self.level_max.filter(|level| !(Level::OLDEST..=Level::NEWEST).contains(level))
+        {
+            return Err(usage(format!(
+                "level_max is {level}; give a level from {} to {}",
+                Level::OLDEST,
+                Level::NEWEST
+            )));
         }
 
         let chain = self.restore.open().await?;
@@ -114,8 +133,15 @@ impl DirectoryRestore {
         let plan = self.plan(&newest.manifest);
         let cluster_name = plan.cluster_name.clone();
         let is_closed = plan.rules.head.mode == Mode::Closed;
-        let advice = format!("nothing is restored: {} is not complete, and the same command starts over", self.data.display());
-        let sources: Vec<PathBuf> = chain.links().iter().filter_map(|backup| backup.dir.local().map(PathBuf::from)).collect();
+        let advice = format!(
+            "nothing is restored: {} is not complete, and the same command starts over",
+            self.data.display()
+        );
+        let sources: Vec<PathBuf> = chain
+            .links()
+            .iter()
+            .filter_map(|backup| backup.dir.local().map(PathBuf::from))
+            .collect();
 
         let data = self.data;
         let place = blocking(move || TargetDir::claim(&data, &sources)).await?;
@@ -130,8 +156,10 @@ impl DirectoryRestore {
     }
 
     fn plan(&self, manifest: &Manifest) -> Plan {
-        let cluster_name = self.cluster_name.clone().unwrap_or_else(|| manifest.cluster_name().to_owned());
-        let (partitions, boundaries) = self.partitioning.clone().unwrap_or_else(|| (1, manifest.boundaries.clone()));
+        let cluster_name =
+            self.cluster_name.clone().unwrap_or_else(|| manifest.cluster_name().to_owned());
+        let (partitions, boundaries) =
+            self.partitioning.clone().unwrap_or_else(|| (1, manifest.boundaries.clone()));
         let mut rules = manifest.rules().unwrap_or_default();
         if self.is_closed {
             rules.head.mode = Mode::Closed;
@@ -143,7 +171,10 @@ impl DirectoryRestore {
             inherits_cut: self.partitioning.is_none() && !boundaries.is_empty(),
             boundaries,
             replication,
-            partitioning: Partitioning { settings: manifest.settings.split_limits(), ..Partitioning::default() },
+            partitioning: Partitioning {
+                settings: manifest.settings.split_limits(),
+                ..Partitioning::default()
+            },
             level_max: self.level_max,
             rules,
             logins: manifest.logins(),

@@ -1,11 +1,13 @@
-//! Makes the keys under a prefix of a running cluster equal to those of a backup, for example to bring one table back.
+//! Makes the keys under a prefix of a running cluster equal to those of a backup, for example to
+//! bring one table back.
 //!
 //! ```text
 //!   read the whole backup --> close its tables --> walk both in key order: put and delete --> put back the schema records
 //! ```
 //!
-//! **Invariant:** nothing is changed before every byte of the backup has been checked. No table of the backup can be written, nor
-//! its indexes read, while rows and entries may differ. A newer table is deleted as by a range delete, its schema record last.
+//! **Invariant:** nothing is changed before every byte of the backup has been checked. No table of
+//! the backup can be written, nor its indexes read, while rows and entries may differ. A newer
+//! table is deleted as by a range delete, its schema record last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -35,13 +37,15 @@ const BATCH_ROWS: usize = 1024;
 /// The size at which a write is sent.
 const BATCH_BYTES: usize = 512 * 1024;
 
-/// A restore of the keys under one prefix into a running cluster. The client needs to read and write only that prefix.
+/// A restore of the keys under one prefix into a running cluster. The client needs to read and
+/// write only that prefix.
 ///
-/// Keys that the backup lacks are deleted, except those attached to a lease. Keys that already have their value are not written.
+/// Keys that the backup lacks are deleted, except those attached to a lease. Keys that already have
+/// their value are not written.
 ///
-/// The restore is not atomic, and readers by key see it proceed. Until it is complete, versioned tables answer writes and index
-/// lookups with `ErrorKind::Unavailable`. After a failure they stay so, until a restore with [`replace`](Self::replace) succeeds.
-/// Other writers are not held back.
+/// The restore is not atomic, and readers by key see it proceed. Until it is complete, versioned
+/// tables answer writes and index lookups with `ErrorKind::Unavailable`. After a failure they stay
+/// so, until a restore with [`replace`](Self::replace) succeeds. Other writers are not held back.
 #[must_use = "a restore does nothing until it is run"]
 pub struct PrefixRestore {
     restore: Restore,
@@ -54,7 +58,10 @@ pub struct PrefixRestore {
 
 impl fmt::Debug for PrefixRestore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PrefixRestore").field("restore", &self.restore).field("prefix", &self.prefix).finish_non_exhaustive()
+        f.debug_struct("PrefixRestore")
+            .field("restore", &self.restore)
+            .field("prefix", &self.prefix)
+            .finish_non_exhaustive()
     }
 }
 
@@ -71,9 +78,15 @@ pub struct RestoredPrefix {
 }
 
 impl Restore {
-    /// Restores the keys that start with `prefix` in the backup's namespace of this name, into the cluster's namespace of the same
-    /// name. The prefix `users/.` selects the table `users` with its indexes.
-    pub fn into_prefix(self, client: &Client, namespace: impl Into<String>, prefix: impl AsRef<[u8]>) -> PrefixRestore {
+    /// Restores the keys that start with `prefix` in the backup's namespace of this name, into the
+    /// cluster's namespace of the same name. The prefix `users/.` selects the table `users` with
+    /// its indexes.
+    pub fn into_prefix(
+        self,
+        client: &Client,
+        namespace: impl Into<String>,
+        prefix: impl AsRef<[u8]>,
+    ) -> PrefixRestore {
         let cancel = Box::pin(std::future::pending());
         PrefixRestore {
             restore: self,
@@ -112,11 +125,18 @@ impl PrefixRestore {
             deleted = plan.carry_out(&restore.reporter) => deleted,
         };
         let deleted = deleted.map_err(|error| {
-            error.with_advice("the keys may be restored in part, and their tables closed: run the command again with --replace")
+            error.with_advice(
+                "the keys may be restored in part, and their tables closed: run the command again \
+                 with --replace",
+            )
         })?;
 
         let newest = plan.chain.newest();
-        Ok(RestoredPrefix { backup: Summary::of(&newest.dir, &newest.manifest), rows: plan.rows, deleted })
+        Ok(RestoredPrefix {
+            backup: Summary::of(&newest.dir, &newest.manifest),
+            rows: plan.rows,
+            deleted,
+        })
     }
 }
 
@@ -127,32 +147,53 @@ struct Plan {
     source: NamespaceId,
     prefix: Bytes,
     rows: u64,
-    /// Each table of the backup by the key of its schema record, with that record unless the table is plain.
+    /// Each table of the backup by the key of its schema record, with that record unless the table
+    /// is plain.
     tables: BTreeMap<Bytes, (TableView, Option<Bytes>)>,
 }
 
 impl Plan {
-    async fn new(restore: &Restore, client: &Client, namespace: &str, prefix: Bytes, replace: bool) -> Result<Self, Error> {
+    async fn new(
+        restore: &Restore,
+        client: &Client,
+        namespace: &str,
+        prefix: Bytes,
+        replace: bool,
+    ) -> Result<Self, Error> {
         let shown = key::escape(&prefix);
         if prefix.is_empty() {
-            return Err(usage("the prefix is empty; give one, or restore a whole namespace with --into"));
+            return Err(usage(
+                "the prefix is empty; give one, or restore a whole namespace with --into",
+            ));
         }
-        if prefix[..prefix.len() - 1].windows(QUEUE_MARKER.len()).any(|part| part == QUEUE_MARKER.as_bytes()) {
-            return Err(usage(format!("`{shown}` is only a part of a queue; end the prefix with `{QUEUE_MARKER}`")));
+        if prefix[..prefix.len() - 1]
+            .windows(QUEUE_MARKER.len())
+            .any(|part| part == QUEUE_MARKER.as_bytes())
+        {
+            return Err(usage(format!(
+                "`{shown}` is only a part of a queue; end the prefix with `{QUEUE_MARKER}`"
+            )));
         }
 
         let chain = Arc::new(restore.open().await?);
         let manifest = &chain.newest().manifest;
         let source = choose(manifest.namespaces(), Some(namespace))?.id;
         if manifest.pinned().contains_key(&source) {
-            return Err(usage(format!("the namespace {namespace} is pinned, so it can only be restored whole, with --into")));
+            return Err(usage(format!(
+                "the namespace {namespace} is pinned, so it can only be restored whole, with --into"
+            )));
         }
 
         let client = client.namespace(namespace).await?;
-        if !replace && let Some(row) = client.scan(ScanOptions::prefix(prefix.clone()).keys_only().limit(1)).try_next().await? {
+        if !replace
+            && let Some(row) = client
+                .scan(ScanOptions::prefix(prefix.clone()).keys_only().limit(1))
+                .try_next()
+                .await?
+        {
             return Err(usage(format!(
-                "the cluster has keys under `{shown}`, such as `{}`, and a restore overwrites nothing by default; add --replace, \
-                 which also deletes those that the backup lacks",
+                "the cluster has keys under `{shown}`, such as `{}`, and a restore overwrites \
+                 nothing by default; add --replace, which also deletes those that the backup lacks",
                 key::escape(&row.key)
             )));
         }
@@ -161,7 +202,8 @@ impl Plan {
         plan.survey().await?;
         if plan.rows == 0 {
             return Err(usage(format!(
-                "the backup has no key under `{shown}` in the namespace {namespace}; nothing was changed"
+                "the backup has no key under `{shown}` in the namespace {namespace}; nothing was \
+                 changed"
             )));
         }
         Ok(plan)
@@ -173,8 +215,10 @@ impl Plan {
         Rows::read(move |feed| {
             let is_wanted = || feed.is_open();
             let rows = merge::rows(&chain, BTreeSet::from([source]), None, &is_wanted)?;
-            let is_witness = |key: &[u8]| TableKey::parse(key).is_some_and(|key| key.part == TablePart::Witness);
-            let is_restored = |row: &SavedRow| row.key.starts_with(&prefix) && !is_witness(&row.key);
+            let is_witness =
+                |key: &[u8]| TableKey::parse(key).is_some_and(|key| key.part == TablePart::Witness);
+            let is_restored =
+                |row: &SavedRow| row.key.starts_with(&prefix) && !is_witness(&row.key);
             feed.send(rows.filter(|found| found.as_ref().map_or(true, |(_, row)| is_restored(row))))
         })
     }
@@ -191,7 +235,10 @@ impl Plan {
                 _ => self.add_table(name)?,
             };
             if row.key == table.schema_key() {
-                self.tables.insert(table.schema_key(), (table.clone(), Some(Bytes::copy_from_slice(&row.value))));
+                self.tables.insert(
+                    table.schema_key(),
+                    (table.clone(), Some(Bytes::copy_from_slice(&row.value))),
+                );
             }
             current = Some(table);
         }
@@ -202,7 +249,8 @@ impl Plan {
         let table = TableView::new(&self.client, name)?;
         if !table.prefix().starts_with(&self.prefix) {
             return Err(usage(format!(
-                "`{}` is only a part of a table, whose rows and indexes belong together; give the prefix `{}`",
+                "`{}` is only a part of a table, whose rows and indexes belong together; give the \
+                 prefix `{}`",
                 key::escape(&self.prefix),
                 key::escape(&table.prefix())
             )));
@@ -215,7 +263,8 @@ impl Plan {
     async fn carry_out(&self, reporter: &Reporter) -> Result<u64, Error> {
         let manifest = &self.chain.newest().manifest;
         if self.client.cluster() != Some(manifest.cluster) {
-            // The keys of jobs contain versions, and the clocks of the backup's cluster may have been ahead.
+            // The keys of jobs contain versions, and the clocks of the backup's cluster may have
+            // been ahead.
             raise_clocks(&self.client, manifest.version).await?;
         }
 
@@ -237,13 +286,17 @@ impl Plan {
 
             if before > table.schema().await.ok().flatten().map(|schema| schema.version) {
                 let name = table.name();
-                reporter.note(format!("the backup is older than an upgrade of the table `{name}`; call `Table::upgrade` again"));
+                reporter.note(format!(
+                    "the backup is older than an upgrade of the table `{name}`; call \
+                     `Table::upgrade` again"
+                ));
             }
         }
         Ok(deleted)
     }
 
-    /// Reads each page of the cluster's keys at a version of its own, so that a long restore outlasts the retention.
+    /// Reads each page of the cluster's keys at a version of its own, so that a long restore
+    /// outlasts the retention.
     async fn write_differences(&self, reporter: &Reporter) -> Result<u64, Error> {
         let mut saved = self.saved_rows();
         let mut next = saved.next().await?;
@@ -253,14 +306,19 @@ impl Plan {
 
         let mut start = Some(self.prefix.clone());
         while let Some(from) = start {
-            let options = ScanOptions::range(from, key::prefix_end(&self.prefix)).limit(BATCH_ROWS as u64).not_resumable();
+            let options = ScanOptions::range(from, key::prefix_end(&self.prefix))
+                .limit(BATCH_ROWS as u64)
+                .not_resumable();
             let page = self.client.scan_pages(options).try_next().await?;
             start = page.as_ref().and_then(|page| page.resume.clone());
             let mut live = self.live_keys(page).await?;
 
-            while let Some((_, row)) = next.take_if(|(_, row)| start.as_ref().is_none_or(|page_end| row.key < page_end)) {
+            while let Some((_, row)) =
+                next.take_if(|(_, row)| start.as_ref().is_none_or(|page_end| row.key < page_end))
+            {
                 copied += Copied { rows: 1, bytes: (row.key.len() + row.value.len()) as u64 };
-                let is_equal = row.ttl_ms.is_none() && live.get(&row.key).is_some_and(|value| value.as_ref() == Some(&row.value));
+                let is_equal = row.ttl_ms.is_none()
+                    && live.get(&row.key).is_some_and(|value| value.as_ref() == Some(&row.value));
                 live.remove(&row.key);
                 if !is_equal && !self.tables.contains_key(&row.key) {
                     writes.put(row).await?;
@@ -285,11 +343,18 @@ impl Plan {
     /// Returns the keys of a page that have no lease, each with its value unless it expires.
     async fn live_keys(&self, page: Option<Page>) -> Result<BTreeMap<Bytes, Option<Bytes>>, Error> {
         let Some(page) = page else { return Ok(BTreeMap::new()) };
-        let lifetimes = lifetimes(&self.client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version).await?;
-        let live = page.rows.into_iter().filter_map(|row| match lifetimes.get(&row.key).map(|expiring| expiring.remaining(0)) {
-            None => Some((row.key, Some(row.value))),
-            Some(Lifetime::Timed { .. }) => Some((row.key, None)),
-            Some(Lifetime::Leased(_)) => None,
+        let lifetimes = lifetimes(
+            &self.client,
+            page.rows.iter().map(|row| row.key.clone()).collect(),
+            page.version,
+        )
+        .await?;
+        let live = page.rows.into_iter().filter_map(|row| {
+            match lifetimes.get(&row.key).map(|expiring| expiring.remaining(0)) {
+                None => Some((row.key, Some(row.value))),
+                Some(Lifetime::Timed { .. }) => Some((row.key, None)),
+                Some(Lifetime::Leased(_)) => None,
+            }
         });
         Ok(live.collect())
     }
@@ -316,7 +381,11 @@ impl Writes<'_> {
     }
 
     async fn send_if_full(&mut self) -> Result<(), Error> {
-        if self.batch.len() >= BATCH_ROWS || self.bytes >= BATCH_BYTES { self.send().await } else { Ok(()) }
+        if self.batch.len() >= BATCH_ROWS || self.bytes >= BATCH_BYTES {
+            self.send().await
+        } else {
+            Ok(())
+        }
     }
 
     async fn send(&mut self) -> Result<(), Error> {

@@ -1,5 +1,6 @@
-//! The names of scheduled backups, such as `2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd`. A name consists of the start time by
-//! the cluster's clock, the kind of backup, a checksum of the cluster's id, and a random number. Names sort by time.
+//! The names of scheduled backups, such as `2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd`. A name
+//! consists of the start time by the cluster's clock, the kind of backup, a checksum of the
+//! cluster's id, and a random number. Names sort by time.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::UNIX_EPOCH;
@@ -25,7 +26,8 @@ pub(super) fn is_full(name: &str) -> bool {
     name.contains("Z-full-")
 }
 
-/// Returns the start time in a backup's name, or `None` unless a schedule of this cluster has generated the name.
+/// Returns the start time in a backup's name, or `None` unless a schedule of this cluster has
+/// generated the name.
 pub(super) fn started_ms(name: &str, cluster: ClusterId) -> Option<u64> {
     let (date, rest) = name.split_once('T')?;
     let (clock, rest) = rest.split_once("Z-")?;

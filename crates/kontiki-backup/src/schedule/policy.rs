@@ -64,19 +64,31 @@ impl Policy {
         let mut doubts = Vec::new();
         let period = self.keep.period;
         let [every, twice, full_every, retention, kept] =
-            [self.every, self.every.saturating_mul(2), self.full_every(), self.retention, period].map(as_setting);
+            [self.every, self.every.saturating_mul(2), self.full_every(), self.retention, period]
+                .map(as_setting);
         if self.every < self.full_every() && self.every > self.retention / 2 {
-            let which = if self.every >= self.retention { "every backup" } else { "a backup after a slow or late one" };
+            let which = if self.every >= self.retention {
+                "every backup"
+            } else {
+                "a backup after a slow or late one"
+            };
             doubts.push((
-                format!("backups are due every {every}, but the retention is only {retention}, so {which} will be a full one"),
-                format!("set --retention {twice} for incremental backups, or --backup-full-every {every} if full ones are meant"),
+                format!(
+                    "backups are due every {every}, but the retention is only {retention}, so \
+                     {which} will be a full one"
+                ),
+                format!(
+                    "set --retention {twice} for incremental backups, or --backup-full-every \
+                     {every} if full ones are meant"
+                ),
             ));
         }
 
         if self.full_every.is_some_and(|full_every| full_every < self.every) {
             doubts.push((
                 format!(
-                    "--backup-full-every is {full_every}, less than the interval of {every}, so every backup will be a full one"
+                    "--backup-full-every is {full_every}, less than the interval of {every}, so \
+                     every backup will be a full one"
                 ),
                 format!("give it a time of at least {every}, such as 7d"),
             ));
@@ -84,8 +96,12 @@ impl Policy {
 
         if self.is_period_doubtful() {
             doubts.push((
-                format!("--backup-keep is only {kept}, less than the time between two full backups"),
-                "give a longer period such as 180d (the unit m means minutes), or a number of chains".to_owned(),
+                format!(
+                    "--backup-keep is only {kept}, less than the time between two full backups"
+                ),
+                "give a longer period such as 180d (the unit m means minutes), or a number of \
+                 chains"
+                    .to_owned(),
             ));
         }
         doubts
@@ -93,16 +109,23 @@ impl Policy {
 
     fn is_period_doubtful(&self) -> bool {
         let period = self.keep.period;
-        !period.is_zero() && self.keep != Keep::DEFAULT && period < self.every.max(self.chain().min(HOUR))
+        !period.is_zero()
+            && self.keep != Keep::DEFAULT
+            && period < self.every.max(self.chain().min(HOUR))
     }
 
     /// Returns the usual time between two full backups.
     fn chain(&self) -> Duration {
-        let chain = if self.every >= self.retention { self.every } else { self.full_every().max(self.every) };
+        let chain = if self.every >= self.retention {
+            self.every
+        } else {
+            self.full_every().max(self.every)
+        };
         chain.min(self.every.saturating_mul(LINKS_MAX as u32 + 1))
     }
 
-    /// Returns what is really kept: what the operator has asked for, unless that is a period such as `6m`, which may mean months.
+    /// Returns what is really kept: what the operator has asked for, unless that is a period such
+    /// as `6m`, which may mean months.
     pub(super) fn kept(&self) -> Keep {
         if self.is_period_doubtful() { Keep::period(self.keep.period.max(WEEK)) } else { self.keep }
     }
@@ -118,7 +141,11 @@ impl Policy {
         } else {
             format!("about {fulls} chains, which restore the last {}", as_setting(reach))
         };
-        format!("takes a backup every {} and a full one every {}, and keeps {kept}", as_setting(self.every), as_setting(chain))
+        format!(
+            "takes a backup every {} and a full one every {}, and keeps {kept}",
+            as_setting(self.every),
+            as_setting(chain)
+        )
     }
 }
 
@@ -126,8 +153,10 @@ impl Policy {
 fn as_setting(time: Duration) -> String {
     let days = time.as_secs() / DAY.as_secs();
     let rest = time - Duration::from_secs(days * DAY.as_secs());
-    let parts =
-        [(days > 0).then(|| format!("{days}d")), (days == 0 || !rest.is_zero()).then(|| format_duration(rest).to_string())];
+    let parts = [
+        (days > 0).then(|| format!("{days}d")),
+        (days == 0 || !rest.is_zero()).then(|| format_duration(rest).to_string()),
+    ];
     parts.into_iter().flatten().collect::<String>().replace(' ', "")
 }
 
@@ -140,18 +169,51 @@ mod tests {
         let usual = || Policy::new(HOUR);
         let seconds = Duration::from_secs;
         for (policy, doubt, kept) in [
-            (usual(), None, "every 30m and a full one every 1d, and keeps about 8 chains, which restore the last 7d"),
+            (
+                usual(),
+                None,
+                "every 30m and a full one every 1d, and keeps about 8 chains, which restore the \
+                 last 7d",
+            ),
             (Policy { every: 2 * WEEK, ..usual() }, None, "7 chains, which restore the last 84d"),
-            (Policy { full_every: Some(HOUR), ..usual() }, None, "169 chains, which restore the last 7d"),
+            (
+                Policy { full_every: Some(HOUR), ..usual() },
+                None,
+                "169 chains, which restore the last 7d",
+            ),
             (Policy { keep: Keep::chains(1), ..usual() }, None, "only the newest chain"),
-            (Policy { every: 2 * HOUR, ..usual() }, Some("--retention 4h"), "85 chains, which restore the last 7d"),
-            (Policy { every: HOUR, keep: Keep::chains(3), ..usual() }, Some("a full one"), "3 chains, which restore the last 2h"),
-            (Policy { every: HOUR, keep: Keep::period(DAY), ..usual() }, Some("a full one"), "the last 1d"),
-            (Policy { full_every: Some(seconds(7)), keep: Keep::chains(7), ..usual() }, Some("is 7s"), "the last 3h"),
-            (Policy { every: seconds(60), keep: Keep::period(seconds(360)), ..usual() }, Some("only 6m"), "the last 7d"),
+            (
+                Policy { every: 2 * HOUR, ..usual() },
+                Some("--retention 4h"),
+                "85 chains, which restore the last 7d",
+            ),
+            (
+                Policy { every: HOUR, keep: Keep::chains(3), ..usual() },
+                Some("a full one"),
+                "3 chains, which restore the last 2h",
+            ),
+            (
+                Policy { every: HOUR, keep: Keep::period(DAY), ..usual() },
+                Some("a full one"),
+                "the last 1d",
+            ),
+            (
+                Policy { full_every: Some(seconds(7)), keep: Keep::chains(7), ..usual() },
+                Some("is 7s"),
+                "the last 3h",
+            ),
+            (
+                Policy { every: seconds(60), keep: Keep::period(seconds(360)), ..usual() },
+                Some("only 6m"),
+                "the last 7d",
+            ),
         ] {
             let said = policy.problems().pop().map(|problem| problem.to_string());
-            assert_eq!(said.as_ref().map(|said| said.contains(doubt.unwrap_or_default())), doubt.map(|_| true), "{said:?}");
+            assert_eq!(
+                said.as_ref().map(|said| said.contains(doubt.unwrap_or_default())),
+                doubt.map(|_| true),
+                "{said:?}"
+            );
             assert!(policy.sentence().ends_with(kept), "{}", policy.sentence());
         }
     }

@@ -1,4 +1,5 @@
-//! What one node's schedule reports: its newest backup, its last proof, and its entries in the list of problems.
+//! What one node's schedule reports: its newest backup, its last proof, and its entries in the list
+//! of problems.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ pub(super) struct Status {
     schedule: Schedule,
     newest: watch::Sender<Option<Summary>>,
     proven_ms: Option<u64>,
-    /// The newest backup whose proof has failed, and its time. It is remembered, because the backup may soon be pruned.
+    /// The newest backup whose proof has failed, and its time. It is remembered, because the backup
+    /// may soon be pruned.
     differed: Option<(Location, u64)>,
     /// The problems that the last listing has shown.
     listed: Vec<Problem>,
@@ -48,7 +50,14 @@ pub(super) struct Status {
 
 impl Status {
     pub(super) fn new(schedule: Schedule, newest: watch::Sender<Option<Summary>>) -> Self {
-        let status = Self { schedule, newest, proven_ms: None, differed: None, listed: Vec::new(), errors: BTreeMap::new() };
+        let status = Self {
+            schedule,
+            newest,
+            proven_ms: None,
+            differed: None,
+            listed: Vec::new(),
+            errors: BTreeMap::new(),
+        };
         status.publish();
         status
     }
@@ -75,28 +84,39 @@ impl Status {
 
     pub(super) fn saw(&mut self, shelf: &Shelf) {
         let to = &self.schedule.to;
-        self.proven_ms = shelf.newest_with(|found| found.is_proven).map(|(_, ms)| ms).or(self.proven_ms);
-        let differed = shelf.newest_with(|found| found.differs).map(|(found, ms)| (found.dir.clone(), ms));
-        self.differed = differed.or(self.differed.take()).filter(|(_, ms)| shelf.now_ms.abs_diff(*ms) < millis(DAY));
+        self.proven_ms =
+            shelf.newest_with(|found| found.is_proven).map(|(_, ms)| ms).or(self.proven_ms);
+        let differed =
+            shelf.newest_with(|found| found.differs).map(|(found, ms)| (found.dir.clone(), ms));
+        self.differed = differed
+            .or(self.differed.take())
+            .filter(|(_, ms)| shelf.now_ms.abs_diff(*ms) < millis(DAY));
         self.listed.clear();
 
         if let Some((dir, ms)) = &self.differed {
-            let summary =
-                format!("the backup of {} differed from the cluster, as {} describes", show_time(*ms), dir.join(DIFFERS));
-            let remedy = "a full backup replaces its chain; check the storage of the backups, and run `kontiki check`";
+            let summary = format!(
+                "the backup of {} differed from the cluster, as {} describes",
+                show_time(*ms),
+                dir.join(DIFFERS)
+            );
+            let remedy = "a full backup replaces its chain; check the storage of the backups, and \
+                          run `kontiki check`";
             self.listed.push(Problem::new(code::BACKUP_DIFFERS, Warning, summary, remedy));
         }
 
         if shelf.has_other_histories {
-            let summary = format!("{to} also holds backups of another cluster, or of this one before it was reverted");
-            let remedy = "if this cluster lacks data, restore them; otherwise remove them once you no longer need them";
+            let summary = format!(
+                "{to} also holds backups of another cluster, or of this one before it was reverted"
+            );
+            let remedy = "if this cluster lacks data, restore them; otherwise remove them once you \
+                          no longer need them";
             self.listed.push(Problem::new(code::BACKUP_LEFTOVERS, Note, summary, remedy));
         }
 
         if shelf.surplus_at(self.schedule.policy.kept(), shelf.now_ms) > SURPLUS_MAX {
             let summary = format!("{to} holds more chains than --backup-keep asks for");
-            let remedy =
-                "each full backup removes a quarter of the surplus; if you need those chains, correct the setting or the clock";
+            let remedy = "each full backup removes a quarter of the surplus; if you need those \
+                          chains, correct the setting or the clock";
             self.listed.push(Problem::new(code::BACKUP_LEFTOVERS, Note, summary, remedy));
         }
 
@@ -116,18 +136,30 @@ impl Status {
         });
         let failed = self.errors.iter().filter_map(|(step, error)| {
             let summary = match step {
-                Step::Backup => format!("the last scheduled backup has failed, and {good}: {error}"),
+                Step::Backup => {
+                    format!("the last scheduled backup has failed, and {good}: {error}")
+                }
                 Step::Listing if self.errors.contains_key(&Step::Backup) => return None,
                 Step::Listing => format!("a node cannot list the scheduled backups: {error}"),
-                Step::Proof => format!("a scheduled backup could not be compared with the cluster: {error}"),
+                Step::Proof => {
+                    format!("a scheduled backup could not be compared with the cluster: {error}")
+                }
                 Step::Pruning => format!("expired backups could not be removed: {error}"),
             };
             // A bucket may forbid deletions on purpose.
             let severity = if *step == Step::Pruning { Note } else { Warning };
-            Some(Problem::new(code::BACKUP_FAILED, severity, summary, "remove the cause, and the schedule tries again by itself"))
+            Some(Problem::new(
+                code::BACKUP_FAILED,
+                severity,
+                summary,
+                "remove the cause, and the schedule tries again by itself",
+            ))
         });
         gauges(self.schedule.policy.every, time);
-        findings(failed.chain(self.listed.clone()).chain(self.schedule.policy.problems()).collect(), self.proven_ms.map(time_of));
+        findings(
+            failed.chain(self.listed.clone()).chain(self.schedule.policy.problems()).collect(),
+            self.proven_ms.map(time_of),
+        );
     }
 }
 

@@ -26,17 +26,21 @@ use crate::report::millis;
 use crate::store::Location;
 use crate::summary::Summary;
 
-/// The timeout for a backup's calls. It outlasts the election of a partition's leader, because a failed backup must start over.
+/// The timeout for a backup's calls. It outlasts the election of a partition's leader, because a
+/// failed backup must start over.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failure. It doubles with each further failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The longest pause after a failure, and between two listings by a node that is not elected.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// The leader resigns after this many failures in a row, because another node may be able to reach the location.
+/// The leader resigns after this many failures in a row, because another node may be able to reach
+/// the location.
 const FAILURES_PER_TERM: u32 = 3;
-/// How long a leader waits for its resignation to be confirmed. If that times out, its term ends when its lease expires.
+/// How long a leader waits for its resignation to be confirmed. If that times out, its term ends
+/// when its lease expires.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The size of a part in a local directory. The disk may also hold the Raft log, whose fsyncs wait behind a part's fsync.
+/// The size of a part in a local directory. The disk may also hold the Raft log, whose fsyncs wait
+/// behind a part's fsync.
 const LOCAL_PART_BYTES: u64 = 16 * 1024 * 1024;
 /// A proof that could not be completed is repeated at most this often in each of its periods.
 const PROOFS_PER_PERIOD_MAX: u32 = 24;
@@ -53,8 +57,8 @@ pub(crate) struct Worker {
     proof_failed: Option<Instant>,
     /// The number of failures since the last success.
     failures: u32,
-    /// The notes that were logged since the last full backup. They are remembered because most notes recur with every backup, and
-    /// should not be logged each time.
+    /// The notes that were logged since the last full backup. They are remembered because most
+    /// notes recur with every backup, and should not be logged each time.
     noted: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -63,7 +67,16 @@ impl Worker {
         let status = Status::new(schedule.clone(), newest);
         let catalog = Catalog::default();
         let proof = JoinSet::new();
-        Self { schedule, catalog, status, taken: None, proof, proof_failed: None, failures: 0, noted: Arc::default() }
+        Self {
+            schedule,
+            catalog,
+            status,
+            taken: None,
+            proof,
+            proof_failed: None,
+            failures: 0,
+            noted: Arc::default(),
+        }
     }
 
     /// Takes part in the schedule until `stopping` is cancelled.
@@ -95,7 +108,11 @@ impl Worker {
                 }
                 Err(error) => {
                     self.failures += 1;
-                    tracing::warn!(%error, "this node cannot stand for the election of the scheduled backups yet, and tries again");
+                    tracing::warn!(
+                        %error,
+                        "this node cannot stand for the election of the scheduled backups yet, and \
+                         tries again"
+                    );
                     // The first failures are usual while a cluster starts.
                     if self.failures > FAILURES_PER_TERM {
                         self.status.record(Step::Backup, Some(error));
@@ -108,14 +125,20 @@ impl Worker {
     }
 
     fn backoff(&self) -> Duration {
-        kontiki_client::backoff(RETRY_AFTER, self.schedule.policy.every.min(PAUSE_MAX), self.failures.saturating_sub(1))
+        kontiki_client::backoff(
+            RETRY_AFTER,
+            self.schedule.policy.every.min(PAUSE_MAX),
+            self.failures.saturating_sub(1),
+        )
     }
 
     /// Keeps track of the newest backup while another node leads.
     async fn follow(&mut self) -> Infallible {
         loop {
-            // Report only failures of the backup location, because an unavailable cluster is reported elsewhere.
-            if let Some(error) = self.look().await.err().filter(|error| error.kind() == ErrorKind::Storage)
+            // Report only failures of the backup location, because an unavailable cluster is
+            // reported elsewhere.
+            if let Some(error) =
+                self.look().await.err().filter(|error| error.kind() == ErrorKind::Storage)
                 && !self.status.record(Step::Listing, Some(error.clone()))
             {
                 tracing::warn!(%error, "this node cannot list the scheduled backups");
@@ -138,7 +161,11 @@ impl Worker {
                 Err(error) => {
                     self.failures += 1;
                     let failures = self.failures;
-                    tracing::warn!(%error, failures, "a scheduled backup has failed, and is retried");
+                    tracing::warn!(
+                        %error,
+                        failures,
+                        "a scheduled backup has failed, and is retried"
+                    );
                     self.status.record(Step::Backup, Some(error));
                     if failures.is_multiple_of(FAILURES_PER_TERM) {
                         return;
@@ -161,8 +188,12 @@ impl Worker {
                 Ok(true) => return,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "a scheduled backup could not be compared with the cluster");
-                    // A difference may have been found but not recorded, so the next increment must check its chain.
+                    tracing::warn!(
+                        %error,
+                        "a scheduled backup could not be compared with the cluster"
+                    );
+                    // A difference may have been found but not recorded, so the next increment must
+                    // check its chain.
                     self.taken = None;
                 }
             }
@@ -173,14 +204,17 @@ impl Worker {
         sleep(pause.saturating_sub(since.elapsed())).await;
     }
 
-    /// Takes a backup if `is_due` is set or the newest backup is old enough, and prunes. Returns the time until the next backup.
+    /// Takes a backup if `is_due` is set or the newest backup is old enough, and prunes. Returns
+    /// the time until the next backup.
     pub(crate) async fn turn(&mut self, is_due: bool) -> Result<Duration, Error> {
         let since = Instant::now();
         let every = self.schedule.policy.every;
         let (shelf, lineage) = self.look().await?;
         // Prune first, to free the space that a killed node's unfinished backup occupies.
         self.prune(&shelf).await;
-        let age = shelf.newest().map_or(every, |(_, started_ms)| Duration::from_millis(shelf.now_ms.abs_diff(started_ms)));
+        let age = shelf.newest().map_or(every, |(_, started_ms)| {
+            Duration::from_millis(shelf.now_ms.abs_diff(started_ms))
+        });
         if !is_due && age < every {
             return Ok((every - age).saturating_sub(since.elapsed()));
         }
@@ -194,7 +228,9 @@ impl Worker {
                 self.prove_if_due(&shelf, dir);
                 self.prune(&shelf).await;
             }
-            Err(error) => tracing::warn!(%error, "old backups could not be listed, and are removed later"),
+            Err(error) => {
+                tracing::warn!(%error, "old backups could not be listed, and are removed later")
+            }
         }
         Ok(every.saturating_sub(since.elapsed()))
     }
@@ -209,9 +245,15 @@ impl Worker {
 
     fn prove_if_due(&mut self, shelf: &Shelf, dir: Location) {
         let Schedule { client, policy, .. } = &self.schedule;
-        let may_try = self.proof_failed.is_none_or(|at| at.elapsed() >= policy.prove_every / PROOFS_PER_PERIOD_MAX);
+        let may_try = self
+            .proof_failed
+            .is_none_or(|at| at.elapsed() >= policy.prove_every / PROOFS_PER_PERIOD_MAX);
         if may_try && self.proof.is_empty() && proving::is_due(shelf, policy) {
-            self.proof.spawn(proving::prove(client.with_timeout(CALL_TIMEOUT), dir, Pace::slow_for(policy.retention / 4)));
+            self.proof.spawn(proving::prove(
+                client.with_timeout(CALL_TIMEOUT),
+                dir,
+                Pace::slow_for(policy.retention / 4),
+            ));
         }
     }
 
@@ -231,12 +273,17 @@ impl Worker {
         self.schedule.client.cluster().ok_or_else(|| internal("the cluster did not report its id"))
     }
 
-    /// Prunes, unless a proof is running. The proof may be reading an expired chain, or may find that its successor is bad.
+    /// Prunes, unless a proof is running. The proof may be reading an expired chain, or may find
+    /// that its successor is bad.
     async fn prune(&mut self, shelf: &Shelf) {
         if self.proof.is_empty() {
-            let failure = shelf.prune(self.schedule.policy.kept(), self.schedule.policy.every).await.err();
+            let failure =
+                shelf.prune(self.schedule.policy.kept(), self.schedule.policy.every).await.err();
             if let Some(error) = &failure {
-                tracing::warn!(%error, "old backups could not be removed; the next backup tries again");
+                tracing::warn!(
+                    %error,
+                    "old backups could not be removed; the next backup tries again"
+                );
             }
             self.status.record(Step::Pruning, failure);
         }
@@ -248,17 +295,24 @@ impl Worker {
         let policy = &self.schedule.policy;
         let why = match shelf.base(policy.every, policy.full_every(), policy.retention) {
             Ok(base) => {
-                lineage.base_begun = self.taken.as_ref().filter(|(dir, _)| *dir == base).map(|(_, begun)| *begun);
+                lineage.base_begun =
+                    self.taken.as_ref().filter(|(dir, _)| *dir == base).map(|(_, begun)| *begun);
                 match self.backup(shelf.now_ms, Some(base), lineage)?.run().await {
                     Err(error) if error.message().contains(DIVERGED) => {
                         lineage = lineage.fork();
                         error.to_string()
                     }
                     // Comparing a long chain needs temporary files, which a full backup does not.
-                    Err(error) if error.kind() == ErrorKind::Storage && self.failures >= FAILURES_PER_TERM => {
+                    Err(error)
+                        if error.kind() == ErrorKind::Storage
+                            && self.failures >= FAILURES_PER_TERM =>
+                    {
                         format!("the chain cannot be continued: {error}")
                     }
-                    Err(error) if error.is_bad_file() || matches!(error.kind(), ErrorKind::Version | ErrorKind::Invalid) => {
+                    Err(error)
+                        if error.is_bad_file()
+                            || matches!(error.kind(), ErrorKind::Version | ErrorKind::Invalid) =>
+                    {
                         format!("an incremental one has failed: {error}")
                     }
                     made => return made,
@@ -272,7 +326,12 @@ impl Worker {
         self.backup(shelf.now_ms + millis(since.elapsed()), None, lineage)?.run().await
     }
 
-    fn backup(&self, started_ms: u64, base: Option<Location>, lineage: Lineage) -> Result<Backup, Error> {
+    fn backup(
+        &self,
+        started_ms: u64,
+        base: Option<Location>,
+        lineage: Lineage,
+    ) -> Result<Backup, Error> {
         let Schedule { client, to, policy, .. } = &self.schedule;
         let dir = to.join(name::new(started_ms, base.is_none(), self.cluster()?));
         let noted = Arc::clone(&self.noted);
@@ -281,12 +340,14 @@ impl Worker {
                 tracing::info!("{note}");
             }
         });
-        // Skip the chain check, because the listing has shown that no backup in the chain has changed since it was verified.
-        // The backup still checks the chain if `lineage` cannot vouch for it.
+        // Skip the chain check, because the listing has shown that no backup in the chain has
+        // changed since it was verified. The backup still checks the chain if `lineage` cannot
+        // vouch for it.
         let backup = base.into_iter().fold(backup, Backup::base).skip_chain_check();
-        let mut backup = backup.part_bytes(if to.local().is_some() { LOCAL_PART_BYTES } else { PART_BYTES });
-        // A backup must finish before its snapshot version is older than the retention period, so the backup is throttled only
-        // for a limited time.
+        let mut backup =
+            backup.part_bytes(if to.local().is_some() { LOCAL_PART_BYTES } else { PART_BYTES });
+        // A backup must finish before its snapshot version is older than the retention period, so
+        // the backup is throttled only for a limited time.
         backup.lineage = Some(lineage);
         backup.pace = Pace::slow_for(policy.retention / 4);
         Ok(backup)

@@ -1,5 +1,10 @@
-//! The local file system as a store. A file is written under a temporary name, synced and renamed, and then its folder is synced.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate's interface to the disk")]
+//! The local file system as a store. A file is written under a temporary name, synced and renamed,
+//! and then its folder is synced.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate's interface to the disk"
+)]
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
@@ -16,7 +21,8 @@ use crate::report::millis;
 
 /// The buffer size of an open file. Blocks of rows are larger, and bypass the buffer.
 const BUFFER_BYTES: usize = 16 * 1024;
-/// The number of directory levels that are listed: the backups of a schedule, their files, and their parts.
+/// The number of directory levels that are listed: the backups of a schedule, their files, and
+/// their parts.
 const LEVELS: u32 = 3;
 
 /// The permissions of a new folder, before the umask takes some away.
@@ -50,26 +56,39 @@ impl Store for Local {
         Ok((Box::new(BufReader::with_capacity(BUFFER_BYTES, file)), length))
     }
 
-    fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<()> {
+    fn walk(
+        &self,
+        folder: &Path,
+        visit: &mut dyn FnMut(Item) -> ControlFlow<()>,
+    ) -> io::Result<()> {
         walk(folder, "", LEVELS, visit).map(|_| ())
     }
 
     fn create(&self, path: &Path) -> Result<Box<dyn Sink>, Error> {
         let temporary = path.with_extension("new");
-        let file = create_private(&temporary).map_err(|error| failed("writing", temporary.display(), &error))?;
-        Ok(Box::new(NewFile { file: BufWriter::with_capacity(BUFFER_BYTES, file), temporary, path: path.to_path_buf() }))
+        let file = create_private(&temporary)
+            .map_err(|error| failed("writing", temporary.display(), &error))?;
+        Ok(Box::new(NewFile {
+            file: BufWriter::with_capacity(BUFFER_BYTES, file),
+            temporary,
+            path: path.to_path_buf(),
+        }))
     }
 
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
         let beside = path.with_extension("new");
-        // A leftover temporary file may be a hard link to the final file, so it must be removed rather than truncated.
+        // A leftover temporary file may be a hard link to the final file, so it must be removed
+        // rather than truncated.
         let _ = fs::remove_file(&beside);
         write_durably(&beside, bytes)?;
-        // Unlike a rename, a hard link fails if the name exists. Some file systems have no hard links, so fall back to a rename.
+        // Unlike a rename, a hard link fails if the name exists. Some file systems have no hard
+        // links, so fall back to a rename.
         let is_written = match fs::hard_link(&beside, path) {
             Ok(()) => true,
             Err(_) if path.exists() => false,
-            Err(_) => fs::rename(&beside, path).map(|()| true).map_err(|error| failed("writing", path.display(), &error))?,
+            Err(_) => fs::rename(&beside, path)
+                .map(|()| true)
+                .map_err(|error| failed("writing", path.display(), &error))?,
         };
         let _ = fs::remove_file(&beside);
         path.parent().map_or(Ok(()), sync_folder)?;
@@ -80,7 +99,10 @@ impl Store for Local {
         for path in paths {
             unless_missing(fs::remove_file(path))?;
         }
-        paths.first().and_then(|path| path.parent()).map_or(Ok(()), |folder| unless_missing(sync(folder)))
+        paths
+            .first()
+            .and_then(|path| path.parent())
+            .map_or(Ok(()), |folder| unless_missing(sync(folder)))
     }
 }
 
@@ -91,13 +113,22 @@ fn unless_missing(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Visits what is below `folder`, with `prefix` before each name. Symbolic links to folders are skipped, and so is whatever
-/// disappears meanwhile.
-fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+/// Visits what is below `folder`, with `prefix` before each name. Symbolic links to folders are
+/// skipped, and so is whatever disappears meanwhile.
+fn walk(
+    folder: &Path,
+    prefix: &str,
+    levels: u32,
+    visit: &mut dyn FnMut(Item) -> ControlFlow<()>,
+) -> io::Result<ControlFlow<()>> {
     let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ControlFlow::Continue(())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(ControlFlow::Continue(()));
+        }
         // The item of this subfolder has said so.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && levels < LEVELS => return Ok(ControlFlow::Continue(())),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && levels < LEVELS => {
+            return Ok(ControlFlow::Continue(()));
+        }
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
 
@@ -105,13 +136,15 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
         let path = entry.path();
         let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
         let Ok(about) = fs::metadata(&path) else { continue };
-        let since_epoch = about.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let since_epoch =
+            about.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let modified_ms = since_epoch.map_or(0, millis);
         let ends = if about.is_file() {
             visit(Item { name, bytes: about.len(), modified_ms, is_denied: false }).is_break()
         } else if about.is_dir() && levels > 1 && !path.is_symlink() {
             let name = name + "/";
-            visit(Item { name: name.clone(), bytes: 0, modified_ms, is_denied: is_denied(&path) }).is_break()
+            visit(Item { name: name.clone(), bytes: 0, modified_ms, is_denied: is_denied(&path) })
+                .is_break()
                 || walk(&path, &name, levels - 1, visit)?.is_break()
         } else {
             false
@@ -126,7 +159,8 @@ fn walk(folder: &Path, prefix: &str, levels: u32, visit: &mut dyn FnMut(Item) ->
 
 /// Returns whether this process may not list a folder, or not enter it.
 fn is_denied(folder: &Path) -> bool {
-    fs::read_dir(folder.join(".")).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    fs::read_dir(folder.join("."))
+        .is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 struct NewFile {
@@ -137,7 +171,9 @@ struct NewFile {
 
 impl Sink for NewFile {
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.file.write_all(bytes).map_err(|error| failed("writing", self.temporary.display(), &error))
+        self.file
+            .write_all(bytes)
+            .map_err(|error| failed("writing", self.temporary.display(), &error))
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), Error> {
@@ -164,11 +200,16 @@ fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     to.parent().map_or(Ok(()), sync_folder)
 }
 
-/// Syncs a folder. Does nothing on file systems that cannot do that, such as some network and non-native ones.
+/// Syncs a folder. Does nothing on file systems that cannot do that, such as some network and
+/// non-native ones.
 fn sync(folder: &Path) -> io::Result<()> {
     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
     match File::open(folder).and_then(|folder| folder.sync_all()) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) =>
+        {
+            Ok(())
+        }
         synced => synced,
     }
 }
@@ -178,8 +219,9 @@ pub(crate) fn sync_folder(folder: &Path) -> Result<(), Error> {
     sync(folder).map_err(|error| failed("syncing", folder.display(), &error))
 }
 
-/// Creates a folder and any missing parents durably. A new folder gives no access to users outside its group. Its parents get the
-/// usual permissions, because they may come to hold other things too.
+/// Creates a folder and any missing parents durably. A new folder gives no access to users outside
+/// its group. Its parents get the usual permissions, because they may come to hold other things
+/// too.
 pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
     create_dir_with(path, PRIVATE_MODE)
 }
@@ -188,7 +230,9 @@ fn create_dir_with(path: &Path, mode: u32) -> io::Result<()> {
     let parent = path.parent();
     let is_there = path.is_dir();
     if !is_there {
-        parent.filter(|parent| !parent.as_os_str().is_empty()).map_or(Ok(()), |parent| create_dir_with(parent, USUAL_MODE))?;
+        parent
+            .filter(|parent| !parent.as_os_str().is_empty())
+            .map_or(Ok(()), |parent| create_dir_with(parent, USUAL_MODE))?;
         match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
             made => made?,
@@ -206,11 +250,12 @@ fn create_dir_with(path: &Path, mode: u32) -> io::Result<()> {
 pub(crate) struct FolderLock(File);
 
 impl FolderLock {
-    /// Creates the folder if it is missing, and locks it. Returns `None` if it is locked already. Some network file systems cannot
-    /// lock a folder, and the result is then no lock at all.
+    /// Creates the folder if it is missing, and locks it. Returns `None` if it is locked already.
+    /// Some network file systems cannot lock a folder, and the result is then no lock at all.
     pub(crate) fn try_new(folder: &Path) -> Result<Option<Self>, Error> {
         let opened = create_dir(folder).and_then(|()| File::open(folder));
-        let opened = opened.map_err(|error| io_error(format!("making {}", folder.display()), &error))?;
+        let opened =
+            opened.map_err(|error| io_error(format!("making {}", folder.display()), &error))?;
         Ok(match opened.try_lock() {
             Err(TryLockError::WouldBlock) => None,
             Ok(()) | Err(TryLockError::Error(_)) => Some(Self(opened)),
@@ -219,7 +264,8 @@ impl FolderLock {
 }
 
 impl Drop for FolderLock {
-    /// Closing the folder is not enough, because a child process shares it from its fork until it executes its program.
+    /// Closing the folder is not enough, because a child process shares it from its fork until it
+    /// executes its program.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
@@ -244,7 +290,8 @@ pub(crate) fn remove_if_empty(folder: &Path) {
 
 /// Returns the canonical path, without symbolic links and `..`.
 pub(crate) fn resolved(path: &Path) -> Result<PathBuf, Error> {
-    fs::canonicalize(path).map_err(|error| io_error(format!("looking for {}", path.display()), &error))
+    fs::canonicalize(path)
+        .map_err(|error| io_error(format!("looking for {}", path.display()), &error))
 }
 
 /// If `link` is a symbolic link, returns the entries of the folder that holds its `target`.
@@ -262,14 +309,19 @@ pub(crate) struct Spill {
 
 /// Creates a temporary file in `folder`, or else in the system's temporary folder.
 pub(crate) fn spill(folder: Option<&Path>) -> Result<Spill, Error> {
-    let file = folder.map_or_else(tempfile::tempfile, tempfile::tempfile_in).map_err(spill_failed)?;
+    let file =
+        folder.map_or_else(tempfile::tempfile, tempfile::tempfile_in).map_err(spill_failed)?;
     let reader = BufReader::with_capacity(BUFFER_BYTES, file.try_clone().map_err(spill_failed)?);
     Ok(Spill { sink: Box::new(Unnamed(file)), reader: Box::new(reader) })
 }
 
 fn spill_failed(error: io::Error) -> Error {
     let failure = io_error("writing a temporary file", &error);
-    if Fault::is_out_of_space(&error) { failure.with_advice("free space on that disk") } else { failure }
+    if Fault::is_out_of_space(&error) {
+        failure.with_advice("free space on that disk")
+    } else {
+        failure
+    }
 }
 
 struct Unnamed(File);

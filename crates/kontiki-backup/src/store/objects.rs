@@ -1,9 +1,11 @@
-//! An object store as a [`Store`]. Its requests run as tasks of the runtime, and the calling thread waits for them.
+//! An object store as a [`Store`]. Its requests run as tasks of the runtime, and the calling thread
+//! waits for them.
 //!
-//! A file is written in chunks, as one multipart upload, and is read in ranges. In both directions, one request is in flight
-//! while the caller fills or consumes the adjacent chunk.
+//! A file is written in chunks, as one multipart upload, and is read in ranges. In both directions,
+//! one request is in flight while the caller fills or consumes the adjacent chunk.
 //!
-//! **Invariant:** every request has a deadline, and no error contains a credential or the body of a response.
+//! **Invariant:** every request has a deadline, and no error contains a credential or the body of a
+//! response.
 
 use std::io::{self, Read};
 use std::ops::{ControlFlow, Range};
@@ -15,7 +17,10 @@ use bytes::{Buf as _, Bytes};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki_types::Error;
 use object_store::path::Path as Key;
-use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload};
+use object_store::{
+    GetOptions, MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions, PutOptions,
+    PutPayload,
+};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -32,15 +37,29 @@ const REMOVED_AT_ONCE: usize = 20;
 const EXPLANATION_CHARS_MAX: usize = 600;
 /// Words in the errors that a setting can correct, each with its remedy.
 const REMEDIES: [(&str, &str); 9] = [
-    ("UnknownIssuer", "set AWS_CA_BUNDLE to a file with the server's certificate, or that of its authority"),
+    (
+        "UnknownIssuer",
+        "set AWS_CA_BUNDLE to a file with the server's certificate, or that of its authority",
+    ),
     ("CaUsedAsEndEntity", "set AWS_CA_BUNDLE to a file with the server's self-signed certificate"),
-    ("received corrupt message", "the server does not seem to speak TLS; if that is intended, begin its endpoint with http://"),
-    ("invalid HTTP version", "the server does not seem to speak plain HTTP; check the port, or begin its endpoint with https://"),
+    (
+        "received corrupt message",
+        "the server does not seem to speak TLS; if that is intended, begin its endpoint with \
+         http://",
+    ),
+    (
+        "invalid HTTP version",
+        "the server does not seem to speak plain HTTP; check the port, or begin its endpoint with \
+         https://",
+    ),
     ("HTTP request to an HTTPS server", "begin the server's endpoint with https://"),
     ("redirect without LOCATION", "set AWS_REGION to the region of the bucket"),
     ("SecondLevelDomainForbidden", "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"),
     ("PathStyleDomainForbidden", "set AWS_VIRTUAL_HOSTED_STYLE_REQUEST=true"),
-    ("Server Side Encryption", "set AWS_SSE_CUSTOMER_KEY_BASE64 to the key that the backup was made with"),
+    (
+        "Server Side Encryption",
+        "set AWS_SSE_CUSTOMER_KEY_BASE64 to the key that the backup was made with",
+    ),
 ];
 
 /// Creates the client of a store. It may block, because it reads the system's certificates.
@@ -69,7 +88,8 @@ struct Call<T>(AbortOnDropHandle<io::Result<T>>);
 
 impl<T> Call<T> {
     fn wait(self) -> io::Result<T> {
-        futures::executor::block_on(self.0).unwrap_or_else(|_| Err(io::Error::other("the request was cancelled")))
+        futures::executor::block_on(self.0)
+            .unwrap_or_else(|_| Err(io::Error::other("the request was cancelled")))
     }
 }
 
@@ -84,7 +104,10 @@ impl Client {
         Ok(Call(AbortOnDropHandle::new(runtime.spawn(async move {
             match timeout(deadline, call).await {
                 Ok(result) => result.map_err(|error| converted(&error, &secrets)),
-                Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("the server did not answer within {deadline:?}"))),
+                Err(_) => Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("the server did not answer within {deadline:?}"),
+                )),
             }
         }))))
     }
@@ -98,7 +121,8 @@ impl Client {
     fn length(&self, key: Key) -> io::Result<u64> {
         let store = self.store.clone();
         let options = GetOptions { head: true, ..GetOptions::default() };
-        self.start(async move { store.get_opts(&key, options).await.map(|found| found.meta.size) })?.wait()
+        self.start(async move { store.get_opts(&key, options).await.map(|found| found.meta.size) })?
+            .wait()
     }
 
     fn put(&self, key: Key, bytes: Vec<u8>, mode: PutMode) -> io::Result<()> {
@@ -122,22 +146,37 @@ fn converted(error: &object_store::Error, secrets: &[String]) -> io::Error {
         text = format!("{text}: {reason}");
     }
     let kind = match error {
-        object_store::Error::NotFound { .. } if !text.contains("NoSuchBucket") => io::ErrorKind::NotFound,
+        object_store::Error::NotFound { .. } if !text.contains("NoSuchBucket") => {
+            io::ErrorKind::NotFound
+        }
         object_store::Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
         object_store::Error::PermissionDenied { .. } => io::ErrorKind::PermissionDenied,
-        _ if ["501 Not Implemented", "400 Bad Request"].iter().any(|status| text.contains(status)) => io::ErrorKind::Unsupported,
+        _ if ["501 Not Implemented", "400 Bad Request"]
+            .iter()
+            .any(|status| text.contains(status)) =>
+        {
+            io::ErrorKind::Unsupported
+        }
         _ => io::ErrorKind::Other,
     };
-    let remedy = REMEDIES.iter().find(|(symptom, _)| text.contains(symptom)).map(|(_, remedy)| format!("; {remedy}"));
+    let remedy = REMEDIES
+        .iter()
+        .find(|(symptom, _)| text.contains(symptom))
+        .map(|(_, remedy)| format!("; {remedy}"));
     io::Error::new(kind, explanation(&text, secrets) + &remedy.unwrap_or_default())
 }
 
-/// Reduces the body of an error response to its code and message. The rest may repeat the request, including its session token.
+/// Reduces the body of an error response to its code and message. The rest may repeat the request,
+/// including its session token.
 fn explanation(text: &str, secrets: &[String]) -> String {
-    let text = secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "***"));
-    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.to_owned());
-    let head = text.split('<').next().unwrap_or_default().trim_end_matches([':', ' ', '\n']).to_owned();
-    let kept: Vec<String> = [Some(head), element("Code"), element("Message")].into_iter().flatten().collect();
+    let text =
+        secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret.as_str(), "***"));
+    let element =
+        |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.to_owned());
+    let head =
+        text.split('<').next().unwrap_or_default().trim_end_matches([':', ' ', '\n']).to_owned();
+    let kept: Vec<String> =
+        [Some(head), element("Code"), element("Message")].into_iter().flatten().collect();
     kept.join(": ").chars().filter(|c| !c.is_control()).take(EXPLANATION_CHARS_MAX).collect()
 }
 
@@ -157,10 +196,12 @@ impl Objects {
         LazyLock::force(&self.client).as_ref().map_err(|why| io::Error::other(why.clone()))
     }
 
-    /// Turns a refusal into `NotFound` if a listing lacks the object. To a caller who may list only one prefix of a shared bucket,
-    /// S3 can report a missing object as forbidden.
+    /// Turns a refusal into `NotFound` if a listing lacks the object. To a caller who may list only
+    /// one prefix of a shared bucket, S3 can report a missing object as forbidden.
     fn unless_missing(&self, path: &Path, error: io::Error) -> io::Error {
-        let (io::ErrorKind::PermissionDenied, Some(folder), Some(name)) = (error.kind(), path.parent(), path.file_name()) else {
+        let (io::ErrorKind::PermissionDenied, Some(folder), Some(name)) =
+            (error.kind(), path.parent(), path.file_name())
+        else {
             return error;
         };
         let mut is_listed = false;
@@ -169,7 +210,9 @@ impl Objects {
             if is_listed { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         // A failed listing explains more, because the response to a HEAD request has no body.
-        listing.err().unwrap_or_else(|| if is_listed { error } else { io::ErrorKind::NotFound.into() })
+        listing
+            .err()
+            .unwrap_or_else(|| if is_listed { error } else { io::ErrorKind::NotFound.into() })
     }
 
     fn length(&self, path: &Path) -> io::Result<u64> {
@@ -180,7 +223,8 @@ impl Objects {
         let put = |mode| self.client()?.put(key_of(path)?, bytes.to_vec(), mode).map(|()| true);
         match put(PutMode::Create) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            // The server refuses `If-None-Match`. If it has refused something else, it refuses the second request too.
+            // The server refuses `If-None-Match`. If it has refused something else, it refuses the
+            // second request too.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => match self.read(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => put(PutMode::Overwrite),
                 found => found.map(|found| found == bytes),
@@ -207,17 +251,36 @@ impl Store for Objects {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        Ok(self.client()?.get(key_of(path)?, None)?.wait().map_err(|error| self.unless_missing(path, error))?.into())
+        Ok(self
+            .client()?
+            .get(key_of(path)?, None)?
+            .wait()
+            .map_err(|error| self.unless_missing(path, error))?
+            .into())
     }
 
     fn open(&self, path: &Path, range_bytes: u64) -> io::Result<Opened> {
         let client = self.client()?.clone();
         let key = key_of(path)?;
         let length = self.length(path)?;
-        Ok((Box::new(Download { client, key, left: 0..length, range_bytes, range: Bytes::new(), next: None }), length))
+        Ok((
+            Box::new(Download {
+                client,
+                key,
+                left: 0..length,
+                range_bytes,
+                range: Bytes::new(),
+                next: None,
+            }),
+            length,
+        ))
     }
 
-    fn walk(&self, folder: &Path, visit: &mut dyn FnMut(Item) -> ControlFlow<()>) -> io::Result<()> {
+    fn walk(
+        &self,
+        folder: &Path,
+        visit: &mut dyn FnMut(Item) -> ControlFlow<()>,
+    ) -> io::Result<()> {
         let client = self.client()?;
         let folder = key_of(folder)?;
         let prefix = folder.to_string();
@@ -235,10 +298,19 @@ impl Store for Objects {
             let (page, rest) = asking?.wait()?;
             for object in &page {
                 let key = object.location.to_string();
-                let name = key.strip_prefix(prefix.as_str()).unwrap_or_default().trim_start_matches('/').to_owned();
-                let modified_ms = u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
-                // An object that has the folder's own name is only a folder marker, so it is skipped.
-                if !name.is_empty() && visit(Item { name, bytes: object.size, modified_ms, is_denied: false }).is_break() {
+                let name = key
+                    .strip_prefix(prefix.as_str())
+                    .unwrap_or_default()
+                    .trim_start_matches('/')
+                    .to_owned();
+                let modified_ms =
+                    u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0);
+                // An object that has the folder's own name is only a folder marker, so it is
+                // skipped.
+                if !name.is_empty()
+                    && visit(Item { name, bytes: object.size, modified_ms, is_denied: false })
+                        .is_break()
+                {
                     return Ok(());
                 }
             }
@@ -254,7 +326,15 @@ impl Store for Objects {
         let shown = self.shown(path);
         let found = self.client().and_then(|client| Ok((client.clone(), key_of(path)?)));
         let (client, key) = found.map_err(|error| failed("writing", &shown, &error))?;
-        Ok(Box::new(Upload { client, key, shown, bytes: 0, chunk: Vec::new(), multipart: None, sending: None }))
+        Ok(Box::new(Upload {
+            client,
+            key,
+            shown,
+            bytes: 0,
+            chunk: Vec::new(),
+            multipart: None,
+            sending: None,
+        }))
     }
 
     fn create_new(&self, path: &Path, bytes: &[u8]) -> Result<bool, Error> {
@@ -321,7 +401,8 @@ impl Read for Download {
 
 type Multipart = Arc<Mutex<Box<dyn MultipartUpload>>>;
 
-/// An object that is being written. Dropping it aborts the upload, whose chunks the server would otherwise keep.
+/// An object that is being written. Dropping it aborts the upload, whose chunks the server would
+/// otherwise keep.
 struct Upload {
     client: Client,
     key: Key,
@@ -338,7 +419,8 @@ impl Upload {
         self.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
             // Some servers require that all chunks but the last have the same size.
-            let (taken, rest) = bytes.split_at(bytes.len().min(self.client.chunk_bytes - self.chunk.len()));
+            let (taken, rest) =
+                bytes.split_at(bytes.len().min(self.client.chunk_bytes - self.chunk.len()));
             self.chunk.extend_from_slice(taken);
             bytes = rest;
             if self.chunk.len() == self.client.chunk_bytes {
@@ -355,7 +437,9 @@ impl Upload {
         }
         let store = self.client.store.clone();
         let key = self.key.clone();
-        let starting = self.client.start(async move { store.put_multipart_opts(&key, PutMultipartOptions::default()).await });
+        let starting = self.client.start(async move {
+            store.put_multipart_opts(&key, PutMultipartOptions::default()).await
+        });
         let multipart = Arc::new(Mutex::new(starting?.wait()?));
         self.multipart = Some(Arc::clone(&multipart));
         Ok(multipart)
@@ -374,13 +458,21 @@ impl Upload {
 
     fn complete(&mut self) -> io::Result<()> {
         let Some(multipart) = self.multipart.clone() else {
-            return self.client.put(self.key.clone(), std::mem::take(&mut self.chunk), PutMode::Overwrite);
+            return self.client.put(
+                self.key.clone(),
+                std::mem::take(&mut self.chunk),
+                PutMode::Overwrite,
+            );
         };
         if !self.chunk.is_empty() {
             self.send_chunk()?;
         }
         self.sending.take().map_or(Ok(()), Call::wait)?;
-        match self.client.start(async move { multipart.lock().await.complete().await.map(drop) })?.wait() {
+        match self
+            .client
+            .start(async move { multipart.lock().await.complete().await.map(drop) })?
+            .wait()
+        {
             // An earlier attempt has completed the upload, and its response was lost.
             Err(error)
                 if error.to_string().contains("NoSuchUpload")
@@ -406,8 +498,17 @@ impl Drop for Upload {
     fn drop(&mut self) {
         self.sending = None;
         let Some(multipart) = self.multipart.take() else { return };
-        if let Err(error) = self.client.start(async move { multipart.lock().await.abort().await }).and_then(Call::wait) {
-            tracing::warn!(%error, "the upload of {} could not be aborted; a lifecycle rule of the bucket can remove it", self.shown);
+        if let Err(error) = self
+            .client
+            .start(async move { multipart.lock().await.abort().await })
+            .and_then(Call::wait)
+        {
+            tracing::warn!(
+                %error,
+                "the upload of {} could not be aborted; a lifecycle rule of the bucket can remove \
+                 it",
+                self.shown
+            );
         }
     }
 }
@@ -418,10 +519,14 @@ mod tests {
 
     #[test]
     fn an_error_keeps_only_the_code_and_the_message_of_a_response() {
-        let text = "Server returned 403 Forbidden: <?xml version=\"1.0\"?>\n<Error><Code>SignatureDoesNotMatch</Code><Message>Check the \
-                    key AKIA7</Message><CanonicalRequest>x-amz-security-token:unknown</CanonicalRequest></Error>";
+        let text = "Server returned 403 Forbidden: <?xml version=\"1.0\"?>\n\
+                    <Error><Code>SignatureDoesNotMatch</Code><Message>Check the key \
+                    AKIA7</Message><CanonicalRequest>x-amz-security-token:unknown</CanonicalRequest></Error>";
         let explained = explanation(text, &["AKIA7".to_owned()]);
-        assert_eq!(explained, "Server returned 403 Forbidden: SignatureDoesNotMatch: Check the key ***");
+        assert_eq!(
+            explained,
+            "Server returned 403 Forbidden: SignatureDoesNotMatch: Check the key ***"
+        );
         assert_eq!(explanation("connection refused", &[]), "connection refused");
     }
 }

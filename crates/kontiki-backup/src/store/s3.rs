@@ -1,6 +1,7 @@
 //! The settings for S3 and compatible servers, and the parser of `s3://` URLs.
 //!
-//! **Invariant:** no message quotes a URL or a setting that was refused, because either may contain a credential.
+//! **Invariant:** no message quotes a URL or a setting that was refused, because either may contain
+//! a credential.
 
 mod connect;
 mod container;
@@ -36,13 +37,15 @@ enum Credentials {
 
 /// The settings for Amazon S3 or a compatible server. Needs the feature `s3`.
 ///
-/// No setting is read from the environment, and credentials appear in no log, error or `Debug` output.
+/// No setting is read from the environment, and credentials appear in no log, error or `Debug`
+/// output.
 ///
 /// ```
 /// use kontiki_backup::S3;
 ///
 /// # let (key_id, secret_key) = ("id", "secret");
-/// let location = S3::new().keys(key_id, secret_key).region("eu-north-1").location("s3://backups/orders")?;
+/// let location =
+///     S3::new().keys(key_id, secret_key).region("eu-north-1").location("s3://backups/orders")?;
 /// assert_eq!(location.join("monday").to_string(), "s3://backups/orders/monday");
 /// # Ok::<(), kontiki_client::Error>(())
 /// ```
@@ -81,7 +84,10 @@ impl S3 {
 
     /// Authenticates with an access key.
     pub fn keys(self, id: impl Into<String>, secret: impl Into<String>) -> Self {
-        Self { credentials: Some(Credentials::Keys { id: id.into(), secret: secret.into() }), ..self }
+        Self {
+            credentials: Some(Credentials::Keys { id: id.into(), secret: secret.into() }),
+            ..self
+        }
     }
 
     /// Sets the session token that belongs to a temporary access key.
@@ -89,19 +95,27 @@ impl S3 {
         Self { session_token: Some(token.into()), ..self }
     }
 
-    /// Authenticates by assuming a role with the token in a file, such as that of a Kubernetes service account. The file is read
-    /// again whenever the credentials expire.
+    /// Authenticates by assuming a role with the token in a file, such as that of a Kubernetes
+    /// service account. The file is read again whenever the credentials expire.
     pub fn web_identity(self, role_arn: impl Into<String>, token_file: impl Into<PathBuf>) -> Self {
-        Self { credentials: Some(Credentials::WebIdentity { role: role_arn.into(), token_file: token_file.into() }), ..self }
+        Self {
+            credentials: Some(Credentials::WebIdentity {
+                role: role_arn.into(),
+                token_file: token_file.into(),
+            }),
+            ..self
+        }
     }
 
-    /// Authenticates with the role of this EC2 instance. Without this call, the instance metadata service is never contacted.
+    /// Authenticates with the role of this EC2 instance. Without this call, the instance metadata
+    /// service is never contacted.
     pub fn instance_metadata(self) -> Self {
         Self { credentials: Some(Credentials::InstanceMetadata), ..self }
     }
 
-    /// Authenticates with the credentials that a container's agent serves at `url`, as in ECS and with EKS Pod Identity. The URL
-    /// must use HTTPS, or name a loopback address or the address of one of those agents.
+    /// Authenticates with the credentials that a container's agent serves at `url`, as in ECS and
+    /// with EKS Pod Identity. The URL must use HTTPS, or name a loopback address or the address of
+    /// one of those agents.
     pub fn container(self, url: impl Into<String>) -> Self {
         Self { credentials: Some(Credentials::Container { url: url.into() }), ..self }
     }
@@ -111,13 +125,14 @@ impl S3 {
         Self { container_token: Some(Token::Text(token.into())), ..self }
     }
 
-    /// Like [`S3::container_token`], with a file that is read again whenever the credentials expire.
+    /// Like [`S3::container_token`], with a file that is read again whenever the credentials
+    /// expire.
     pub fn container_token_file(self, file: impl Into<PathBuf>) -> Self {
         Self { container_token: Some(Token::File(file.into())), ..self }
     }
 
-    /// Replaces Amazon's URL of the token service (STS) for [`S3::web_identity`], or of the metadata service for
-    /// [`S3::instance_metadata`].
+    /// Replaces Amazon's URL of the token service (STS) for [`S3::web_identity`], or of the
+    /// metadata service for [`S3::instance_metadata`].
     pub fn credentials_endpoint(self, url: impl Into<String>) -> Self {
         Self { credentials_endpoint: Some(url.into()), ..self }
     }
@@ -127,14 +142,15 @@ impl S3 {
         Self { region: Some(region.into()), ..self }
     }
 
-    /// Uses a compatible server instead of Amazon's, such as `https://storage.example.com:9000`. With `http://`, backups travel
-    /// unencrypted.
+    /// Uses a compatible server instead of Amazon's, such as `https://storage.example.com:9000`.
+    /// With `http://`, backups travel unencrypted.
     pub fn endpoint(self, url: impl Into<String>) -> Self {
         Self { endpoint: Some(url.into()), ..self }
     }
 
-    /// Puts the bucket's name before the endpoint's host instead of into the path. The name stays in the path if the host is an IP
-    /// address, or if no host name or certificate can cover the bucket's name.
+    /// Puts the bucket's name before the endpoint's host instead of into the path. The name stays
+    /// in the path if the host is an IP address, or if no host name or certificate can cover the
+    /// bucket's name.
     pub fn virtual_hosted(self) -> Self {
         Self { is_virtual_hosted: true, ..self }
     }
@@ -144,7 +160,8 @@ impl S3 {
         Self { encryption: Some(algorithm.into()), ..self }
     }
 
-    /// Asks the server to encrypt each object with this KMS key. The algorithm defaults to `aws:kms`.
+    /// Asks the server to encrypt each object with this KMS key. The algorithm defaults to
+    /// `aws:kms`.
     pub fn kms_key(self, id: impl Into<String>) -> Self {
         Self { kms_key: Some(id.into()), ..self }
     }
@@ -154,28 +171,32 @@ impl S3 {
         Self { bucket_key: Some(is_used), ..self }
     }
 
-    /// Asks the server to encrypt each object with this key of 32 bytes, in base64 (SSE-C). A restore needs the same key.
+    /// Asks the server to encrypt each object with this key of 32 bytes, in base64 (SSE-C). A
+    /// restore needs the same key.
     pub fn customer_key(self, base64: impl Into<String>) -> Self {
         Self { customer_key: Some(base64.into()), ..self }
     }
 
-    /// Trusts only these certificates, in PEM, instead of the system's. Each is that of an authority, or the server's own.
+    /// Trusts only these certificates, in PEM, instead of the system's. Each is that of an
+    /// authority, or the server's own.
     pub fn authorities(self, pem: impl Into<Vec<u8>>) -> Self {
         Self { authorities: Some(pem.into()), ..self }
     }
 
-    /// Connects through an HTTP proxy, except to the hosts in `except`, a list in the syntax of `NO_PROXY`.
+    /// Connects through an HTTP proxy, except to the hosts in `except`, a list in the syntax of
+    /// `NO_PROXY`.
     pub fn proxy(self, url: impl Into<String>, except: impl Into<String>) -> Self {
         Self { proxy: Some((url.into(), except.into())), ..self }
     }
 
-    /// Sets the time limit of one request, which carries at most 8 MiB. The default is a minute. A failed request is retried for
-    /// two and a half times this limit.
+    /// Sets the time limit of one request, which carries at most 8 MiB. The default is a minute. A
+    /// failed request is retried for two and a half times this limit.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Logs a warning when the location is first used. The command line reads its settings before it has a log.
+    /// Logs a warning when the location is first used. The command line reads its settings before
+    /// it has a log.
     #[doc(hidden)]
     pub fn warning(mut self, text: String) -> Self {
         self.warnings.push(text);
@@ -184,12 +205,15 @@ impl S3 {
 
     /// Returns the location `s3://BUCKET/PREFIX`. It contacts no server.
     ///
-    /// Fails with `ErrorKind::Invalid` if the URL is malformed or carries credentials, and otherwise with `ErrorKind::Config` if
-    /// no credentials were given or a setting is malformed.
+    /// Fails with `ErrorKind::Invalid` if the URL is malformed or carries credentials, and
+    /// otherwise with `ErrorKind::Config` if no credentials were given or a setting is malformed.
     pub fn location(&self, url: &str) -> Result<Location, Error> {
         let (bucket, prefix) = parse(url)?;
         let credentials = self.credentials.clone().ok_or_else(|| {
-            config("no credentials for S3 are given; call `S3::keys`, `S3::web_identity`, `S3::container` or `S3::instance_metadata`")
+            config(
+                "no credentials for S3 are given; call `S3::keys`, `S3::web_identity`, \
+                 `S3::container` or `S3::instance_metadata`",
+            )
         })?;
         self.check()?;
         let root = format!("s3://{bucket}/");
@@ -201,7 +225,8 @@ impl S3 {
 
     /// The texts that must not appear in errors.
     fn secrets(&self) -> Vec<String> {
-        let mut secrets: Vec<String> = self.session_token.iter().chain(&self.customer_key).cloned().collect();
+        let mut secrets: Vec<String> =
+            self.session_token.iter().chain(&self.customer_key).cloned().collect();
         if let Some(Token::Text(token)) = &self.container_token {
             secrets.push(token.clone());
         }
@@ -212,20 +237,28 @@ impl S3 {
     }
 
     fn check(&self) -> Result<(), Error> {
-        if self.secrets().iter().any(|text| text.is_empty() || text.chars().any(|c| c.is_ascii_control() || !c.is_ascii())) {
-            return Err(config("a key or token for S3 is empty, or has a character that is not printable ASCII"));
+        if self.secrets().iter().any(|text| {
+            text.is_empty() || text.chars().any(|c| c.is_ascii_control() || !c.is_ascii())
+        }) {
+            return Err(config(
+                "a key or token for S3 is empty, or has a character that is not printable ASCII",
+            ));
         }
 
         if self.region.as_ref().is_some_and(|region| !is_name(region)) {
             return Err(config("the S3 region is malformed; give a name such as eu-north-1"));
         }
 
-        for (what, endpoint) in
-            [("the S3 endpoint", &self.endpoint), ("the endpoint for credentials", &self.credentials_endpoint)]
-        {
-            if endpoint.as_ref().is_some_and(|endpoint| http_url(endpoint).is_none() || endpoint.contains(['@', '?', '#'])) {
+        for (what, endpoint) in [
+            ("the S3 endpoint", &self.endpoint),
+            ("the endpoint for credentials", &self.credentials_endpoint),
+        ] {
+            if endpoint.as_ref().is_some_and(|endpoint| {
+                http_url(endpoint).is_none() || endpoint.contains(['@', '?', '#'])
+            }) {
                 return Err(config(format!(
-                    "{what} is malformed, or carries credentials; give a URL such as https://storage.example.com:9000"
+                    "{what} is malformed, or carries credentials; give a URL such as \
+                     https://storage.example.com:9000"
                 )));
             }
         }
@@ -234,7 +267,8 @@ impl S3 {
             && !http_url(url).is_some_and(|url| container::is_allowed(&url))
         {
             return Err(config(
-                "the URL of the container's credentials is malformed or unsafe; give one with https:// or on loopback",
+                "the URL of the container's credentials is malformed or unsafe; give one with \
+                 https:// or on loopback",
             ));
         }
 
@@ -244,7 +278,8 @@ impl S3 {
         self.algorithm().and(self.trusted()).and(self.through()).map(drop).map_err(config)
     }
 
-    /// Returns the algorithm of the server-side encryption, as `object_store` spells it. Refuses a key that would go unused.
+    /// Returns the algorithm of the server-side encryption, as `object_store` spells it. Refuses a
+    /// key that would go unused.
     fn algorithm(&self) -> Result<Option<&'static str>, String> {
         let named = self.encryption.as_ref().map(|name| name.to_ascii_lowercase());
         let algorithm = match (named.as_deref(), &self.kms_key, &self.customer_key) {
@@ -252,19 +287,26 @@ impl S3 {
             (_, Some(id), _) if id.is_empty() || !id.chars().all(|c| c.is_ascii_graphic()) => {
                 return Err("the KMS key for S3 is malformed; give its id, alias or ARN".to_owned());
             }
-            (_, _, Some(key)) if !BASE64_STANDARD.decode(key).is_ok_and(|key| key.len() == CUSTOMER_KEY_BYTES) => {
-                return Err(
-                    "the customer key for S3 is not 32 bytes in base64; make one with: openssl rand -base64 32".to_owned()
-                );
+            (_, _, Some(key))
+                if !BASE64_STANDARD
+                    .decode(key)
+                    .is_ok_and(|key| key.len() == CUSTOMER_KEY_BYTES) =>
+            {
+                return Err("the customer key for S3 is not 32 bytes in base64; make one with: \
+                            openssl rand -base64 32"
+                    .to_owned());
             }
             (Some("aes256"), None, None) => "AES256",
             (None | Some("aws:kms"), _, None) => "aws:kms",
             (Some("aws:kms:dsse"), _, None) => "aws:kms:dsse",
             (None | Some("sse-c"), None, Some(_)) => "sse-c",
             _ => {
-                return Err("the server-side encryption for S3 is unknown, or does not fit its key; give AES256 without a key, \
-                            aws:kms or aws:kms:dsse with an optional KMS key, or sse-c with a customer key"
-                    .to_owned());
+                return Err(
+                    "the server-side encryption for S3 is unknown, or does not fit its key; give \
+                     AES256 without a key, aws:kms or aws:kms:dsse with an optional KMS key, or \
+                     sse-c with a customer key"
+                        .to_owned(),
+                );
             }
         };
         Ok(Some(algorithm))
@@ -273,8 +315,11 @@ impl S3 {
 
 /// Parses a URL that HTTP requests can be sent to.
 fn http_url(text: &str) -> Option<Url> {
-    let is_plain_text = text.contains("://") && text.chars().all(|c| c.is_ascii_graphic() && !"<>`\\".contains(c));
-    Url::parse(text).ok().filter(|url| is_plain_text && ["http", "https"].contains(&url.scheme()) && url.has_host())
+    let is_plain_text =
+        text.contains("://") && text.chars().all(|c| c.is_ascii_graphic() && !"<>`\\".contains(c));
+    Url::parse(text)
+        .ok()
+        .filter(|url| is_plain_text && ["http", "https"].contains(&url.scheme()) && url.has_host())
 }
 
 fn config(message: impl Into<String>) -> Error {
@@ -283,29 +328,40 @@ fn config(message: impl Into<String>) -> Error {
 
 /// Whether a text can be the name of a bucket or a region.
 fn is_name(text: &str) -> bool {
-    text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
 }
 
 /// Splits a URL into its bucket and its prefix, without slashes at the end.
 fn parse(url: &str) -> Result<(&str, &str), Error> {
-    let rest = url.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3")).map(|(_, rest)| rest);
-    let rest = rest.ok_or_else(|| usage("the URL does not begin with s3://; give s3://BUCKET/PREFIX, or a local path"))?;
+    let rest = url
+        .split_once("://")
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3"))
+        .map(|(_, rest)| rest);
+    let rest = rest.ok_or_else(|| {
+        usage("the URL does not begin with s3://; give s3://BUCKET/PREFIX, or a local path")
+    })?;
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-    // A secret key may contain a slash, so the `@` that follows it may be in either the bucket or the prefix.
-    if bucket.contains('@') || (bucket.contains(':') && prefix.contains('@')) || rest.contains('?') {
+    // A secret key may contain a slash, so the `@` that follows it may be in either the bucket or
+    // the prefix.
+    if bucket.contains('@') || (bucket.contains(':') && prefix.contains('@')) || rest.contains('?')
+    {
         return Err(usage(
-            "the S3 URL carries credentials or options, which process lists and logs would show; give only s3://BUCKET/PREFIX",
+            "the S3 URL carries credentials or options, which process lists and logs would show; \
+             give only s3://BUCKET/PREFIX",
         ));
     }
     if !is_name(bucket) {
         return Err(usage(
-            "the S3 URL has no valid bucket; give s3://BUCKET/PREFIX, and set the server's address as the endpoint",
+            "the S3 URL has no valid bucket; give s3://BUCKET/PREFIX, and set the server's address \
+             as the endpoint",
         ));
     }
     let prefix = prefix.trim_end_matches('/');
     if prefix.starts_with('/') || key_of(Path::new(prefix)).is_err() {
         return Err(usage(
-            "the prefix of the S3 URL has a control character, or a segment that is empty, `.` or `..`; correct it",
+            "the prefix of the S3 URL has a control character, or a segment that is empty, `.` or \
+             `..`; correct it",
         ));
     }
     Ok((bucket, prefix))
@@ -326,7 +382,15 @@ mod tests {
         ] {
             assert_eq!(parse(url).expect(url), expected);
         }
-        for url in ["bucket/a", "gs://bucket", "s3://", "s3:///a", "s3://host:9000/a", "s3://b//a", "s3://b/a/../c"] {
+        for url in [
+            "bucket/a",
+            "gs://bucket",
+            "s3://",
+            "s3:///a",
+            "s3://host:9000/a",
+            "s3://b//a",
+            "s3://b/a/../c",
+        ] {
             assert_eq!(parse(url).expect_err(url).kind(), ErrorKind::Invalid);
         }
     }
@@ -334,7 +398,9 @@ mod tests {
     #[test]
     fn bad_settings_are_refused_without_being_repeated() {
         let good = S3::new().keys("id-hidden", "secret-hidden").session_token("token-hidden");
-        assert!(!format!("{good:?} {:?}", good.location("s3://b/p").expect("valid")).contains("hidden"));
+        assert!(
+            !format!("{good:?} {:?}", good.location("s3://b/p").expect("valid")).contains("hidden")
+        );
         for bad in [
             S3::new(),
             good.clone().keys("id", "secret-hidden\n"),
@@ -351,16 +417,32 @@ mod tests {
             good.clone().customer_key("hidden=="),
         ] {
             let error = bad.location("s3://b/p").expect_err("malformed");
-            assert!(error.kind() == ErrorKind::Config && !format!("{error:?}").contains("hidden"), "{error:?}");
+            assert!(
+                error.kind() == ErrorKind::Config && !format!("{error:?}").contains("hidden"),
+                "{error:?}"
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn credentials_in_a_url_are_never_repeated(secret in "[A-Z0-9/+]{20,40}", rest in "[a-z/]{0,12}") {
-            for url in [format!("s3://id:{secret}@bucket/{rest}"), format!("s3://bucket/{rest}?secret={secret}")] {
-                let error = format!("{:?}", S3::new().keys("id", "secret").location(&url).expect_err("refused"));
-                prop_assert!(error.contains("carries credentials") && !error.contains(&secret), "{}", error);
+        fn credentials_in_a_url_are_never_repeated(
+            secret in "[A-Z0-9/+]{20,40}",
+            rest in "[a-z/]{0,12}"
+        ) {
+            for url in [
+                format!("s3://id:{secret}@bucket/{rest}"),
+                format!("s3://bucket/{rest}?secret={secret}"),
+            ] {
+                let error = format!(
+                    "{:?}",
+                    S3::new().keys("id", "secret").location(&url).expect_err("refused")
+                );
+                prop_assert!(
+                    error.contains("carries credentials") && !error.contains(&secret),
+                    "{}",
+                    error
+                );
             }
         }
 

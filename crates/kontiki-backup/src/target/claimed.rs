@@ -1,18 +1,21 @@
-//! A location that one run reserves by creating the file `WRITER`, and the removal of such backups. Backups to S3 and scheduled
-//! backups are reserved in this way, because they cannot rely on file locks.
+//! A location that one run reserves by creating the file `WRITER`, and the removal of such backups.
+//! Backups to S3 and scheduled backups are reserved in this way, because they cannot rely on file
+//! locks.
 //!
-//! A run never takes over the location of another, because the other may only be paused, and could overwrite a part later.
-//! A run that fails removes its own files.
+//! A run never takes over the location of another, because the other may only be paused, and could
+//! overwrite a part later. A run that fails removes its own files.
 //!
-//! A schedule does remove what a killed run has left, although that run may likewise only be paused. The writer and the remover
-//! each make their change before they check for the other's, so at least one of them notices the other:
+//! A schedule does remove what a killed run has left, although that run may likewise only be
+//! paused. The writer and the remover each make their change before they check for the other's, so
+//! at least one of them notices the other:
 //!
 //! ```text
 //!   writer    creates MANIFEST ── is WRITER still its own? ── yes: success     no: failure
 //!   remover   removes WRITER ──── is there a MANIFEST? ────── yes: leaves it   no: removes the parts
 //! ```
 //!
-//! **Invariant:** the parts of a backup that has reported success are removed only after its manifest.
+//! **Invariant:** the parts of a backup that has reported success are removed only after its
+//! manifest.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
@@ -33,7 +36,8 @@ pub(crate) struct Claimed {
     dir: Location,
     /// The contents of this run's `WRITER`.
     token: Vec<u8>,
-    /// Set while the manifest exists, or may still appear because a request to write it has failed. The parts must then be kept.
+    /// Set while the manifest exists, or may still appear because a request to write it has failed.
+    /// The parts must then be kept.
     may_be_complete: AtomicBool,
 }
 
@@ -51,23 +55,33 @@ impl Claimed {
         if let Some(name) = first {
             return Err(taken(dir, &name)?);
         }
-        let token = format!("{:016x}{:016x}\n", RandomState::new().hash_one(0), RandomState::new().hash_one(1)).into_bytes();
+        let token = format!(
+            "{:016x}{:016x}\n",
+            RandomState::new().hash_one(0),
+            RandomState::new().hash_one(1)
+        )
+        .into_bytes();
         // From here on, a failure removes what this run has created.
         let claimed = Self { dir: dir.clone(), token, may_be_complete: AtomicBool::new(false) };
         if let Some(path) = dir.local() {
             let made = local::create_dir(path).and_then(|()| local::create_dir(&path.join(PARTS)));
             made.map_err(|error| failed("making", dir, &error))?;
         }
-        if create_once(&dir.join(WRITER), &claimed.token)? { Ok(claimed) } else { Err(taken(dir, WRITER)?) }
+        if create_once(&dir.join(WRITER), &claimed.token)? {
+            Ok(claimed)
+        } else {
+            Err(taken(dir, WRITER)?)
+        }
     }
 
-    /// Like `claim`, but for a location that a second backup might try to use at the same time. Warns if the store cannot lock
-    /// the second backup out.
+    /// Like `claim`, but for a location that a second backup might try to use at the same time.
+    /// Warns if the store cannot lock the second backup out.
     pub(super) fn claim_contested(dir: &Location, reporter: &Reporter) -> Result<Self, Error> {
         let claimed = Self::claim(dir)?;
         if dir.join(WRITER).create_new(&claimed.token)? {
             reporter.note(format!(
-                "the server of {dir} does not support If-None-Match, so never let two backups write to one location"
+                "the server of {dir} does not support If-None-Match, so never let two backups \
+                 write to one location"
             ));
         }
         Ok(claimed)
@@ -78,7 +92,10 @@ impl Claimed {
     }
 
     fn lost(&self) -> Error {
-        bad_file(format!("the unfinished backup in {}, or its base, was removed while it was being written", self.dir))
+        bad_file(format!(
+            "the unfinished backup in {}, or its base, was removed while it was being written",
+            self.dir
+        ))
     }
 
     /// Removes this run's files, unless the location may belong to another run by now.
@@ -97,8 +114,8 @@ fn taken(dir: &Location, name: &str) -> Result<Error, Error> {
         complete_already(dir)
     } else if dir.join(WRITER).exists()? {
         bad_file(format!(
-            "another backup is writing to {dir}, or was killed there; give a new location, or remove all below this one once you \
-             are sure that no backup is running"
+            "another backup is writing to {dir}, or was killed there; give a new location, or \
+             remove all below this one once you are sure that no backup is running"
         ))
     } else {
         bad_file(format!("{dir} is not empty: it holds `{name}`; give a new location"))
@@ -116,7 +133,8 @@ impl Destination for Claimed {
     }
 
     fn commit(&self, manifest: &Manifest, base: Option<&Location>) -> Result<(), Error> {
-        // A chain is pruned starting with its newest backup, so the chain is whole as long as the base exists.
+        // A chain is pruned starting with its newest backup, so the chain is whole as long as the
+        // base exists.
         let has_base = || base.map_or(Ok(true), Manifest::is_in);
         if !self.is_own()? || !has_base()? {
             return Err(self.lost());
@@ -128,8 +146,9 @@ impl Destination for Claimed {
         if is_own && has_base {
             return Ok(());
         }
-        // Withdraw the manifest only if the backup is certainly lost. If the schedule that is removing this backup has seen the
-        // manifest, it leaves the backup whole, and another backup may already build on this one.
+        // Withdraw the manifest only if the backup is certainly lost. If the schedule that is
+        // removing this backup has seen the manifest, it leaves the backup whole, and another
+        // backup may already build on this one.
         let parts = parts(&self.dir)?;
         if !has_base || manifest.parts.iter().any(|part| parts.binary_search(&part.file).is_err()) {
             self.dir.join(MANIFEST).remove()?;
@@ -191,10 +210,11 @@ pub(crate) fn remove_complete(dir: &Location) -> Result<(), Error> {
     remove_rest(dir)
 }
 
-/// Removes an unfinished backup, whose writer may still be alive. If the backup has been completed meanwhile, keeps it and
-/// returns `false`.
+/// Removes an unfinished backup, whose writer may still be alive. If the backup has been completed
+/// meanwhile, keeps it and returns `false`.
 ///
-/// The caller must have seen a file of the backup. Otherwise the writer could reserve the location after the checks below.
+/// The caller must have seen a file of the backup. Otherwise the writer could reserve the location
+/// after the checks below.
 pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
     if Manifest::is_in(dir)? {
         return Ok(false);
@@ -204,8 +224,8 @@ pub(crate) fn remove_unfinished(dir: &Location) -> Result<bool, Error> {
         return Ok(false);
     }
     remove_parts(dir)?;
-    // The writer may have created a manifest since the last check, and kept it because all parts still existed. In that case, the
-    // writer has reported a failure.
+    // The writer may have created a manifest since the last check, and kept it because all parts
+    // still existed. In that case, the writer has reported a failure.
     dir.join(MANIFEST).remove()?;
     remove_folders(dir).map(|()| true)
 }

@@ -1,5 +1,5 @@
-//! A local directory that a backup is written to. A file lock keeps a second backup out, so a run may clear what a killed one has
-//! left. A run that fails removes its own files.
+//! A local directory that a backup is written to. A file lock keeps a second backup out, so a run
+//! may clear what a killed one has left. A run that fails removes its own files.
 //!
 //! **Invariant:** only the files of an unfinished backup are ever removed from it.
 #![allow(clippy::disallowed_methods, reason = "clears the directory of a backup")]
@@ -18,7 +18,8 @@ use crate::store::local::{FolderLock, create_dir};
 
 /// The files that a killed backup, also one of 0.1.12, may leave beside its parts.
 const LEFTOVERS: [&str; 3] = [PROGRESS, "PROGRESS.new", "MANIFEST.new"];
-/// A folder that the root of a new ext4 volume contains, and that is therefore tolerated in the backup directory.
+/// A folder that the root of a new ext4 volume contains, and that is therefore tolerated in the
+/// backup directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// A locked directory that is empty, or holds an unfinished backup.
@@ -34,18 +35,24 @@ impl Locked {
     pub(crate) fn claim(dir: &Path) -> Result<Self, Error> {
         let shown = dir.display();
         let was_created = !dir.exists();
-        // Where the lock has no effect, interference by a second backup is detected when the finished backup is read back.
+        // Where the lock has no effect, interference by a second backup is detected when the
+        // finished backup is read back.
         let Some(lock) = FolderLock::try_new(dir)? else {
-            return Err(bad_file(format!("another backup is writing to {shown}; wait for it, or give a new directory")));
+            return Err(bad_file(format!(
+                "another backup is writing to {shown}; wait for it, or give a new directory"
+            )));
         };
         let location = Location::directory(dir);
         if Manifest::is_in(&location)? {
             return Err(complete_already(&location));
         }
         let found = names(dir).map_err(|error| failed("listing", &shown, &error))?;
-        let is_expected = |name: &str| [PARTS, LOST_AND_FOUND].contains(&name) || LEFTOVERS.contains(&name);
+        let is_expected =
+            |name: &str| [PARTS, LOST_AND_FOUND].contains(&name) || LEFTOVERS.contains(&name);
         if let Some(name) = found.iter().find(|name| !is_expected(name)) {
-            return Err(bad_file(format!("{shown} is not empty: it holds `{name}`; give a new directory")));
+            return Err(bad_file(format!(
+                "{shown} is not empty: it holds `{name}`; give a new directory"
+            )));
         }
         Ok(Self { dir: dir.to_path_buf(), was_created, _lock: lock })
     }
@@ -54,8 +61,11 @@ impl Locked {
     fn clear(&self) -> Result<(), Error> {
         let folder = self.dir.join(PARTS);
         let parts = names(&folder).map_err(|error| failed("listing", folder.display(), &error))?;
-        let parts = parts.into_iter().filter(|name| part::is_file_name(name)).map(|name| folder.join(name));
-        for path in parts.chain(LEFTOVERS.map(|name| self.dir.join(name))).filter(|path| path.is_file()) {
+        let parts =
+            parts.into_iter().filter(|name| part::is_file_name(name)).map(|name| folder.join(name));
+        for path in
+            parts.chain(LEFTOVERS.map(|name| self.dir.join(name))).filter(|path| path.is_file())
+        {
             fs::remove_file(&path).map_err(|error| failed("removing", path.display(), &error))?;
         }
         // This fails if the folder is missing or holds other files, and both are harmless.
@@ -85,7 +95,11 @@ impl Drop for Locked {
         if matches!(Manifest::is_in(&Location::directory(&self.dir)), Ok(false))
             && let Err(error) = self.clear()
         {
-            tracing::warn!(%error, "the unfinished backup in {} could not be removed", self.dir.display());
+            tracing::warn!(
+                %error,
+                "the unfinished backup in {} could not be removed",
+                self.dir.display()
+            );
         }
 
         // A script could mistake an empty directory for the newest backup.
@@ -99,6 +113,8 @@ impl Drop for Locked {
 fn names(folder: &Path) -> io::Result<Vec<String>> {
     match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+        entries => {
+            entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        }
     }
 }

@@ -12,8 +12,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path as Key;
 use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions,
-    PutPayload, PutResult, Result, UploadPart,
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,8 @@ pub(super) enum Fate {
     Pauses,
 }
 
-/// Decides what happens to a request, given the request's number and a text such as `put a/MANIFEST`.
+/// Decides what happens to a request, given the request's number and a text such as
+/// `put a/MANIFEST`.
 type Plan = Box<dyn Fn(usize, &str) -> Fate + Send + Sync>;
 
 /// One client's requests.
@@ -68,7 +69,9 @@ impl Requests {
         }
         match fate {
             Fate::Fails => Err(broken()),
-            Fate::Archived => Err(refused("403 Forbidden: <Error><Code>InvalidObjectState</Code></Error>")),
+            Fate::Archived => {
+                Err(refused("403 Forbidden: <Error><Code>InvalidObjectState</Code></Error>"))
+            }
             _ => Ok(fate),
         }
     }
@@ -94,7 +97,8 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// Returns a bucket for files of several MiB, which would need too many chunks of `CHUNK_BYTES`.
+    /// Returns a bucket for files of several MiB, which would need too many chunks of
+    /// `CHUNK_BYTES`.
     pub(super) fn for_large_files() -> Self {
         Self { chunk_bytes: Some(1 << 20), ..Self::default() }
     }
@@ -110,7 +114,10 @@ impl Bucket {
     }
 
     /// Returns the bucket's root for a client with this plan.
-    pub(super) fn client(&self, plan: impl Fn(usize, &str) -> Fate + Send + Sync + 'static) -> (Location, Arc<Requests>) {
+    pub(super) fn client(
+        &self,
+        plan: impl Fn(usize, &str) -> Fate + Send + Sync + 'static,
+    ) -> (Location, Arc<Requests>) {
         let requests = Arc::new(Requests {
             plan: Box::new(plan),
             log: Mutex::default(),
@@ -118,9 +125,15 @@ impl Bucket {
             paused: CancellationToken::new(),
             resumed: CancellationToken::new(),
         });
-        let store = Arc::new(Faulty { memory: Arc::clone(&self.memory), requests: Arc::clone(&requests) });
+        let store =
+            Arc::new(Faulty { memory: Arc::clone(&self.memory), requests: Arc::clone(&requests) });
         let chunk_bytes = self.chunk_bytes.unwrap_or(CHUNK_BYTES);
-        let client = Client { store, deadline: Duration::from_secs(60), chunk_bytes, secrets: Vec::new().into() };
+        let client = Client {
+            store,
+            deadline: Duration::from_secs(60),
+            chunk_bytes,
+            secrets: Vec::new().into(),
+        };
         let store = Arc::new(Objects::new("s3://test/".to_owned(), Box::new(move || Ok(client))));
         (Location { store, path: "".into() }, requests)
     }
@@ -155,7 +168,12 @@ impl Faulty {
 
     fn listing(self, prefix: Key) -> BoxFuture<'static, Vec<Result<ObjectMeta>>> {
         Box::pin(async move {
-            match self.requests.admit(format!("list {prefix}")).await.and_then(|fate| answer(fate, Ok(()))) {
+            match self
+                .requests
+                .admit(format!("list {prefix}"))
+                .await
+                .and_then(|fate| answer(fate, Ok(())))
+            {
                 Ok(()) => self.memory.list(Some(&prefix)).collect().await,
                 Err(error) => vec![Err(error)],
             }
@@ -165,12 +183,21 @@ impl Faulty {
 
 #[async_trait]
 impl ObjectStore for Faulty {
-    async fn put_opts(&self, key: &Key, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+    async fn put_opts(
+        &self,
+        key: &Key,
+        payload: PutPayload,
+        options: PutOptions,
+    ) -> Result<PutResult> {
         let fate = self.requests.admit(format!("put {key}")).await?;
         answer(fate, self.memory.put_opts(key, payload, options).await)
     }
 
-    async fn put_multipart_opts(&self, key: &Key, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+    async fn put_multipart_opts(
+        &self,
+        key: &Key,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
         let fate = self.requests.admit(format!("upload {key}")).await?;
         let inner = answer(fate, self.memory.put_multipart_opts(key, options).await)?;
         self.requests.open_uploads.fetch_add(1, SeqCst);
@@ -182,13 +209,18 @@ impl ObjectStore for Faulty {
         answer(fate, self.memory.get_opts(key, options).await)
     }
 
-    fn delete_stream(&self, keys: BoxStream<'static, Result<Key>>) -> BoxStream<'static, Result<Key>> {
+    fn delete_stream(
+        &self,
+        keys: BoxStream<'static, Result<Key>>,
+    ) -> BoxStream<'static, Result<Key>> {
         let this = self.clone();
         keys.and_then(move |key| this.clone().deleting(key)).boxed()
     }
 
     fn list(&self, prefix: Option<&Key>) -> BoxStream<'static, Result<ObjectMeta>> {
-        stream::once(self.clone().listing(prefix.cloned().unwrap_or_default())).flat_map(stream::iter).boxed()
+        stream::once(self.clone().listing(prefix.cloned().unwrap_or_default()))
+            .flat_map(stream::iter)
+            .boxed()
     }
 
     async fn list_with_delimiter(&self, _: Option<&Key>) -> Result<ListResult> {

@@ -1,4 +1,5 @@
-//! Tests that a failed, cancelled or competing backup never looks whole unless it is, and never harms an older backup.
+//! Tests that a failed, cancelled or competing backup never looks whole unless it is, and never
+//! harms an older backup.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -15,7 +16,8 @@ use crate::blocking::blocking;
 use crate::target::claimed::remove_unfinished;
 use crate::{Backup, Cause, Location, Restore};
 
-/// Makes the backup `old`, and then writes enough that an increment has one part that is uploaded in chunks, and one that is not.
+/// Makes the backup `old`, and then writes enough that an increment has one part that is uploaded
+/// in chunks, and one that is not.
 async fn prepare(client: &Client, bucket: &Bucket) {
     let other = client.create_namespace("other", QuotaChange::default()).await.expect("created");
     Backup::new(client, bucket.sound().join("old")).run().await.expect("the base");
@@ -44,18 +46,35 @@ async fn a_chain_in_a_bucket_restores_into_a_directory_and_into_a_namespace() {
     prepare(&client, &bucket).await;
     client.delete("first").await.expect("delete");
     // Spawning shows that the futures are `Send`.
-    let made = tokio::spawn(increment(&client, &root, "new").run()).await.expect("no panic").expect("made");
-    assert_eq!((made.rows, made.removed, made.parts, made.location.to_string()), (2, 1, 2, "s3://test/new".to_owned()));
+    let made = tokio::spawn(increment(&client, &root, "new").run())
+        .await
+        .expect("no panic")
+        .expect("made");
+    assert_eq!(
+        (made.rows, made.removed, made.parts, made.location.to_string()),
+        (2, 1, 2, "s3://test/new".to_owned())
+    );
 
-    let restoring = Restore::new(&made.location).into_namespace(&client, "copy").source("other").run();
+    let restoring =
+        Restore::new(&made.location).into_namespace(&client, "copy").source("other").run();
     assert_eq!(tokio::spawn(restoring).await.expect("no panic").expect("restored").rows, 1);
-    assert!(client.namespace("copy").await.expect("there").get("small").await.expect("get").is_some());
+    assert!(
+        client.namespace("copy").await.expect("there").get("small").await.expect("get").is_some()
+    );
 
     let data = folder.path().join("restored");
-    let restored =
-        tokio::spawn(Restore::new(&made.location).into_directory(&data).run()).await.expect("no panic").expect("restored");
+    let restored = tokio::spawn(Restore::new(&made.location).into_directory(&data).run())
+        .await
+        .expect("no panic")
+        .expect("restored");
     let new = Node::open(&data).await.expect("starts");
-    let keys: Vec<_> = new.client().scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scan");
+    let keys: Vec<_> = new
+        .client()
+        .scan(ScanOptions::all())
+        .map_ok(|row| row.key)
+        .try_collect()
+        .await
+        .expect("scan");
     assert_eq!(keys, ["large"]);
     assert_eq!((restored.rows, Some(restored.cluster)), (2, new.client().cluster()));
     new.stop().await;
@@ -68,11 +87,15 @@ async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
     let bucket = Bucket::default();
     prepare(&node.client(), &bucket).await;
 
-    // Failing all requests from one point on leaves the bucket as a killed process or an outage would.
-    for (fate, is_lasting) in [(Fate::Fails, false), (Fate::LosesResponse, false), (Fate::Fails, true)] {
+    // Failing all requests from one point on leaves the bucket as a killed process or an outage
+    // would.
+    for (fate, is_lasting) in
+        [(Fate::Fails, false), (Fate::LosesResponse, false), (Fate::Fails, true)]
+    {
         for step in 0.. {
             let is_hit = move |number: usize| number == step || (is_lasting && number > step);
-            let (root, requests) = bucket.client(move |number, _| if is_hit(number) { fate } else { Fate::Succeeds });
+            let (root, requests) =
+                bucket.client(move |number, _| if is_hit(number) { fate } else { Fate::Succeeds });
             let name = format!("{fate:?}-{is_lasting}-{step}");
             let made = increment(&node.client(), &root, &name).run().await;
             let dir = bucket.sound().join(&name);
@@ -82,11 +105,17 @@ async fn a_failure_at_any_request_leaves_a_whole_backup_or_none() {
             if !is_lasting {
                 assert_eq!(requests.open_uploads.load(SeqCst), 0, "{log:?}");
                 let has_committed = log.contains(&format!("put {name}/MANIFEST"));
-                assert!(has_committed || files(&dir).await.is_empty(), "the same backup can start over: {log:?}");
+                assert!(
+                    has_committed || files(&dir).await.is_empty(),
+                    "the same backup can start over: {log:?}"
+                );
             }
 
             if log.len() <= step {
-                assert!(made.is_ok() && log.iter().any(|request| request.starts_with("chunk ")), "{made:?}: {log:?}");
+                assert!(
+                    made.is_ok() && log.iter().any(|request| request.starts_with("chunk ")),
+                    "{made:?}: {log:?}"
+                );
                 break;
             }
         }
@@ -100,10 +129,19 @@ async fn a_full_bucket_costs_only_a_second_attempt() {
     let (_folder, node) = node().await;
     let bucket = Bucket::default();
     prepare(&node.client(), &bucket).await;
-    let (full, _) = bucket.client(|_, request| if request == "put new/parts/000002" { Fate::Fails } else { Fate::Succeeds });
+    let (full, _) =
+        bucket.client(
+            |_, request| {
+                if request == "put new/parts/000002" { Fate::Fails } else { Fate::Succeeds }
+            },
+        );
     let error = increment(&node.client(), &full, "new").run().await.expect_err("no room");
     assert_eq!((error.kind(), Cause::of(&error)), (ErrorKind::Storage, Some(Cause::Io)));
-    assert!(error.message().contains("writing s3://test/new/parts/000002 failed") && error.message().contains("full"), "{error}");
+    assert!(
+        error.message().contains("writing s3://test/new/parts/000002 failed")
+            && error.message().contains("full"),
+        "{error}"
+    );
     increment(&node.client(), &bucket.sound(), "new").run().await.expect("there is room");
     assert!(is_whole(&bucket.sound().join("new")).await);
     node.stop().await;
@@ -118,11 +156,17 @@ async fn a_backup_that_is_cancelled_at_any_request_is_whole_or_gone() {
         let (root, requests) = bucket.with(step, Fate::Pauses);
         let name = step.to_string();
         requests.resumed.cancel();
-        let made = increment(&node.client(), &root, &name).cancel_on(requests.paused.clone().cancelled_owned()).run().await;
+        let made = increment(&node.client(), &root, &name)
+            .cancel_on(requests.paused.clone().cancelled_owned())
+            .run()
+            .await;
         let dir = bucket.sound().join(&name);
         match made {
             Ok(_) => assert!(is_whole(&dir).await),
-            Err(error) => assert!(Cause::of(&error) == Some(Cause::Cancelled) && files(&dir).await.is_empty(), "{step}: {error}"),
+            Err(error) => assert!(
+                Cause::of(&error) == Some(Cause::Cancelled) && files(&dir).await.is_empty(),
+                "{step}: {error}"
+            ),
         }
         assert_eq!(requests.open_uploads.load(SeqCst), 0, "{:?}", requests.log());
         if !requests.paused.is_cancelled() {
@@ -137,7 +181,10 @@ async fn a_backup_is_cancelled_while_its_base_does_not_answer() {
     let (_folder, node) = node().await;
     let bucket = Bucket::default();
     let (root, requests) = bucket.with(0, Fate::Pauses);
-    let made = increment(&node.client(), &root, "new").cancel_on(requests.paused.clone().cancelled_owned()).run().await;
+    let made = increment(&node.client(), &root, "new")
+        .cancel_on(requests.paused.clone().cancelled_owned())
+        .run()
+        .await;
     assert_eq!(Cause::of(&made.expect_err("cancelled")), Some(Cause::Cancelled));
     requests.resumed.cancel();
     node.stop().await;
@@ -161,10 +208,17 @@ async fn of_two_writers_to_one_location_exactly_one_succeeds() {
         let second = Backup::new(&client, bucket.sound().join(&name)).run().await;
         requests.resumed.cancel();
         let made = match (first.await.expect("no panic"), second) {
-            (Ok(made), Err(refused)) | (Err(refused), Ok(made)) if Cause::of(&refused) == Some(Cause::Contents) => made,
+            (Ok(made), Err(refused)) | (Err(refused), Ok(made))
+                if Cause::of(&refused) == Some(Cause::Contents) =>
+            {
+                made
+            }
             both => panic!("{step}: {both:?}"),
         };
-        assert_eq!(Restore::new(bucket.sound().join(&name)).verify().await.expect("whole").last(), Some(&made));
+        assert_eq!(
+            Restore::new(bucket.sound().join(&name)).verify().await.expect("whole").last(),
+            Some(&made)
+        );
     }
     node.stop().await;
 }
@@ -186,8 +240,9 @@ async fn a_paused_writer_and_the_remover_of_its_backup_agree_in_any_order() {
             // A schedule removes only what it has listed.
             let is_listed = !files(&dir).await.is_empty();
             let (remover, removes) = bucket.with(removing, Fate::Pauses);
-            let mut remover: JoinHandle<Result<bool, Error>> =
-                tokio::spawn(blocking(move || if is_listed { remove_unfinished(&remover.join("b")) } else { Ok(false) }));
+            let mut remover: JoinHandle<Result<bool, Error>> = tokio::spawn(blocking(move || {
+                if is_listed { remove_unfinished(&remover.join("b")) } else { Ok(false) }
+            }));
             let has_ended = paused_or_ended(&mut remover, &removes).await.is_some();
             writes.resumed.cancel();
 
@@ -196,7 +251,12 @@ async fn a_paused_writer_and_the_remover_of_its_backup_agree_in_any_order() {
             if !has_ended {
                 remover.await.expect("no panic").expect("no request fails");
             }
-            assert!(is_whole(&dir).await || made.is_err(), "{:?} {:?}", writes.log(), removes.log());
+            assert!(
+                is_whole(&dir).await || made.is_err(),
+                "{:?} {:?}",
+                writes.log(),
+                removes.log()
+            );
 
             *(if made.is_ok() { &mut survived } else { &mut removed }) += 1;
             if has_ended {

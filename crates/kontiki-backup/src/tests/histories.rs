@@ -1,6 +1,9 @@
-//! Puts a real node through seeded histories of writes, backups, reverts, wipes, restores, clock jumps and pruning. Each restore
-//! must give the state that was asked for, or be refused.
-#![allow(clippy::disallowed_methods, reason = "a test that copies data directories and sets clocks")]
+//! Puts a real node through seeded histories of writes, backups, reverts, wipes, restores, clock
+//! jumps and pruning. Each restore must give the state that was asked for, or be refused.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test that copies data directories and sets clocks"
+)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -89,7 +92,8 @@ fn copy(from: &Path, to: &Path) {
 
 fn rows_of(dir: &Location) -> State {
     let chain = Chain::open(dir, &[]).expect("a chain");
-    let rows = merge::rows(&chain, chain.newest().manifest.namespace_ids(), None, &|| true).expect("read");
+    let rows =
+        merge::rows(&chain, chain.newest().manifest.namespace_ids(), None, &|| true).expect("read");
     rows.map(|row| row.expect("read").1).map(|row| (row.key, row.value)).collect()
 }
 
@@ -100,7 +104,8 @@ async fn chosen(restore: Restore) -> Result<Location, Error> {
 impl World {
     /// Plays the events in an empty folder, and checks all restores after each scheduled backup.
     async fn after(root: &Path, events: &[Event]) -> Self {
-        // A restore reads the real clock, and no partition may be over 30 days ahead of its node. So this starts 12 days ago.
+        // A restore reads the real clock, and no partition may be over 30 days ahead of its node.
+        // So this starts 12 days ago.
         let true_ms = millis(UNIX_EPOCH.elapsed().expect("after 1970") - 12 * 24 * 60 * MINUTE);
         let root = root.to_owned();
         let model = Model::default();
@@ -147,8 +152,11 @@ impl World {
         if client.namespace(ELECTIONS).await.is_err() {
             client.create_namespace(ELECTIONS, QuotaChange::default()).await.expect("created");
         }
-        let schedule = Schedule::new(&client, self.root.join("scheduled")).every(MINUTE).full_every(30 * MINUTE);
-        self.running = Some((node, Worker::new(schedule.keep_for(40 * MINUTE), watch::channel(None).0)));
+        let schedule = Schedule::new(&client, self.root.join("scheduled"))
+            .every(MINUTE)
+            .full_every(30 * MINUTE);
+        self.running =
+            Some((node, Worker::new(schedule.keep_for(40 * MINUTE), watch::channel(None).0)));
         client
     }
 
@@ -192,7 +200,9 @@ impl World {
             Event::Manual => {
                 let backup = Backup::new(&self.client().await, self.root.join(unique));
                 match self.manual.take().into_iter().fold(backup, Backup::base).run().await {
-                    Ok(made) => assert_eq!(rows_of(self.manual.insert(made.location)), self.model.state),
+                    Ok(made) => {
+                        assert_eq!(rows_of(self.manual.insert(made.location)), self.model.state)
+                    }
                     Err(error) => assert!(error.message().contains("a full"), "{error}"),
                 }
             }
@@ -212,13 +222,20 @@ impl World {
                 self.wipe().await;
                 let listed = self.listed().await;
                 let one = &listed[which % listed.len()];
-                self.restore().named(one.location.to_string()).into_directory(data).run().await.expect("restored");
+                self.restore()
+                    .named(one.location.to_string())
+                    .into_directory(data)
+                    .run()
+                    .await
+                    .expect("restored");
                 self.model.state = self.taken(one).model.state.clone();
                 // The rows get their versions from the real clock, which is ahead of the node's.
                 self.was_clock_wrong = true;
             }
             Event::Wipe | Event::Revert(_) | Event::RestoreOne(_) => self.wipe().await,
-            Event::Clock(hours) => self.wall_ms.store(self.true_ms.saturating_add_signed(hours * 3_600_000), SeqCst),
+            Event::Clock(hours) => {
+                self.wall_ms.store(self.true_ms.saturating_add_signed(hours * 3_600_000), SeqCst)
+            }
         }
     }
 
@@ -229,36 +246,57 @@ impl World {
         worker.turn(true).await.expect("a backup");
         worker.settle().await;
         let after = self.listed().await;
-        let lacks = |all: &[Listed], one: &Listed| all.iter().all(|other| other.location != one.location);
-        let is_full = |one: &Listed| one.summary.as_ref().is_some_and(|summary| summary.base.is_none());
+        let lacks =
+            |all: &[Listed], one: &Listed| all.iter().all(|other| other.location != one.location);
+        let is_full =
+            |one: &Listed| one.summary.as_ref().is_some_and(|summary| summary.base.is_none());
         let new = after.iter().find(|one| lacks(&before, one)).expect("a new backup");
         let pruned: Vec<_> = before.iter().filter(|one| lacks(&after, one)).collect();
-        assert!(pruned.iter().filter(|one| is_full(one)).count() <= usize::from(is_full(new)), "{pruned:?}");
-        assert!(pruned.iter().all(|one| self.model.past.contains(&one.location)), "another history is pruned: {pruned:?}");
+        assert!(
+            pruned.iter().filter(|one| is_full(one)).count() <= usize::from(is_full(new)),
+            "{pruned:?}"
+        );
+        assert!(
+            pruned.iter().all(|one| self.model.past.contains(&one.location)),
+            "another history is pruned: {pruned:?}"
+        );
         self.model.past.push(new.location.clone());
         let at_ms = (self.wall_ms.load(SeqCst) == self.true_ms).then_some(self.true_ms);
-        assert!(at_ms.is_none_or(|ms| new.summary.as_ref().and_then(Summary::time) == Some(time_of(ms))), "{new:?} is misdated");
+        assert!(
+            at_ms
+                .is_none_or(|ms| new.summary.as_ref().and_then(Summary::time) == Some(time_of(ms))),
+            "{new:?} is misdated"
+        );
         self.taken.push(Taken { dir: new.location.clone(), model: self.model.clone(), at_ms });
         self.check(&after, new).await;
     }
 
     async fn check(&self, listed: &[Listed], new: &Listed) {
-        let clusters: BTreeSet<_> = listed.iter().flat_map(|one| &one.summary).map(|summary| summary.cluster.0).collect();
+        let clusters: BTreeSet<_> =
+            listed.iter().flat_map(|one| &one.summary).map(|summary| summary.cluster.0).collect();
         let is_one_history = listed.iter().all(|one| self.model.past.contains(&one.location));
         match chosen(self.restore().latest()).await {
             Ok(dir) => assert!(dir == new.location && clusters.len() == 1, "{dir} is chosen"),
-            Err(error) => assert!(!is_one_history && error.message().contains("--history"), "{error}"),
+            Err(error) => {
+                assert!(!is_one_history && error.message().contains("--history"), "{error}")
+            }
         }
         let restore = self.restore().history(new.history.clone().expect("a history"));
         assert_eq!(chosen(restore.clone()).await.expect("the newest"), new.location);
-        let own: Vec<_> = listed.iter().filter(|one| one.history == new.history).map(|one| self.taken(one)).collect();
+        let own: Vec<_> = listed
+            .iter()
+            .filter(|one| one.history == new.history)
+            .map(|one| self.taken(one))
+            .collect();
         for Taken { dir, model, at_ms } in &own {
             assert_eq!(rows_of(dir), model.state, "{dir}");
             assert!(self.model.past.contains(dir), "{dir} is of another history");
             let Some(at_ms) = at_ms else { continue };
             match chosen(restore.clone().at(time_of(at_ms + 1000))).await {
                 Ok(found) => assert_eq!(&found, dir),
-                Err(error) => assert!(self.was_clock_wrong && error.message().contains("clock"), "{error}"),
+                Err(error) => {
+                    assert!(self.was_clock_wrong && error.message().contains("clock"), "{error}")
+                }
             }
         }
     }
@@ -284,7 +322,9 @@ proptest! {
     #[test]
     fn each_restore_gives_a_state_that_the_chosen_cluster_had_or_is_refused(events in events()) {
         let folder = tempfile::tempdir().expect("a folder");
-        tokio::runtime::Runtime::new().expect("a runtime").block_on(World::after(folder.path(), &events));
+        tokio::runtime::Runtime::new()
+            .expect("a runtime")
+            .block_on(World::after(folder.path(), &events));
     }
 }
 
@@ -293,10 +333,15 @@ async fn a_revert_ends_every_chain_and_a_restore_asks_unless_the_store_was_empty
     use Event::{Delete, Manual, Put, Revert, Scheduled, Snapshot};
     for (undone, is_asked) in [(Delete(1), false), (Put(1), true), (Put(2), true)] {
         let folder = tempfile::tempdir().expect("a folder");
-        let events = [Put(1), Scheduled, Snapshot, undone, Scheduled, Manual, Revert(0), Scheduled, Manual];
+        let events =
+            [Put(1), Scheduled, Snapshot, undone, Scheduled, Manual, Revert(0), Scheduled, Manual];
         let world = World::after(folder.path(), &events).await;
-        let is_increment = |one: &Listed| one.summary.as_ref().is_some_and(|summary| summary.base.is_some());
-        assert_eq!(world.listed().await.iter().map(is_increment).collect::<Vec<_>>(), [false, true, false]);
+        let is_increment =
+            |one: &Listed| one.summary.as_ref().is_some_and(|summary| summary.base.is_some());
+        assert_eq!(
+            world.listed().await.iter().map(is_increment).collect::<Vec<_>>(),
+            [false, true, false]
+        );
         assert!(world.manual.is_none(), "the manual increment is refused");
         assert_eq!(
             chosen(world.restore().latest()).await.err().map(|error| error.kind()),

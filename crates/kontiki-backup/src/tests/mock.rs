@@ -1,5 +1,10 @@
-//! A small S3 server on loopback, with one bucket called `bucket`. A rule decides how it departs from the protocol.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that plays the server")]
+//! A small S3 server on loopback, with one bucket called `bucket`. A rule decides how it departs
+//! from the protocol.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that plays the server"
+)]
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,19 +62,29 @@ pub(super) struct Mock {
 }
 
 impl Mock {
-    pub(super) async fn start(rule: impl FnMut(&Request, &Objects) -> Act + Send + 'static) -> Self {
+    pub(super) async fn start(
+        rule: impl FnMut(&Request, &Objects) -> Act + Send + 'static,
+    ) -> Self {
         Self::with_tls(None, rule).await
     }
 
-    pub(super) async fn with_tls(tls: Option<Tls>, mut rule: impl FnMut(&Request, &Objects) -> Act + Send + 'static) -> Self {
+    pub(super) async fn with_tls(
+        tls: Option<Tls>,
+        mut rule: impl FnMut(&Request, &Objects) -> Act + Send + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let url = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().expect("an address"));
+        let url = format!(
+            "http{}://{}",
+            if tls.is_some() { "s" } else { "" },
+            listener.local_addr().expect("an address")
+        );
         let objects = Arc::new(Mutex::new(Objects::new()));
         let shared = Arc::clone(&objects);
         let mut uploads = BTreeMap::new();
         let serving = tokio::spawn(async move {
             loop {
-                let mut stream: Box<dyn Io> = Box::new(listener.accept().await.expect("a connection").0);
+                let mut stream: Box<dyn Io> =
+                    Box::new(listener.accept().await.expect("a connection").0);
                 if let Some(tls) = &tls {
                     let Ok((secured, _)) = tls.accept(stream).await else { continue };
                     stream = secured;
@@ -80,14 +95,21 @@ impl Mock {
                 let (status, range, body) = match act {
                     Act::Refuses(status, code) => error(status, code),
                     Act::Says(body) => ok(body),
-                    Act::Serves | Act::BreaksOff => serve(&request, &mut shared.lock(), &mut uploads),
+                    Act::Serves | Act::BreaksOff => {
+                        serve(&request, &mut shared.lock(), &mut uploads)
+                    }
                 };
 
                 let head = format!(
-                    "HTTP/1.1 {status} \r\nconnection: close\r\netag: 1\r\n{range}content-length: {}\r\n\r\n",
+                    "HTTP/1.1 {status} \r\n\
+                     connection: close\r\n\
+                     etag: 1\r\n\
+                     {range}content-length: {}\r\n\
+                     \r\n",
                     body.len()
                 );
-                let mut response = [head.as_bytes(), if request.method == "HEAD" { &[] } else { &body }].concat();
+                let mut response =
+                    [head.as_bytes(), if request.method == "HEAD" { &[] } else { &body }].concat();
                 response.pop_if(|_| matches!(act, Act::BreaksOff));
                 let _ = (stream.write_all(&response).await, stream.shutdown().await);
             }
@@ -97,7 +119,10 @@ impl Mock {
 
     /// Returns settings in which every address is that of this server.
     pub(super) fn s3(&self) -> S3 {
-        S3::new().keys("id-hidden", "secret-hidden").endpoint(&self.url).credentials_endpoint(&self.url)
+        S3::new()
+            .keys("id-hidden", "secret-hidden")
+            .endpoint(&self.url)
+            .credentials_endpoint(&self.url)
     }
 }
 
@@ -108,7 +133,11 @@ async fn receive(stream: &mut Box<dyn Io>) -> io::Result<Request> {
     while let Some((name, value)) = lines.next_line().await?.unwrap_or_default().split_once(':') {
         headers.insert(name.to_lowercase(), value.trim().to_owned());
     }
-    let mut body = vec![0; headers.get("content-length").map_or(0, |length| length.parse().expect("a number"))];
+    let mut body =
+        vec![
+            0;
+            headers.get("content-length").map_or(0, |length| length.parse().expect("a number"))
+        ];
     lines.into_inner().read_exact(&mut body).await?;
     let words: Vec<&str> = first.split(' ').collect();
     let url = Url::parse("http://localhost").and_then(|base| base.join(words[1])).expect("a URL");
@@ -126,21 +155,32 @@ fn error(status: u16, code: &str) -> Response {
     (status, String::new(), format!("<Error><Code>{code}</Code></Error>").into())
 }
 
-fn serve(request: &Request, objects: &mut Objects, uploads: &mut BTreeMap<String, Objects>) -> Response {
+fn serve(
+    request: &Request,
+    objects: &mut Objects,
+    uploads: &mut BTreeMap<String, Objects>,
+) -> Response {
     let key = request.key().to_owned();
     match (request.method.as_str(), request.query("uploadId").is_some()) {
         ("GET", _) if request.query("list-type").is_some() => {
             let prefix = request.query("prefix").unwrap_or_default();
             let time = "<LastModified>2026-01-05T00:00:00Z</LastModified>";
             let listed = objects.iter().filter(|(key, _)| key.starts_with(&prefix));
-            let rows =
-                listed.map(|(key, bytes)| format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", bytes.len()));
-            return ok(format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<String>()));
+            let rows = listed.map(|(key, bytes)| {
+                format!("<Contents><Key>{key}</Key><Size>{}</Size>{time}</Contents>", bytes.len())
+            });
+            return ok(format!(
+                "<ListBucketResult>{}</ListBucketResult>",
+                rows.collect::<String>()
+            ));
         }
         ("POST", false) => drop(uploads.insert(key, Objects::new())),
-        ("PUT", true) => {
-            drop(uploads.entry(key).or_default().insert(request.query("partNumber").expect("a part"), request.body.clone()))
-        }
+        ("PUT", true) => drop(
+            uploads
+                .entry(key)
+                .or_default()
+                .insert(request.query("partNumber").expect("a part"), request.body.clone()),
+        ),
         ("POST", true) => {
             let Some(chunks) = uploads.remove(&key) else { return error(404, "NoSuchUpload") };
             objects.insert(key, chunks.into_values().collect::<Vec<_>>().concat());
@@ -153,11 +193,17 @@ fn serve(request: &Request, objects: &mut Objects, uploads: &mut BTreeMap<String
         ("DELETE", _) => drop(objects.remove(&key)),
         _ => {
             let Some(bytes) = objects.get(&key) else { return error(404, "NoSuchKey") };
-            let Some((first, last)) = request.header("range").trim_start_matches("bytes=").split_once('-') else {
+            let Some((first, last)) =
+                request.header("range").trim_start_matches("bytes=").split_once('-')
+            else {
                 return ok(bytes.clone());
             };
             let [first, last] = [first, last].map(|at| at.parse::<usize>().expect("a number"));
-            return (206, format!("content-range: bytes {first}-{last}/{}\r\n", bytes.len()), bytes[first..=last].to_vec());
+            return (
+                206,
+                format!("content-range: bytes {first}-{last}/{}\r\n", bytes.len()),
+                bytes[first..=last].to_vec(),
+            );
         }
     }
 

@@ -26,7 +26,8 @@ async fn falsify(dir: &Location, change: fn(&mut Vec<Entry>)) {
     let writing = blocking(move || {
         let chain = Chain::open(&dir, &[])?;
         let mut manifest = chain.newest().manifest.clone();
-        let mut entries = merge::merged(&chain, manifest.namespace_ids(), None, &|| true)?.collect::<Result<Vec<_>, _>>()?;
+        let mut entries = merge::merged(&chain, manifest.namespace_ids(), None, &|| true)?
+            .collect::<Result<Vec<_>, _>>()?;
         change(&mut entries);
         let mut part = PartWriter::create(&dir.join(PARTS), &manifest.header(1))?;
         entries.iter().try_for_each(|entry| part.push(entry))?;
@@ -38,13 +39,22 @@ async fn falsify(dir: &Location, change: fn(&mut Vec<Entry>)) {
 }
 
 async fn change(etcd: &Client, change: Change) -> i64 {
-    let answer = etcd.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("answered");
+    let answer =
+        etcd.pinned(Call::Change(PinnedStep { request: None, change })).await.expect("answered");
     answer.body.expect("made");
     answer.revision
 }
 
 fn put(key: &'static str) -> Change {
-    Change::Txn(Op::Put(Put { key: key.into(), value: Some("v".into()), lease: Some(0), with_previous: false }).into())
+    Change::Txn(
+        Op::Put(Put {
+            key: key.into(),
+            value: Some("v".into()),
+            lease: Some(0),
+            with_previous: false,
+        })
+        .into(),
+    )
 }
 
 fn append(rows: &mut Vec<Entry>) {
@@ -57,41 +67,75 @@ async fn each_kind_of_difference_is_found_and_later_changes_are_none() {
     let (_folder, node) = node().await;
     let root = Bucket::default().sound();
     let client = node.client();
-    client.create_namespace("other", QuotaChange::default()).await.expect("created").put("o", "1").await.expect("put");
+    client
+        .create_namespace("other", QuotaChange::default())
+        .await
+        .expect("created")
+        .put("o", "1")
+        .await
+        .expect("put");
     let etcd = client.pin_namespace("etcd").await.expect("pinned");
     change(&etcd, put("a")).await;
     change(&etcd, put("b")).await;
     let hour = Duration::from_secs(3600);
     let lease = client.lease("leased", hour).await.expect("granted");
-    client.write(WriteBatch::new().put_for(hour, "timed", "1").put_with(&lease, "leased", "1")).await.expect("put");
-    let backup = async |name: &str| Backup::new(&client, root.join(name)).run().await.expect("made").location;
+    client
+        .write(WriteBatch::new().put_for(hour, "timed", "1").put_with(&lease, "leased", "1"))
+        .await
+        .expect("put");
+    let backup = async |name: &str| {
+        Backup::new(&client, root.join(name)).run().await.expect("made").location
+    };
     let differs = async |dir: Location, fault: fn(&mut Vec<Entry>), words: &str| {
         falsify(&dir, fault).await;
         Restore::new(&dir).verify().await.expect("its files are right");
         let error = Restore::new(&dir).compare(&client).await.expect_err(words);
-        assert!(Cause::of(&error) == Some(Cause::Contents) && error.message().contains(words), "{error}");
+        assert!(
+            Cause::of(&error) == Some(Cause::Contents) && error.message().contains(words),
+            "{error}"
+        );
     };
-    differs(backup("1").await, |rows| drop(rows.remove(2)), "key \"o\" of the namespace other").await;
+    differs(backup("1").await, |rows| drop(rows.remove(2)), "key \"o\" of the namespace other")
+        .await;
     differs(backup("2").await, Vec::clear, "missing: 5").await;
     differs(backup("3").await, append, "surplus: 1").await;
     differs(backup("4").await, |rows| rows[0].value = Some("2".into()), "different: 1").await;
     differs(backup("5").await, |rows| rows[1].ttl_ms = None, "key \"timed\"").await;
 
     let good = backup("good").await;
-    let counts = async || Restore::new(&good).compare(&client).await.map(|done| (done.rows, done.skipped)).expect("equal");
-    client.write(WriteBatch::new().delete("first").put("timed", "2").put("leased", "2").put("new", "2")).await.expect("put");
+    let counts = async || {
+        Restore::new(&good)
+            .compare(&client)
+            .await
+            .map(|done| (done.rows, done.skipped))
+            .expect("equal")
+    };
+    client
+        .write(
+            WriteBatch::new().delete("first").put("timed", "2").put("leased", "2").put("new", "2"),
+        )
+        .await
+        .expect("put");
     client.split_at("m").await.expect("split");
     let revision = change(&etcd, put("a")).await;
     assert_eq!(counts().await, (5, 0));
     change(&etcd, Change::Compact(revision)).await;
-    client.change_namespace(NamespaceChange::Delete { name: "other".to_owned(), now: false }).await.expect("deleted");
+    client
+        .change_namespace(NamespaceChange::Delete { name: "other".to_owned(), now: false })
+        .await
+        .expect("deleted");
     assert_eq!(counts().await, (3, 2));
     differs(good.clone(), |rows| drop(rows.pop()), "key \"b\" of the namespace etcd").await;
     node.stop().await;
 }
 
 async fn has(node: &Node, code: &str, words: &str) -> bool {
-    node.client().problems().await.expect("listed").iter().any(|one| one.code == code && one.summary.contains(words))
+    node.client()
+        .problems()
+        .await
+        .expect("listed")
+        .iter()
+        .any(|one| one.code == code && one.summary.contains(words))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,11 +158,26 @@ async fn a_difference_is_listed_is_not_restored_and_is_followed_by_a_proven_full
 
     let bad = next().await;
     assert!(bad.problem.is_some(), "{bad:?}");
-    assert!(Restore::new(&bad.location).verify().await.expect_err("it differs").message().contains("remove that file"));
+    assert!(
+        Restore::new(&bad.location)
+            .verify()
+            .await
+            .expect_err("it differs")
+            .message()
+            .contains("remove that file")
+    );
 
     // Without its own proof, the base of a backup that differs is in doubt too.
     remove(list(&root).await.expect("listed")[0].location.join("PROVEN")).await;
-    assert!(Restore::new(&root).latest().verify().await.expect_err("in doubt").message().contains("may be wrong"));
+    assert!(
+        Restore::new(&root)
+            .latest()
+            .verify()
+            .await
+            .expect_err("in doubt")
+            .message()
+            .contains("may be wrong")
+    );
 
     let good = next().await;
     assert!(has(&node, "backup-differs", "DIFFERS").await);
@@ -133,7 +192,8 @@ async fn a_difference_is_listed_is_not_restored_and_is_followed_by_a_proven_full
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_chain_of_an_older_release_is_continued_only_if_it_matches_and_is_otherwise_kept_apart() {
+async fn the_chain_of_an_older_release_is_continued_only_if_it_matches_and_is_otherwise_kept_apart()
+{
     let (_folder, node) = node().await;
     let client = node.client();
     for name in ["other", ELECTIONS] {
@@ -169,8 +229,10 @@ async fn the_last_error_is_listed_until_a_backup_succeeds() {
     let (folder, node) = node().await;
     let obstacle = Location::directory(folder.path().join("obstacle"));
     obstacle.create_new(b"a file").expect("written");
-    let schedule = Schedule::new(&node.client(), obstacle.join("backups")).every(Duration::from_millis(100));
-    let scheduler = schedule.full_every(Duration::from_millis(7)).metrics_of(&node).start().expect("it starts");
+    let schedule =
+        Schedule::new(&node.client(), obstacle.join("backups")).every(Duration::from_millis(100));
+    let scheduler =
+        schedule.full_every(Duration::from_millis(7)).metrics_of(&node).start().expect("it starts");
     until(async || has(&node, "backup-failed", "no good one is known: listing").await).await;
     assert!(has(&node, "bad-setting", "--backup-full-every is 7ms").await);
     remove(obstacle).await;

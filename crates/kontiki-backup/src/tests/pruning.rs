@@ -22,23 +22,29 @@ async fn shelf(root: &Location, now_ms: u64) -> Shelf {
     Shelf::new(Catalog::default().survey(root, &[]).await.expect("listed"), CLUSTER, 0, now_ms)
 }
 
-/// Writes a backup of the schedule, and returns its name. A full backup replaces the oldest chain that no other has replaced.
+/// Writes a backup of the schedule, and returns its name. A full backup replaces the oldest chain
+/// that no other has replaced.
 async fn scheduled(root: &Location, ms: u64, base: Option<&String>) -> String {
     keeping(Keep::chains(1), root, ms, base).await
 }
 
 async fn keeping(keep: Keep, root: &Location, ms: u64, base: Option<&String>) -> String {
     let name = name::new(ms, base.is_none(), CLUSTER);
-    let origin = Origin { replaces: shelf(root, ms).await.replaceable(keep).filter(|_| base.is_none()), ..Origin::default() };
-    write_with(root.join(&name), CLUSTER, ms, base.map(|base| root.join(base)), origin).await.expect("written");
+    let origin = Origin {
+        replaces: shelf(root, ms).await.replaceable(keep).filter(|_| base.is_none()),
+        ..Origin::default()
+    };
+    write_with(root.join(&name), CLUSTER, ms, base.map(|base| root.join(base)), origin)
+        .await
+        .expect("written");
     name
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Full,
-    /// An incremental backup that continues the chain this many positions before the newest chain. A former leader may continue
-    /// an older chain.
+    /// An incremental backup that continues the chain this many positions before the newest chain.
+    /// A former leader may continue an older chain.
     Increment(usize),
     /// A full backup whose part file has been lost.
     Damaged,
@@ -84,9 +90,14 @@ impl History {
                 } else {
                     self.needed.insert(at);
                     self.foreign.push(format!("by-hand-{ms}"));
-                    write(root.join(format!("by-hand-{ms}")), CLUSTER, ms, base.map(|base| root.join(base)))
-                        .await
-                        .expect("written");
+                    write(
+                        root.join(format!("by-hand-{ms}")),
+                        CLUSTER,
+                        ms,
+                        base.map(|base| root.join(base)),
+                    )
+                    .await
+                    .expect("written");
                 }
             }
             Event::Damaged => {
@@ -101,20 +112,28 @@ impl History {
             Event::OfOtherCluster => {
                 let other = ClusterId([7; 16]);
                 self.foreign.push(name::new(ms, true, other));
-                write(root.join(&self.foreign[self.foreign.len() - 1]), other, ms, None).await.expect("written");
+                write(root.join(&self.foreign[self.foreign.len() - 1]), other, ms, None)
+                    .await
+                    .expect("written");
             }
-            Event::Full | Event::Increment(_) | Event::ByHand(_) => self.chains.push(vec![scheduled(root, ms, None).await]),
+            Event::Full | Event::Increment(_) | Event::ByHand(_) => {
+                self.chains.push(vec![scheduled(root, ms, None).await])
+            }
         }
     }
 
-    /// Checks that every backup that must be kept is whole, and that no other backup looks whole unless it is.
+    /// Checks that every backup that must be kept is whole, and that no other backup looks whole
+    /// unless it is.
     async fn check(&self, root: &Location, keep: usize, is_pruned: bool) {
         for (at, chain) in self.chains.iter().enumerate() {
             let is_kept = at + keep >= self.chains.len() || self.needed.contains(&at);
             for name in chain {
                 assert!(is_whole(&root.join(name)).await || !is_kept, "{name} is lost");
                 let may_stay = is_kept || at + keep + self.damaged >= self.chains.len();
-                assert!(may_stay || !is_pruned || files(&root.join(name)).await.is_empty(), "{name} is left");
+                assert!(
+                    may_stay || !is_pruned || files(&root.join(name)).await.is_empty(),
+                    "{name} is left"
+                );
             }
         }
         for name in &self.foreign {
@@ -142,8 +161,15 @@ proptest! {
             for (ms, event) in (1000..).zip(events) {
                 history.add(&root, ms, event).await;
             }
-            let is_over = move |number: usize, request: &str| request.starts_with("delete ") && number >= stops_at;
-            let (failing, _) = bucket.client(move |number, request| if is_over(number, request) { Fate::Fails } else { Fate::Succeeds });
+            let is_over = move |number: usize, request: &str| {
+                request.starts_with("delete ") && number >= stops_at
+            };
+            let (failing, _) =
+                bucket.client(
+                    move |number, request| {
+                        if is_over(number, request) { Fate::Fails } else { Fate::Succeeds }
+                    },
+                );
             let _ = shelf(&failing, u64::MAX).await.prune(Keep::chains(keep), HOUR).await;
             history.check(&root, keep as usize, false).await;
             shelf(&root, u64::MAX).await.prune(Keep::chains(keep), HOUR).await.expect("pruned");
@@ -162,14 +188,19 @@ async fn a_period_keeps_the_chain_that_restores_its_start_and_other_files_stay()
     }
     let note = root.join(&fulls[0]).join("notes.txt");
     blocking(move || note.create_new(b"mine")).await.expect("written");
-    shelf(&root, 4500).await.prune(Keep::period(Duration::from_millis(1000)), HOUR).await.expect("pruned");
+    shelf(&root, 4500)
+        .await
+        .prune(Keep::period(Duration::from_millis(1000)), HOUR)
+        .await
+        .expect("pruned");
     assert_eq!(files(&root.join(&fulls[0])).await, BTreeSet::from(["notes.txt".to_owned()]));
     assert!(root.join(&fulls[1]).resolved().is_err(), "its folder is removed too");
     assert!(is_whole(&root.join(&fulls[2])).await && is_whole(&root.join(&fulls[3])).await);
 }
 
 #[tokio::test]
-async fn a_surplus_shrinks_by_a_quarter_with_each_new_chain_and_a_clock_jump_first_costs_one_chain() {
+async fn a_surplus_shrinks_by_a_quarter_with_each_new_chain_and_a_clock_jump_first_costs_one_chain()
+{
     const DAY_MS: u64 = 86_400_000;
     let week = Keep::period(Keep::DEFAULT.period);
     for (keep, first_day, counts) in [
@@ -190,7 +221,11 @@ async fn a_surplus_shrinks_by_a_quarter_with_each_new_chain_and_a_clock_jump_fir
 
         for (day, count) in (first_day..).zip(counts) {
             keeping(keep, &root, day * DAY_MS, None).await;
-            assert_eq!([pruned(keep, day).await, pruned(keep, day).await], [count; 2], "{keep:?} on day {day}");
+            assert_eq!(
+                [pruned(keep, day).await, pruned(keep, day).await],
+                [count; 2],
+                "{keep:?} on day {day}"
+            );
         }
     }
 }
@@ -211,15 +246,22 @@ async fn a_backup_that_is_being_written_stays_until_it_is_idle_or_overtaken() {
 async fn a_backup_is_incremental_only_on_a_young_and_unchanged_chain_of_the_own_cluster() {
     let root = Bucket::default().sound();
     let second = Duration::from_secs(1);
-    let base = async |now_ms: u64, full_every: Duration| shelf(&root, now_ms).await.base(second, full_every, HOUR);
-    write(root.join(name::new(500, true, ClusterId([7; 16]))), ClusterId([7; 16]), 500, None).await.expect("written");
+    let base = async |now_ms: u64, full_every: Duration| {
+        shelf(&root, now_ms).await.base(second, full_every, HOUR)
+    };
+    write(root.join(name::new(500, true, ClusterId([7; 16]))), ClusterId([7; 16]), 500, None)
+        .await
+        .expect("written");
     assert_eq!(base(1000, HOUR).await, Err("there is no backup of this cluster yet"));
     let full = scheduled(&root, 1000, None).await;
     let next = scheduled(&root, 2000, Some(&full)).await;
     assert_eq!(base(3000, HOUR).await, Ok(root.join(&next)));
     assert_eq!(base(11_000, 10 * second).await, Err("a full backup is due"));
     assert_eq!(base(0, 2 * second).await, Err("a full backup is due"), "the clock has gone back");
-    assert_eq!(base(3_602_000, 24 * HOUR).await, Err("the newest backup is older than the retention"));
+    assert_eq!(
+        base(3_602_000, 24 * HOUR).await,
+        Err("the newest backup is older than the retention")
+    );
 
     // The store's clock has a resolution of a millisecond.
     tokio::time::sleep(Duration::from_millis(2)).await;

@@ -19,7 +19,10 @@ const EVERY: Duration = Duration::from_millis(100);
 /// Writes a key, and waits for the backup that includes it.
 async fn next(client: &Client, scheduler: &Scheduler) -> Summary {
     let version = client.put("next", "1").await.expect("put");
-    timeout(Duration::from_secs(60), scheduler.backed_up(version)).await.expect("in time").expect("it runs")
+    timeout(Duration::from_secs(60), scheduler.backed_up(version))
+        .await
+        .expect("in time")
+        .expect("it runs")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,10 +47,15 @@ async fn a_schedule_outlasts_failures_rereads_no_chain_and_replaces_a_damaged_ch
         newest = next(&client, &scheduler).await;
     }
     assert!(refusals.load(SeqCst) > 4 && newest.base.is_some(), "{newest}");
-    assert_eq!(requests.log().iter().filter(|request| **request == first_part).count(), 4, "its length and its bytes, twice");
+    assert_eq!(
+        requests.log().iter().filter(|request| **request == first_part).count(),
+        4,
+        "its length and its bytes, twice"
+    );
 
     remove(full.join("parts/000001")).await;
-    // The backup that was under way may still be an increment. The next is a full one, after which the old chain is removed.
+    // The backup that was under way may still be an increment. The next is a full one, after which
+    // the old chain is removed.
     for _ in 0..3 {
         newest = next(&client, &scheduler).await;
     }
@@ -61,17 +69,28 @@ async fn the_election_is_hidden_from_users_and_from_backups() {
     let (folder, node) = node().await;
     let client = node.client();
     let at = |name: &str| folder.path().join(name);
-    let scheduler = Schedule::new(&client, at("scheduled")).every(EVERY).metrics_of(&node).start().expect("valid");
+    let scheduler = Schedule::new(&client, at("scheduled"))
+        .every(EVERY)
+        .metrics_of(&node)
+        .start()
+        .expect("valid");
     assert_eq!(next(&client, &scheduler).await.namespaces, ["default"]);
-    let keys: Vec<_> = client.scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scan");
+    let keys: Vec<_> =
+        client.scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scan");
     assert_eq!(keys, ["first", "next"]);
     assert!(node.metrics().contains("kontiki_backup_interval_seconds 0.1\n"));
     scheduler.stop().await;
 
     // If the namespace for elections holds other keys too, it belongs to a user.
     client.namespace(ELECTIONS).await.expect("there").put("mine", "1").await.expect("put");
-    assert_eq!(Backup::new(&client, at("manual")).run().await.expect("made").namespaces, ["default", ELECTIONS]);
-    for bad in [Schedule::new(&client, at("x")).keep(0), Schedule::new(&client, at("x")).every(Duration::ZERO)] {
+    assert_eq!(
+        Backup::new(&client, at("manual")).run().await.expect("made").namespaces,
+        ["default", ELECTIONS]
+    );
+    for bad in [
+        Schedule::new(&client, at("x")).keep(0),
+        Schedule::new(&client, at("x")).every(Duration::ZERO),
+    ] {
         assert_eq!(bad.start().expect_err("invalid").kind(), ErrorKind::Config);
     }
     node.stop().await;

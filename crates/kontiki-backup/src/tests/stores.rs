@@ -1,4 +1,5 @@
-//! Tests backups to mocks of hosted object stores, which behave as public reports describe those stores.
+//! Tests backups to mocks of hosted object stores, which behave as public reports describe those
+//! stores.
 #![allow(clippy::disallowed_methods, reason = "a test with real files and certificates")]
 
 use std::collections::BTreeSet;
@@ -33,7 +34,13 @@ fn ours(s3: &S3) -> Location {
 async fn works(s3: &S3) {
     let dir = ours(s3).join("one");
     write(dir.clone(), CLUSTER, 1, None).await.expect("written");
-    assert!(list(ours(s3)).await.expect("listed").iter().any(|listed| listed.location == dir && listed.problem.is_none()));
+    assert!(
+        list(ours(s3))
+            .await
+            .expect("listed")
+            .iter()
+            .any(|listed| listed.location == dir && listed.problem.is_none())
+    );
     assert!(is_whole(&dir).await);
     let dir = blocking(move || remove_complete(&dir).map(|()| dir)).await.expect("removed");
     assert!(files(&dir).await.is_empty());
@@ -47,7 +54,10 @@ async fn works_in_chunks(s3: &S3) {
         let bytes = b"1234567".repeat(1_200_000);
         let mut found = Vec::new();
         sink.write(&bytes).and_then(|()| sink.finish())?;
-        store.open(&path, 5_000_000).and_then(|(mut file, _)| file.read_to_end(&mut found)).expect("read");
+        store
+            .open(&path, 5_000_000)
+            .and_then(|(mut file, _)| file.read_to_end(&mut found))
+            .expect("read");
         Ok(found == bytes)
     });
     assert!(copying.await.expect("written"));
@@ -60,9 +70,11 @@ fn only_if(is_allowed: bool, status: u16, code: &'static str) -> Act {
 #[tokio::test]
 async fn a_bucket_with_object_lock_gets_a_signed_checksum_of_every_upload() {
     let mock = Mock::start(|request, _| {
-        let is_right = request.header("content-md5") == BASE64_STANDARD.encode(Md5::digest(&request.body));
+        let is_right =
+            request.header("content-md5") == BASE64_STANDARD.encode(Md5::digest(&request.body));
         only_if(
-            request.method != "PUT" || (is_right && request.header("authorization").contains("content-md5")),
+            request.method != "PUT"
+                || (is_right && request.header("authorization").contains("content-md5")),
             400,
             "InvalidRequest",
         )
@@ -76,15 +88,22 @@ async fn a_bucket_with_object_lock_gets_a_signed_checksum_of_every_upload() {
 async fn a_store_that_refuses_conditional_puts_takes_backups_with_a_warning() {
     let (_folder, node) = node().await;
     for (status, code) in [(501, "NotImplemented"), (400, "InvalidArgument")] {
-        let mock = Mock::start(move |request, _| only_if(request.header("if-none-match").is_empty(), status, code)).await;
+        let mock = Mock::start(move |request, _| {
+            only_if(request.header("if-none-match").is_empty(), status, code)
+        })
+        .await;
         let dir = ours(&mock.s3());
         let notes = Arc::new(Mutex::new(String::new()));
         let noted = Arc::clone(&notes);
-        let backup = Backup::new(&node.client(), &dir).on_note(move |note| noted.lock().push_str(note));
+        let backup =
+            Backup::new(&node.client(), &dir).on_note(move |note| noted.lock().push_str(note));
         timeout(SOON, backup.run()).await.expect("not retried").expect("made");
         assert!(notes.lock().contains("If-None-Match"));
         let manifest = dir.join("MANIFEST");
-        assert!(!blocking(move || manifest.create_new(b"other")).await.expect("answered") && is_whole(&dir).await);
+        assert!(
+            !blocking(move || manifest.create_new(b"other")).await.expect("answered")
+                && is_whole(&dir).await
+        );
     }
     node.stop().await;
 }
@@ -93,11 +112,19 @@ async fn a_store_that_refuses_conditional_puts_takes_backups_with_a_warning() {
 async fn only_a_listed_authority_is_trusted_and_the_error_names_the_setting() {
     let [own, other] = [1, 2].map(|byte| Secret::from_bytes([byte; 32]));
     let wall_ms = Arc::new(|| millis(UNIX_EPOCH.elapsed().expect("a clock")));
-    let node = Some(NodeCredentials { store: StoreId([1; 16]), addrs: Vec::new(), protocol: "http/1.1", wall_ms });
-    let tls = Tls::new(Credentials { secret: Some(own.clone()), node, ..Credentials::default() }).expect("valid");
+    let node = Some(NodeCredentials {
+        store: StoreId([1; 16]),
+        addrs: Vec::new(),
+        protocol: "http/1.1",
+        wall_ms,
+    });
+    let tls = Tls::new(Credentials { secret: Some(own.clone()), node, ..Credentials::default() })
+        .expect("valid");
     let mock = Mock::with_tls(Some(tls), |_, _| Act::Serves).await;
     works(&mock.s3().authorities(own.authority_pem().expect("PEM"))).await;
-    let refused = timeout(SOON, list(ours(&mock.s3().authorities(other.authority_pem().expect("PEM"))))).await;
+    let refused =
+        timeout(SOON, list(ours(&mock.s3().authorities(other.authority_pem().expect("PEM")))))
+            .await;
     let error = refused.expect("not retried").expect_err("untrusted");
     assert!(error.message().contains("AWS_CA_BUNDLE"), "{error}");
 }
@@ -105,7 +132,11 @@ async fn only_a_listed_authority_is_trusted_and_the_error_names_the_setting() {
 #[tokio::test]
 async fn a_store_may_require_the_bucket_in_the_host() {
     let mock = Mock::start(|request, _| {
-        only_if(request.header("host").starts_with("bucket.localhost"), 403, "SecondLevelDomainForbidden")
+        only_if(
+            request.header("host").starts_with("bucket.localhost"),
+            403,
+            "SecondLevelDomainForbidden",
+        )
     })
     .await;
     // The mock is also the proxy, so no name is resolved.
@@ -128,8 +159,14 @@ async fn a_bucket_may_require_encryption() {
     ];
     for (set, header, value) in cases {
         let mock = Mock::start(move |request, _| {
-            let is_needed = request.method == "PUT" || (value == KEY && request.method != "DELETE" && !request.key().is_empty());
-            only_if(!is_needed || request.header(&format!("x-amz-server-side-encryption{header}")) == value, 403, "AccessDenied")
+            let is_needed = request.method == "PUT"
+                || (value == KEY && request.method != "DELETE" && !request.key().is_empty());
+            only_if(
+                !is_needed
+                    || request.header(&format!("x-amz-server-side-encryption{header}")) == value,
+                403,
+                "AccessDenied",
+            )
         })
         .await;
         write(ours(&mock.s3()), CLUSTER, 1, None).await.expect_err("not encrypted");
@@ -143,13 +180,15 @@ async fn temporary_credentials_come_from_the_source_that_is_named() {
     const XML: &str = "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>a</AccessKeyId><SecretAccessKey>b\
                        </SecretAccessKey><SessionToken>lent</SessionToken><Expiration>2200-01-01T00:00:00Z</Expiration>\
                        </Credentials></AssumeRoleWithWebIdentityResult></R>";
-    let mock = Mock::start(|request, _| match (request.url.path(), request.header("authorization")) {
-        ("/open" | "/latest/meta-data/iam/security-credentials/role", "") | ("/guarded", "token") => Act::Says(JSON),
-        (path, _) if path.starts_with("/latest/") => Act::Says("role"),
-        _ if request.query("WebIdentityToken").is_some() => Act::Says(XML),
-        _ => only_if(request.header("x-amz-security-token") == "lent", 403, "AccessDenied"),
-    })
-    .await;
+    let mock =
+        Mock::start(|request, _| match (request.url.path(), request.header("authorization")) {
+            ("/open" | "/latest/meta-data/iam/security-credentials/role", "")
+            | ("/guarded", "token") => Act::Says(JSON),
+            (path, _) if path.starts_with("/latest/") => Act::Says("role"),
+            _ if request.query("WebIdentityToken").is_some() => Act::Says(XML),
+            _ => only_if(request.header("x-amz-security-token") == "lent", 403, "AccessDenied"),
+        })
+        .await;
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&file, "token\n").expect("written");
     let guarded = mock.s3().container(format!("{}/guarded", mock.url));
@@ -166,11 +205,22 @@ async fn the_objects_and_permissions_of_others_do_not_matter() {
     let mock = Mock::start(|request, objects| {
         let is_readable = objects.contains_key(request.key()) && !request.key().contains("theirs");
         let is_listable = request.query("prefix").is_some_and(|prefix| prefix.starts_with("ours/"));
-        only_if(is_readable || is_listable || ["PUT", "DELETE"].contains(&request.method.as_str()), 403, "AccessDenied")
+        only_if(
+            is_readable || is_listable || ["PUT", "DELETE"].contains(&request.method.as_str()),
+            403,
+            "AccessDenied",
+        )
     })
     .await;
-    let foreign =
-        ["ours//a", "ours/../b", "ours/Icon&#13;", "ours/one/parts/", "ours/theirs/MANIFEST", "ours/perl/MANIFEST", "ours/one2"];
+    let foreign = [
+        "ours//a",
+        "ours/../b",
+        "ours/Icon&#13;",
+        "ours/one/parts/",
+        "ours/theirs/MANIFEST",
+        "ours/perl/MANIFEST",
+        "ours/one2",
+    ];
     let foreign = foreign.map(|key| (key.to_owned(), b"x".to_vec()));
     mock.objects.lock().extend(foreign.clone());
     works(&mock.s3()).await;
@@ -182,12 +232,16 @@ async fn every_request_outlasts_every_kind_of_failure() {
     let acts = [Act::BreaksOff, Act::Refuses(503, "SlowDown"), Act::Refuses(400, "RequestTimeout")];
     let cases = acts.map(async |act| {
         let mut failed = BTreeSet::new();
-        let mock = Mock::start(move |request, _| match (failed.insert(format!("{} {}", request.method, request.url)), act) {
-            // The response to HEAD has no body, and so no code.
-            (true, Act::Refuses(400, _)) if request.method == "HEAD" => Act::Serves,
-            (true, Act::Refuses(400, _)) if request.method == "POST" => Act::Refuses(200, "InternalError"),
-            (true, _) => act,
-            (false, _) => Act::Serves,
+        let mock = Mock::start(move |request, _| {
+            match (failed.insert(format!("{} {}", request.method, request.url)), act) {
+                // The response to HEAD has no body, and so no code.
+                (true, Act::Refuses(400, _)) if request.method == "HEAD" => Act::Serves,
+                (true, Act::Refuses(400, _)) if request.method == "POST" => {
+                    Act::Refuses(200, "InternalError")
+                }
+                (true, _) => act,
+                (false, _) => Act::Serves,
+            }
         })
         .await;
         works(&mock.s3()).await;
@@ -198,7 +252,10 @@ async fn every_request_outlasts_every_kind_of_failure() {
 
 #[tokio::test]
 async fn an_expired_token_fails_the_whole_listing() {
-    let mock = Mock::start(|request, objects| only_if(!objects.contains_key(request.key()), 400, "ExpiredToken")).await;
+    let mock = Mock::start(|request, objects| {
+        only_if(!objects.contains_key(request.key()), 400, "ExpiredToken")
+    })
+    .await;
     mock.objects.lock().insert("ours/one/MANIFEST".to_owned(), Vec::new());
     let error = timeout(SOON, list(ours(&mock.s3()))).await.expect("soon").expect_err("expired");
     assert!(error.message().contains("ExpiredToken"), "{error}");
@@ -215,10 +272,17 @@ async fn calls_to_the_cluster_do_not_time_out_while_the_store_is_away() {
     }
 
     let client = node.client().with_timeout(TIMEOUT);
-    Backup::new(&node.client(), bucket.sound().join("old")).part_bytes(1).run().await.expect("made");
+    Backup::new(&node.client(), bucket.sound().join("old"))
+        .part_bytes(1)
+        .run()
+        .await
+        .expect("made");
 
-    let is_away = |request: &str| request.ends_with("new/parts/000001") || request.ends_with("old/parts/000008");
-    let (root, requests) = bucket.client(move |_, request| if is_away(request) { Fate::Pauses } else { Fate::Succeeds });
+    let is_away = |request: &str| {
+        request.ends_with("new/parts/000001") || request.ends_with("old/parts/000008")
+    };
+    let (root, requests) = bucket
+        .client(move |_, request| if is_away(request) { Fate::Pauses } else { Fate::Succeeds });
     let outage = async {
         while requests.log().iter().filter(|request| is_away(request)).count() < 2 {
             sleep(Duration::from_millis(20)).await;

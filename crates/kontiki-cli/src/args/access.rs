@@ -14,14 +14,16 @@ use crate::values::amounts;
 pub enum UserCommand {
     /// Show the users with their grants and keys
     List,
-    /// Create a user without permissions, and print its access token, once; for an existing user, print an additional token
+    /// Create a user without permissions, and print its access token, once; for an existing user,
+    /// print an additional token
     Add {
         /// The name: a-z 0-9 . _ -
         name: String,
         /// How long the token is valid, such as 90d [default: until it is removed]
         #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
         valid: Option<Duration>,
-        /// Create no token: the user authenticates with a certificate for its name from a CA in --tls-ca
+        /// Create no token: the user authenticates with a certificate for its name from a CA in
+        /// --tls-ca
         #[arg(long, conflicts_with = "valid")]
         no_token: bool,
     },
@@ -50,7 +52,8 @@ pub struct GrantArgs {
     /// Only on keys with this prefix; may be given several times [default: the whole namespace]
     #[arg(long)]
     pub prefix: Vec<String>,
-    /// Apply read and write to all namespaces, including future ones, as admin and observe do without --namespace and --prefix
+    /// Apply read and write to all namespaces, including future ones, as admin and observe do
+    /// without --namespace and --prefix
     #[arg(long, conflicts_with = "prefix")]
     pub all_namespaces: bool,
 }
@@ -75,14 +78,16 @@ fn rights(typed: &str) -> Result<Rights, String> {
 /// What to do about access.
 #[derive(Debug, Subcommand)]
 pub enum AccessCommand {
-    /// Show whether each node uses TLS and enforces access control, and which hosts call without credentials (the default)
+    /// Show whether each node uses TLS and enforces access control, and which hosts call without
+    /// credentials (the default)
     Status,
     /// Enable authentication: refuse callers without credentials, and calls without permission
     Close {
         /// Dry run: refuse nothing yet, but count what would be refused, for `access refusals`
         #[arg(long)]
         rehearse: bool,
-        /// Close the cluster even if a member does not answer; that member needs the secret or a certificate to rejoin
+        /// Close the cluster even if a member does not answer; that member needs the secret or a
+        /// certificate to rejoin
         #[arg(long, conflicts_with = "rehearse")]
         force: bool,
     },
@@ -104,7 +109,8 @@ pub enum AccessCommand {
 /// Which certificate to make.
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
-    /// Write NAME.crt, NAME.key and ca.crt for a node that must not hold the secret; needs the secret, and no cluster
+    /// Write NAME.crt, NAME.key and ca.crt for a node that must not hold the secret; needs the
+    /// secret, and no cluster
     Node {
         #[command(flatten)]
         files: CertArgs,
@@ -112,7 +118,8 @@ pub enum CertCommand {
         #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
         host: Vec<String>,
     },
-    /// As `user add`, but write NAME.crt, NAME.key and ca.crt, for curl, Prometheus and gRPC in other languages
+    /// As `user add`, but write NAME.crt, NAME.key and ca.crt, for curl, Prometheus and gRPC in
+    /// other languages
     User(CertArgs),
     /// Print the certificate of the CA that is derived from the secret
     Ca,
@@ -126,7 +133,8 @@ pub struct CertArgs {
     /// The directory for the files
     #[arg(long, default_value = ".", value_parser = paths::parser())]
     pub dir: PathBuf,
-    /// How long the certificate is valid [default: 365d for a node; for a user, until its key is removed]
+    /// How long the certificate is valid [default: 365d for a node; for a user, until its key is
+    /// removed]
     #[arg(long, value_parser = amounts::duration, value_name = "TIME")]
     pub valid: Option<Duration>,
     /// Overwrite existing files

@@ -11,19 +11,22 @@ use crate::values::{amounts, times};
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
-After a failure or an interruption, the same command starts over. A directory is a complete backup once it holds the file MANIFEST. \
-Keep the base of an incremental backup: restoring needs it. Keys attached to a lease are left out; a key with a TTL keeps the \
-time that it had left."
+        After a failure or an interruption, the same command starts over. A directory is a \
+        complete backup once it holds the file MANIFEST. Keep the base of an incremental backup: \
+        restoring needs it. Keys attached to a lease are left out; a key with a TTL keeps the time \
+        that it had left."
 )]
 pub struct BackupArgs {
-    /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX, with the usual AWS_ variables
+    /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX,
+    /// with the usual AWS_ variables
     #[arg(long, value_name = "DIR", required = true, value_parser = TypedLocation::parser())]
     pub to: Option<TypedLocation>,
-    /// Write only what has changed since this backup, which may be incremental itself and must be younger than the
-    /// servers' --retention
+    /// Write only what has changed since this backup, which may be incremental itself and must be
+    /// younger than the servers' --retention
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
     pub base: Option<TypedLocation>,
-    /// Do not verify the base and the backups that it continues, for a chain whose older backups are kept elsewhere
+    /// Do not verify the base and the backups that it continues, for a chain whose older backups
+    /// are kept elsewhere
     #[arg(long, requires = "base")]
     pub skip_chain_check: bool,
     /// Size in bytes at which a new part file begins; an interruption loses at most one part
@@ -37,11 +40,13 @@ pub struct BackupArgs {
 /// The subcommands of `backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
-    /// Verify every byte of a backup and of the backups it is based on, and optionally compare it with the cluster
+    /// Verify every byte of a backup and of the backups it is based on, and optionally compare it
+    /// with the cluster
     Verify(VerifyArgs),
     /// List the backups in a location, such as that of a schedule, with their times in UTC
     List {
-        /// A directory or s3://BUCKET/PREFIX that holds backups, or one backup, whose chain is listed
+        /// A directory or s3://BUCKET/PREFIX that holds backups, or one backup, whose chain is
+        /// listed
         #[arg(value_parser = TypedLocation::parser())]
         location: TypedLocation,
     },
@@ -59,7 +64,8 @@ pub struct VerifyArgs {
     /// Which of several backups is verified.
     #[command(flatten)]
     pub choice: ChoiceArgs,
-    /// Also compare the rows with those that the running cluster had at the backup's version, which must be within its --retention
+    /// Also compare the rows with those that the running cluster had at the backup's version, which
+    /// must be within its --retention
     #[arg(long)]
     pub compare: bool,
 }
@@ -67,11 +73,13 @@ pub struct VerifyArgs {
 /// The arguments that choose one of the backups in a location.
 #[derive(Debug, Args)]
 pub struct ChoiceArgs {
-    /// Choose the newest backup at or before this time, among the backups in the location or in its chain: 2026-01-05T02:30:00Z,
-    /// 2026-01-05T03:30:00+01:00, "1 hour ago", latest, or the name of a backup
+    /// Choose the newest backup at or before this time, among the backups in the location or in its
+    /// chain: 2026-01-05T02:30:00Z, 2026-01-05T03:30:00+01:00, "1 hour ago", latest, or the name of
+    /// a backup
     #[arg(long, value_name = "TIME", value_parser = times::at)]
     pub at: Option<times::At>,
-    /// Choose among the backups of this history, or of the cluster with this id; `kontiki backup list` shows both
+    /// Choose among the backups of this history, or of the cluster with this id;
+    /// `kontiki backup list` shows both
     #[arg(long, value_name = "ID")]
     pub history: Option<String>,
 }

@@ -13,16 +13,17 @@ use crate::values::amounts;
 /// Arguments of `watch`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Without a key or a range, watches all keys. Prints a line for each write: its version, put, deleted or expired, the key and the \
-value. Ctrl-C prints the mark (resume token) for --after. With --output json, a line of the type mark follows the writes that \
-it covers.")]
+    Without a key or a range, watches all keys. Prints a line for each write: its version, put, \
+    deleted or expired, the key and the value. Ctrl-C prints the mark (resume token) for --after. \
+    With --output json, a line of the type mark follows the writes that it covers.")]
 pub struct WatchArgs {
     /// Only this key
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     pub key: Option<String>,
     #[command(flatten)]
     pub range: RangeArgs,
-    /// Print an initial snapshot of all rows, and a new one if the watch falls behind the retained history
+    /// Print an initial snapshot of all rows, and a new one if the watch falls behind the retained
+    /// history
     #[arg(long)]
     pub rows: bool,
     /// Resume after this mark (resume token) from an earlier watch of the same keys
@@ -34,7 +35,8 @@ pub struct WatchArgs {
     /// Print in version order across all partitions, with whole transactions, as by default
     #[arg(long, conflicts_with = "unordered")]
     pub in_order: bool,
-    /// Print each partition's writes without waiting for the others; only those of one key are in order
+    /// Print each partition's writes without waiting for the others; only those of one key are in
+    /// order
     #[arg(long)]
     pub unordered: bool,
 }
@@ -42,10 +44,12 @@ pub struct WatchArgs {
 /// Arguments of `lock`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Exits with the command's exit code. The command finds the fencing token in KONTIKI_LOCK_NUMBER; it increases from holder to \
-holder. If the lock may be lost, the command gets SIGTERM, then SIGKILL after --kill-after, and the exit code is 75. These \
-signals reach all processes that the command has started, and the lock is held until all of them have ended. It is also held \
-while kontiki is suspended. If kontiki is killed, the command is stopped in the same way.")]
+    Exits with the command's exit code. The command finds the fencing token in \
+    KONTIKI_LOCK_NUMBER; it increases from holder to holder. If the lock may be lost, the command \
+    gets SIGTERM, then SIGKILL after --kill-after, and the exit code is 75. These signals reach \
+    all processes that the command has started, and the lock is held until all of them have ended. \
+    It is also held while kontiki is suspended. If kontiki is killed, the command is stopped in \
+    the same way.")]
 pub struct LockArgs {
     /// The name of the lock; its keys are stored under NAME/.lock/
     pub name: String,
@@ -67,7 +71,8 @@ pub struct LockArgs {
     /// Give up at once if the lock is held, with exit code 1
     #[arg(long, conflicts_with = "wait")]
     pub no_wait: bool,
-    /// Release the lock when the command itself ends, and leave the processes that it has started running
+    /// Release the lock when the command itself ends, and leave the processes that it has started
+    /// running
     #[arg(long)]
     pub only_command: bool,
 }
@@ -91,7 +96,8 @@ pub enum LeaseCommand {
     },
 }
 
-/// Returns the reason for a rejection, without the surrounding text that describes it as an invalid request.
+/// Returns the reason for a rejection, without the surrounding text that describes it as an invalid
+/// request.
 fn reason(reject: Reject) -> String {
     match reject {
         Reject::Invalid { reason } => reason,

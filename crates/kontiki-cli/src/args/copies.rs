@@ -12,7 +12,11 @@ use crate::settings::{InitialPartitioning, TypedLocation};
 use crate::values::times::At;
 
 /// Selects a backup, and the new locations of earlier backups in its chain.
-pub fn source(from: TypedLocation, bases: Vec<TypedLocation>, choice: ChoiceArgs) -> Result<kontiki_backup::Restore, Failure> {
+pub fn source(
+    from: TypedLocation,
+    bases: Vec<TypedLocation>,
+    choice: ChoiceArgs,
+) -> Result<kontiki_backup::Restore, Failure> {
     let from = kontiki_backup::Restore::new(from.location()?);
     let from = choice.history.into_iter().fold(from, kontiki_backup::Restore::history);
     let from = match choice.at {
@@ -31,7 +35,8 @@ pub struct BackupTo {
     pub to: Location,
     /// For an incremental backup, the location of the earlier backup that it builds on.
     pub base: Option<Location>,
-    /// Whether to verify that the base and all earlier backups in its chain are complete and undamaged.
+    /// Whether to verify that the base and all earlier backups in its chain are complete and
+    /// undamaged.
     pub checks_chain: bool,
     /// Overrides the default size of each of the backup's data files (parts), in bytes.
     pub part_bytes: Option<u64>,
@@ -82,7 +87,8 @@ pub struct RestorePrefix {
     pub replace: bool,
 }
 
-/// The arguments of `recover`, which builds a new cluster from the surviving data directories of an old one.
+/// The arguments of `recover`, which builds a new cluster from the surviving data directories of an
+/// old one.
 #[derive(Debug)]
 pub struct Recover {
     /// The surviving data directories.

@@ -12,8 +12,9 @@ use crate::text::bare;
 /// Arguments of `add`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A counter is a signed 64-bit integer, stored as decimal text. An absent key counts as 0. The exit code is 1 if the result would be \
-below --min or above --max, and 2 if it would overflow or the key holds something else. Nothing is written in these cases.")]
+    A counter is a signed 64-bit integer, stored as decimal text. An absent key counts as 0. The \
+    exit code is 1 if the result would be below --min or above --max, and 2 if it would overflow \
+    or the key holds something else. Nothing is written in these cases.")]
 pub struct AddArgs {
     /// The key
     pub key: String,
@@ -26,10 +27,12 @@ pub struct AddArgs {
     /// Refuse if the result would be above this number
     #[arg(long, value_name = "NUMBER", value_parser = integer, allow_negative_numbers = true)]
     pub max: Option<i64>,
-    /// The TTL of the key if this add creates it: 500ms to 366d. An existing key keeps its TTL or lease
+    /// The TTL of the key if this add creates it: 500ms to 366d. An existing key keeps its TTL or
+    /// lease
     #[arg(long, value_name = "TIME", value_parser = super::coordination::ttl)]
     pub ttl: Option<Duration>,
-    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the
+    /// application upgrades it
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -39,7 +42,9 @@ pub struct AddArgs {
 impl AddArgs {
     pub(super) fn increment(&self) -> Result<Increment, Failure> {
         if let Some((min, max)) = self.min.zip(self.max).filter(|(min, max)| min > max) {
-            return Err(Failure::usage(format!("--min {min} is above --max {max}; swap or change them")));
+            return Err(Failure::usage(format!(
+                "--min {min} is above --max {max}; swap or change them"
+            )));
         }
         let mut increment = Increment::by(self.amount);
         increment.min = self.min;
@@ -49,5 +54,7 @@ impl AddArgs {
 }
 
 fn integer(typed: &str) -> Result<i64, String> {
-    bare(typed).parse().map_err(|_| format!("give a whole number from {} to {}", i64::MIN, i64::MAX))
+    bare(typed)
+        .parse()
+        .map_err(|_| format!("give a whole number from {} to {}", i64::MIN, i64::MAX))
 }

@@ -1,7 +1,8 @@
 //! Finds the options on a command line that have no effect.
 //!
-//! They cause a warning and no error, because scripts often pass the same options to every command. Variables cause neither, because
-//! they are meant for all commands. Where ignoring an option would do harm, `typed` and `high` refuse it.
+//! They cause a warning and no error, because scripts often pass the same options to every command.
+//! Variables cause neither, because they are meant for all commands. Where ignoring an option would
+//! do harm, `typed` and `high` refuse it.
 
 use super::access::{CertCommand, UserCommand};
 use super::high::{HighArgs, Target, Task};
@@ -32,7 +33,9 @@ pub fn warnings(args: &HighArgs) -> Vec<String> {
         let option = option.as_str();
         let when = match overruled(args, option) {
             Some(when) => when.to_owned(),
-            None if selective.contains(&option) && !obeyed.contains(&option) => format!("on `{}`", args.typed.command),
+            None if selective.contains(&option) && !obeyed.contains(&option) => {
+                format!("on `{}`", args.typed.command)
+            }
             None => return None,
         };
         Some(format!("--{option} has no effect {when}"))
@@ -40,7 +43,8 @@ pub fn warnings(args: &HighArgs) -> Vec<String> {
     args.typed.options.iter().filter_map(warning).collect()
 }
 
-/// Returns the global options that a command obeys, apart from those for the log and the output, which all commands obey.
+/// Returns the global options that a command obeys, apart from those for the log and the output,
+/// which all commands obey.
 fn obeyed(task: &Task) -> Vec<Options> {
     let connected = |more: &[Options]| [&CONNECTION[..], more].concat();
 
@@ -63,13 +67,20 @@ fn obeyed(task: &Task) -> Vec<Options> {
         | Task::Import(_)
         | Task::Export(_)
         | Task::Partition(PartitionTask::Split(_) | PartitionTask::Merge(_))
-        | Task::User(UserCommand::Grant(_) | UserCommand::Revoke(_)) => connected(&[NAMESPACE, ENCODING]),
-
-        Task::Table(_) | Task::Backup(_) | Task::RestoreInto(_) | Task::Etcd(_) | Task::Replicas(_) | Task::Console(_) => {
-            connected(&[NAMESPACE])
+        | Task::User(UserCommand::Grant(_) | UserCommand::Revoke(_)) => {
+            connected(&[NAMESPACE, ENCODING])
         }
 
-        Task::Partition(PartitionTask::List) | Task::Transactions | Task::User(UserCommand::List) => connected(&[ENCODING]),
+        Task::Table(_)
+        | Task::Backup(_)
+        | Task::RestoreInto(_)
+        | Task::Etcd(_)
+        | Task::Replicas(_)
+        | Task::Console(_) => connected(&[NAMESPACE]),
+
+        Task::Partition(PartitionTask::List)
+        | Task::Transactions
+        | Task::User(UserCommand::List) => connected(&[ENCODING]),
 
         Task::CompareBackup(_)
         | Task::Status
@@ -91,7 +102,13 @@ fn obeyed(task: &Task) -> Vec<Options> {
 
         Task::Server(_) => vec![SECRET, CERTIFICATES, NODE_NAMES, ENCODING],
         Task::Local(local) => match local.command {
-            None | Some(LocalCommand::Run(_) | LocalCommand::Status | LocalCommand::Retire(_) | LocalCommand::Write { .. }) => {
+            None
+            | Some(
+                LocalCommand::Run(_)
+                | LocalCommand::Status
+                | LocalCommand::Retire(_)
+                | LocalCommand::Write { .. },
+            ) => {
                 vec![TIMEOUT]
             }
             Some(_) => Vec::new(),
@@ -99,7 +116,11 @@ fn obeyed(task: &Task) -> Vec<Options> {
         // Any credential makes the new cluster a closed one.
         Task::Restore(_) | Task::Recover(_) => vec![SECRET, CERTIFICATES, TOKEN, ENCODING],
         Task::Cert(CertCommand::Ca | CertCommand::Node { .. }) => vec![SECRET],
-        Task::VerifyBackup(_) | Task::ListBackups(_) | Task::Secret | Task::Completions(_) | Task::ManPages(_) => Vec::new(),
+        Task::VerifyBackup(_)
+        | Task::ListBackups(_)
+        | Task::Secret
+        | Task::Completions(_)
+        | Task::ManPages(_) => Vec::new(),
     }
 }
 
@@ -108,13 +129,19 @@ fn overruled(args: &HighArgs, option: &str) -> Option<&'static str> {
     let is_json = args.output == OutputFormat::Json;
     match (&args.task, option) {
         (Task::Server(settings), _) => overruled_in_server(settings, option),
-        (Task::Restore(restore), "encoding") if !matches!(restore.partitioning, Some(InitialPartitioning::At(_))) => {
+        (Task::Restore(restore), "encoding")
+            if !matches!(restore.partitioning, Some(InitialPartitioning::At(_))) =>
+        {
             Some("without --boundaries")
         }
         (Task::Import(import), "encoding") if import.from.is_some() => Some("with --from"),
-        (Task::Export(export), "append") if export.target == Target::Stdout => Some("on standard output"),
+        (Task::Export(export), "append") if export.target == Target::Stdout => {
+            Some("on standard output")
+        }
         (Task::Get { raw: true, .. }, "output") if is_json => Some("with --raw, except on errors"),
-        (Task::Completions(_) | Task::ManPages(_), "output") if is_json => Some("on this command, except on its errors"),
+        (Task::Completions(_) | Task::ManPages(_), "output") if is_json => {
+            Some("on this command, except on its errors")
+        }
         _ => None,
     }
 }
@@ -122,7 +149,9 @@ fn overruled(args: &HighArgs, option: &str) -> Option<&'static str> {
 fn overruled_in_server(settings: &ServerSettings, option: &str) -> Option<&'static str> {
     let has_etcd = settings.etcd.listen.is_some();
     match option {
-        "encoding" if !matches!(settings.partitioning, Some(InitialPartitioning::At(_))) => Some("without --boundaries"),
+        "encoding" if !matches!(settings.partitioning, Some(InitialPartitioning::At(_))) => {
+            Some("without --boundaries")
+        }
         "console-hosts" if settings.http.is_none() => Some("without --http"),
         "http-open" if settings.http.is_none() && !has_etcd => Some("without --http or --etcd"),
         _ if option.starts_with("etcd-") && !has_etcd => Some("without --etcd"),

@@ -1,5 +1,6 @@
-//! The validated arguments: keys and values are decoded to bytes, ranges have both bounds, and settings are merged. They are
-//! built once from the raw arguments of the module `low`, and commands do not validate them again.
+//! The validated arguments: keys and values are decoded to bytes, ranges have both bounds, and
+//! settings are merged. They are built once from the raw arguments of the module `low`, and
+//! commands do not validate them again.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use super::backup::{BackupArgs, BackupCommand, VerifyArgs};
 use super::coordination::{LeaseCommand, LockArgs, WatchArgs};
 use super::copies::{BackupTo, Recover, Restore, RestoreInto, RestorePrefix, source};
 use super::low::{
-    Command, DeleteArgs, ExportArgs, Foreign, ImportArgs, LowArgs, OutputFormat, PutArgs, RecoverArgs, RestoreArgs, TxnCommand,
-    Typed,
+    Command, DeleteArgs, ExportArgs, Foreign, ImportArgs, LowArgs, OutputFormat, PutArgs,
+    RecoverArgs, RestoreArgs, TxnCommand, Typed,
 };
 use super::node::NodeCommand;
 use super::partition::PartitionTask;
@@ -23,13 +24,17 @@ use super::replicas::ReplicasChange;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
-use crate::settings::{CredentialArgs, InitialPartitioning, LogFormat, ServerSettings, SettingList, TypedLocation};
+use crate::settings::{
+    CredentialArgs, InitialPartitioning, LogFormat, ServerSettings, SettingList, TypedLocation,
+};
 use crate::values::NodeName;
 use crate::values::addresses::Addresses;
 
-/// The default log filter of a server. At `info`, openraft would log every action of every Raft group.
+/// The default log filter of a server. At `info`, openraft would log every action of every Raft
+/// group.
 const SERVER_LOG: &str = "info,openraft=error";
-/// The default log filter of the other commands. It includes a level for openraft because a restore also runs a node.
+/// The default log filter of the other commands. It includes a level for openraft because a restore
+/// also runs a node.
 const CLIENT_LOG: &str = "warn,openraft=error";
 
 /// The validated arguments of one invocation.
@@ -174,7 +179,8 @@ pub enum Task {
     Status,
     /// Check whether one node is ready.
     LocalStatus {
-        /// Whether the command line names the node. If not, the local server's settings may name it.
+        /// Whether the command line names the node. If not, the local server's settings may name
+        /// it.
         has_endpoints: bool,
     },
     /// List the slow calls of the nodes.
@@ -300,7 +306,11 @@ pub enum Source {
 
 impl Source {
     /// Chooses between a value on the command line and a file, where `-` is standard input.
-    pub fn of(typed: Option<String>, file: Option<PathBuf>, encoding: Encoding) -> Result<Self, Failure> {
+    pub fn of(
+        typed: Option<String>,
+        file: Option<PathBuf>,
+        encoding: Encoding,
+    ) -> Result<Self, Failure> {
         match (typed, file) {
             (Some(typed), _) => encoding.decode("value", &typed).map(Self::Given),
             (None, Some(path)) if path == Path::new("-") => Ok(Self::Stdin),
@@ -360,17 +370,26 @@ impl HighArgs {
     pub fn from_low(low: LowArgs) -> Result<Self, Failure> {
         let LowArgs { global, credentials, command } = low;
         let encoding = global.encoding;
-        let endpoints: Vec<String> = global.endpoints.into_iter().flat_map(|Addresses(each)| each).collect();
+        let endpoints: Vec<String> =
+            global.endpoints.into_iter().flat_map(|Addresses(each)| each).collect();
         if endpoints.is_empty() {
-            return Err(Failure::usage("--endpoints has no address; give HOST:PORT, or several separated by commas"));
+            return Err(Failure::usage(
+                "--endpoints has no address; give HOST:PORT, or several separated by commas",
+            ));
         }
 
-        let is_single_call =
-            matches!(command, Command::Get(_) | Command::Put(_) | Command::Add(_) | Command::Delete(_) | Command::Scan(_));
+        let is_single_call = matches!(
+            command,
+            Command::Get(_)
+                | Command::Put(_)
+                | Command::Add(_)
+                | Command::Delete(_)
+                | Command::Scan(_)
+        );
         if global.explain && !is_single_call {
             return Err(Failure::usage(
-                "--explain works with get, put, add, delete and scan; leave it out, and run `kontiki slow` to see the calls \
-                 that were slow",
+                "--explain works with get, put, add, delete and scan; leave it out, and run \
+                 `kontiki slow` to see the calls that were slow",
             ));
         }
 
@@ -397,7 +416,11 @@ impl HighArgs {
             encoding,
             timeout: global.timeout,
             explain: global.explain,
-            log: global.log.filter(is_given).or(log.filter(is_given)).unwrap_or_else(|| default.to_owned()),
+            log: global
+                .log
+                .filter(is_given)
+                .or(log.filter(is_given))
+                .unwrap_or_else(|| default.to_owned()),
             log_format: global.log_format.or(log_format).unwrap_or(LogFormat::Text),
             typed: global.typed,
             task,
@@ -405,11 +428,16 @@ impl HighArgs {
     }
 }
 
-/// If a command would do harm beyond the namespace that its user has named, returns its effect, and the command for one namespace.
+/// If a command would do harm beyond the namespace that its user has named, returns its effect, and
+/// the command for one namespace.
 fn wider_than_a_namespace(task: &Task) -> Option<(&'static str, &'static str)> {
     match task {
-        Task::Access(AccessCommand::Open) => Some(("`access open` opens all namespaces", "user grant")),
-        Task::User(UserCommand::Remove { .. }) => Some(("`user remove` ends access to all namespaces", "user revoke")),
+        Task::Access(AccessCommand::Open) => {
+            Some(("`access open` opens all namespaces", "user grant"))
+        }
+        Task::User(UserCommand::Remove { .. }) => {
+            Some(("`user remove` ends access to all namespaces", "user revoke"))
+        }
         _ => None,
     }
 }
@@ -455,25 +483,53 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
         Command::Export(args) => export(args, encoding)?,
         Command::Backup(args) => backup(args)?,
         Command::Restore(args) => restore(args, namespace, encoding)?,
-        Command::Recover(RecoverArgs { from, to, force, accept_loss, replicas, cluster_name, level_max }) => {
-            Task::Recover(Recover { from, to, force, accept_loss, replicas, cluster_name, level_max })
+        Command::Recover(RecoverArgs {
+            from,
+            to,
+            force,
+            accept_loss,
+            replicas,
+            cluster_name,
+            level_max,
+        }) => Task::Recover(Recover {
+            from,
+            to,
+            force,
+            accept_loss,
+            replicas,
+            cluster_name,
+            level_max,
+        }),
+        Command::Status(args) if args.local => {
+            Task::LocalStatus { has_endpoints: args.has_endpoints }
         }
-        Command::Status(args) if args.local => Task::LocalStatus { has_endpoints: args.has_endpoints },
         Command::Status(_) => Task::Status,
         Command::Doctor => Task::Doctor,
         Command::Slow => Task::Slow,
-        Command::Check(args) => Task::Check { partition: args.partition, discard_diverged: args.discard_diverged },
+        Command::Check(args) => {
+            Task::Check { partition: args.partition, discard_diverged: args.discard_diverged }
+        }
         Command::Console(args) => Task::Console(args.listen),
         Command::Txn(TxnCommand::List) => Task::Transactions,
         Command::Partitions => Task::Partition(PartitionTask::List),
         Command::Partition(command) => Task::Partition(command.checked(encoding)?),
         Command::Nodes | Command::Node(NodeCommand::List) => Task::Nodes,
-        Command::Node(NodeCommand::CanStop(args)) => Task::CanStop { nodes: args.nodes, wait: args.wait },
-        Command::Node(NodeCommand::Decommission(args)) => Task::Decommission { node: args.node, wait: args.wait },
-        Command::Node(NodeCommand::Remove(low)) => Task::RemoveNode { node: low.node, force: low.force },
+        Command::Node(NodeCommand::CanStop(args)) => {
+            Task::CanStop { nodes: args.nodes, wait: args.wait }
+        }
+        Command::Node(NodeCommand::Decommission(args)) => {
+            Task::Decommission { node: args.node, wait: args.wait }
+        }
+        Command::Node(NodeCommand::Remove(low)) => {
+            Task::RemoveNode { node: low.node, force: low.force }
+        }
         Command::Node(NodeCommand::Readmit(args)) => Task::Readmit(args.node),
-        Command::Replicas { command } => Task::Replicas(command.map(|command| command.checked(namespace)).transpose()?),
-        Command::TransferLeader(args) => Task::TransferLeader { partition: args.partition, node: args.node },
+        Command::Replicas { command } => {
+            Task::Replicas(command.map(|command| command.checked(namespace)).transpose()?)
+        }
+        Command::TransferLeader(args) => {
+            Task::TransferLeader { partition: args.partition, node: args.node }
+        }
         Command::Namespace(command) => Task::Namespace(command.change()),
         Command::Etcd(command) => Task::Etcd(command),
         Command::Secret => Task::Secret,
@@ -485,20 +541,37 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
     })
 }
 
-fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Result<Task, Failure> {
+fn restore(
+    args: RestoreArgs,
+    namespace: Option<&str>,
+    encoding: Encoding,
+) -> Result<Task, Failure> {
     let is_chosen = args.choice.at.is_some() || args.choice.history.is_some();
     let from = source(args.from, args.base, args.choice)?;
     if let Some(typed) = args.prefix {
         let prefix = encoding.decode_key("prefix", &typed)?;
-        return Ok(Task::RestorePrefix(RestorePrefix { from, is_chosen, prefix, replace: args.replace }));
+        return Ok(Task::RestorePrefix(RestorePrefix {
+            from,
+            is_chosen,
+            prefix,
+            replace: args.replace,
+        }));
     }
 
     let data = match (args.data, args.into, namespace) {
-        (_, Some(name), _) => return Ok(Task::RestoreInto(RestoreInto { from, is_chosen, name, replace: args.replace })),
+        (_, Some(name), _) => {
+            return Ok(Task::RestoreInto(RestoreInto {
+                from,
+                is_chosen,
+                name,
+                replace: args.replace,
+            }));
+        }
         (Some(data), None, None) => data,
         _ => {
             return Err(Failure::usage(
-                "--data restores all that the backup holds; leave --namespace (KONTIKI_NAMESPACE) out, or restore that one with --into NAME",
+                "--data restores all that the backup holds; leave --namespace (KONTIKI_NAMESPACE) \
+                 out, or restore that one with --into NAME",
             ));
         }
     };
@@ -509,19 +582,36 @@ fn restore(args: RestoreArgs, namespace: Option<&str>, encoding: Encoding) -> Re
     let replicas = args.replicas;
     let cluster_name = args.cluster_name;
     let level_max = args.level_max;
-    Ok(Task::Restore(Restore { partitioning, from, is_chosen, data, replicas, cluster_name, level_max }))
+    Ok(Task::Restore(Restore {
+        partitioning,
+        from,
+        is_chosen,
+        data,
+        replicas,
+        cluster_name,
+        level_max,
+    }))
 }
 
 fn backup(args: BackupArgs) -> Result<Task, Failure> {
     match (args.to, args.other) {
         (_, Some(BackupCommand::Verify(VerifyArgs { dir, base, choice, compare }))) => {
-            source(dir, base, choice).map(if compare { Task::CompareBackup } else { Task::VerifyBackup })
+            source(dir, base, choice).map(if compare {
+                Task::CompareBackup
+            } else {
+                Task::VerifyBackup
+            })
         }
         (_, Some(BackupCommand::List { location })) => Ok(Task::ListBackups(location.location()?)),
         (Some(to), None) => {
             let to = to.location()?;
             let base = args.base.map(TypedLocation::location).transpose()?;
-            Ok(Task::Backup(BackupTo { to, base, checks_chain: !args.skip_chain_check, part_bytes: args.part_bytes }))
+            Ok(Task::Backup(BackupTo {
+                to,
+                base,
+                checks_chain: !args.skip_chain_check,
+                part_bytes: args.part_bytes,
+            }))
         }
         (None, None) => Err(Failure::usage("say where the backup goes: --to DIR")),
     }
@@ -537,7 +627,8 @@ fn key_of(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
 
 fn put(args: PutArgs, encoding: Encoding) -> Result<Task, Failure> {
     let value = Source::of(args.value, args.value_file, encoding)?;
-    let expiry = if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
+    let expiry =
+        if args.keep_ttl { Expiry::Kept } else { args.ttl.map_or(Expiry::Never, Expiry::After) };
     Ok(Task::Put {
         key: key_of(&args.key, encoding)?,
         value,
@@ -554,14 +645,17 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
     }
     if !conditions.is_empty() {
         return Err(Failure::usage(
-            "conditions apply to one key; they cannot be combined with --prefix, --range, --from or --all",
+            "conditions apply to one key; they cannot be combined with --prefix, --range, --from \
+             or --all",
         ));
     }
     if args.all {
         return Ok(Task::DeleteRange { span: KeySpan::default(), force: args.force });
     }
     let range = match args.range.as_deref() {
-        Some([start, end]) => RangeArgs { prefix: None, start: Some(start.clone()), end: Some(end.clone()) },
+        Some([start, end]) => {
+            RangeArgs { prefix: None, start: Some(start.clone()), end: Some(end.clone()) }
+        }
         _ => RangeArgs { prefix: args.prefix, start: args.from, end: None },
     };
     let span = span(&range, encoding)?;
@@ -571,10 +665,14 @@ fn delete(args: DeleteArgs, encoding: Encoding) -> Result<Task, Failure> {
 
     // An unset shell variable must not widen the range.
     if span.start.is_empty() {
-        return Err(Failure::usage("the start of --range is empty; give a key (the smallest is 00, with --encoding hex)"));
+        return Err(Failure::usage(
+            "the start of --range is empty; give a key (the smallest is 00, with --encoding hex)",
+        ));
     }
     if args.range.is_some() && span.end.is_empty() {
-        return Err(Failure::usage("the end of --range is empty; give a key, or use --from to delete all later keys"));
+        return Err(Failure::usage(
+            "the end of --range is empty; give a key, or use --from to delete all later keys",
+        ));
     }
     Ok(Task::DeleteRange { span, force: args.force })
 }
@@ -599,13 +697,16 @@ fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeySpan, Failure> {
         let prefix = encoding.decode_key("prefix", typed)?;
         return Ok(KeySpan { end: key::prefix_end(&prefix), start: prefix });
     }
-    let end_of =
-        |what: &str, typed: &Option<String>| typed.as_deref().map_or(Ok(Bytes::new()), |typed| encoding.decode_key(what, typed));
+    let end_of = |what: &str, typed: &Option<String>| {
+        typed.as_deref().map_or(Ok(Bytes::new()), |typed| encoding.decode_key(what, typed))
+    };
     let span = KeySpan { start: end_of("start", &args.start)?, end: end_of("end", &args.end)? };
     if !span.end.is_empty() && span.start > span.end {
         let start = encoding.show_key(&span.start);
         let end = encoding.show_key(&span.end);
-        return Err(Failure::usage(format!("the range is reversed: start `{start}` lies after end `{end}`")));
+        return Err(Failure::usage(format!(
+            "the range is reversed: start `{start}` lies after end `{end}`"
+        )));
     }
     Ok(span)
 }
@@ -613,26 +714,39 @@ fn span(args: &RangeArgs, encoding: Encoding) -> Result<KeySpan, Failure> {
 fn watch(args: WatchArgs, encoding: Encoding) -> Result<Task, Failure> {
     let options = match &args.key {
         Some(typed) => WatchOptions::key(key_of(typed, encoding)?),
-        None => span(&args.range, encoding).map(|span| WatchOptions::range(span.start, span.end))?,
+        None => {
+            span(&args.range, encoding).map(|span| WatchOptions::range(span.start, span.end))?
+        }
     };
     let options = args.after.into_iter().fold(options, WatchOptions::after);
     let options = if args.rows { options.rows_first() } else { options };
     let options = if args.unordered { options.unordered() } else { options };
-    Ok(Task::Watch { options: if args.keys_only { options.keys_only() } else { options }, keys_only: args.keys_only })
+    Ok(Task::Watch {
+        options: if args.keys_only { options.keys_only() } else { options },
+        keys_only: args.keys_only,
+    })
 }
 
 fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let file = (args.file != Path::new("-")).then_some(args.file);
     let beside = || {
-        // The checkpoint file is stored next to the input. That is impossible for a pipe, even one with a path such as
-        // `/dev/fd/63`.
-        let file = file.as_ref().filter(|file| !["/dev", "/proc"].iter().any(|folder| file.starts_with(folder)))?;
+        // The checkpoint file is stored next to the input. That is impossible for a pipe, even one
+        // with a path such as `/dev/fd/63`.
+        let file = file
+            .as_ref()
+            .filter(|file| !["/dev", "/proc"].iter().any(|folder| file.starts_with(folder)))?;
         if file.exists() && !file.is_file() {
             return None;
         }
         let mut name = file.as_os_str().to_owned();
-        // An import into one namespace must not resume from the checkpoint of an import into another.
-        name.push(namespace.filter(|name| *name != DEFAULT_NAME).map(|name| format!(".{name}")).unwrap_or_default());
+        // An import into one namespace must not resume from the checkpoint of an import into
+        // another.
+        name.push(
+            namespace
+                .filter(|name| *name != DEFAULT_NAME)
+                .map(|name| format!(".{name}"))
+                .unwrap_or_default(),
+        );
         name.push(".kontiki-import");
         Some(PathBuf::from(name))
     };
@@ -640,7 +754,15 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
     let restart = args.restart;
     let concurrency = args.concurrency as usize;
     let retry_timeout = args.patience;
-    Task::Import(Import { file, from: args.from, state, restart, force: args.force, concurrency, retry_timeout })
+    Task::Import(Import {
+        file,
+        from: args.from,
+        state,
+        restart,
+        force: args.force,
+        concurrency,
+        retry_timeout,
+    })
 }
 
 fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
@@ -650,7 +772,8 @@ fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
         let key = key_of(typed, encoding)?;
         if key < span.start || (!span.end.is_empty() && key >= span.end) {
             return Err(Failure::usage(format!(
-                "the key `{typed}` to resume after is outside the range; give the range and the --encoding of the first run"
+                "the key `{typed}` to resume after is outside the range; give the range and the \
+                 --encoding of the first run"
             )));
         }
         span.start = key::successor(&key);
@@ -661,7 +784,8 @@ fn export(args: ExportArgs, encoding: Encoding) -> Result<Task, Failure> {
         Some(file) if args.append && after.is_some() && !file.exists() => {
             let file = file.display();
             return Err(Failure::usage(format!(
-                "there is no file {file} to resume; give the file of the first run, or omit --append"
+                "there is no file {file} to resume; give the file of the first run, or omit \
+                 --append"
             )));
         }
         Some(file) if args.append => Target::Append(file),

@@ -1,4 +1,5 @@
-//! The command line as clap parses it, before options are checked against each other. `high` turns it into what the commands work with.
+//! The command line as clap parses it, before options are checked against each other. `high` turns
+//! it into what the commands work with.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,8 +27,8 @@ use crate::settings::{CredentialArgs, LogFormat, ServerArgs, TypedLocation};
 use crate::values::addresses::{self, Addresses};
 use crate::values::{self, NodeName, OneOf, amounts};
 
-/// The help heading for options that every command except `server` takes. They are still declared global, so that they can
-/// precede the command name.
+/// The help heading for options that every command except `server` takes. They are still declared
+/// global, so that they can precede the command name.
 const CLIENT_OPTIONS: &str = "Global options, of every command but server";
 
 const AFTER_HELP: &str = "\
@@ -56,7 +57,8 @@ Start one node on this machine and use it:
 Start three nodes instead:
   kontiki local";
 
-/// Kontiki: an ordered key-value store, cut into partitions, each replicated by Raft. This is its server and its client.
+/// Kontiki: an ordered key-value store, cut into partitions, each replicated by Raft. This is its
+/// server and its client.
 #[derive(Debug, Parser)]
 #[command(name = "kontiki", version = env!("PROGRAM_VERSION_LINE"))]
 #[command(after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 110)]
@@ -76,7 +78,8 @@ pub struct LowArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct Global {
-    /// Addresses of nodes, HOST:PORT,... One that answers is enough: the client learns the others from it
+    /// Addresses of nodes, HOST:PORT,... One that answers is enough: the client learns the others
+    /// from it
     #[arg(
         long,
         help_heading = CLIENT_OPTIONS,
@@ -88,7 +91,8 @@ pub struct Global {
         value_name = "ADDRS"
     )]
     pub endpoints: Vec<Addresses>,
-    /// The namespace of the keys, of a grant, or of a backup [default: `default`; for grants and backups, all]
+    /// The namespace of the keys, of a grant, or of a backup
+    /// [default: `default`; for grants and backups, all]
     #[arg(
         long,
         short,
@@ -115,7 +119,8 @@ pub struct Global {
     /// With get, put, add, delete and scan: print on stderr where the call spent its time
     #[arg(long, global = true, help_heading = CLIENT_OPTIONS)]
     pub explain: bool,
-    /// Output format: a table for people, or JSON for programs (one document, or one per line for scan, watch and the lists of table, queue and locks; errors too)
+    /// Output format: a table for people, or JSON for programs (one document, or one per line for
+    /// scan, watch and the lists of table, queue and locks; errors too)
     #[arg(
         long,
         short,
@@ -128,9 +133,17 @@ pub struct Global {
     )]
     pub output: OutputFormat,
     /// Encoding of keys and values, in arguments and in output
-    #[arg(long, short, global = true, default_value = "text", value_parser = OneOf::<Encoding>::words(), value_name = "ENCODING")]
+    #[arg(
+        long,
+        short,
+        global = true,
+        default_value = "text",
+        value_parser = OneOf::<Encoding>::words(),
+        value_name = "ENCODING"
+    )]
     pub encoding: Encoding,
-    /// Log level on stderr, or a filter such as info,kontiki_raft=debug [default: info,openraft=error for server, warn for the others]
+    /// Log level on stderr, or a filter such as info,kontiki_raft=debug
+    /// [default: info,openraft=error for server, warn for the others]
     #[arg(long, global = true, env = "KONTIKI_LOG", hide_env_values = true, value_name = "FILTER")]
     pub log: Option<String>,
     /// Log format [default: text]
@@ -148,7 +161,8 @@ pub struct Global {
     pub typed: Typed,
 }
 
-/// The part of an invocation that comes from the command line, and not from a variable or a default.
+/// The part of an invocation that comes from the command line, and not from a variable or a
+/// default.
 #[derive(Clone, Debug, Default)]
 pub struct Typed {
     /// The command's name, such as `user add`.
@@ -214,15 +228,19 @@ pub enum Command {
     Import(ImportArgs),
     /// Write rows as JSON Lines, in key order, from one snapshot
     Export(ExportArgs),
-    /// Write a snapshot of all partitions to a directory or to S3 while the cluster serves, or list or verify backups
+    /// Write a snapshot of all partitions to a directory or to S3 while the cluster serves, or list
+    /// or verify backups
     Backup(BackupArgs),
-    /// Build the data directory of a new cluster from a backup, or restore one namespace, table or prefix into a running cluster
+    /// Build the data directory of a new cluster from a backup, or restore one namespace, table or
+    /// prefix into a running cluster
     Restore(RestoreArgs),
-    /// Build the data directory of a new cluster from the surviving nodes of one that has lost its quorum
+    /// Build the data directory of a new cluster from the surviving nodes of one that has lost its
+    /// quorum
     Recover(RecoverArgs),
     /// Show the health of each node
     Status(StatusArgs),
-    /// List what is wrong with the cluster, and what to do; exits with 1 for a warning, and with 3 if it is critical
+    /// List what is wrong with the cluster, and what to do; exits with 1 for a warning, and with 3
+    /// if it is critical
     Doctor,
     /// List the recent slow calls of all nodes, and where they spent their time
     Slow,
@@ -257,7 +275,8 @@ pub enum Command {
     /// Migrate from a running etcd; `server --etcd` then serves its clients
     #[command(subcommand)]
     Etcd(EtcdCommand),
-    /// Print a new cluster secret, with which the nodes encrypt their traffic and authenticate callers
+    /// Print a new cluster secret, with which the nodes encrypt their traffic and authenticate
+    /// callers
     Secret,
     /// Add and remove users, grant and revoke permissions
     #[command(subcommand)]
@@ -286,8 +305,8 @@ pub enum Command {
 /// Arguments of `status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Check only one node, and exit with 0 if it is ready. Without --endpoints, it is the server of KONTIKI_LISTEN or
-    /// KONTIKI_CONFIG. Needs no permission
+    /// Check only one node, and exit with 0 if it is ready. Without --endpoints, it is the server
+    /// of KONTIKI_LISTEN or KONTIKI_CONFIG. Needs no permission
     #[arg(long)]
     pub local: bool,
     /// Whether `--endpoints` is on the command line.
@@ -298,15 +317,17 @@ pub struct StatusArgs {
 /// What `txn` does.
 #[derive(Debug, Subcommand)]
 pub enum TxnCommand {
-    /// List the locks that transactions hold, and the commits that have not reached all their partitions yet, oldest first
+    /// List the locks that transactions hold, and the commits that have not reached all their
+    /// partitions yet, oldest first
     List,
 }
 
 /// At which level to read.
 #[derive(Debug, Args)]
 pub struct LevelArgs {
-    /// Consistency of the read: linearizable (sees every write acknowledged before), stale:MS (any replica at most MS behind),
-    /// at-least:TOKEN (any replica that has the write the token came from), snapshot:VERSION (the state at a version)
+    /// Consistency of the read: linearizable (sees every write acknowledged before), stale:MS (any
+    /// replica at most MS behind), at-least:TOKEN (any replica that has the write the token came
+    /// from), snapshot:VERSION (the state at a version)
     #[arg(long, default_value = "linearizable", value_parser = values::level, value_name = "LEVEL")]
     pub level: ReadLevel,
 }
@@ -325,12 +346,19 @@ pub struct GetArgs {
 
 /// Arguments of `put`.
 #[derive(Debug, Args)]
-#[command(override_usage = "kontiki put [OPTIONS] <KEY> <VALUE>\n       kontiki put [OPTIONS] <KEY> --value-file <FILE>")]
+#[command(
+    override_usage = "kontiki put [OPTIONS] <KEY> <VALUE>\n       kontiki put [OPTIONS] <KEY> \
+                      --value-file <FILE>"
+)]
 pub struct PutArgs {
     /// The key
     pub key: String,
     /// The value
-    #[arg(required_unless_present = "value_file", conflicts_with = "value_file", allow_hyphen_values = true)]
+    #[arg(
+        required_unless_present = "value_file",
+        conflicts_with = "value_file",
+        allow_hyphen_values = true
+    )]
     pub value: Option<String>,
     /// Read the value from a file, byte for byte; - is standard input
     #[arg(long, value_name = "FILE", value_parser = paths::parser())]
@@ -341,7 +369,8 @@ pub struct PutArgs {
     /// Keep the key's remaining TTL or its lease; fails if the key is absent
     #[arg(long, conflicts_with = "ttl")]
     pub keep_ttl: bool,
-    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the
+    /// application upgrades it
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -350,9 +379,8 @@ pub struct PutArgs {
 
 /// Arguments of `delete`.
 #[derive(Debug, Args)]
-#[command(
-    override_usage = "kontiki delete [OPTIONS] <KEY>\n       kontiki delete [OPTIONS] <--prefix <PREFIX>|--range <START> <END>|--from <START>|--all>"
-)]
+#[command(override_usage = "kontiki delete [OPTIONS] <KEY>\n       kontiki delete [OPTIONS] \
+                            <--prefix <PREFIX>|--range <START> <END>|--from <START>|--all>")]
 pub struct DeleteArgs {
     /// The key
     #[arg(required_unless_present_any = ["prefix", "range", "from", "all"])]
@@ -369,7 +397,8 @@ pub struct DeleteArgs {
     /// Delete START and all later keys
     #[arg(long, value_name = "START", conflicts_with_all = ["key", "prefix", "range"])]
     pub from: Option<String>,
-    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the
+    /// application upgrades it
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
@@ -400,16 +429,18 @@ pub struct ScanArgs {
 /// Arguments of `import`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A row looks like {\"key\":\"a\",\"value\":\"b\"}. Rows follow each other, or stand in an array. Bytes that are not text are given as key_hex, key_base64, \
-value_hex or value_base64; --encoding applies to the fields key and value. \
-A row with ttl_ms expires after that time. Of two rows with one key, the later wins. Progress is \
-kept in the checkpoint file: after an interruption the same command resumes from there, and removes the file once all rows are \
-written.")]
+    A row looks like {\"key\":\"a\",\"value\":\"b\"}. Rows follow each other, or stand in an \
+    array. Bytes that are not text are given as key_hex, key_base64, value_hex or value_base64; \
+    --encoding applies to the fields key and value. A row with ttl_ms expires after that time. Of \
+    two rows with one key, the later wins. Progress is kept in the checkpoint file: after an \
+    interruption the same command resumes from there, and removes the file once all rows are \
+    written.")]
 pub struct ImportArgs {
     /// The file; - is standard input
     #[arg(value_parser = paths::parser())]
     pub file: PathBuf,
-    /// Read the JSON of `etcdctl get --write-out json`, without the keys that have a lease, or that of `consul kv export`
+    /// Read the JSON of `etcdctl get --write-out json`, without the keys that have a lease, or that
+    /// of `consul kv export`
     #[arg(long, value_name = "PROGRAM", value_parser = OneOf::<Foreign>::words())]
     pub from: Option<Foreign>,
     /// The checkpoint file [default: FILE.kontiki-import; none for standard input and pipes]
@@ -418,7 +449,8 @@ pub struct ImportArgs {
     /// Forget the checkpoint and import from the start
     #[arg(long)]
     pub restart: bool,
-    /// Write even to part of a typed table with indexes, whose lookups then fail until the application upgrades it
+    /// Write even to part of a typed table with indexes, whose lookups then fail until the
+    /// application upgrades it
     #[arg(long)]
     pub force: bool,
     /// Number of concurrent puts
@@ -440,8 +472,9 @@ pub enum Foreign {
 /// Arguments of `export`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-An interrupted export prints the command that resumes it. The rest then comes from a newer snapshot. Keys attached to a lease \
-are left out; those with a TTL get the field ttl_ms, the time that they have left. Only its owner may read a new file.")]
+    An interrupted export prints the command that resumes it. The rest then comes from a newer \
+    snapshot. Keys attached to a lease are left out; those with a TTL get the field ttl_ms, the \
+    time that they have left. Only its owner may read a new file.")]
 pub struct ExportArgs {
     /// The file to write; standard output if not given, or -
     #[arg(value_parser = paths::parser())]
@@ -461,8 +494,10 @@ pub struct ExportArgs {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The new cluster has one node, number 1, and an id of its own: clients and tokens of the old cluster are refused. Restore on one machine only, and start \
-that node first. With their usual --members or --join, the other nodes then join it with empty directories. No node starts on the directory of an interrupted restore; the same command starts over.")]
+    The new cluster has one node, number 1, and an id of its own: clients and tokens of the old \
+    cluster are refused. Restore on one machine only, and start that node first. With their usual \
+    --members or --join, the other nodes then join it with empty directories. No node starts on \
+    the directory of an interrupted restore; the same command starts over.")]
 #[command(group = ArgGroup::new("running").args(["into", "prefix"]))]
 pub struct RestoreArgs {
     /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
@@ -475,33 +510,56 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
     pub base: Vec<TypedLocation>,
     /// The new data directory: new or empty
-    #[arg(long, value_name = "DIR", required_unless_present = "running", value_parser = paths::parser())]
+    #[arg(
+        long,
+        value_name = "DIR",
+        required_unless_present = "running",
+        value_parser = paths::parser()
+    )]
     pub data: Option<PathBuf>,
-    /// Instead, create this namespace in the running cluster, with the keys of the backup's namespace; --namespace chooses
-    /// one of several
-    #[arg(long, value_name = "NAME", value_parser = namespace::name, conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"])]
+    /// Instead, create this namespace in the running cluster, with the keys of the backup's
+    /// namespace; --namespace chooses one of several
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_parser = namespace::name,
+        conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
+    )]
     pub into: Option<String>,
-    /// Instead, bring back the keys with this prefix in the running cluster; users/. is the table users. Until the command has
-    /// finished, its tables refuse writes and index lookups
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"])]
+    /// Instead, bring back the keys with this prefix in the running cluster; users/. is the table
+    /// users. Until the command has finished, its tables refuse writes and index lookups
+    #[arg(
+        long,
+        value_name = "PREFIX",
+        conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
+    )]
     pub prefix: Option<String>,
-    /// With --into: if the namespace exists, replace it in one step. Its quotas and grants stay, and its former keys are kept
-    /// for 24 hours. With --prefix: overwrite existing keys, and delete those that the backup lacks
+    /// With --into: if the namespace exists, replace it in one step. Its quotas and grants stay,
+    /// and its former keys are kept for 24 hours. With --prefix: overwrite existing keys, and
+    /// delete those that the backup lacks
     #[arg(long, requires = "running", conflicts_with = "data")]
     pub replace: bool,
-    /// Number of evenly split partitions of the new cluster [default: the boundaries of the old one]
-    #[arg(long, value_name = "N", conflicts_with = "boundaries", value_parser = amounts::within::<1, { limits::PARTITIONS_MAX - 1 }>)]
+    /// Number of evenly split partitions of the new cluster
+    /// [default: the boundaries of the old one]
+    #[arg(
+        long,
+        value_name = "N",
+        conflicts_with = "boundaries",
+        value_parser = amounts::within::<1, { limits::PARTITIONS_MAX - 1 }>
+    )]
     pub partitions: Option<u32>,
     /// Partition boundaries of the new cluster: KEY,KEY,... in the encoding of --encoding
     #[arg(long, value_name = "KEYS")]
     pub boundaries: Vec<String>,
-    /// Replicas per partition of the new cluster, once it has enough nodes [default: those of the old one]
+    /// Replicas per partition of the new cluster, once it has enough nodes
+    /// [default: those of the old one]
     #[arg(long, value_parser = amounts::count::<u32>, value_name = "N")]
     pub replicas: Option<u32>,
     /// Name of the new cluster [default: that of the old one]
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,
-    /// Cluster level of the new cluster, for servers that run with --level-max [default: the newest that this program knows]
+    /// Cluster level of the new cluster, for servers that run with --level-max
+    /// [default: the newest that this program knows]
     #[arg(long, value_name = "N", value_parser = crate::settings::level)]
     pub level_max: Option<Level>,
 }
@@ -509,9 +567,11 @@ pub struct RestoreArgs {
 /// Arguments of `recover`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-For a cluster that has permanently lost the majority of a partition's replicas, or whose only replica is damaged. For each key, the replica with the newest bounds and log is used, \
-up to the end of its log. Writes that only the lost nodes held are lost; the command prints what may be missing. The directories are locked \
-while they are copied, and are not changed. The new cluster has an id of its own: clients, tokens and nodes of the old one are refused.")]
+    For a cluster that has permanently lost the majority of a partition's replicas, or whose only \
+    replica is damaged. For each key, the replica with the newest bounds and log is used, up to \
+    the end of its log. Writes that only the lost nodes held are lost; the command prints what may \
+    be missing. The directories are locked while they are copied, and are not changed. The new \
+    cluster has an id of its own: clients, tokens and nodes of the old one are refused.")]
 pub struct RecoverArgs {
     /// Data directory of a remaining node, which must not be running. Give all of them
     #[arg(long, value_name = "DIR", required = true, value_parser = paths::parser())]
@@ -519,19 +579,23 @@ pub struct RecoverArgs {
     /// The data directory of the new cluster: new or empty
     #[arg(long, value_name = "DIR", value_parser = paths::parser())]
     pub to: PathBuf,
-    /// Recover even if every partition still has a quorum in these directories, so that the old cluster could still serve
+    /// Recover even if every partition still has a quorum in these directories, so that the old
+    /// cluster could still serve
     #[arg(long)]
     pub force: bool,
-    /// Recover even if some keys have no replica left, are affected by damage, or have failed a replica check. Without it, the command only lists them
+    /// Recover even if some keys have no replica left, are affected by damage, or have failed a
+    /// replica check. Without it, the command only lists them
     #[arg(long)]
     pub accept_loss: bool,
-    /// Replicas per partition of the new cluster, once it has enough nodes [default: those of the old one]
+    /// Replicas per partition of the new cluster, once it has enough nodes
+    /// [default: those of the old one]
     #[arg(long, value_parser = amounts::count::<u32>, value_name = "N")]
     pub replicas: Option<u32>,
     /// Name of the new cluster [default: that of the old one]
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<String>,
-    /// Cluster level of the new cluster, for servers that run with --level-max [default: the newest that this program knows]
+    /// Cluster level of the new cluster, for servers that run with --level-max
+    /// [default: the newest that this program knows]
     #[arg(long, value_name = "N", value_parser = crate::settings::level)]
     pub level_max: Option<Level>,
 }

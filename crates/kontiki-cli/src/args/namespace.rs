@@ -59,18 +59,23 @@ pub struct QuotaArgs {
     /// Total size of keys and values at which puts are refused, such as 20GiB; or unlimited
     #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
     bytes: Option<u64>,
-    /// For an etcd-compatible namespace: size of keys and values with their uncompacted history at which puts are refused, such
-    /// as 8GiB; or unlimited
+    /// For an etcd-compatible namespace: size of keys and values with their uncompacted history at
+    /// which puts are refused, such as 8GiB; or unlimited
     #[arg(long, value_name = "SIZE", value_parser = |typed: &str| limit(typed, amounts::bytes))]
     total_bytes: Option<u64>,
-    /// Reads per second in the whole cluster, or unlimited; a read counts once for each 4 KiB that it returns
+    /// Reads per second in the whole cluster, or unlimited; a read counts once for each 4 KiB that
+    /// it returns
     #[arg(long, value_name = "N", value_parser = rate)]
     reads: Option<u64>,
     /// Writes per second in the whole cluster, or unlimited; a write counts once for each KiB
     #[arg(long, value_name = "N", value_parser = rate)]
     writes: Option<u64>,
     /// The namespace's share of a busy node, relative to other namespaces; a new namespace has 1
-    #[arg(long, value_name = "N", value_parser = amounts::within::<1, { limits::NAMESPACE_WEIGHT_MAX }>)]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = amounts::within::<1, { limits::NAMESPACE_WEIGHT_MAX }>
+    )]
     weight: Option<u32>,
 }
 
@@ -112,8 +117,12 @@ impl NamespaceCommand {
         Some(match self {
             Self::List => return None,
             Self::Create { args, pinned: true } => NamespaceChange::Pin { name: args.name },
-            Self::Create { args, pinned: false } => NamespaceChange::Create { quotas: args.quotas(), name: args.name },
-            Self::Set(args) => NamespaceChange::SetQuotas { quotas: args.quotas(), name: args.name },
+            Self::Create { args, pinned: false } => {
+                NamespaceChange::Create { quotas: args.quotas(), name: args.name }
+            }
+            Self::Set(args) => {
+                NamespaceChange::SetQuotas { quotas: args.quotas(), name: args.name }
+            }
             Self::Rename { name, to, keep } => NamespaceChange::Rename { name, to, keep },
             Self::Delete { name, now } => NamespaceChange::Delete { name, now },
             Self::Undelete { name } => NamespaceChange::Undelete { name },

@@ -13,7 +13,8 @@ pub enum NodeCommand {
     CanStop(CanStopArgs),
     /// Move all replicas off a node, so that it can be switched off; the cluster serves meanwhile
     Decommission(DecommissionArgs),
-    /// Remove a node that does not answer and will not return: its replicas are rebuilt on other nodes
+    /// Remove a node that does not answer and will not return: its replicas are rebuilt on other
+    /// nodes
     Remove(RemoveArgs),
     /// Let a node that was decommissioned or removed return as a new node
     Readmit(ReadmitArgs),
@@ -22,8 +23,9 @@ pub enum NodeCommand {
 /// Arguments of `node can-stop`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The exit code is 0 if the nodes can be stopped, 1 if they cannot, 2 for an unknown or replaced node, and 3 if the cluster does \
-not answer. The check reserves nothing: let only one operator or script stop nodes at a time.")]
+    The exit code is 0 if the nodes can be stopped, 1 if they cannot, 2 for an unknown or replaced \
+    node, and 3 if the cluster does not answer. The check reserves nothing: let only one operator \
+    or script stop nodes at a time.")]
 pub struct CanStopArgs {
     /// The node, such as 4, n4 or 10.0.0.4:7601; several if they are to stop together
     #[arg(value_parser = values::node_name, required = true, value_name = "NODE")]
@@ -36,8 +38,9 @@ pub struct CanStopArgs {
 /// Arguments of `node remove`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The node is excluded from the cluster at once, even if it returns. To switch off a node that works, use `kontiki node \
-decommission`. Refused if a partition would lose its last majority: --force does not override that.")]
+    The node is excluded from the cluster at once, even if it returns. To switch off a node that \
+    works, use `kontiki node decommission`. Refused if a partition would lose its last majority: \
+    --force does not override that.")]
 pub struct RemoveArgs {
     /// The node, such as 4, n4 or 10.0.0.4:7601
     #[arg(value_parser = values::node_name)]
@@ -50,9 +53,9 @@ pub struct RemoveArgs {
 /// Arguments of `node decommission`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The node serves its replicas until they have moved. Once `kontiki node list` shows it as gone, it holds nothing: stop its process. Its \
-number is never reused. Refused if the other nodes could not hold its replicas: add a node first, or keep fewer replicas (kontiki \
-replicas set).")]
+    The node serves its replicas until they have moved. Once `kontiki node list` shows it as gone, \
+    it holds nothing: stop its process. Its number is never reused. Refused if the other nodes \
+    could not hold its replicas: add a node first, or keep fewer replicas (kontiki replicas set).")]
 pub struct DecommissionArgs {
     /// The node, such as 4, n4 or 10.0.0.4:7601
     #[arg(value_parser = values::node_name)]
@@ -65,8 +68,9 @@ pub struct DecommissionArgs {
 /// Arguments of `node readmit`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The server at the address moves its old data into a subdirectory of its data directory, and joins as a new node with a new id: at \
-once if it is running, and otherwise when it is next started. A readmission is used once; `kontiki node remove` withdraws it.")]
+    The server at the address moves its old data into a subdirectory of its data directory, and \
+    joins as a new node with a new id: at once if it is running, and otherwise when it is next \
+    started. A readmission is used once; `kontiki node remove` withdraws it.")]
 pub struct ReadmitArgs {
     /// The address of the former member, such as 10.0.0.4:7601, or its id
     #[arg(value_parser = values::node_name, value_name = "ADDRESS")]

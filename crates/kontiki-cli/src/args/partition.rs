@@ -25,8 +25,9 @@ pub enum PartitionCommand {
 /// Arguments of `partition split`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-No data moves. The cluster never removes such a split key automatically; `kontiki partition merge` removes it. The exit code is \
-0 even if a partition already begins at the key.")]
+    No data moves. The cluster never removes such a split key automatically; \
+    `kontiki partition merge` removes it. The exit code is 0 even if a partition already begins at \
+    the key.")]
 pub struct SplitArgs {
     /// The first key of the right half, in the encoding of --encoding; may be given several times
     #[arg(long, value_name = "KEY", required = true, allow_hyphen_values = true)]
@@ -36,8 +37,9 @@ pub struct SplitArgs {
 /// Arguments of `partition merge`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-All replicas of both partitions must answer. If the two are on different nodes, the right one moves first, which may take \
-longer than the default --timeout. The exit code is 0 even if no partition begins at the key.")]
+    All replicas of both partitions must answer. If the two are on different nodes, the right one \
+    moves first, which may take longer than the default --timeout. The exit code is 0 even if no \
+    partition begins at the key.")]
 pub struct MergeArgs {
     /// The first key of the right partition, in the encoding of --encoding
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
@@ -46,14 +48,15 @@ pub struct MergeArgs {
 
 /// Arguments of `partition settings`.
 #[derive(Debug, Args)]
-#[command(after_help = "Without an option, shows the settings. They apply to the whole cluster; those not given stay unchanged.")]
+#[command(after_help = "Without an option, shows the settings. They apply to the whole cluster; \
+                        those not given stay unchanged.")]
 pub struct SettingsArgs {
-    /// Split a partition above this size, such as 1GiB; auto is 16GiB including old versions of keys, or less for small disks or
-    /// to balance the nodes
+    /// Split a partition above this size, such as 1GiB; auto is 16GiB including old versions of
+    /// keys, or less for small disks or to balance the nodes
     #[arg(long, value_name = "BYTES|auto|off", value_parser = split_size)]
     pub split_size: Option<SplitLimit>,
-    /// Split a partition that uses more processor time per second than this, such as 400ms; auto depends on the nodes' core
-    /// counts
+    /// Split a partition that uses more processor time per second than this, such as 400ms; auto
+    /// depends on the nodes' core counts
     #[arg(long, value_name = "TIME|auto|off", value_parser = split_load)]
     pub split_load: Option<SplitLimit>,
     /// Automatically merge adjacent partitions that have no reason to stay apart
@@ -75,14 +78,19 @@ pub enum PartitionTask {
 }
 
 impl PartitionCommand {
-    /// Validates all arguments up front, so that no partition is split if any of the split keys is invalid.
+    /// Validates all arguments up front, so that no partition is split if any of the split keys is
+    /// invalid.
     pub fn checked(self, encoding: Encoding) -> Result<PartitionTask, Failure> {
         Ok(match self {
             Self::List => PartitionTask::List,
             Self::Split(SplitArgs { at }) => {
-                let mut keys = at.iter().map(|typed| split_key(typed, encoding)).collect::<Result<Vec<_>, _>>()?;
+                let mut keys =
+                    at.iter()
+                        .map(|typed| split_key(typed, encoding))
+                        .collect::<Result<Vec<_>, _>>()?;
                 for key in &keys {
-                    let checked = limits::check_split_key(&key::internal(NamespaceId::DEFAULT, key));
+                    let checked =
+                        limits::check_split_key(&key::internal(NamespaceId::DEFAULT, key));
                     checked.map_err(|reject| Failure::usage(reject.to_string()))?;
                 }
 
@@ -93,7 +101,8 @@ impl PartitionCommand {
                 let most = limits::PARTITIONS_MAX as usize - 2;
                 if count > most {
                     return Err(Failure::usage(format!(
-                        "--at names {count} keys, a cluster has at most {most} split keys; give fewer"
+                        "--at names {count} keys, a cluster has at most {most} split keys; give \
+                         fewer"
                     )));
                 }
                 PartitionTask::Split(keys)
@@ -104,7 +113,9 @@ impl PartitionCommand {
                 change.split_size = args.split_size;
                 change.split_load = args.split_load;
                 change.merge = args.merge;
-                change.applied_to(PartitionSettings::default()).map_err(|reject| Failure::usage(reject.to_string()))?;
+                change
+                    .applied_to(PartitionSettings::default())
+                    .map_err(|reject| Failure::usage(reject.to_string()))?;
                 PartitionTask::Settings(change)
             }
         })
@@ -114,7 +125,9 @@ impl PartitionCommand {
 fn split_key(typed: &str, encoding: Encoding) -> Result<Bytes, Failure> {
     let key = encoding.decode_key("key of --at", typed)?;
     if key.is_empty() {
-        return Err(Failure::usage("the key of --at is empty; give the first key of the right partition, 1 byte or more"));
+        return Err(Failure::usage(
+            "the key of --at is empty; give the first key of the right partition, 1 byte or more",
+        ));
     }
     limits::check_user_key(&key).map_err(|reject| Failure::usage(reject.to_string()))?;
     Ok(key)
@@ -132,15 +145,16 @@ fn split_size(typed: &str) -> Result<SplitLimit, String> {
     limit(typed, amounts::bytes)
 }
 
-/// Parses `400ms` or `400ms/s`. A bare number is rejected, because other options read it as seconds, whereas here the user would
-/// probably mean milliseconds.
+/// Parses `400ms` or `400ms/s`. A bare number is rejected, because other options read it as
+/// seconds, whereas here the user would probably mean milliseconds.
 fn split_load(typed: &str) -> Result<SplitLimit, String> {
     limit(typed, |typed| {
         let time = bare(typed).strip_suffix("/s").unwrap_or(bare(typed));
         if !time.ends_with(char::is_alphabetic) {
             return Err("give processor time per second with its unit, such as 400ms".to_owned());
         }
-        u64::try_from(amounts::duration(time)?.as_millis()).map_err(|_| format!("{time} is too large"))
+        u64::try_from(amounts::duration(time)?.as_millis())
+            .map_err(|_| format!("{time} is too large"))
     })
 }
 
@@ -155,7 +169,10 @@ mod tests {
 
     fn checked(line: &str) -> Result<PartitionTask, String> {
         let low = LowArgs::parse_typed(["kontiki", "partition"].into_iter().chain(line.split(' ')));
-        match HighArgs::from_low(low.map_err(|error| error.to_string())?).map_err(|failure| failure.message)?.task {
+        match HighArgs::from_low(low.map_err(|error| error.to_string())?)
+            .map_err(|failure| failure.message)?
+            .task
+        {
             Task::Partition(task) => Ok(task),
             other => panic!("{line} is {other:?}"),
         }
@@ -163,7 +180,9 @@ mod tests {
 
     #[test]
     fn keys_stay_as_typed_and_limits_take_units() {
-        let split = |keys: &[&'static [u8]]| PartitionTask::Split(keys.iter().copied().map(Bytes::from_static).collect());
+        let split = |keys: &[&'static [u8]]| {
+            PartitionTask::Split(keys.iter().copied().map(Bytes::from_static).collect())
+        };
         let none = SettingsChange::default();
         let at = SplitLimit::At;
         for (line, expected) in [
@@ -171,12 +190,17 @@ mod tests {
             ("split -e hex --at ff00", split(&[b"\xff\x00"])),
             ("merge --at bQ== -e base64", PartitionTask::Merge("m".into())),
             ("settings", PartitionTask::Settings(none)),
-            ("settings --split-size 1GiB --merge ON", PartitionTask::Settings(none.split_size(at(1 << 30)).merge(true))),
+            (
+                "settings --split-size 1GiB --merge ON",
+                PartitionTask::Settings(none.split_size(at(1 << 30)).merge(true)),
+            ),
             ("settings --split-load 250ms/s", PartitionTask::Settings(none.split_load(at(250)))),
             ("settings --split-load 1.5s", PartitionTask::Settings(none.split_load(at(1500)))),
             (
                 "settings --split-size Off --split-load auto",
-                PartitionTask::Settings(none.split_size(SplitLimit::Off).split_load(SplitLimit::Auto)),
+                PartitionTask::Settings(
+                    none.split_size(SplitLimit::Off).split_load(SplitLimit::Auto),
+                ),
             ),
         ] {
             assert_eq!(checked(line), Ok(expected), "{line}");
@@ -186,7 +210,8 @@ mod tests {
     #[test]
     fn mistakes_are_told_with_a_remedy() {
         let long = format!("split --at a --at {}", "k".repeat(limits::SPLIT_KEY_BYTES_MAX + 1));
-        let many = (1..limits::PARTITIONS_MAX).fold("split".to_owned(), |line, key| format!("{line} --at {key}"));
+        let many = (1..limits::PARTITIONS_MAX)
+            .fold("split".to_owned(), |line, key| format!("{line} --at {key}"));
         for (line, words) in [
             ("split", "--at <KEY>"),
             ("split --at=", "is empty"),

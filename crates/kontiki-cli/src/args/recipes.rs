@@ -12,8 +12,8 @@ use crate::paths;
 use crate::values::{OneOf, amounts};
 
 const KEYS_HELP: &str = "\
-Type a key or an indexed value as it is printed: 7, anna, '\"7\"' or '[\"anna\", 7]'. Rows are written only by the application, which \
-knows the index functions.";
+    Type a key or an indexed value as it is printed: 7, anna, '\"7\"' or '[\"anna\", 7]'. Rows are \
+    written only by the application, which knows the index functions.";
 
 /// The key of a row or an indexed value, encoded.
 #[derive(Clone, Debug)]
@@ -56,7 +56,8 @@ pub enum TableCommand {
         #[arg(long, value_name = "NAME", value_parser = table_name)]
         index: Option<String>,
     },
-    /// Write rows as JSON Lines with decoded keys and values, for other programs; `kontiki export` writes what `import` reads
+    /// Write rows as JSON Lines with decoded keys and values, for other programs; `kontiki export`
+    /// writes what `import` reads
     Export {
         #[command(flatten)]
         rows: RowArgs,
@@ -156,7 +157,11 @@ pub struct PushArgs {
     /// Jobs with the same order key run one at a time, in order
     pub order_key: String,
     /// The job's body
-    #[arg(required_unless_present = "body_file", conflicts_with = "body_file", allow_hyphen_values = true)]
+    #[arg(
+        required_unless_present = "body_file",
+        conflicts_with = "body_file",
+        allow_hyphen_values = true
+    )]
     pub body: Option<String>,
     /// Read the body from a file, byte for byte; - is standard input
     #[arg(long, value_name = "FILE", value_parser = paths::parser())]
@@ -179,8 +184,8 @@ pub enum State {
 /// Arguments of `locks`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A holder is named by its label, and an election's candidate by its value. The age is the time since it asked for the lock, by this \
-machine's clock.")]
+    A holder is named by its label, and an election's candidate by its value. The age is the time \
+    since it asked for the lock, by this machine's clock.")]
 pub struct LocksArgs {
     /// Show the holder and each waiter of this lock or election
     #[arg(conflicts_with = "prefix")]
@@ -195,7 +200,8 @@ fn escaped(typed: &str) -> Result<Bytes, String> {
 }
 
 fn table_name(typed: &str) -> Result<String, String> {
-    String::from_utf8(key::unescape(typed.as_bytes())).map_err(|_| "the name of a table or an index is UTF-8 text".to_owned())
+    String::from_utf8(key::unescape(typed.as_bytes()))
+        .map_err(|_| "the name of a table or an index is UTF-8 text".to_owned())
 }
 
 fn tuple(typed: &str) -> Result<Tuple, String> {
@@ -203,5 +209,8 @@ fn tuple(typed: &str) -> Result<Tuple, String> {
 }
 
 fn number(typed: &str) -> Result<u128, String> {
-    typed.trim().parse().map_err(|_| "give the job's number, as `kontiki queue jobs` shows it".to_owned())
+    typed
+        .trim()
+        .parse()
+        .map_err(|_| "give the job's number, as `kontiki queue jobs` shows it".to_owned())
 }

@@ -1,4 +1,5 @@
-//! Generates the manual's lists of commands and of server settings from the clap definition, and fails if they are stale.
+//! Generates the manual's lists of commands and of server settings from the clap definition, and
+//! fails if they are stale.
 
 #[path = "../../tests/cli/page.rs"]
 mod page;
@@ -12,7 +13,8 @@ use crate::encoding::Encoding;
 use crate::settings::{ServerArgs, ServerSettings};
 
 /// The options in the help of `server` that a settings file cannot hold.
-const NOT_SETTINGS: [&str; 8] = ["config", "encoding", "endpoints", "explain", "namespace", "output", "timeout", "token_file"];
+const NOT_SETTINGS: [&str; 8] =
+    ["config", "encoding", "endpoints", "explain", "namespace", "output", "timeout", "token_file"];
 /// The columns of a table of arguments.
 const HEAD: [&str; 3] = ["argument", "meaning", "default"];
 
@@ -24,30 +26,39 @@ fn program() -> Command {
 
 /// Returns the arguments that the help shows, without `--help` and `--version`.
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|arg| !arg.is_hide_set() && !matches!(arg.get_action(), ArgAction::Help | ArgAction::Version))
+    command.get_arguments().filter(|arg| {
+        !arg.is_hide_set() && !matches!(arg.get_action(), ArgAction::Help | ArgAction::Version)
+    })
 }
 
 /// Returns the settings of a server in alphabetical order.
 fn settings(program: &Command) -> Vec<&Arg> {
     let server = program.find_subcommand("server").expect("it is a command");
-    let mut settings: Vec<&Arg> = arguments(server).filter(|arg| !NOT_SETTINGS.contains(&arg.get_id().as_str())).collect();
+    let mut settings: Vec<&Arg> =
+        arguments(server).filter(|arg| !NOT_SETTINGS.contains(&arg.get_id().as_str())).collect();
     settings.sort_by_key(|&arg| arg.get_long());
     settings
 }
 
-/// Returns the syntax, the meaning and the default of an argument. A default that clap does not apply ends the help text.
+/// Returns the syntax, the meaning and the default of an argument. A default that clap does not
+/// apply ends the help text.
 fn row(arg: &Arg) -> [String; 3] {
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-    let (mut meaning, mut default) = match help.strip_suffix(']').and_then(|text| text.split_once(" [default: ")) {
-        Some((meaning, default)) => (meaning.to_owned(), default.to_owned()),
-        None => (help.clone(), String::new()),
-    };
+    let (mut meaning, mut default) =
+        match help.strip_suffix(']').and_then(|text| text.split_once(" [default: ")) {
+            Some((meaning, default)) => (meaning.to_owned(), default.to_owned()),
+            None => (help.clone(), String::new()),
+        };
     if arg.get_action().takes_values() {
         if let Some(value) = arg.get_default_values().first() {
             default = value.to_string_lossy().into_owned();
         }
         let values = arg.get_possible_values();
-        let names: Vec<&str> = values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
+        let names: Vec<&str> = values
+            .iter()
+            .filter(|value| !value.is_hide_set())
+            .map(|value| value.get_name())
+            .collect();
         if !names.is_empty() {
             meaning.push_str(&format!(". Values: {}", names.join(", ")));
         }
@@ -58,14 +69,16 @@ fn row(arg: &Arg) -> [String; 3] {
 
 fn row_with_variable(arg: &Arg) -> [String; 3] {
     let [syntax, meaning, default] = row(arg);
-    let variable = arg.get_env().map(|name| format!(", `{}`", name.to_string_lossy())).unwrap_or_default();
+    let variable =
+        arg.get_env().map(|name| format!(", `{}`", name.to_string_lossy())).unwrap_or_default();
     [format!("{syntax}{variable}"), meaning, default]
 }
 
 /// The command under which each row of an option was first shown.
 type Shown = BTreeMap<[String; 3], String>;
 
-/// Describes the arguments of the command `name`. Options that an earlier command has explained alike are only named.
+/// Describes the arguments of the command `name`. Options that an earlier command has explained
+/// alike are only named.
 fn describe_arguments(command: &Command, name: &str, shown: &mut Shown) -> String {
     let mut own: Vec<&Arg> = arguments(command).filter(|arg| !arg.is_global_set()).collect();
     own.sort_by_key(|arg| !arg.is_positional());
@@ -76,14 +89,20 @@ fn describe_arguments(command: &Command, name: &str, shown: &mut Shown) -> Strin
         let row = row_with_variable(arg);
         let first = shown.entry(row.clone()).or_insert_with(|| name.to_owned());
         match arg.get_long() {
-            Some(flag) if first != name => repeated.entry(first.clone()).or_default().push(format!("`--{flag}`")),
+            Some(flag) if first != name => {
+                repeated.entry(first.clone()).or_default().push(format!("`--{flag}`"))
+            }
             _ => rows.push(row),
         }
     }
 
     let mut text = page::table(HEAD, &rows);
     for (first, flags) in repeated {
-        text.push_str(&format!("\nIt takes {} as [`{first}`](#{}) does.\n", flags.join(", "), first.replace(' ', "-")));
+        text.push_str(&format!(
+            "\nIt takes {} as [`{first}`](#{}) does.\n",
+            flags.join(", "),
+            first.replace(' ', "-")
+        ));
     }
     text
 }
@@ -93,7 +112,8 @@ fn describe_subcommands(parent: &Command, path: &str, shown: &mut Shown, text: &
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = format!("{path} {}", command.get_name());
         let level = "#".repeat(name.split(' ').count());
-        let about = page::escaped(&command.get_about().expect("every command has a help text").to_string());
+        let about =
+            page::escaped(&command.get_about().expect("every command has a help text").to_string());
         let usage = command.clone().render_usage().to_string();
         let forms: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
         text.push_str(&format!("\n{level} {name}\n\n{about}\n"));
@@ -142,7 +162,11 @@ fn every_setting_has_a_variable_and_both_spellings_in_the_file() {
         assert_eq!(variable, Some(format!("KONTIKI_{}", name.to_uppercase())));
         for spelling in [flag, name.as_str()] {
             std::fs::write(&path, format!("{spelling} = \"\"")).expect("written");
-            let args = ServerArgs { config: Some(path.clone().into()), data: Some("d".into()), ..ServerArgs::default() };
+            let args = ServerArgs {
+                config: Some(path.clone().into()),
+                data: Some("d".into()),
+                ..ServerArgs::default()
+            };
             assert_eq!(ServerSettings::load(args, Encoding::Text).err(), None, "{spelling}");
         }
     }

@@ -8,7 +8,8 @@ use crate::values::amounts;
 /// How to change the number of replicas.
 #[derive(Debug, Subcommand)]
 pub enum ReplicasCommand {
-    /// Set the number of replicas of the cluster, or with --namespace of one namespace; the cluster serves meanwhile
+    /// Set the number of replicas of the cluster, or with --namespace of one namespace; the cluster
+    /// serves meanwhile
     Set {
         /// 1, 3, 5 or 7. With fewer nodes, the missing replicas are added when nodes join
         #[arg(value_parser = amounts::count::<u32>, value_name = "N")]
@@ -39,10 +40,12 @@ impl ReplicasCommand {
     pub fn checked(self, namespace: Option<&str>) -> Result<ReplicasChange, Failure> {
         match self {
             Self::Set { replicas, wait } => Ok(ReplicasChange { replicas: Some(replicas), wait }),
-            Self::Inherit { wait } if namespace.is_some() => Ok(ReplicasChange { replicas: None, wait }),
-            Self::Inherit { .. } => {
-                Err(Failure::usage("only a namespace inherits the number of replicas; give --namespace NAME"))
+            Self::Inherit { wait } if namespace.is_some() => {
+                Ok(ReplicasChange { replicas: None, wait })
             }
+            Self::Inherit { .. } => Err(Failure::usage(
+                "only a namespace inherits the number of replicas; give --namespace NAME",
+            )),
         }
     }
 }

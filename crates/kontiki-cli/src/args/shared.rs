@@ -20,7 +20,10 @@ pub struct RangeArgs {
 
 /// Conditions of a write. All must hold, or nothing is written and the exit code is 1.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Conditions (if one does not hold, nothing is written and the exit code is 1)")]
+#[command(
+    next_help_heading = "Conditions (if one does not hold, nothing is written and the exit code is \
+                         1)"
+)]
 pub struct ConditionArgs {
     /// Only if the key has no value
     #[arg(long, conflicts_with_all = ["if_exists", "if_version", "if_value"])]

@@ -1,4 +1,5 @@
-//! Tests what the command-line parser accepts and rejects, before the options are validated against each other.
+//! Tests what the command-line parser accepts and rejects, before the options are validated against
+//! each other.
 
 use super::super::OutputFormat;
 use super::super::low::PutArgs;
@@ -25,7 +26,11 @@ fn global_options_stand_before_or_after_the_command() {
 
 #[test]
 fn a_server_takes_no_client_options() {
-    for line in ["server --data d --endpoints a:1", "--endpoints a:1 server --data d", "server --timeout 1s"] {
+    for line in [
+        "server --data d --endpoints a:1",
+        "--endpoints a:1 server --data d",
+        "server --timeout 1s",
+    ] {
         let error = parse(line).expect_err(line);
         assert_eq!(error.exit_code(), 2);
         assert!(error.to_string().contains("a server does not"), "{error}");
@@ -37,7 +42,9 @@ fn a_server_takes_no_client_options() {
 #[test]
 fn help_names_the_ways_to_use_a_command() {
     let help = LowArgs::command().render_help().to_string();
-    for word in ["--value-file", "--prefix, --range, --from or --all", "the write may have been applied"] {
+    for word in
+        ["--value-file", "--prefix, --range, --from or --all", "the write may have been applied"]
+    {
         assert!(help.contains(word), "{word}: {help}");
     }
 }
@@ -102,8 +109,14 @@ fn a_negative_number_is_a_value() {
     let args = parse("put k -5").expect("parses");
     assert!(matches!(args.command, Task::Put(PutArgs { value: Some(value), .. }) if value == "-5"));
 
-    for line in ["get -5", "get -- -5x", "put k v --if-value -5", "delete --range -5 -1", "scan --prefix=-5x", "lock -5 -- true"]
-    {
+    for line in [
+        "get -5",
+        "get -- -5x",
+        "put k v --if-value -5",
+        "delete --range -5 -1",
+        "scan --prefix=-5x",
+        "lock -5 -- true",
+    ] {
         let parsed = format!("{:?}", parse(line).expect(line).command);
         assert!(parsed.contains("\"-5"), "{line}: {parsed}");
     }
@@ -111,13 +124,22 @@ fn a_negative_number_is_a_value() {
 
 #[test]
 fn an_expected_value_may_begin_with_a_dash() {
-    let Task::Put(put) = parse("put k v --if-value -----BEGIN --keep-ttl").expect("parses").command else { panic!("a put") };
+    let Task::Put(put) = parse("put k v --if-value -----BEGIN --keep-ttl").expect("parses").command
+    else {
+        panic!("a put")
+    };
     assert_eq!((put.conditions.if_value.as_deref(), put.keep_ttl), (Some("-----BEGIN"), true));
 }
 
 #[test]
 fn an_option_is_not_taken_for_a_forgotten_value() {
-    for line in ["scan --prefix --count", "delete --prefix --all", "delete --range a --all", "scan --end -o json", "get --rwa"] {
+    for line in [
+        "scan --prefix --count",
+        "delete --prefix --all",
+        "delete --range a --all",
+        "scan --end -o json",
+        "get --rwa",
+    ] {
         assert_eq!(parse(line).expect_err(line).exit_code(), 2, "{line}");
     }
 }

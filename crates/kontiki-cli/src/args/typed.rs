@@ -1,4 +1,5 @@
-//! Parses the command line into [`LowArgs`]. An empty environment variable counts as unset, and a negative number as a value.
+//! Parses the command line into [`LowArgs`]. An empty environment variable counts as unset, and a
+//! negative number as a value.
 
 use std::ffi::{OsStr, OsString};
 
@@ -11,44 +12,63 @@ use super::low::{Command as Task, Typed};
 use crate::values::addresses;
 
 impl LowArgs {
-    /// Parses the command line. Passing a client option to `server` is an error, because a server does not act as a client.
-    /// The same option is tolerated in the environment, where it may be meant for other commands.
-    pub fn parse_typed(typed: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
+    /// Parses the command line. Passing a client option to `server` is an error, because a server
+    /// does not act as a client. The same option is tolerated in the environment, where it may be
+    /// meant for other commands.
+    pub fn parse_typed(
+        typed: impl IntoIterator<Item = impl Into<OsString>>,
+    ) -> Result<Self, clap::Error> {
         let typed: Vec<OsString> = typed.into_iter().map(Into::into).collect();
         let command = adjusted(Self::command());
-        let matches = command.clone().try_get_matches_from(typed).map_err(|error| naming_variable(error, &command))?;
+        let matches = command
+            .clone()
+            .try_get_matches_from(typed)
+            .map_err(|error| naming_variable(error, &command))?;
 
         let server = matches.subcommand_matches("server");
-        let is_typed = |name: &&str| server.is_some_and(|server| server.value_source(name) == Some(ValueSource::CommandLine));
-        if let Some(option) = ["endpoints", "namespace", "timeout", "token_file"].into_iter().find(is_typed) {
+        let is_typed = |name: &&str| {
+            server.is_some_and(|server| server.value_source(name) == Some(ValueSource::CommandLine))
+        };
+        if let Some(option) =
+            ["endpoints", "namespace", "timeout", "token_file"].into_iter().find(is_typed)
+        {
             let option = option.replace('_', "-");
             let message = format!(
-                "--{option} is an option of the commands that talk to a cluster; a server does not: leave it out (--listen sets \
-                 its address, --members lists the nodes)"
+                "--{option} is an option of the commands that talk to a cluster; a server does \
+                 not: leave it out (--listen sets its address, --members lists the nodes)"
             );
             return Err(Self::command().error(ErrorKind::ArgumentConflict, message));
         }
 
         let mut low = Self::from_arg_matches(&matches)?;
         let was_typed = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
-        low.credentials.ignores_token = (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
-        low.credentials.needs_tls =
-            matches.get_raw("endpoints").into_iter().flatten().any(|typed| addresses::asks_for_tls(&typed.to_string_lossy()));
+        low.credentials.ignores_token =
+            (was_typed("secret_file") || was_typed("tls_cert")) && !was_typed("token_file");
+        low.credentials.needs_tls = matches
+            .get_raw("endpoints")
+            .into_iter()
+            .flatten()
+            .any(|typed| addresses::asks_for_tls(&typed.to_string_lossy()));
         low.global.typed = typed_part(&command, &matches);
         if let Task::Status(args) = &mut low.command {
             args.has_endpoints = was_typed("endpoints");
         }
 
-        if let (Task::Local(args), Some(local)) = (&mut low.command, matches.subcommand_matches("local")) {
+        if let (Task::Local(args), Some(local)) =
+            (&mut low.command, matches.subcommand_matches("local"))
+        {
             let is_typed = |name| local.value_source(name) == Some(ValueSource::CommandLine);
-            let names = ["nodes", "partitions", "base_port", "program", "etcd", "forget_options", "write"];
+            let names =
+                ["nodes", "partitions", "base_port", "program", "etcd", "forget_options", "write"];
             args.has_early_options = names.into_iter().any(is_typed);
         }
 
         if let (Task::Server(args), Some(server)) = (&mut low.command, server) {
-            let own = command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
+            let own =
+                command.find_subcommand("server").into_iter().flat_map(Command::get_arguments);
             let names = own.map(|arg| arg.get_id().as_str());
-            let from_variables = names.filter(|name| server.value_source(name) == Some(ValueSource::EnvVariable));
+            let from_variables =
+                names.filter(|name| server.value_source(name) == Some(ValueSource::EnvVariable));
             args.credentials = low.credentials.clone();
             args.from_environment = from_variables.map(str::to_owned).collect();
         }
@@ -58,23 +78,30 @@ impl LowArgs {
 
 /// Collects the names of the command, and of the options on the command line.
 fn typed_part(command: &Command, matches: &ArgMatches) -> Typed {
-    let inner = matches.subcommand().and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)));
+    let inner = matches
+        .subcommand()
+        .and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)));
     let mut typed = inner.map_or_else(Typed::default, |(command, matches)| {
         let typed = typed_part(command, matches);
-        Typed { command: format!("{} {}", command.get_name(), typed.command).trim_end().to_owned(), ..typed }
+        Typed {
+            command: format!("{} {}", command.get_name(), typed.command).trim_end().to_owned(),
+            ..typed
+        }
     });
 
-    let given =
-        command.get_arguments().filter(|arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine));
+    let given = command.get_arguments().filter(|arg| {
+        matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
+    });
     typed.options.extend(given.filter_map(Arg::get_long).map(str::to_owned));
     typed
 }
 
-/// Treats empty environment variables as unset, because Compose, systemd and CI systems pass absent settings that way, and lets
-/// every value be a negative number.
+/// Treats empty environment variables as unset, because Compose, systemd and CI systems pass absent
+/// settings that way, and lets every value be a negative number.
 fn adjusted(command: Command) -> Command {
     let adjust = |arg: Arg| {
-        let is_empty = arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+        let is_empty =
+            arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
         let arg = if is_empty { arg.env(None::<&'static str>) } else { arg };
         let takes_values = arg.get_action().takes_values();
         arg.allow_negative_numbers(takes_values)
@@ -87,41 +114,59 @@ fn options(command: &Command) -> Vec<&Arg> {
     command.get_arguments().chain(command.get_subcommands().flat_map(options)).collect()
 }
 
-/// Names the environment variable that a refused value came from. clap names only the option, which the user has not typed.
+/// Names the environment variable that a refused value came from. clap names only the option, which
+/// the user has not typed.
 fn naming_variable(mut error: clap::Error, command: &Command) -> clap::Error {
-    let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) else { return error };
+    let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) else {
+        return error;
+    };
     let value = OsString::from(value);
 
     let mut command = command.clone();
     command.build();
     let option = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     let refused = options(&command).into_iter().find(|arg| Some(arg.to_string()) == option);
-    if let Some(variable) = refused.and_then(Arg::get_env).filter(|name| std::env::var_os(name) == Some(value)) {
+    if let Some(variable) =
+        refused.and_then(Arg::get_env).filter(|name| std::env::var_os(name) == Some(value))
+    {
         let tip = format!("the value is that of the variable {}", variable.display());
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
 }
 
-/// Returns an error's message and hints as one line, without the usage text, for machine-readable output.
+/// Returns an error's message and hints as one line, without the usage text, for machine-readable
+/// output.
 pub fn sentence(error: &clap::Error) -> String {
     let text = error.render().to_string();
-    let lines =
-        text.lines().map(str::trim).take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more information"));
-    lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ").trim_start_matches("error: ").to_owned()
+    let lines = text.lines().map(str::trim).take_while(|line| {
+        !line.starts_with("Usage:") && !line.starts_with("For more information")
+    });
+    lines
+        .filter(|line| !line.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ")
+        .trim_start_matches("error: ")
+        .to_owned()
 }
 
-/// Returns whether to report errors as JSON, as requested by `--output` or else by the environment variable.
+/// Returns whether to report errors as JSON, as requested by `--output` or else by the environment
+/// variable.
 pub fn wants_json(typed: &[OsString], variable: Option<&OsStr>) -> bool {
-    let typed: Vec<String> = typed.iter().map(|word| word.to_string_lossy().to_lowercase()).collect();
+    let typed: Vec<String> =
+        typed.iter().map(|word| word.to_string_lossy().to_lowercase()).collect();
     let after = |at: usize| typed.get(at + 1).map(String::as_str);
     let asked = typed.iter().enumerate().find_map(|(at, word)| match word.as_str() {
         "-o" | "--output" => after(at),
-        _ => word.strip_prefix("--output=").or_else(|| word.strip_prefix("-o").map(|word| word.trim_start_matches('='))),
+        _ => word
+            .strip_prefix("--output=")
+            .or_else(|| word.strip_prefix("-o").map(|word| word.trim_start_matches('='))),
     });
     match asked {
         Some(format) => format == "json",
-        None => variable.is_some_and(|format| crate::text::bare(&format.to_string_lossy()).eq_ignore_ascii_case("json")),
+        None => variable.is_some_and(|format| {
+            crate::text::bare(&format.to_string_lossy()).eq_ignore_ascii_case("json")
+        }),
     }
 }
 

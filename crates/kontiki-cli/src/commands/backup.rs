@@ -1,5 +1,5 @@
-//! `backup` writes a snapshot of all partitions at one version while they keep serving. `backup verify` checks a backup, and
-//! `backup list` shows those in a location.
+//! `backup` writes a snapshot of all partitions at one version while they keep serving.
+//! `backup verify` checks a backup, and `backup list` shows those in a location.
 
 use indicatif::ProgressBar;
 use kontiki::Client;
@@ -30,7 +30,12 @@ pub fn shown_in(bar: &ProgressBar) -> impl Fn(Copied) + Send + Sync + use<> {
 }
 
 /// Makes a backup of one namespace or of all.
-pub async fn run(client: &Client, only: Option<&str>, output: Output, asked: BackupTo) -> Result<(), Stop> {
+pub async fn run(
+    client: &Client,
+    only: Option<&str>,
+    output: Output,
+    asked: BackupTo,
+) -> Result<(), Stop> {
     let bar = bar(None);
     let mut backup = Backup::new(client, asked.to).on_note(note).on_progress(shown_in(&bar));
     backup = only.into_iter().fold(backup, Backup::namespace);
@@ -63,7 +68,12 @@ pub async fn compare(client: &Client, output: Output, backup: Restore) -> Result
     verified(output, &chain, &verdict, json!({ "compared": rows, "skipped": skipped }))
 }
 
-fn verified(output: Output, chain: &[Summary], verdict: &str, mut object: Value) -> Result<(), Stop> {
+fn verified(
+    output: Output,
+    chain: &[Summary],
+    verdict: &str,
+    mut object: Value,
+) -> Result<(), Stop> {
     object["ok"] = json!(true);
     object["backups"] = chain.iter().map(described).collect();
     let rows = chain.iter().map(|backup| {
@@ -78,15 +88,21 @@ fn verified(output: Output, chain: &[Summary], verdict: &str, mut object: Value)
     });
     let header = ["BACKUP", "KIND", "VERSION", "ROWS", "REMOVED", "BYTES"];
     let newest = chain.last().map(|backup| backup.location.to_string()).unwrap_or_default();
-    output.print(|| output::table(Some(&header), rows) + &format!("\n{newest} is whole{verdict}"), || object)
+    output.print(
+        || output::table(Some(&header), rows) + &format!("\n{newest} is whole{verdict}"),
+        || object,
+    )
 }
 
 /// Lists the backups in a location.
 pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
     let listed = kontiki_backup::list(&location).await?;
-    let has_histories = listed.iter().any(|one| one.history.is_some() && one.history != listed[0].history);
+    let has_histories =
+        listed.iter().any(|one| one.history.is_some() && one.history != listed[0].history);
     let row = |Listed { location, summary, problem, history, .. }: &Listed| {
-        let cell = |of: &dyn Fn(&Summary) -> Option<String>| summary.as_ref().and_then(of).unwrap_or_else(|| "-".to_owned());
+        let cell = |of: &dyn Fn(&Summary) -> Option<String>| {
+            summary.as_ref().and_then(of).unwrap_or_else(|| "-".to_owned())
+        };
         let mut cells = vec![
             location.to_string(),
             cell(&|backup| Some(kind(backup).to_owned())),
@@ -103,7 +119,9 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
     };
 
     let object = |Listed { location, summary, problem, history, is_proven, .. }: &Listed| {
-        let mut object = summary.as_ref().map_or_else(|| json!({ "directory": location.to_string() }), described);
+        let mut object = summary
+            .as_ref()
+            .map_or_else(|| json!({ "directory": location.to_string() }), described);
         object["time"] = json!(summary.as_ref().and_then(time));
         object["whole"] = json!(problem.is_none());
         object["problem"] = json!(problem);
@@ -112,7 +130,8 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
         object
     };
 
-    let mut header = vec!["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "HISTORY", "STATE"];
+    let mut header =
+        vec!["BACKUP", "KIND", "TIME", "ROWS", "REMOVED", "BYTES", "CLUSTER", "HISTORY", "STATE"];
     header.retain(|title| has_histories || *title != "HISTORY");
     output.print(
         || {
@@ -126,15 +145,27 @@ pub async fn list(output: Output, location: Location) -> Result<(), Stop> {
     )
 }
 
-/// Describes the scheduled backups for `status`, as a line and as JSON. Returns `None` if no node has a schedule.
+/// Describes the scheduled backups for `status`, as a line and as JSON. Returns `None` if no node
+/// has a schedule.
 pub fn status(health: &Health) -> Option<(String, Value)> {
-    let nodes = || health.nodes.iter().flat_map(|node| &node.own).filter(|own| own.backup_interval_ms > 0);
+    let nodes =
+        || health.nodes.iter().flat_map(|node| &node.own).filter(|own| own.backup_interval_ms > 0);
     let newest = nodes().max_by_key(|own| own.backup_ms)?;
-    let times = [newest.backup_ms, nodes().map(|own| own.backup_proven_ms).max()?].map(|ms| (ms > 0).then_some(ms));
-    let [good, proven] = times.map(|ms| ms.map_or("none".to_owned(), |ms| relative_time(ms, newest.wall_ms)));
+    let times = [newest.backup_ms, nodes().map(|own| own.backup_proven_ms).max()?]
+        .map(|ms| (ms > 0).then_some(ms));
+    let [good, proven] =
+        times.map(|ms| ms.map_or("none".to_owned(), |ms| relative_time(ms, newest.wall_ms)));
     let line = format!("last good backup: {good}; last proven backup: {proven}");
-    let [good, proven] = times.map(|ms| Some(humantime::format_rfc3339_millis(time_of(ms?)).to_string()));
-    Some((line, json!({ "interval_ms": newest.backup_interval_ms, "last_good": good, "last_proven": proven })))
+    let [good, proven] =
+        times.map(|ms| Some(humantime::format_rfc3339_millis(time_of(ms?)).to_string()));
+    Some((
+        line,
+        json!({
+            "interval_ms": newest.backup_interval_ms,
+            "last_good": good,
+            "last_proven": proven,
+        }),
+    ))
 }
 
 /// Formats the time of a backup, precisely enough for `restore --at` to choose it.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use kontiki::{
-    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, NamespaceId, NodeId, NodeInfo, PartitionId, PartitionSettings,
-    ReplicaReport, Role, SplitLimit, key,
+    BoundaryReason, Descriptor, Error, Figures, Hot, KeyRange, NamespaceId, NodeId, NodeInfo,
+    PartitionId, PartitionSettings, ReplicaReport, Role, SplitLimit, key,
 };
 use kontiki_client::health::{Health, Partition};
 use kontiki_client::{Client, NodeStatus, PartitionStatus, Problem, Severity};
@@ -30,14 +30,16 @@ fn state(status: &Result<NodeStatus, Error>) -> &'static str {
     }
 }
 
-/// Fails with exit code 3 unless every node is serving and every partition has a leader, so that scripts can wait for a healthy
-/// cluster.
+/// Fails with exit code 3 unless every node is serving and every partition has a leader, so that
+/// scripts can wait for a healthy cluster.
 fn all_serve(statuses: &Statuses, partitions: &[Partition]) -> Result<(), Stop> {
     let mut bad: Vec<String> = statuses
         .iter()
         .filter(|(_, status)| state(status) != "ready")
         .map(|(node, status)| match status {
-            Ok(NodeStatus { fault: Some(fault), .. }) => format!("{} has stopped working ({fault})", node.id),
+            Ok(NodeStatus { fault: Some(fault), .. }) => {
+                format!("{} has stopped working ({fault})", node.id)
+            }
             Ok(_) => format!("{} is starting", node.id),
             Err(error) => format!("{} does not answer ({error})", node.id),
         })
@@ -47,7 +49,12 @@ fn all_serve(statuses: &Statuses, partitions: &[Partition]) -> Result<(), Stop> 
     if bad.is_empty() {
         return Ok(());
     }
-    Err(Failure { exit: crate::failure::Exit::Unavailable, kind: "unavailable", message: bad.join("; ") }.into())
+    Err(Failure {
+        exit: crate::failure::Exit::Unavailable,
+        kind: "unavailable",
+        message: bad.join("; "),
+    }
+    .into())
 }
 
 /// Fails with exit code 3 for a critical problem of a cluster that serves.
@@ -59,14 +66,15 @@ fn none_is_critical(problems: &[Problem]) -> Result<(), Stop> {
     Err(Failure { exit: crate::failure::Exit::Unavailable, kind: "unavailable", message }.into())
 }
 
-/// Prints the status of each node, and the problems on standard error. Exits with code 3 if a node is not serving, or a problem is
-/// critical.
+/// Prints the status of each node, and the problems on standard error. Exits with code 3 if a node
+/// is not serving, or a problem is critical.
 pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     let health = Health::survey(client, true).await?;
     let problems = health.problems();
     let (backup_line, backups) = backup::status(&health).unzip();
 
-    let statuses: Statuses = health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
+    let statuses: Statuses =
+        health.nodes.into_iter().map(|node| (node.info, node.status)).collect();
     let rows = statuses.iter().map(|(node, status)| {
         let mut cells = vec![node.id.to_string(), node.addr.clone(), state(status).to_owned()];
         if let Ok(status) = status {
@@ -99,8 +107,9 @@ pub async fn status(client: &Client, output: Output) -> Result<(), Stop> {
     all_serve(&statuses, &health.partitions).and(none_is_critical(&problems)).and(printed)
 }
 
-/// Formats the cluster level (feature version) that a node uses, and the highest level that its binary supports if that differs.
-/// The cluster level cannot exceed what the oldest binary supports.
+/// Formats the cluster level (feature version) that a node uses, and the highest level that its
+/// binary supports if that differs. The cluster level cannot exceed what the oldest binary
+/// supports.
 fn level(status: &NodeStatus) -> String {
     match (status.cluster_level, status.known_level) {
         (now, known) if now == known => now.to_string(),
@@ -121,8 +130,11 @@ fn status_json((node, status): &(NodeInfo, Result<NodeStatus, Error>)) -> Value 
             object["log_bytes"] = status.log_bytes.into();
             object["data_bytes"] = status.data_bytes.into();
             object["fsync_us"] = status.fsync_us.into();
-            object["round_trips"] =
-                status.round_trips_us.iter().map(|(node, took)| json!({ "node": node.0, "us": took })).collect();
+            object["round_trips"] = status
+                .round_trips_us
+                .iter()
+                .map(|(node, took)| json!({ "node": node.0, "us": took }))
+                .collect();
             object["access"] = access::status_json(&status.access);
             object["fault"] = status.fault.clone().into();
             object["partitions"] = status.partitions.iter().map(replica_json).collect();
@@ -163,13 +175,15 @@ impl<'a> View<'a> {
         Self { descriptor, replicas: statuses.iter().filter_map(of_node).collect(), boundary: None }
     }
 
-    /// Returns the leader of the highest term that any replica reports. An isolated node may still report an older leader.
+    /// Returns the leader of the highest term that any replica reports. An isolated node may still
+    /// report an older leader.
     fn leader(&self) -> Option<NodeId> {
         let newest = self.replicas.values().map(|p| p.term).max()?;
         self.replicas.values().filter(|p| p.term == newest).find_map(|p| p.leader)
     }
 
-    /// Formats each replica's applied index and its lag behind the highest committed index: `n1 412, n2 412, n3 410 (-2)`.
+    /// Formats each replica's applied index and its lag behind the highest committed index:
+    /// `n1 412, n2 412, n3 410 (-2)`.
     fn progress(&self) -> String {
         let committed = self.replicas.values().map(|p| p.committed_index).max().unwrap_or_default();
         let of = |replica: &kontiki::Replica| {
@@ -189,11 +203,18 @@ impl<'a> View<'a> {
         self.descriptor.replicas.iter().map(of).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the size and load that the leader has measured, if they are for the partition's current key range.
+    /// Returns the size and load that the leader has measured, if they are for the partition's
+    /// current key range.
     fn figures<'r>(&self, reports: &'r [ReplicaReport]) -> Option<&'r Figures> {
         let leader = self.leader()?;
-        let is_same = |other: &Descriptor| other.id == self.descriptor.id && other.range == self.descriptor.range;
-        reports.iter().find(|report| report.node == leader && is_same(&report.descriptor))?.figures.as_ref()
+        let is_same = |other: &Descriptor| {
+            other.id == self.descriptor.id && other.range == self.descriptor.range
+        };
+        reports
+            .iter()
+            .find(|report| report.node == leader && is_same(&report.descriptor))?
+            .figures
+            .as_ref()
     }
 
     /// Returns the report of the replica that has applied the most entries.
@@ -208,37 +229,65 @@ impl<'a> View<'a> {
             self.descriptor.id.to_string(),
             show_range(self.descriptor, output.encoding),
             self.leader().map_or_else(|| "none".to_owned(), |node| node.to_string()),
-            self.replicas.values().map(|p| p.term).max().map_or_else(String::new, |term| term.to_string()),
-            measured(|figures| mark_unverified(show_bytes(figures.size_bytes), figures.is_size_unverified)),
+            self.replicas
+                .values()
+                .map(|p| p.term)
+                .max()
+                .map_or_else(String::new, |term| term.to_string()),
+            measured(|figures| {
+                mark_unverified(show_bytes(figures.size_bytes), figures.is_size_unverified)
+            }),
             stored_bytes(figures).map_or_else(|| "-".to_owned(), show_bytes),
             measured(|figures| format!("{} ms/s", figures.load_us.saturating_add(500) / 1000)),
             self.boundary.map_or("-", BoundaryReason::name).to_owned(),
             self.progress(),
         ];
-        cells.extend(hot_key(figures).map(|key| format!("hot: one key {}", show_key(key, output.encoding))));
+        cells.extend(
+            hot_key(figures).map(|key| format!("hot: one key {}", show_key(key, output.encoding))),
+        );
         cells
     }
 
-    fn json(&self, figures: Option<&Figures>, newest: Option<&ReplicaReport>, encoding: Encoding) -> Value {
+    fn json(
+        &self,
+        figures: Option<&Figures>,
+        newest: Option<&ReplicaReport>,
+        encoding: Encoding,
+    ) -> Value {
         let mut object = descriptor_json(self.descriptor, encoding);
         object.insert("leader".to_owned(), self.leader().map(|node| node.0).into());
         object.insert("size_bytes".to_owned(), figures.map(|figures| figures.size_bytes).into());
-        object.insert("size_unverified".to_owned(), figures.map(|figures| figures.is_size_unverified).into());
+        object.insert(
+            "size_unverified".to_owned(),
+            figures.map(|figures| figures.is_size_unverified).into(),
+        );
         object.insert("stored_bytes".to_owned(), stored_bytes(figures).into());
         object.insert("boundary".to_owned(), self.boundary.map(BoundaryReason::name).into());
         let of_newer_leader = figures.filter(|figures| figures.stored_bytes.is_some());
-        object.insert("calls_us".to_owned(), of_newer_leader.map(|figures| figures.calls_us).into());
-        object.insert("apply_us".to_owned(), of_newer_leader.map(|figures| figures.apply_us).into());
+        object
+            .insert("calls_us".to_owned(), of_newer_leader.map(|figures| figures.calls_us).into());
+        object
+            .insert("apply_us".to_owned(), of_newer_leader.map(|figures| figures.apply_us).into());
         object.insert("load_us".to_owned(), figures.map(|figures| figures.load_us).into());
         object.insert("hot".to_owned(), hot_key(figures).is_some().into());
         if let Some(key) = hot_key(figures) {
             encoding.add_field(&mut object, "hot_key", key);
         }
         object.insert("checked_ms".to_owned(), newest.and_then(|report| report.checked_ms).into());
-        object.insert("finding".to_owned(), newest.and_then(|report| report.finding.as_ref()).map(findings::to_json).into());
+        object.insert(
+            "finding".to_owned(),
+            newest.and_then(|report| report.finding.as_ref()).map(findings::to_json).into(),
+        );
         let replicas = self.descriptor.replicas.iter().map(|replica| {
-            let status = self.replicas.get(&replica.node).map_or(Value::Null, |status| replica_json(status));
-            json!({ "node": replica.node.0, "replica": replica.id.0, "role": role(replica.role), "voter": replica.votes(), "status": status })
+            let status =
+                self.replicas.get(&replica.node).map_or(Value::Null, |status| replica_json(status));
+            json!({
+                "node": replica.node.0,
+                "replica": replica.id.0,
+                "role": role(replica.role),
+                "voter": replica.votes(),
+                "status": status,
+            })
         });
         object.insert("replicas".to_owned(), replicas.collect());
         Value::Object(object)
@@ -250,7 +299,8 @@ fn stored_bytes(figures: Option<&Figures>) -> Option<u64> {
     figures?.stored_bytes
 }
 
-/// Returns the key that causes most of a hot partition's load, if there is one. Splitting cannot spread such a load.
+/// Returns the key that causes most of a hot partition's load, if there is one. Splitting cannot
+/// spread such a load.
 fn hot_key(figures: Option<&Figures>) -> Option<&[u8]> {
     match figures?.hot.as_ref()? {
         Hot::Key(key) => Some(user_bound(key)),
@@ -271,11 +321,17 @@ pub fn descriptor_json(descriptor: &Descriptor, encoding: Encoding) -> Map<Strin
     if descriptor.id != PartitionId::SYSTEM {
         encoding.add_field(&mut object, "start", user_bound(&descriptor.range.start));
         encoding.add_field(&mut object, "end", user_bound(&descriptor.range.end));
-        for (name, bound) in [("start_namespace_id", &descriptor.range.start), ("end_namespace_id", &descriptor.range.end)] {
+        for (name, bound) in [
+            ("start_namespace_id", &descriptor.range.start),
+            ("end_namespace_id", &descriptor.range.end),
+        ] {
             object.extend(other_namespace(bound).map(|id| (name.to_owned(), id.0.into())));
         }
     }
-    object.insert("epoch".to_owned(), json!({ "conf": descriptor.epoch.conf, "bounds": descriptor.epoch.bounds }));
+    object.insert(
+        "epoch".to_owned(),
+        json!({ "conf": descriptor.epoch.conf, "bounds": descriptor.epoch.bounds }),
+    );
     object
 }
 
@@ -288,36 +344,46 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-/// Returns the namespace of a partition boundary, or `None` if it is in `default` or at either end of the key space.
+/// Returns the namespace of a partition boundary, or `None` if it is in `default` or at either end
+/// of the key space.
 pub fn other_namespace(internal: &[u8]) -> Option<NamespaceId> {
     Some(key::namespace_of(internal)).filter(|id| *id > NamespaceId::DEFAULT)
 }
 
-/// Returns a partition boundary without its namespace prefix. The result is empty at the ends of the key space and at the start
-/// of a namespace.
+/// Returns a partition boundary without its namespace prefix. The result is empty at the ends of
+/// the key space and at the start of a namespace.
 pub fn user_bound(internal: &[u8]) -> &[u8] {
     key::split_internal(internal).map_or(&[], |(_, user)| user)
 }
 
 /// Formats a user key for use in a sentence. Text is quoted, because a key may be a space.
 pub fn show_key(user: &[u8], encoding: Encoding) -> String {
-    if encoding == Encoding::Text { format!("\"{}\"", encoding.show_key(user)) } else { encoding.show_key(user) }
+    if encoding == Encoding::Text {
+        format!("\"{}\"", encoding.show_key(user))
+    } else {
+        encoding.show_key(user)
+    }
 }
 
 /// Formats a range of internal keys as user keys.
 pub fn show_keys(range: &KeyRange, encoding: Encoding) -> String {
-    let bound = |internal: &[u8], open: &str| match (other_namespace(internal), user_bound(internal)) {
-        (None, []) => open.to_owned(),
-        (None, user) => show_key(user, encoding),
-        (Some(id), []) => id.to_string(),
-        (Some(id), user) => format!("{id}:{}", show_key(user, encoding)),
-    };
+    let bound =
+        |internal: &[u8], open: &str| match (other_namespace(internal), user_bound(internal)) {
+            (None, []) => open.to_owned(),
+            (None, user) => show_key(user, encoding),
+            (Some(id), []) => id.to_string(),
+            (Some(id), user) => format!("{id}:{}", show_key(user, encoding)),
+        };
     format!("{} .. {}", bound(&range.start, "-inf"), bound(&range.end, "+inf"))
 }
 
 /// Formats the range of a partition as user keys.
 pub fn show_range(descriptor: &Descriptor, encoding: Encoding) -> String {
-    if descriptor.id == PartitionId::SYSTEM { "(system)".to_owned() } else { show_keys(&descriptor.range, encoding) }
+    if descriptor.id == PartitionId::SYSTEM {
+        "(system)".to_owned()
+    } else {
+        show_keys(&descriptor.range, encoding)
+    }
 }
 
 /// Prints the partitions, each with its leader, size, load and replication progress.
@@ -327,19 +393,42 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
     let statuses = access::unless_denied(statuses?)?;
 
     // The rest of the table is useful even without sizes and loads.
-    let reports = reports.inspect_err(|error| tracing::debug!(%error, "no sizes and loads")).unwrap_or_default();
+    let reports = reports
+        .inspect_err(|error| tracing::debug!(%error, "no sizes and loads"))
+        .unwrap_or_default();
     let reasons: BTreeMap<_, _> = reports.iter().flat_map(|report| &report.boundaries).collect();
-    let boundary = |descriptor: &Descriptor| reasons.get(&descriptor.range.start).map(|reason| **reason);
-    let views = map.partitions.iter().map(|one| View { boundary: boundary(one), ..View::new(one, &statuses) });
+    let boundary =
+        |descriptor: &Descriptor| reasons.get(&descriptor.range.start).map(|reason| **reason);
+    let views = map
+        .partitions
+        .iter()
+        .map(|one| View { boundary: boundary(one), ..View::new(one, &statuses) });
     let views: Vec<_> = views.map(|view| (view.figures(&reports), view)).collect();
-    let mut header = vec!["PARTITION", "KEYS", "LEADER", "TERM", "SIZE", "STORED", "LOAD", "BOUNDARY", "REPLICAS (APPLIED)"];
+    let mut header = vec![
+        "PARTITION",
+        "KEYS",
+        "LEADER",
+        "TERM",
+        "SIZE",
+        "STORED",
+        "LOAD",
+        "BOUNDARY",
+        "REPLICAS (APPLIED)",
+    ];
     header.extend(views.iter().any(|(figures, _)| hot_key(*figures).is_some()).then_some("REMARK"));
 
     output.print(
-        || output::table(Some(&header), views.iter().map(|(figures, view)| view.cells(*figures, output))),
         || {
-            let partitions: Vec<_> =
-                views.iter().map(|(figures, view)| view.json(*figures, view.newest(&reports), output.encoding)).collect();
+            output::table(
+                Some(&header),
+                views.iter().map(|(figures, view)| view.cells(*figures, output)),
+            )
+        },
+        || {
+            let partitions: Vec<_> = views
+                .iter()
+                .map(|(figures, view)| view.json(*figures, view.newest(&reports), output.encoding))
+                .collect();
             json!({ "partitions": partitions, "nodes": capacities_json(&reports) })
         },
     )?;
@@ -353,15 +442,22 @@ pub async fn partitions(client: &Client, output: Output) -> Result<(), Stop> {
 
 /// Lists the cores and the disk of each node that has reported them.
 fn capacities_json(reports: &[ReplicaReport]) -> Value {
-    let nodes: BTreeMap<_, _> = reports.iter().filter_map(|report| Some((report.node, report.capacity?))).collect();
+    let nodes: BTreeMap<_, _> =
+        reports.iter().filter_map(|report| Some((report.node, report.capacity?))).collect();
     let nodes = nodes.into_iter().map(|(node, has)| {
-        json!({ "node": node.0, "millicores": has.millicores, "disk_bytes": has.disk_bytes, "disk_free_bytes": has.disk_free_bytes })
+        json!({
+            "node": node.0,
+            "millicores": has.millicores,
+            "disk_bytes": has.disk_bytes,
+            "disk_free_bytes": has.disk_free_bytes,
+        })
     });
     nodes.collect()
 }
 
-/// Prints advice on merging away partition boundaries of unknown origin, which come from an older Kontiki release or a restore.
-/// Prints nothing if the cluster already merges across such boundaries.
+/// Prints advice on merging away partition boundaries of unknown origin, which come from an older
+/// Kontiki release or a restore. Prints nothing if the cluster already merges across such
+/// boundaries.
 async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
     if let Ok(settings) = client.partition_settings().await
         && !(settings.merge && merges_unknown)
@@ -370,28 +466,48 @@ async fn advise_merging(client: &Client, unknown: usize, merges_unknown: bool) {
     }
 }
 
-/// Returns advice on how to merge away partition boundaries of unknown origin. `unknown` is the number of such boundaries.
+/// Returns advice on how to merge away partition boundaries of unknown origin. `unknown` is the
+/// number of such boundaries.
 fn merge_advice(settings: PartitionSettings, unknown: usize) -> String {
-    let state = if settings.merge { "merges remove them only between very small, idle partitions" } else { "merging is off" };
+    let state = if settings.merge {
+        "merges remove them only between very small, idle partitions"
+    } else {
+        "merging is off"
+    };
     let mut advice = format!(
-        "kontiki: no reason is known for {unknown} of the boundaries, and {state}. Fewer partitions are faster; to merge those \
-         that are not needed while the cluster serves, run: kontiki partition settings --merge on\n\
-         kontiki: to keep such a boundary, as one from --boundaries or --partitions, first run: kontiki partition split --at KEY"
+        "kontiki: no reason is known for {unknown} of the boundaries, and {state}. Fewer \
+         partitions are faster; to merge those that are not needed while the cluster serves, run: \
+         kontiki partition settings --merge on\n\
+         kontiki: to keep such a boundary, as one from --boundaries or --partitions, first run: \
+         kontiki partition split --at KEY"
     );
-    let limits = [("split-size", settings.split_size, "small"), ("split-load", settings.split_load, "nearly idle")];
+    let limits = [
+        ("split-size", settings.split_size, "small"),
+        ("split-load", settings.split_load, "nearly idle"),
+    ];
     for (name, limit, what) in limits {
         if limit != SplitLimit::Auto {
-            advice += &format!("\nkontiki: as long as {name} is not auto, only {what} partitions are merged");
+            advice += &format!(
+                "\nkontiki: as long as {name} is not auto, only {what} partitions are merged"
+            );
         }
     }
     advice
 }
 
 /// Transfers the leadership of a partition to `node`.
-pub async fn transfer_leader(client: &Client, output: Output, partition: PartitionId, node: &NodeName) -> Result<(), Stop> {
+pub async fn transfer_leader(
+    client: &Client,
+    output: Output,
+    partition: PartitionId,
+    node: &NodeName,
+) -> Result<(), Stop> {
     let node = super::node::id_of(&client.map(), node)?;
     client.transfer_leader(partition, node).await?;
-    output.confirm(|| format!("{node} leads {partition}"), || json!({ "partition": partition.0, "leader": node.0 }))
+    output.confirm(
+        || format!("{node} leads {partition}"),
+        || json!({ "partition": partition.0, "leader": node.0 }),
+    )
 }
 
 #[cfg(test)]
@@ -402,22 +518,39 @@ mod tests {
     #[test]
     fn a_hot_key_is_named_and_what_was_not_measured_is_left_open() {
         let internal = |user: &[u8]| key::internal(NamespaceId::DEFAULT, user);
-        let descriptor = Descriptor::new(PartitionId(2), KeyRange::new(internal(b"a"), internal(b"m")), &[NodeId(1)]);
-        let view = View { descriptor: &descriptor, replicas: BTreeMap::new(), boundary: Some(BoundaryReason::Size) };
+        let descriptor = Descriptor::new(
+            PartitionId(2),
+            KeyRange::new(internal(b"a"), internal(b"m")),
+            &[NodeId(1)],
+        );
+        let view = View {
+            descriptor: &descriptor,
+            replicas: BTreeMap::new(),
+            boundary: Some(BoundaryReason::Size),
+        };
         let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
         let mut figures = Figures::default();
         figures.size_bytes = 3 << 20;
         figures.load_us = 519_600;
         figures.hot = Some(Hot::Key(internal(b"counter")));
-        assert_eq!(view.cells(Some(&figures), output)[5], "-", "an older leader reports no stored bytes");
+        assert_eq!(
+            view.cells(Some(&figures), output)[5],
+            "-",
+            "an older leader reports no stored bytes"
+        );
         figures.stored_bytes = Some(5 << 20);
         assert_eq!(
             view.cells(Some(&figures), output)[4..],
             ["3.0 MiB", "5.0 MiB", "520 ms/s", "size", "n1 ?", "hot: one key \"counter\""]
         );
         assert_eq!(view.cells(None, output)[4..], ["-", "-", "-", "size", "n1 ?"]);
-        let fields = |json: Value| json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()));
-        assert_eq!(fields(view.json(Some(&figures), None, Encoding::Text)), json!([3 << 20, 519_600, true, "counter"]));
+        let fields = |json: Value| {
+            json!(["size_bytes", "load_us", "hot", "hot_key"].map(|name| json[name].clone()))
+        };
+        assert_eq!(
+            fields(view.json(Some(&figures), None, Encoding::Text)),
+            json!([3 << 20, 519_600, true, "counter"])
+        );
         assert_eq!(fields(view.json(None, None, Encoding::Text)), json!([null, null, false, null]));
 
         figures.is_size_unverified = true;
@@ -430,8 +563,15 @@ mod tests {
         let mut settings = PartitionSettings::default();
         settings.split_load = SplitLimit::Off;
         let advice = merge_advice(settings, 3);
-        assert!(advice.contains("merging is off") && advice.contains("run: kontiki partition settings --merge on\n"), "{advice}");
-        assert!(advice.contains("split-load is not auto") && !advice.contains("split-size"), "{advice}");
+        assert!(
+            advice.contains("merging is off")
+                && advice.contains("run: kontiki partition settings --merge on\n"),
+            "{advice}"
+        );
+        assert!(
+            advice.contains("split-load is not auto") && !advice.contains("split-size"),
+            "{advice}"
+        );
         settings.merge = true;
         assert!(!merge_advice(settings, 3).contains("merging is off"));
     }

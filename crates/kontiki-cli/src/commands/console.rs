@@ -1,12 +1,13 @@
-//! `console`: serves all pages of the console on loopback, with the caller's credentials. Other users of the machine can
-//! reach loopback too, so only the browser that first opens the printed link is admitted.
+//! `console`: serves all pages of the console on loopback, with the caller's credentials. Other
+//! users of the machine can reach loopback too, so only the browser that first opens the printed
+//! link is admitted.
 //!
 //! ```text
 //!   /PATH/open/KEY ── once ──> cookie, redirect ──> /PATH/
 //! ```
 //!
-//! Browsers send a cookie to every port of a host. Scoping the cookie to a random path keeps it from being sent to other servers
-//! on this machine.
+//! Browsers send a cookie to every port of a host. Scoping the cookie to a random path keeps it
+//! from being sent to other servers on this machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,7 +55,13 @@ pub async fn run(client: Client, output: Output, listen: SocketAddr) -> Result<(
     let url = format!("http://{}{link}", listener.local_addr().map_err(failed)?);
     output.print(|| url.clone(), || json!({ "url": url }))?;
     say("kontiki: open this link in a browser; it works once. Ctrl-C ends the console");
-    let gate = Gate { console: Console::new(client).with_keys(), path, link, is_link_used: AtomicBool::new(false), cookie };
+    let gate = Gate {
+        console: Console::new(client).with_keys(),
+        path,
+        link,
+        is_link_used: AtomicBool::new(false),
+        cookie,
+    };
     let routes = Router::new().fallback(answer).with_state(Arc::new(gate));
     tokio::select! {
         served = axum::serve(listener, routes).into_future() => Ok(served.map_err(failed)?),
@@ -64,16 +71,25 @@ pub async fn run(client: Client, output: Output, listen: SocketAddr) -> Result<(
 
 async fn answer(State(gate): State<Arc<Gate>>, request: Request) -> Response {
     let request = request.map(drop);
-    let cookies = request.headers().get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
-    let is_admitted = cookies.flat_map(|header| header.split(';')).any(|cookie| is_same_secret(cookie.trim(), &gate.cookie));
-    let is_link = request.method() == Method::GET && is_same_secret(request.uri().path(), &gate.link);
+    let cookies =
+        request.headers().get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let is_admitted = cookies
+        .flat_map(|header| header.split(';'))
+        .any(|cookie| is_same_secret(cookie.trim(), &gate.cookie));
+    let is_link =
+        request.method() == Method::GET && is_same_secret(request.uri().path(), &gate.link);
     if is_link && (is_admitted || !gate.is_link_used.swap(true, Ordering::Relaxed)) {
         let cookie = format!("{}; Path={}; HttpOnly; SameSite=Lax", gate.cookie, gate.path);
-        let headers = [(LOCATION, gate.path.as_str()), (SET_COOKIE, cookie.as_str()), (CACHE_CONTROL, "no-store")];
+        let headers = [
+            (LOCATION, gate.path.as_str()),
+            (SET_COOKIE, cookie.as_str()),
+            (CACHE_CONTROL, "no-store"),
+        ];
         return (StatusCode::SEE_OTHER, headers).into_response();
     }
     if !is_admitted {
-        let why = "open the link that `kontiki console` has printed; it works once, so run the command again if it is used up\n";
+        let why = "open the link that `kontiki console` has printed; it works once, so run the \
+                   command again if it is used up\n";
         return (StatusCode::FORBIDDEN, [(CACHE_CONTROL, "no-store")], why).into_response();
     }
     gate.console.respond(&request).await.map(Body::from)

@@ -1,4 +1,5 @@
-//! `doctor`: the cluster's list of problems. Their texts come from the nodes, so control characters in them are escaped.
+//! `doctor`: the cluster's list of problems. Their texts come from the nodes, so control characters
+//! in them are escaped.
 
 use kontiki::{Client, Problem, Severity};
 use serde_json::{Value, json};
@@ -17,7 +18,13 @@ pub async fn run(client: &Client, output: Output) -> Result<(), Stop> {
     };
     let verdict = exit.is_none().then(|| "no problems".to_owned());
     let printed = output.print(
-        || verdict.into_iter().chain(problems.iter().map(paragraph)).collect::<Vec<_>>().join("\n\n"),
+        || {
+            verdict
+                .into_iter()
+                .chain(problems.iter().map(paragraph))
+                .collect::<Vec<_>>()
+                .join("\n\n")
+        },
         || json!({ "problems": to_json(&problems) }),
     );
     // A closed pipe must not hide a problem.
@@ -29,8 +36,13 @@ fn text(text: &str) -> String {
 }
 
 fn paragraph(problem: &Problem) -> String {
-    let [code, summary, remedy] = [&problem.code, &problem.summary, &problem.remedy].map(|part| text(part));
-    format!("{} {code}: {summary}\n  what to do: {remedy}\n  see {}", problem.severity.name(), problem.manual())
+    let [code, summary, remedy] =
+        [&problem.code, &problem.summary, &problem.remedy].map(|part| text(part));
+    format!(
+        "{} {code}: {summary}\n  what to do: {remedy}\n  see {}",
+        problem.severity.name(),
+        problem.manual()
+    )
 }
 
 /// Returns the line with which `status` reports a problem.
@@ -61,6 +73,9 @@ mod tests {
     fn the_texts_of_a_node_stay_text() {
         let problem = Problem::new("new", Severity::Warning, "two\nlines", "\u{1b}[2J");
         assert_eq!(line(&problem), r"kontiki: two\x0alines; \x1b[2J [warning new]");
-        assert_eq!(paragraph(&problem), "warning new: two\\x0alines\n  what to do: \\x1b[2J\n  see docs/operate/repair.md");
+        assert_eq!(
+            paragraph(&problem),
+            "warning new: two\\x0alines\n  what to do: \\x1b[2J\n  see docs/operate/repair.md"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! `etcd import`: imports the data of a running etcd. It reports its progress, and when etcd's clients can be switched to
-//! Kontiki.
+//! `etcd import`: imports the data of a running etcd. It reports its progress, and when etcd's
+//! clients can be switched to Kontiki.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,13 +23,16 @@ use crate::text;
 
 /// The minimum interval between two progress lines of the same kind.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
-/// The interval between progress lines once the import has caught up, a state that may last for hours.
+/// The interval between progress lines once the import has caught up, a state that may last for
+/// hours.
 const CAUGHT_UP_PROGRESS_EVERY: Duration = Duration::from_secs(60);
 
 fn pem(path: Option<&PathBuf>) -> Result<Option<String>, Failure> {
     let Some(path) = path else { return Ok(None) };
-    let bytes = crate::paths::read_small(path).map_err(|error| Failure::file(format!("reading {}", path.display()), &error))?;
-    let text = text::decode(&bytes).map_err(|why| Failure::bad_file(format!("{} cannot be read: {why}", path.display())))?;
+    let bytes = crate::paths::read_small(path)
+        .map_err(|error| Failure::file(format!("reading {}", path.display()), &error))?;
+    let text = text::decode(&bytes)
+        .map_err(|why| Failure::bad_file(format!("{} cannot be read: {why}", path.display())))?;
     Ok(Some(text.to_string()))
 }
 
@@ -40,41 +43,52 @@ fn source(asked: &EtcdImport) -> Result<Source, Failure> {
         let certificate = pem(asked.from_cert.as_ref())?;
         let key = pem(asked.from_key.as_ref())?;
         let authorities = pem(asked.from_ca.as_ref())?;
-        options.certificates = Some(Certificates::from_pem(&Pem { certificate, key, authorities })?);
+        options.certificates =
+            Some(Certificates::from_pem(&Pem { certificate, key, authorities })?);
     }
     if let Some(user) = asked.from_user.as_ref().filter(|user| !user.is_empty()) {
-        let (name, password) =
-            user.split_once(':').ok_or_else(|| Failure::usage("--from-user has no password; give NAME:PASSWORD"))?;
+        let (name, password) = user
+            .split_once(':')
+            .ok_or_else(|| Failure::usage("--from-user has no password; give NAME:PASSWORD"))?;
         options.user = Some((name.to_owned(), password.to_owned()));
     }
     Ok(Source::new(&(Arc::new(TcpDial) as Arc<dyn Dial>), options)?)
 }
 
-/// Returns a warning that access control is not imported, if etcd is accessed with a password or a certificate.
+/// Returns a warning that access control is not imported, if etcd is accessed with a password or a
+/// certificate.
 async fn protection_warning(client: &Client, asked: &EtcdImport) -> Option<&'static str> {
     if asked.from_cert.is_none() && asked.from_user.as_ref().is_none_or(String::is_empty) {
         return None;
     }
-    // A node's status shows whether it requires authentication. A node that denies the request also requires authentication.
+    // A node's status shows whether it requires authentication. A node that denies the request also
+    // requires authentication.
     let statuses = client.status().await.unwrap_or_default();
-    let is_open = statuses.iter().any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode != Mode::Closed));
+    let is_open = statuses
+        .iter()
+        .any(|(_, status)| status.as_ref().is_ok_and(|status| status.access.mode != Mode::Closed));
     Some(if is_open {
-        "etcd's users, roles and passwords are not imported, and this cluster is open: every caller may read and write all \
-         imported keys, with any password or none; close the cluster (`kontiki access close`) before you switch"
+        "etcd's users, roles and passwords are not imported, and this cluster is open: every \
+         caller may read and write all imported keys, with any password or none; close the cluster \
+         (`kontiki access close`) before you switch"
     } else {
-        "etcd's users, roles and passwords are not imported. A node with --etcd-open serves the keys to every caller until \
-         `etcdctl auth enable`. Otherwise, give each client a certificate (`kontiki cert user`) and its rights \
-         (`kontiki user grant`) before you switch"
+        "etcd's users, roles and passwords are not imported. A node with --etcd-open serves the \
+         keys to every caller until `etcdctl auth enable`. Otherwise, give each client a \
+         certificate (`kontiki cert user`) and its rights (`kontiki user grant`) before you switch"
     })
 }
 
-/// Copies etcd's users and roles, and enables authentication in the cluster if etcd requires passwords. If the caller lacks
-/// permission to copy the users and roles, returns `None`, or fails if etcd protects the keys and the cluster does not.
+/// Copies etcd's users and roles, and enables authentication in the cluster if etcd requires
+/// passwords. If the caller lacks permission to copy the users and roles, returns `None`, or fails
+/// if etcd protects the keys and the cluster does not.
 async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Users>, Failure> {
     let users = Users::read(source).await?;
     let hashed = tokio::task::spawn_blocking(move || users.keep_password()).await;
-    let users = hashed.map_err(|error| Failure::internal(format!("hashing the password: {error}")))??;
-    let advised = |error| Failure::from(error).with_advice("to import without users and protection, give --keys-only");
+    let users =
+        hashed.map_err(|error| Failure::internal(format!("hashing the password: {error}")))??;
+    let advised = |error| {
+        Failure::from(error).with_advice("to import without users and protection, give --keys-only")
+    };
     match users.copy(source, client).await {
         Ok(()) => Ok(Some(users)),
         Err(error) if error.kind() == ErrorKind::Denied => {
@@ -85,15 +99,17 @@ async fn import_users(source: &mut Source, client: &Client) -> Result<Option<Use
     }
 }
 
-/// Returns what the operator must know about the imported users before clients switch. `unset` lists the users without a
-/// password.
+/// Returns what the operator must know about the imported users before clients switch. `unset`
+/// lists the users without a password.
 fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> {
     let (user_count, role_count) = users.counts();
     let administrators = users.administrators();
     let mut notes = Vec::new();
     if !users.is_listed() {
         notes.push(
-            "etcd's users and roles are not imported, because etcd lists them only for a user with the role root".to_owned(),
+            "etcd's users and roles are not imported, because etcd lists them only for a user with \
+             the role root"
+                .to_owned(),
         );
     } else if user_count + role_count > 0 {
         let state = if users.has_auth() { ", and enabled authentication" } else { "" };
@@ -101,45 +117,69 @@ fn notes_on(users: &Users, unset: &[String], asked: &EtcdImport) -> Vec<String> 
     }
 
     if !administrators.is_empty() {
-        notes.push(format!("through the role root, these users administer the whole cluster: {}", administrators.join(", ")));
+        notes.push(format!(
+            "through the role root, these users administer the whole cluster: {}",
+            administrators.join(", ")
+        ));
     }
 
     if !unset.is_empty() {
         notes.push(format!(
-            "etcd does not reveal passwords; set these again with `etcdctl user passwd NAME`, except for users with a certificate: {}",
+            "etcd does not reveal passwords; set these again with `etcdctl user passwd NAME`, \
+             except for users with a certificate: {}",
             unset.join(", ")
         ));
     }
 
     if asked.from_cert.is_some() {
-        let flags = "--etcd-cert-file, --etcd-key-file, --etcd-trusted-ca-file and --etcd-client-cert-auth";
+        let flags =
+            "--etcd-cert-file, --etcd-key-file, --etcd-trusted-ca-file and --etcd-client-cert-auth";
         notes.push(format!("to admit the same certificates as etcd, the nodes need {flags}"));
     }
     notes
 }
 
-/// Returns the kind of a progress line, its text, and the minimum interval before another line of that kind.
+/// Returns the kind of a progress line, its text, and the minimum interval before another line of
+/// that kind.
 fn line(progress: &Progress, once: bool) -> (u8, String, Duration) {
     match progress {
-        Progress::Copying { keys, total } => (u8::from(keys == total), format!("copied {keys} of {total} keys"), PROGRESS_EVERY),
-        Progress::Following { revision, keeps_up: true } if !once => {
-            let advice = "you can switch now: stop the writers of etcd, press Ctrl-C here, and point its clients at Kontiki";
-            (2, format!("caught up at revision {revision}, and following; {advice}"), CAUGHT_UP_PROGRESS_EVERY)
+        Progress::Copying { keys, total } => {
+            (u8::from(keys == total), format!("copied {keys} of {total} keys"), PROGRESS_EVERY)
         }
-        Progress::Following { revision, .. } => (3, format!("catching up with etcd, at revision {revision}"), PROGRESS_EVERY),
+        Progress::Following { revision, keeps_up: true } if !once => {
+            let advice = "you can switch now: stop the writers of etcd, press Ctrl-C here, and \
+                          point its clients at Kontiki";
+            (
+                2,
+                format!("caught up at revision {revision}, and following; {advice}"),
+                CAUGHT_UP_PROGRESS_EVERY,
+            )
+        }
+        Progress::Following { revision, .. } => {
+            (3, format!("catching up with etcd, at revision {revision}"), PROGRESS_EVERY)
+        }
         Progress::Delayed(why) => (4, why.clone(), PROGRESS_EVERY),
         _ => (5, format!("{progress:?}"), PROGRESS_EVERY),
     }
 }
 
-/// Copies etcd's data and keeps replaying its changes, until a signal ends the import or, with `--once`, until the import has
-/// caught up.
-pub async fn import(client: &Client, namespace: Option<&str>, output: Output, asked: EtcdImport) -> Result<(), Stop> {
+/// Copies etcd's data and keeps replaying its changes, until a signal ends the import or, with
+/// `--once`, until the import has caught up.
+pub async fn import(
+    client: &Client,
+    namespace: Option<&str>,
+    output: Output,
+    asked: EtcdImport,
+) -> Result<(), Stop> {
     let mut source = source(&asked)?;
     let name = namespace.map_or_else(|| EtcdOptions::default().namespace, str::to_owned);
     let client = client.pin_namespace(&name).await?;
     let mut users = if asked.keys_only { None } else { import_users(&mut source, &client).await? };
-    let warning = if users.as_ref().is_some_and(Users::has_auth) { None } else { protection_warning(&client, &asked).await };
+    let warning = if users.as_ref().is_some_and(Users::has_auth) {
+        None
+    } else {
+        protection_warning(&client, &asked).await
+    };
     warning.iter().for_each(|warning| say(&format!("kontiki: {warning}")));
 
     let mut unset = Vec::new();
@@ -175,7 +215,8 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
             finish.cancel();
             signals.next().await;
         }
-        Failure::interrupted("interrupted").with_advice("the namespace accepts no writes until the same command has finished")
+        Failure::interrupted("interrupted")
+            .with_advice("the namespace accepts no writes until the same command has finished")
     };
     let Imported { revision, copied, leases, source_revision, .. } = tokio::select! {
         imported = import::import(&mut source, &client, &finish, &mut tell) => imported?,
@@ -184,11 +225,14 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
 
     let mut notes = Vec::from_iter(warning.map(str::to_owned));
     if let Some(users) = &mut users {
-        // The keys are already imported, so a failure here is reported but does not fail the command.
+        // The keys are already imported, so a failure here is reported but does not fail the
+        // command.
         if source_revision.is_some()
             && let Err(error) = users.catch_up(&mut source, &client).await
         {
-            notes.push(format!("changes of etcd's users and roles during the import may be missing: {error}"));
+            notes.push(format!(
+                "changes of etcd's users and roles during the import may be missing: {error}"
+            ));
         }
         unset = users.without_password(&client).await.unwrap_or(unset);
         notes.extend(notes_on(users, &unset, &asked));
@@ -196,20 +240,29 @@ pub async fn import(client: &Client, namespace: Option<&str>, output: Output, as
 
     let verdict = match source_revision {
         Some(newer) if newer > revision => format!(
-            "etcd is still being written to, and is at revision {newer}: changes after {revision} were not imported. To import \
-             again, first run: kontiki namespace delete {name} --now"
+            "etcd is still being written to, and is at revision {newer}: changes after {revision} \
+             were not imported. To import again, first run: kontiki namespace delete {name} --now"
         ),
-        Some(_) => "etcd has nothing newer: switch its clients to the nodes' --etcd addresses now".to_owned(),
+        Some(_) => "etcd has nothing newer: switch its clients to the nodes' --etcd addresses now"
+            .to_owned(),
         None => {
-            "etcd no longer answers, and has reported nothing newer: switch its clients to the nodes' --etcd addresses".to_owned()
+            "etcd no longer answers, and has reported nothing newer: switch its clients to the \
+             nodes' --etcd addresses"
+                .to_owned()
         }
     };
 
-    // Repeat the notes at the end, because the import may have run for hours since they were first printed.
+    // Repeat the notes at the end, because the import may have run for hours since they were first
+    // printed.
     let repeated: String = notes.iter().map(|note| format!("{note}\n")).collect();
     let (user_count, role_count) = users.as_ref().map_or((0, 0), Users::counts);
     output.confirm(
-        || format!("imported into the namespace {name} up to revision {revision}, with {leases} leases\n{repeated}{verdict}"),
+        || {
+            format!(
+                "imported into the namespace {name} up to revision {revision}, with {leases} \
+                 leases\n{repeated}{verdict}"
+            )
+        },
         || {
             json!({
                 "namespace": name,

@@ -1,5 +1,5 @@
-//! `export`: writes rows as JSON Lines, in key order, at one version. An interrupted export prints the command that
-//! resumes it.
+//! `export`: writes rows as JSON Lines, in key order, at one version. An interrupted export prints
+//! the command that resumes it.
 
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
@@ -45,16 +45,21 @@ impl Sink {
             async move { (options.open(&path).await, path) }
         };
         let (opened, path) = match target {
-            Target::Stdout => return Ok(Self::new(Box::new(tokio::io::stdout()), "standard output", true)),
+            Target::Stdout => {
+                return Ok(Self::new(Box::new(tokio::io::stdout()), "standard output", true));
+            }
             Target::New(path) => options(path, false).await,
             Target::Append(path) => options(path, true).await,
         };
         match opened {
             Ok(file) => Ok(Self::new(Box::new(file), &path.display().to_string(), false)),
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Err(Failure::bad_file(format!(
-                "{} already exists; remove it, give another name, or use --append (with --after KEY to resume)",
-                path.display()
-            ))),
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+                Err(Failure::bad_file(format!(
+                    "{} already exists; remove it, give another name, or use --append (with \
+                     --after KEY to resume)",
+                    path.display()
+                )))
+            }
             Err(error) => Err(Failure::file(format!("opening {}", path.display()), &error)),
         }
     }
@@ -75,7 +80,11 @@ impl Sink {
             return Stop::of_stdout(error);
         }
         let failure = Failure::file(format!("writing {}", self.name), error);
-        failure.with_advice("its last line may be truncated: free disk space, and export again to a new file").into()
+        failure
+            .with_advice(
+                "its last line may be truncated: free disk space, and export again to a new file",
+            )
+            .into()
     }
 
     async fn write(&mut self, output: Output, row: Row, ttl_ms: Option<u64>) -> Result<(), Stop> {
@@ -106,14 +115,18 @@ impl Sink {
 
     /// Adds advice to the failure that ended the export.
     fn advised(&self, failure: Failure, invocation: &Invocation<'_>) -> Failure {
-        // Do not advise resuming. The name may now refer to a replacement namespace, whose rows would be appended to this one's.
+        // Do not advise resuming. The name may now refer to a replacement namespace, whose rows
+        // would be appended to this one's.
         if failure.kind == ErrorKind::NoNamespace.name() && self.last.is_some() {
-            return failure
-                .with_advice("the export is incomplete; if the namespace was replaced, export it again from the start");
+            return failure.with_advice(
+                "the export is incomplete; if the namespace was replaced, export it again from the \
+                 start",
+            );
         }
         // A resumed export would meet the same damage.
         if failure.message.contains(Fault::DAMAGE_ADVICE) {
-            return failure.with_advice(format!("the export is incomplete, with {}", show_rows(self.rows)));
+            return failure
+                .with_advice(format!("the export is incomplete, with {}", show_rows(self.rows)));
         }
         failure.with_advice(self.advice(invocation))
     }
@@ -125,11 +138,14 @@ impl Sink {
         let command = invocation.resumed_after(last);
         match (self.stdout, &invocation.redirected) {
             (false, _) => format!("{rows} written: to resume, run `{command}`"),
-            (true, Some(file)) => format!("{rows} written: to resume, run `{command} >> {}`", for_shell(&file.to_string_lossy())),
+            (true, Some(file)) => format!(
+                "{rows} written: to resume, run `{command} >> {}`",
+                for_shell(&file.to_string_lossy())
+            ),
             // Ctrl-C also stops the other programs of a pipeline, with whatever they have buffered.
             (true, None) => format!(
-                "{rows} written, but the reader may have lost some: export again, or check that it has them all, and append the \
-                 output of `{command}`"
+                "{rows} written, but the reader may have lost some: export again, or check that it \
+                 has them all, and append the output of `{command}`"
             ),
         }
     }
@@ -146,18 +162,21 @@ struct Invocation<'e> {
 }
 
 impl Invocation<'_> {
-    /// Returns the command that exports the rest. It keeps `--encoding`, which applies to the range and to the rows too, and relies
-    /// on a later `--after` overriding an earlier one.
+    /// Returns the command that exports the rest. It keeps `--encoding`, which applies to the range
+    /// and to the rows too, and relies on a later `--after` overriding an earlier one.
     fn resumed_after(&self, last: &[u8]) -> String {
         let after = format!("--after={}", self.encoding.show_key(last));
         let append = matches!(self.target, Target::New(_)).then(|| "--append".to_owned());
 
         // Options must precede a final `-- FILE`.
         let mut words = self.words.clone();
-        let has_separator = matches!(&words[..], [.., dashes, file] if dashes == "--" && !file.starts_with("--"));
+        let has_separator =
+            matches!(&words[..], [.., dashes, file] if dashes == "--" && !file.starts_with("--"));
         let at = words.len() - if has_separator { 2 } else { 0 };
         words.splice(at..at, append.into_iter().chain([after]));
-        words.iter().fold("kontiki".to_owned(), |command, word| format!("{command} {}", for_shell(word)))
+        words
+            .iter()
+            .fold("kontiki".to_owned(), |command, word| format!("{command} {}", for_shell(word)))
     }
 }
 
@@ -165,14 +184,21 @@ impl Invocation<'_> {
 pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), Stop> {
     let mut sink = Sink::open(&export.target).await?;
     let mut signals = Signals::listen_with_deadline();
-    let pages = client.scan_pages(ScanOptions::range(export.span.start, export.span.end).level(export.level));
+    let pages = client
+        .scan_pages(ScanOptions::range(export.span.start, export.span.end).level(export.level));
     let mut pages = std::pin::pin!(pages.and_then(async |page| {
-        let lifetimes = lifetimes(client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version).await?;
+        let lifetimes =
+            lifetimes(client, page.rows.iter().map(|row| row.key.clone()).collect(), page.version)
+                .await?;
         Ok((page, lifetimes))
     }));
 
     // A progress bar would get in the way of rows printed to the terminal.
-    let bar = if sink.stdout && std::io::stdout().is_terminal() { indicatif::ProgressBar::hidden() } else { bar(None) };
+    let bar = if sink.stdout && std::io::stdout().is_terminal() {
+        indicatif::ProgressBar::hidden()
+    } else {
+        bar(None)
+    };
     let mut version = None;
     let mut leased = 0;
     let ended = loop {
@@ -211,17 +237,26 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
             let _ = tokio::fs::remove_file(path).await;
         }
         let invocation = Invocation {
-            words: std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect(),
+            words: std::env::args_os()
+                .skip(1)
+                .map(|word| word.to_string_lossy().into_owned())
+                .collect(),
             target: &export.target,
             encoding: output.encoding,
-            redirected: std::fs::read_link("/proc/self/fd/1").ok().filter(|path| path.is_absolute() && path.is_file()),
+            redirected: std::fs::read_link("/proc/self/fd/1")
+                .ok()
+                .filter(|path| path.is_absolute() && path.is_file()),
         };
         return Err(sink.advised(failure, &invocation).into());
     }
 
     // If the rows go to standard output, the summary goes to standard error.
     let at = version.map_or_else(String::new, |version| format!(" at version {version}"));
-    let without = if leased > 0 { format!(", without {} under leases", show_rows(leased)) } else { String::new() };
+    let without = if leased > 0 {
+        format!(", without {} under leases", show_rows(leased))
+    } else {
+        String::new()
+    };
     let summary = format!("exported {}{at}{without}", show_rows(sink.rows));
     if sink.stdout {
         say(&format!("kontiki: {summary}"));
@@ -229,7 +264,10 @@ pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), 
     }
 
     let version = || version.map(|version| version.to_string());
-    output.confirm(|| summary.clone(), || serde_json::json!({ "rows": sink.rows, "version": version() }))
+    output.confirm(
+        || summary.clone(),
+        || serde_json::json!({ "rows": sink.rows, "version": version() }),
+    )
 }
 
 #[cfg(test)]
@@ -248,7 +286,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("rows.jsonl");
         let output = Output { format: OutputFormat::Table, encoding: Encoding::Text };
-        let row = |key: &'static str| Row { key: key.into(), value: "v".into(), version: Version(7) };
+        let row =
+            |key: &'static str| Row { key: key.into(), value: "v".into(), version: Version(7) };
         let mut first = Sink::open(&sink(&path)).await.expect("is new");
         first.write(output, row("a"), None).await.map_err(|_| "failed").expect("writes");
         first.flush().await.map_err(|_| "failed").expect("flushes");
@@ -260,27 +299,44 @@ mod tests {
         let text = std::fs::read_to_string(&path).expect("reads");
         assert_eq!(
             text,
-            "{\"key\":\"a\",\"value\":\"v\",\"version\":\"7\"}\n{\"key\":\"b\",\"value\":\"v\",\"version\":\"7\"}\n"
+            "{\"key\":\"a\",\"value\":\"v\",\"version\":\"7\"}\n\
+             {\"key\":\"b\",\"value\":\"v\",\"version\":\"7\"}\n"
         );
     }
 
     fn invocation<'e>(line: &str, target: &'e Target) -> Invocation<'e> {
-        Invocation { words: line.split(' ').map(str::to_owned).collect(), target, encoding: Encoding::Text, redirected: None }
+        Invocation {
+            words: line.split(' ').map(str::to_owned).collect(),
+            target,
+            encoding: Encoding::Text,
+            redirected: None,
+        }
     }
 
     #[test]
     fn advice_is_a_whole_command_for_each_kind_of_output() {
         let new = Target::New("f".into());
         let append = Target::Append("f".into());
-        let redirected = Invocation { redirected: Some("/my rows".into()), ..invocation("export", &Target::Stdout) };
+        let redirected = Invocation {
+            redirected: Some("/my rows".into()),
+            ..invocation("export", &Target::Stdout)
+        };
         for (invocation, last, expected) in [
             (
                 invocation("export f --prefix j", &new),
                 &b"j\xff"[..],
                 r"run `kontiki export f --prefix j --append '--after=j\xff'`",
             ),
-            (invocation("export -- -f", &new), &b"a"[..], "run `kontiki export --append --after=a -- -f`"),
-            (invocation("export f --append --after=a", &append), &b"it's"[..], r"f --append --after=a '--after=it'\''s'`"),
+            (
+                invocation("export -- -f", &new),
+                &b"a"[..],
+                "run `kontiki export --append --after=a -- -f`",
+            ),
+            (
+                invocation("export f --append --after=a", &append),
+                &b"it's"[..],
+                r"f --append --after=a '--after=it'\''s'`",
+            ),
             (redirected, &b"a"[..], "run `kontiki export --after=a >> '/my rows'`"),
             (
                 invocation("export", &Target::Stdout),
@@ -288,7 +344,8 @@ mod tests {
                 "has them all, and append the output of `kontiki export --after=a`",
             ),
         ] {
-            let mut sink = Sink::new(Box::new(Vec::new()), "x", *invocation.target == Target::Stdout);
+            let mut sink =
+                Sink::new(Box::new(Vec::new()), "x", *invocation.target == Target::Stdout);
             assert_eq!(sink.advice(&invocation), "no row was written");
             sink.last = Some(Bytes::from_static(last));
             assert!(sink.advice(&invocation).ends_with(expected), "{}", sink.advice(&invocation));
@@ -301,7 +358,13 @@ mod tests {
         sink.rows = 1;
         sink.last = Some(Bytes::from_static(b"a"));
         let target = Target::New("rows".into());
-        let advice = |kind| sink.advised(kontiki::Error::new(kind, "failed").into(), &invocation("export rows", &target)).message;
+        let advice = |kind| {
+            sink.advised(
+                kontiki::Error::new(kind, "failed").into(),
+                &invocation("export rows", &target),
+            )
+            .message
+        };
         assert!(advice(ErrorKind::Unavailable).contains("--append"));
         assert!(!advice(ErrorKind::NoNamespace).contains("--append"));
     }

@@ -1,5 +1,5 @@
-//! Presents the findings of replica checks for `check` and `partitions`. The text of a finding comes from a node, so
-//! control characters in it are escaped.
+//! Presents the findings of replica checks for `check` and `partitions`. The text of a finding
+//! comes from a node, so control characters in it are escaped.
 
 use kontiki::{Finding, PartitionId, Replica};
 use serde_json::{Value, json};
@@ -7,17 +7,24 @@ use serde_json::{Value, json};
 use crate::encoding::Encoding;
 
 fn replaced_nodes(finding: &Finding) -> String {
-    finding.replaced.iter().map(|replica| replica.node.to_string()).collect::<Vec<_>>().join(" and ")
+    finding
+        .replaced
+        .iter()
+        .map(|replica| replica.node.to_string())
+        .collect::<Vec<_>>()
+        .join(" and ")
 }
 
 /// Returns three lines: what was found, where it was found, and what the cluster does about it.
 pub fn describe(finding: &Finding) -> [String; 3] {
     let nodes = replaced_nodes(finding);
     let outcome = match finding.replaced.len() {
-        0 if !finding.diverged.is_empty() => {
-            "a diverged replica is stopped and keeps its data, because it may hold the only copy of some writes".to_owned()
-        }
-        0 => "no majority agrees, so no replica was replaced, and reads may fail or return wrong data".to_owned(),
+        0 if !finding.diverged.is_empty() => "a diverged replica is stopped and keeps its data, \
+            because it may hold the only copy of some writes"
+            .to_owned(),
+        0 => "no majority agrees, so no replica was replaced, and reads may fail or return wrong \
+              data"
+            .to_owned(),
         1 => format!("the replica on {nodes} was stopped, to be replaced by a new copy"),
         _ => format!("the replicas on {nodes} were stopped, to be replaced by new copies"),
     };
@@ -29,16 +36,20 @@ pub fn describe(finding: &Finding) -> [String; 3] {
 pub fn advice(partition: PartitionId, finding: &Finding) -> String {
     if !finding.diverged.is_empty() {
         return format!(
-            "save those writes if you need them (docs/operate/repair.md#a-replica-has-diverged); then run `kontiki check \
-             --partition {partition} --discard-diverged`"
+            "save those writes if you need them (docs/operate/repair.md#a-replica-has-diverged); \
+             then run `kontiki check --partition {partition} --discard-diverged`"
         );
     }
 
     let repair = if finding.replaced.is_empty() {
-        "repair the partition as \"Without a majority\" in docs/operate/repair.md describes".to_owned()
+        "repair the partition as \"Without a majority\" in docs/operate/repair.md describes"
+            .to_owned()
     } else {
         let nodes = replaced_nodes(finding);
-        format!("check the disk and the memory of {nodes}, and wait until `kontiki partitions` shows all replicas again")
+        format!(
+            "check the disk and the memory of {nodes}, and wait until `kontiki partitions` shows \
+             all replicas again"
+        )
     };
     format!("{repair}; then run `kontiki check --partition {partition}`")
 }
@@ -46,7 +57,10 @@ pub fn advice(partition: PartitionId, finding: &Finding) -> String {
 /// Converts a finding to JSON.
 pub fn to_json(finding: &Finding) -> Value {
     let listed = |replicas: &[Replica]| -> Value {
-        replicas.iter().map(|replica| json!({ "node": replica.node.0, "replica": replica.id.0 })).collect()
+        replicas
+            .iter()
+            .map(|replica| json!({ "node": replica.node.0, "replica": replica.id.0 }))
+            .collect()
     };
     json!({
         "at_ms": finding.at_ms,
@@ -70,18 +84,29 @@ mod tests {
         finding.detail = "two\nlines".into();
         finding.span = "from \u{1b}[2J".into();
         let undecided = describe(&finding).join("; ");
-        assert!(undecided.starts_with(r"two\x0alines; in the span from \x1b[2J; no majority"), "{undecided}");
+        assert!(
+            undecided.starts_with(r"two\x0alines; in the span from \x1b[2J; no majority"),
+            "{undecided}"
+        );
         assert!(advice(PartitionId(2), &finding).ends_with("`kontiki check --partition p2`"));
 
         finding.replaced.push(Replica { id: ReplicaId(7), node: NodeId(3), role: Role::Voter });
         assert!(describe(&finding)[2].contains("the replica on n3 was stopped"));
         let replaced = json!([{ "node": 3, "replica": 7 }]);
-        let expected =
-            json!({ "at_ms": u64::MAX, "detail": "two\nlines", "span": "from \u{1b}[2J", "replaced": replaced, "diverged": [] });
+        let expected = json!({
+            "at_ms": u64::MAX,
+            "detail": "two\nlines",
+            "span": "from \u{1b}[2J",
+            "replaced": replaced,
+            "diverged": [],
+        });
         assert_eq!(to_json(&finding), expected);
 
         finding.diverged = std::mem::take(&mut finding.replaced);
         assert!(describe(&finding)[2].contains("keeps its data"));
-        assert!(advice(PartitionId(2), &finding).ends_with("`kontiki check --partition p2 --discard-diverged`"));
+        assert!(
+            advice(PartitionId(2), &finding)
+                .ends_with("`kontiki check --partition p2 --discard-diverged`")
+        );
     }
 }

@@ -1,12 +1,13 @@
-//! `import`: writes rows with a bounded number of concurrent puts, and saves a checkpoint from which an interrupted import can
-//! resume.
+//! `import`: writes rows with a bounded number of concurrent puts, and saves a checkpoint from
+//! which an interrupted import can resume.
 //!
 //! ```text
 //!   lines ──► window of puts (at most `concurrency`, one for each key) ──► acknowledged, in input order ──► checkpoint
 //! ```
 //!
-//! Repeating a put is harmless, so the checkpoint may lag. It is never ahead, because it advances past a row only once that row
-//! and all earlier ones are acknowledged. Two rows with the same key are never written concurrently, so the later one wins.
+//! Repeating a put is harmless, so the checkpoint may lag. It is never ahead, because it advances
+//! past a row only once that row and all earlier ones are acknowledged. Two rows with the same key
+//! are never written concurrently, so the later one wins.
 
 use std::collections::HashSet;
 use std::future::Future;
@@ -43,14 +44,15 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The initial and minimum limit on bytes in flight: about what a slow link carries in one second.
 const WINDOW_BYTES_MIN: usize = 64 * 1024;
-/// A put that takes longer than this lowers the limit on bytes in flight, and a faster put raises it.
+/// A put that takes longer than this lowers the limit on bytes in flight, and a faster put raises
+/// it.
 const PUT_TIME_TARGET: Duration = Duration::from_secs(1);
 
 /// A put in flight. It yields the input line, the result and the time taken.
 type PendingPut = JoinHandle<(InputRow, Result<(), Error>, Duration)>;
 
-/// Limits the bytes in flight to what the network carries in about a second. Otherwise many large rows could compete for a slow
-/// link until all of them time out.
+/// Limits the bytes in flight to what the network carries in about a second. Otherwise many large
+/// rows could compete for a slow link until all of them time out.
 struct ByteWindow {
     in_flight: usize,
     limit: usize,
@@ -101,14 +103,17 @@ impl Progress {
         }
     }
 
-    /// Writes the checkpoint, if one is configured, and returns whether it was written. The import continues either way,
-    /// but without a checkpoint it cannot resume after an interruption.
+    /// Writes the checkpoint, if one is configured, and returns whether it was written. The import
+    /// continues either way, but without a checkpoint it cannot resume after an interruption.
     fn save(&mut self) -> bool {
         self.saved = Instant::now();
         let Some(path) = &self.state else { return false };
         let Err(failure) = self.acknowledged.save(path) else { return true };
         if !std::mem::replace(&mut self.complained, true) {
-            let note = format!("kontiki: {failure}; the import continues, but cannot be resumed after an interruption");
+            let note = format!(
+                "kontiki: {failure}; the import continues, but cannot be resumed after an \
+                 interruption"
+            );
             self.bar.suspend(|| say(&note));
         }
         false
@@ -123,11 +128,14 @@ pub fn bar(size_bytes: Option<u64>) -> ProgressBar {
     let (bar, template) = match size_bytes {
         Some(size) => (
             ProgressBar::new(size),
-            "{bar:30} {percent:>3} %  {bytes} of {total_bytes}  {binary_bytes_per_sec}  {msg}  {eta} left",
+            "{bar:30} {percent:>3} %  {bytes} of {total_bytes}  {binary_bytes_per_sec}  {msg}  \
+             {eta} left",
         ),
         None => (ProgressBar::new_spinner(), "{spinner} {bytes}  {binary_bytes_per_sec}  {msg}"),
     };
-    bar.with_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()))
+    bar.with_style(
+        ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()),
+    )
 }
 
 /// An import whose input is open and positioned at the checkpoint.
@@ -146,7 +154,11 @@ pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure>
     };
     if let Some(checkpoint) = &earlier {
         lines.skip_to(checkpoint).await?;
-        say(&format!("kontiki: resuming after line {}, with {} already imported", checkpoint.lines, show_rows(checkpoint.rows)));
+        say(&format!(
+            "kontiki: resuming after line {}, with {} already imported",
+            checkpoint.lines,
+            show_rows(checkpoint.rows)
+        ));
     }
     Ok(Opened { import, lines, start: earlier.unwrap_or_else(Checkpoint::start) })
 }
@@ -154,7 +166,8 @@ pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure>
 /// Imports rows until the end of the input or the first row that cannot be written.
 pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), Stop> {
     let Opened { import, mut lines, start } = opened;
-    let cluster = client.cluster().ok_or_else(|| Failure::internal("the cluster did not report its id"))?;
+    let cluster =
+        client.cluster().ok_or_else(|| Failure::internal("the cluster did not report its id"))?;
     let start = start.of_import_into(cluster, client.namespace_id())?;
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
@@ -162,9 +175,12 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let guard = Arc::new(ImportGuard::new(client, import.force));
     let put = putter(client.clone(), Arc::clone(&guard), import.retry_timeout);
 
-    // After the first signal, the import waits for the puts in flight. A second signal stops it at once.
+    // After the first signal, the import waits for the puts in flight. A second signal stops it at
+    // once.
     let ended = tokio::select! {
-        ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => ended,
+        ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => {
+            ended
+        }
         () = interrupted(2) => Err(Failure::interrupted("interrupted twice")),
     };
 
@@ -174,14 +190,19 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         let advice = if progress.save() {
             format!("{} put and checkpointed: run the same command to resume", show_rows(rows))
         } else {
-            format!("{} put; use --state FILE to be able to resume after an interruption", show_rows(rows))
+            format!(
+                "{} put; use --state FILE to be able to resume after an interruption",
+                show_rows(rows)
+            )
         };
         return Err(failure.with_advice(advice).into());
     }
 
     guard.finish().await?;
     if let Some(Err(failure)) = import.state.as_deref().map(Checkpoint::remove) {
-        say(&format!("kontiki: {failure}; remove it, or the next import of this file begins at its end"));
+        say(&format!(
+            "kontiki: {failure}; remove it, or the next import of this file begins at its end"
+        ));
     }
 
     if lines.leased > 0 {
@@ -190,7 +211,13 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
 
     let seconds = started.elapsed().as_secs_f64();
     output.confirm(
-        || format!("imported {} in {seconds:.1} s ({:.0} rows/s)", show_rows(rows), rows as f64 / seconds.max(0.001)),
+        || {
+            format!(
+                "imported {} in {seconds:.1} s ({:.0} rows/s)",
+                show_rows(rows),
+                rows as f64 / seconds.max(0.001)
+            )
+        },
         || json!({ "rows": rows, "rows_before": start.rows, "seconds": seconds }),
     )
 }
@@ -205,8 +232,8 @@ fn interrupted(times: usize) -> impl Future<Output = ()> {
     }
 }
 
-/// Returns a function that puts one row, retrying transient errors for up to `retry_timeout`. A blind put is idempotent, so it
-/// is retried even after an ambiguous result.
+/// Returns a function that puts one row, retrying transient errors for up to `retry_timeout`. A
+/// blind put is idempotent, so it is retried even after an ambiguous result.
 fn putter(
     client: Client,
     guard: Arc<ImportGuard>,
@@ -224,10 +251,14 @@ fn putter(
                 };
                 let Err(error) = written else { return Ok(()) };
 
-                // This is narrower than `Error::is_transient`, so that a storage fault is reported immediately.
+                // This is narrower than `Error::is_transient`, so that a storage fault is reported
+                // immediately.
                 let is_transient = matches!(
                     error.kind(),
-                    ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous | ErrorKind::Session
+                    ErrorKind::Unavailable
+                        | ErrorKind::Overloaded
+                        | ErrorKind::Ambiguous
+                        | ErrorKind::Session
                 );
                 if !is_transient || Instant::now() >= until {
                     return Err(error);
@@ -238,8 +269,8 @@ fn putter(
     }
 }
 
-/// Puts the input rows concurrently until the input ends, a row fails, or `stop` completes. After an interruption it waits for
-/// the puts in flight, so that they need not be repeated.
+/// Puts the input rows concurrently until the input ends, a row fails, or `stop` completes. After
+/// an interruption it waits for the puts in flight, so that they need not be repeated.
 async fn put_rows<F>(
     lines: &mut Lines,
     put: &F,
@@ -261,12 +292,15 @@ where
     // An invalid line is reported only after the rows before it are acknowledged.
     let mut bad_line = None;
     while reading || held.is_some() || !pending_puts.is_empty() {
-        if let Some(line) = held.take_if(|line| pending_puts.len() < window && bytes.admits(line) && !keys.contains(&line.key)) {
+        if let Some(line) = held.take_if(|line| {
+            pending_puts.len() < window && bytes.admits(line) && !keys.contains(&line.key)
+        }) {
             keys.insert(line.key.clone());
             let putting = put(SavedRow::new(line.key.clone(), line.value.clone(), line.ttl_ms));
             bytes.in_flight += ByteWindow::size_of(&line);
             let since = Instant::now();
-            pending_puts.push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
+            pending_puts
+                .push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
             continue;
         }
 
@@ -277,9 +311,14 @@ where
                 held = None;
             }
             Some(flown) = pending_puts.next(), if !pending_puts.is_empty() => {
-                let (line, result, took) = flown.map_err(|error| Failure::internal(format!("a put did not complete: {error}")))?;
+                let (line, result, took) = flown.map_err(|error| {
+                    Failure::internal(format!("a put did not complete: {error}"))
+                })?;
                 let key = || Encoding::Text.show_key(&line.key);
-                result.map_err(|error| Failure { message: format!("line {} (key `{}`): {error}", line.after.lines, key()), ..Failure::from(error) })?;
+                result.map_err(|error| Failure {
+                    message: format!("line {} (key `{}`): {error}", line.after.lines, key()),
+                    ..Failure::from(error)
+                })?;
                 keys.remove(&line.key);
                 bytes.acknowledge(&line, took);
                 progress.acknowledge(line.after);

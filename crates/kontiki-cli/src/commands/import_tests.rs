@@ -20,7 +20,12 @@ struct Store {
 impl Store {
     fn new(permits: usize) -> Self {
         let permits = Arc::new(Semaphore::new(permits));
-        Self { puts: Arc::default(), under_way: Arc::default(), most_under_way: Arc::default(), permits }
+        Self {
+            puts: Arc::default(),
+            under_way: Arc::default(),
+            most_under_way: Arc::default(),
+            permits,
+        }
     }
 
     fn put(&self) -> impl Fn(SavedRow) -> BoxFuture<'static, Result<(), Error>> {
@@ -79,7 +84,8 @@ impl Files {
     }
 
     fn progress(&self) -> Progress {
-        let acknowledged = Checkpoint::load(&self.state()).expect("loads").unwrap_or_else(Checkpoint::start);
+        let acknowledged =
+            Checkpoint::load(&self.state()).expect("loads").unwrap_or_else(Checkpoint::start);
         Progress::new(acknowledged, Some(self.state()), ProgressBar::hidden())
     }
 }
@@ -103,21 +109,39 @@ async fn all_rows_arrive_and_the_window_holds() {
         }
         store.permits.add_permits(500);
     };
-    let (imported, ()) = tokio::join!(put_rows(&mut lines, &put, 16, &mut progress, std::future::pending()), full);
+    let (imported, ()) =
+        tokio::join!(put_rows(&mut lines, &put, 16, &mut progress, std::future::pending()), full);
     imported.expect("imports");
     assert_eq!(store.rows().len(), 500);
-    assert_eq!((progress.acknowledged.rows, progress.acknowledged.offset_bytes), (500, text.trim_end().len() as u64));
+    assert_eq!(
+        (progress.acknowledged.rows, progress.acknowledged.offset_bytes),
+        (500, text.trim_end().len() as u64)
+    );
     assert_eq!(*store.most_under_way.lock().expect("not poisoned"), 16);
 }
 
 #[tokio::test]
 async fn a_later_row_of_the_same_key_wins() {
-    let text: String = (0..50).map(|at| row(if at % 2 == 0 { "same" } else { "other" }, &at.to_string())).collect();
+    let text: String = (0..50)
+        .map(|at| row(if at % 2 == 0 { "same" } else { "other" }, &at.to_string()))
+        .collect();
     let files = Files::new(&text);
     let store = Store::new(100);
-    put_rows(&mut files.lines().await, &store.put(), 16, &mut files.progress(), std::future::pending()).await.expect("imports");
-    let of = |key: &str| store.rows().into_iter().filter(|(k, _)| k == key).map(|(_, v)| v).collect::<Vec<_>>();
-    let expected = |from: usize| (from..50).step_by(2).map(|at| Bytes::from(at.to_string())).collect::<Vec<_>>();
+    put_rows(
+        &mut files.lines().await,
+        &store.put(),
+        16,
+        &mut files.progress(),
+        std::future::pending(),
+    )
+    .await
+    .expect("imports");
+    let of = |key: &str| {
+        store.rows().into_iter().filter(|(k, _)| k == key).map(|(_, v)| v).collect::<Vec<_>>()
+    };
+    let expected = |from: usize| {
+        (from..50).step_by(2).map(|at| Bytes::from(at.to_string())).collect::<Vec<_>>()
+    };
     assert_eq!((of("same"), of("other")), (expected(0), expected(1)));
 }
 
@@ -128,7 +152,9 @@ async fn after_a_failure_the_import_goes_on_from_what_is_acknowledged() {
     let store = Store::new(100);
     let mut progress = files.progress();
     let failure =
-        put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect_err("bad");
+        put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending())
+            .await
+            .expect_err("bad");
     assert!(failure.message.contains("line 3 (key `bad`): refused"), "{failure}");
     assert_eq!(progress.acknowledged.rows, 2);
     assert!(progress.save());
@@ -136,7 +162,9 @@ async fn after_a_failure_the_import_goes_on_from_what_is_acknowledged() {
     std::fs::write(files.input(), rows("good")).expect("writes");
     let store = Store::new(100);
     let mut progress = files.progress();
-    put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending()).await.expect("goes on");
+    put_rows(&mut files.lines().await, &store.put(), 2, &mut progress, std::future::pending())
+        .await
+        .expect("goes on");
     let keys: Vec<_> = store.rows().into_iter().map(|(key, _)| key).collect();
     assert_eq!(keys, ["good", "d"]);
     assert_eq!(progress.acknowledged.rows, 4);
@@ -149,7 +177,9 @@ async fn an_import_goes_on_where_no_checkpoint_can_be() {
     let mut progress = files.progress();
     progress.state = Some(files.folder.path().join("gone/state"));
     progress.saved = Instant::now() - SAVE_EVERY;
-    put_rows(&mut files.lines().await, &store.put(), 1, &mut progress, std::future::pending()).await.expect("imports");
+    put_rows(&mut files.lines().await, &store.put(), 1, &mut progress, std::future::pending())
+        .await
+        .expect("imports");
     assert_eq!((store.rows().len(), progress.complained), (2, true));
     assert!(!progress.save(), "and it is not said that it was noted");
 }
@@ -160,7 +190,9 @@ async fn a_bad_line_is_told_after_the_rows_before_it() {
     let store = Store::new(100);
     let mut progress = files.progress();
     let failure =
-        put_rows(&mut files.lines().await, &store.put(), 8, &mut progress, std::future::pending()).await.expect_err("bad");
+        put_rows(&mut files.lines().await, &store.put(), 8, &mut progress, std::future::pending())
+            .await
+            .expect_err("bad");
     assert!(failure.message.starts_with("line 2 of"), "{failure}");
     assert_eq!(progress.acknowledged.rows, 1);
     assert_eq!(store.rows().len(), 1);
@@ -174,14 +206,17 @@ async fn an_interruption_waits_for_what_is_under_way_and_keeps_it() {
     let mut progress = files.progress();
     let permits = store.permits.clone();
     let puts = store.puts.clone();
-    // After ten puts, the rest wait for permits. The permits are released together with the interruption.
+    // After ten puts, the rest wait for permits. The permits are released together with the
+    // interruption.
     let stop = async move {
         while puts.lock().expect("not poisoned").len() < 10 {
             tokio::task::yield_now().await;
         }
         permits.add_permits(1000);
     };
-    let failure = put_rows(&mut files.lines().await, &store.put(), 4, &mut progress, stop).await.expect_err("interrupted");
+    let failure = put_rows(&mut files.lines().await, &store.put(), 4, &mut progress, stop)
+        .await
+        .expect_err("interrupted");
     assert_eq!(failure.exit as u8, 130);
     let rows = progress.acknowledged.rows;
     assert!((10..100).contains(&rows), "{rows} rows");
@@ -192,7 +227,8 @@ async fn an_interruption_waits_for_what_is_under_way_and_keeps_it() {
 async fn a_checkpoint_on_disk_is_never_ahead_of_the_puts() {
     let text: String = (0..20).map(|at| row(&format!("k{at}"), "v")).collect();
     let files = Files::new(&text);
-    // Block the first put. Later puts complete, but the checkpoint does not pass them, because it advances in input order.
+    // Block the first put. Later puts complete, but the checkpoint does not pass them, because it
+    // advances in input order.
     let store = Store::new(100);
     let mut progress = files.progress();
     let put = store.put();
@@ -202,8 +238,12 @@ async fn a_checkpoint_on_disk_is_never_ahead_of_the_puts() {
     let seen = store.puts.clone();
     let mut lines = files.lines().await;
     tokio::select! {
-        _ = put_rows(&mut lines, &first_waits, 8, &mut progress, std::future::pending()) => panic!("the first put never ends"),
-        () = async { while seen.lock().expect("not poisoned").len() < 7 { tokio::task::yield_now().await; } } => {}
+        _ = put_rows(&mut lines, &first_waits, 8, &mut progress, std::future::pending()) => {
+            panic!("the first put never ends")
+        }
+        () = async {
+            while seen.lock().expect("not poisoned").len() < 7 { tokio::task::yield_now().await; }
+        } => {}
     }
     assert_eq!(progress.acknowledged.rows, 0);
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl, limits};
+use kontiki::{
+    AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl, limits,
+};
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -17,7 +19,13 @@ use crate::output::{self, Listing, Output, Stop};
 use crate::values;
 
 /// Prints a key's value. Fails with exit code 1 if the key does not exist.
-pub async fn get(client: &Client, output: Output, key: Bytes, raw: bool, level: ReadLevel) -> Result<(), Stop> {
+pub async fn get(
+    client: &Client,
+    output: Output,
+    key: Bytes,
+    raw: bool,
+    level: ReadLevel,
+) -> Result<(), Stop> {
     let seen = client.get_with(key.clone(), level).await?;
     let row = seen.value.ok_or_else(|| missing(output, &key))?;
     match output.format {
@@ -50,7 +58,10 @@ pub async fn put(
     let batch = conditional(&key, conditions);
     let (batch, ends) = match expiry {
         Expiry::Never => (batch.put(key.clone(), value), String::new()),
-        Expiry::After(ttl) => (batch.put_for(ttl, key.clone(), value), format!(", for {}", humantime::format_duration(ttl))),
+        Expiry::After(ttl) => (
+            batch.put_for(ttl, key.clone(), value),
+            format!(", for {}", humantime::format_duration(ttl)),
+        ),
         Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
     };
 
@@ -83,7 +94,8 @@ pub async fn add(
     let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
     let seen = client.write_with(batch, None).await.map_err(|error| refused(error, &options))?;
     let value = seen.value.results.first().and_then(OpResult::number);
-    let value = value.ok_or_else(|| Failure::internal("the node answered an add with another kind of result"))?;
+    let value = value
+        .ok_or_else(|| Failure::internal("the node answered an add with another kind of result"))?;
     let row = Row { key, value: value.to_string().into(), version: seen.value.version };
     output.confirm(
         || value.to_string(),
@@ -97,11 +109,14 @@ pub async fn add(
 
 /// Prints when a key expires. Fails with exit code 1 if the key does not exist.
 pub async fn ttl(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> {
-    let (human, left_ms, lease) = match client.ttl(key.clone()).await?.ok_or_else(|| missing(output, &key))? {
-        Ttl::Remaining(left) => (format!("{:.1} s", left.as_secs_f64()), Some(left.as_millis() as u64), None),
-        Ttl::Leased(lease) => (format!("lease {lease}"), None, Some(lease.to_string())),
-        _ => ("none".to_owned(), None, None),
-    };
+    let (human, left_ms, lease) =
+        match client.ttl(key.clone()).await?.ok_or_else(|| missing(output, &key))? {
+            Ttl::Remaining(left) => {
+                (format!("{:.1} s", left.as_secs_f64()), Some(left.as_millis() as u64), None)
+            }
+            Ttl::Leased(lease) => (format!("lease {lease}"), None, Some(lease.to_string())),
+            _ => ("none".to_owned(), None, None),
+        };
     let mut object = Map::new();
     output.encoding.add_field(&mut object, "key", &key);
     object.insert("left_ms".to_owned(), left_ms.into());
@@ -131,7 +146,8 @@ fn missing(output: Output, key: &[u8]) -> Failure {
 
 /// Reads a value, and stops one byte past the limit, because the input may be endless.
 pub async fn read_value(source: Source) -> Result<Bytes, Failure> {
-    let failed = |name: &str, error| Failure::file(format!("reading the value from {name}"), &error);
+    let failed =
+        |name: &str, error| Failure::file(format!("reading the value from {name}"), &error);
     let (name, input): (_, Box<dyn AsyncRead + Send + Unpin>) = match source {
         Source::Given(value) => return Ok(value),
         Source::Stdin => ("standard input".to_owned(), Box::new(tokio::io::stdin())),
@@ -144,9 +160,15 @@ pub async fn read_value(source: Source) -> Result<Bytes, Failure> {
 
     let limit = limits::VALUE_BYTES_MAX;
     let mut value = Vec::new();
-    input.take(limit as u64 + 1).read_to_end(&mut value).await.map_err(|error| failed(&name, error))?;
+    input
+        .take(limit as u64 + 1)
+        .read_to_end(&mut value)
+        .await
+        .map_err(|error| failed(&name, error))?;
     if value.len() > limit {
-        return Err(Failure::usage(format!("{name} is too large for a value: the limit is {limit} bytes; store it in parts")));
+        return Err(Failure::usage(format!(
+            "{name} is too large for a value: the limit is {limit} bytes; store it in parts"
+        )));
     }
     Ok(value.into())
 }
@@ -168,8 +190,13 @@ fn refused(error: Error, options: &[&str]) -> Failure {
     }
     let told = match error.source().and_then(|source| source.downcast_ref()) {
         Some(CallError::Reject(Reject::ConditionFailed { index, version, .. })) => {
-            let found = version.map_or_else(|| "is not there".to_owned(), |version| format!("has version {version}"));
-            options.get(*index as usize).map(|option| format!("nothing was written: {option} does not hold, the key {found}"))
+            let found = version.map_or_else(
+                || "is not there".to_owned(),
+                |version| format!("has version {version}"),
+            );
+            options.get(*index as usize).map(|option| {
+                format!("nothing was written: {option} does not hold, the key {found}")
+            })
         }
         _ => None,
     };
@@ -178,7 +205,13 @@ fn refused(error: Error, options: &[&str]) -> Failure {
 }
 
 /// Deletes a key. A missing key is not a failure.
-pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec<Condition>, force: bool) -> Result<(), Stop> {
+pub async fn delete(
+    client: &Client,
+    output: Output,
+    key: Bytes,
+    conditions: Vec<Condition>,
+    force: bool,
+) -> Result<(), Stop> {
     let options: Vec<_> = conditions.iter().map(Condition::option).collect();
     let batch = conditional(&key, conditions).delete(key.clone());
     let batch = batch.and(table_guard::guard_key(client, &key, force).await?);
@@ -188,7 +221,11 @@ pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec
     output.confirm(
         || {
             let key = output.key(&key);
-            if existed { format!("deleted `{key}` at version {version}") } else { format!("`{key}` was not there") }
+            if existed {
+                format!("deleted `{key}` at version {version}")
+            } else {
+                format!("`{key}` was not there")
+            }
         },
         || {
             let mut object = Map::new();
@@ -202,13 +239,22 @@ pub async fn delete(client: &Client, output: Output, key: Bytes, conditions: Vec
 }
 
 /// Removes a range.
-pub async fn delete_range(client: &Client, output: Output, span: KeySpan, force: bool) -> Result<(), Stop> {
+pub async fn delete_range(
+    client: &Client,
+    output: Output,
+    span: KeySpan,
+    force: bool,
+) -> Result<(), Stop> {
     table_guard::guard_range(client, &span, force).await?;
     let done = client.delete_pages(span.start, span.end).await;
     let count = done.map(|seen| seen.value).map_err(|error| {
-        Failure::from(error).with_advice("some keys of the range may be gone already: run it again to finish")
+        Failure::from(error)
+            .with_advice("some keys of the range may be gone already: run it again to finish")
     })?;
-    output.confirm(|| format!("deleted {count} {}", if count == 1 { "key" } else { "keys" }), || json!({ "deleted": count }))
+    output.confirm(
+        || format!("deleted {count} {}", if count == 1 { "key" } else { "keys" }),
+        || json!({ "deleted": count }),
+    )
 }
 
 /// Prints rows as they arrive.
@@ -230,7 +276,8 @@ pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Sto
         return output.print(|| count.to_string(), || json!({ "count": count }));
     }
 
-    let header: &[&str] = if scan.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
+    let header: &[&str] =
+        if scan.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
     let mut listing = Listing::new(output, header);
     while let Some(row) = listing.checked(rows.next().await)? {
         let cells = || {

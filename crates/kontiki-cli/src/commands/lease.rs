@@ -14,7 +14,9 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Resu
             let leases = client.leases().await?;
             output.print(
                 || if leases.is_empty() { "there is no lease".to_owned() } else { table(output, &leases) },
-                || json!({ "leases": leases.iter().map(|lease| object(output, lease)).collect::<Value>() }),
+                || json!({
+                    "leases": leases.iter().map(|lease| object(output, lease)).collect::<Value>()
+                }),
             )
         }
         LeaseCommand::Show { id } => show(output, &status(client, id).await?),
@@ -26,13 +28,18 @@ pub async fn run(client: &Client, output: Output, command: LeaseCommand) -> Resu
             let count = lease.key_count;
             let at = output.key(&lease.at);
             let keys = if count == 1 { "key" } else { "keys" };
-            output.confirm(|| format!("revoked the lease {id} at `{at}`, with {count} {keys}"), || object(output, &lease))
+            output.confirm(
+                || format!("revoked the lease {id} at `{at}`, with {count} {keys}"),
+                || object(output, &lease),
+            )
         }
     }
 }
 
 fn missing(id: LeaseId) -> Failure {
-    Failure::not_found(format!("the lease {id} does not exist, or you may not read its home key; see `kontiki lease list`"))
+    Failure::not_found(format!(
+        "the lease {id} does not exist, or you may not read its home key; see `kontiki lease list`"
+    ))
 }
 
 async fn status(client: &Client, id: LeaseId) -> Result<LeaseStatus, Failure> {
@@ -75,8 +82,12 @@ fn table(output: Output, leases: &[LeaseStatus]) -> String {
 }
 
 fn object(output: Output, lease: &LeaseStatus) -> Value {
-    let mut object =
-        json!({ "id": lease.id.to_string(), "ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "key_count": lease.key_count });
+    let mut object = json!({
+        "id": lease.id.to_string(),
+        "ttl_ms": lease.ttl_ms,
+        "left_ms": lease.left_ms,
+        "key_count": lease.key_count,
+    });
     if let Some(fields) = object.as_object_mut() {
         output.encoding.add_field(fields, "at", &lease.at);
     }

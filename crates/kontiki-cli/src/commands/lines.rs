@@ -1,5 +1,5 @@
-//! Reads the rows of an import. Each carries its end offset and a hash of the input up to that offset, which become the checkpoint
-//! once the row's put is acknowledged.
+//! Reads the rows of an import. Each carries its end offset and a hash of the input up to that
+//! offset, which become the checkpoint once the row's put is acknowledged.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -59,15 +59,20 @@ impl Lines {
         let open = tokio::fs::File::open(path).await.map_err(fail)?;
         let metadata = open.metadata().await.map_err(fail)?;
         if metadata.is_dir() {
-            return Err(Failure::bad_file(format!("{} is a folder; give a file of JSON lines", path.display())));
+            return Err(Failure::bad_file(format!(
+                "{} is a folder; give a file of JSON lines",
+                path.display()
+            )));
         }
         let size = metadata.is_file().then_some(metadata.len());
         Ok(Self::new(&path.display().to_string(), open.into_std().await, size))
     }
 
-    /// Sets the format, and the encoding of the fields `key` and `value` in Kontiki's own. Must be called before anything is read.
+    /// Sets the format, and the encoding of the fields `key` and `value` in Kontiki's own. Must be
+    /// called before anything is read.
     pub fn in_format(mut self, from: Option<Foreign>, encoding: Encoding) -> Self {
-        // The same lines are other rows in another format or encoding, so they must not match a checkpoint.
+        // The same lines are other rows in another format or encoding, so they must not match a
+        // checkpoint.
         match from {
             Some(Foreign::Etcd) => self.fingerprint.add(b"etcd"),
             Some(Foreign::Consul) => self.fingerprint.add(b"consul"),
@@ -92,25 +97,30 @@ impl Lines {
         }
     }
 
-    /// Skips the input up to a checkpoint, and verifies that it matches the checkpoint's fingerprint.
+    /// Skips the input up to a checkpoint, and verifies that it matches the checkpoint's
+    /// fingerprint.
     pub async fn skip_to(&mut self, checkpoint: &Checkpoint) -> Result<(), Failure> {
         let mut left = checkpoint.offset_bytes;
         while left > 0 {
-            let buffer = self.reader.fill_buf().await.map_err(|error| unreadable(&self.name, &error))?;
+            let buffer =
+                self.reader.fill_buf().await.map_err(|error| unreadable(&self.name, &error))?;
             let take = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
             if take == 0 {
                 break;
             }
-            // The rest may begin inside an array. Mistakes can be ignored, because the fingerprint reveals another input.
+            // The rest may begin inside an array. Mistakes can be ignored, because the fingerprint
+            // reveals another input.
             buffer[..take].iter().for_each(|byte| drop(self.objects.push(*byte)));
             self.fingerprint.add(&buffer[..take]);
             self.reader.consume(take);
             left -= take as u64;
         }
-        if left > 0 || (checkpoint.offset_bytes > 0 && self.fingerprint.0 != checkpoint.fingerprint) {
+        if left > 0 || (checkpoint.offset_bytes > 0 && self.fingerprint.0 != checkpoint.fingerprint)
+        {
             return Err(Failure::bad_file(format!(
-                "the checkpoint belongs to another input: the first {} bytes of {} are not those that were imported, or \
-                 had another --encoding or --from; use --restart to import it from the start",
+                "the checkpoint belongs to another input: the first {} bytes of {} are not those \
+                 that were imported, or had another --encoding or --from; use --restart to import \
+                 it from the start",
                 checkpoint.offset_bytes, self.name
             )));
         }
@@ -121,8 +131,8 @@ impl Lines {
     /// Returns the next row, or `None` at the end. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<InputRow>, Failure> {
         while self.read_object().await? {
-            let parsed =
-                row_formats::parse(self.objects.text(), self.from, self.encoding).map_err(|reason| self.wrong(&reason))?;
+            let parsed = row_formats::parse(self.objects.text(), self.from, self.encoding)
+                .map_err(|reason| self.wrong(&reason))?;
             let SavedRow { key, value, ttl_ms, .. } = match parsed {
                 Parsed::Row(row) => row,
                 Parsed::Header => continue,
@@ -143,7 +153,8 @@ impl Lines {
     /// Reads up to the end of the next object. Returns `false` at the end of the input.
     async fn read_object(&mut self) -> Result<bool, Failure> {
         loop {
-            let buffer = self.reader.fill_buf().await.map_err(|error| unreadable(&self.name, &error))?;
+            let buffer =
+                self.reader.fill_buf().await.map_err(|error| unreadable(&self.name, &error))?;
             if buffer.is_empty() {
                 return self.objects.finish().map(|()| false).map_err(|reason| self.wrong(&reason));
             }
@@ -167,10 +178,16 @@ impl Lines {
     fn wrong(&self, reason: &str) -> Failure {
         let advice = match (self.from, self.place.rows) {
             (Some(_), _) => "check that --from names the program that has written it",
-            (None, 0) => r#"a row looks like {"key":"a","value":"b"}, and only the JSON of etcdctl or Consul needs --from"#,
+            (None, 0) => {
+                r#"a row looks like {"key":"a","value":"b"}, and only the JSON of etcdctl or Consul needs --from"#
+            }
             (None, _) => r#"a row looks like {"key":"a","value":"b"}"#,
         };
-        Failure::usage(format!("line {} of {} is not a row: {reason}; {advice}", self.objects.line(), self.name))
+        Failure::usage(format!(
+            "line {} of {} is not a row: {reason}; {advice}",
+            self.objects.line(),
+            self.name
+        ))
     }
 }
 
@@ -181,11 +198,14 @@ fn unreadable(name: &str, error: &io::Error) -> Failure {
     }
 }
 
-/// Reads an input as UTF-8, to which checkpoints refer. It has a thread of its own, which a silent pipe may block until the exit.
+/// Reads an input as UTF-8, to which checkpoints refer. It has a thread of its own, which a silent
+/// pipe may block until the exit.
 fn read_in_background(input: impl Read + Send + 'static) -> impl AsyncBufRead + Send + Unpin {
     let (chunks, mut received) = mpsc::channel::<io::Result<Bytes>>(2);
     std::thread::spawn(move || {
-        let send = |chunk| chunks.blocking_send(chunk).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
+        let send = |chunk| {
+            chunks.blocking_send(chunk).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
+        };
         if let Err(error) = text::read(input, |piece| send(Ok(piece.into()))) {
             // This fails only if the import has ended.
             let _ = send(Err(error));
@@ -210,12 +230,15 @@ mod tests {
         found
     }
 
-    const TEXT: &str = "{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key_hex\":\"00ff\",\"value_base64\":\"aGk=\",\"version\":\"7\"}\r\n{\"key\":\"c\",\"value\":\"\"}";
+    const TEXT: &str = "{\"key\":\"a\",\"value\":\"1\"}\n\n\
+                        {\"key_hex\":\"00ff\",\"value_base64\":\"aGk=\",\"version\":\"7\"}\r\n\
+                        {\"key\":\"c\",\"value\":\"\"}";
 
     #[tokio::test]
     async fn rows_are_read_in_every_encoding_and_without_a_last_line_break() {
         let found = all(lines(TEXT)).await;
-        let rows: Vec<_> = found.iter().map(|line| (line.key.as_ref(), line.value.as_ref())).collect();
+        let rows: Vec<_> =
+            found.iter().map(|line| (line.key.as_ref(), line.value.as_ref())).collect();
         assert_eq!(rows, [(b"a".as_slice(), b"1".as_slice()), (b"\x00\xff", b"hi"), (b"c", b"")]);
         let last = found.last().expect("three rows").after;
         assert_eq!((last.lines, last.rows, last.offset_bytes), (4, 3, TEXT.len() as u64));
@@ -223,9 +246,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_same_rows_come_from_every_form_in_which_text_is_saved() {
-        let expected: Vec<_> = all(lines(TEXT)).await.into_iter().map(|line| (line.key, line.value, line.after.rows)).collect();
+        let expected: Vec<_> = all(lines(TEXT))
+            .await
+            .into_iter()
+            .map(|line| (line.key, line.value, line.after.rows))
+            .collect();
         let marked = format!("\u{feff}{TEXT}");
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+        let utf16 =
+            |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
         for bytes in [
             marked.clone().into_bytes(),
             utf16(u16::to_le_bytes),
@@ -237,7 +265,8 @@ mod tests {
             let mut rest = read();
             rest.skip_to(&found[0].after).await.expect("the same input");
             assert_eq!(all(rest).await.len(), 2, "it goes on from a checkpoint");
-            let found: Vec<_> = found.into_iter().map(|line| (line.key, line.value, line.after.rows)).collect();
+            let found: Vec<_> =
+                found.into_iter().map(|line| (line.key, line.value, line.after.rows)).collect();
             assert_eq!(found, expected);
         }
         assert_eq!(all(lines("")).await.len(), 0, "nothing is no mistake");
@@ -245,14 +274,22 @@ mod tests {
 
     #[tokio::test]
     async fn going_on_from_any_row_gives_the_rest() {
-        for text in [TEXT, "[{\"key\":\"}\",\"value\":\"1\"},\n {\n\"key\":\"b\",\"value\":\"2\"}\n]\n"] {
+        for text in [
+            TEXT,
+            "[{\"key\":\"}\",\"value\":\"1\"},\n {\n\
+             \"key\":\"b\",\"value\":\"2\"}\n\
+             ]\n",
+        ] {
             let whole = all(lines(text)).await;
             for (at, line) in whole.iter().enumerate() {
                 let mut rest = lines(text);
                 rest.skip_to(&line.after).await.expect("the same input");
                 let rest = all(rest).await;
                 assert_eq!(rest.len(), whole.len() - at - 1);
-                assert_eq!(rest.last().map_or(line.after, |line| line.after), whole[whole.len() - 1].after);
+                assert_eq!(
+                    rest.last().map_or(line.after, |line| line.after),
+                    whole[whole.len() - 1].after
+                );
             }
         }
     }
@@ -263,10 +300,15 @@ mod tests {
         for other in [
             "",
             "{\"key\":\"a\",\"value\":\"1\"}\n",
-            "{\"key\":\"b\",\"value\":\"1\"}\n\n{\"key_hex\":\"00ff\",\"value_base64\":\"aGk=\",\"version\":\"7\"}\r\n{}",
+            "{\"key\":\"b\",\"value\":\"1\"}\n\n\
+             {\"key_hex\":\"00ff\",\"value_base64\":\"aGk=\",\"version\":\"7\"}\r\n\
+             {}",
         ] {
             let error = lines(other).skip_to(&checkpoint).await.expect_err("another input");
-            assert!(error.message.contains("another input") && error.message.contains("--restart"), "{error}");
+            assert!(
+                error.message.contains("another input") && error.message.contains("--restart"),
+                "{error}"
+            );
         }
     }
 
@@ -276,7 +318,11 @@ mod tests {
         let row = all(lines(text).in_format(None, Encoding::Hex)).await.remove(0);
         assert_eq!((row.key.as_ref(), row.value.as_ref()), (b"k".as_slice(), b"hi".as_slice()));
 
-        lines(text).in_format(None, Encoding::Hex).skip_to(&row.after).await.expect("the same encoding");
+        lines(text)
+            .in_format(None, Encoding::Hex)
+            .skip_to(&row.after)
+            .await
+            .expect("the same encoding");
         let error = lines(text).skip_to(&row.after).await.expect_err("another encoding");
         assert!(error.message.contains("another --encoding"), "{error}");
     }
@@ -304,9 +350,11 @@ mod tests {
 
     #[tokio::test]
     async fn text_in_another_encoding_is_named_and_not_guessed() {
-        let start = "\u{feff}{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"";
+        let start = "\u{feff}{\"key\":\"a\",\"value\":\"1\"}\n\
+                     {\"key\":\"b\",\"value\":\"";
         let latin1 = [start.as_bytes(), b"\xe5\"}"].concat();
-        let lone_surrogate = start.encode_utf16().chain([0xd800, 0x22, 0x7d]).flat_map(u16::to_be_bytes).collect();
+        let lone_surrogate =
+            start.encode_utf16().chain([0xd800, 0x22, 0x7d]).flat_map(u16::to_be_bytes).collect();
         for (bytes, encoding) in [(latin1, "UTF-8"), (lone_surrogate, "UTF-16BE")] {
             let mut lines = Lines::new("rows.jsonl", io::Cursor::new(bytes), None);
             assert!(lines.next().await.expect("the first row is whole").is_some());

@@ -1,4 +1,5 @@
-//! `local`: a cluster of real processes on this machine, and the verbs that break it. It needs no root, and nothing that macOS lacks.
+//! `local`: a cluster of real processes on this machine, and the verbs that break it. It needs no
+//! root, and nothing that macOS lacks.
 //!
 //! ```text
 //!   kill, pause, isolate, ... ── control ──> supervisor ──┬── node 1 ──┐
@@ -43,10 +44,13 @@ use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 
-/// Runs a `local` subcommand. `timeout` applies to the calls of `status` and `retire`, and to the writer's final reads.
+/// Runs a `local` subcommand. `timeout` applies to the calls of `status` and `retire`, and to the
+/// writer's final reads.
 pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
-    let dir = std::path::absolute(&args.dir).map_err(|error| Failure::file(format!("finding {}", args.dir.display()), &error))?;
-    let of_node = |node| Layout::open(&dir).and_then(|layout| layout.check_known(node).map(|()| layout));
+    let dir = std::path::absolute(&args.dir)
+        .map_err(|error| Failure::file(format!("finding {}", args.dir.display()), &error))?;
+    let of_node =
+        |node| Layout::open(&dir).and_then(|layout| layout.check_known(node).map(|()| layout));
 
     match args.into_command()? {
         LocalCommand::Run(asked) => run_in_foreground(&dir, asked, timeout, output).await,
@@ -65,21 +69,30 @@ pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(
             launch::ensure_supervisor(&layout).await?;
             launch::start_node(&layout, node.node, launch, output).await
         }
-        LocalCommand::Add(server) => launch::add_node(&Layout::open(&dir)?, Launch::of_node(&server)?, output).await,
+        LocalCommand::Add(server) => {
+            launch::add_node(&Layout::open(&dir)?, Launch::of_node(&server)?, output).await
+        }
         LocalCommand::Retire(one) => retire(&Layout::open(&dir)?, one.node, timeout, output).await,
         LocalCommand::Stop(one) => change(&dir, Request::Stop(one.node), output).await,
         LocalCommand::Kill(one) => change(&dir, Request::Kill(one.node), output).await,
         LocalCommand::Pause(one) => change(&dir, Request::Pause(one.node), output).await,
         LocalCommand::Resume(one) => change(&dir, Request::Resume(one.node), output).await,
         LocalCommand::Isolate(one) => change(&dir, Request::Isolate(one.node), output).await,
-        LocalCommand::Slow { node, delay } => change(&dir, Request::Slow(node.node, delay.as_millis() as u64), output).await,
+        LocalCommand::Slow { node, delay } => {
+            change(&dir, Request::Slow(node.node, delay.as_millis() as u64), output).await
+        }
         LocalCommand::Heal { node } => change(&dir, Request::Heal(node), output).await,
         LocalCommand::Write { time } => write(&Layout::open(&dir)?, time, timeout, output).await,
         LocalCommand::Logs(one) => logs::follow(&of_node(one.node)?.log(one.node)).await,
     }
 }
 
-async fn run_in_foreground(dir: &Path, asked: RunArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
+async fn run_in_foreground(
+    dir: &Path,
+    asked: RunArgs,
+    timeout: Duration,
+    output: Output,
+) -> Result<(), Stop> {
     let launch = Launch::of_cluster(&asked.cluster)?;
     let layout = launch::layout(dir, &asked.cluster)?;
     let mut signals = Signals::listen();
@@ -122,12 +135,14 @@ async fn up(dir: &Path, asked: &ClusterArgs, output: Output) -> Result<(), Stop>
         let _ = control::ask(&layout, Request::Down).await;
     }
 
-    let how_to_stop = format!("{} down     (wipe also removes the data)", launch::typed_command(&layout));
+    let how_to_stop =
+        format!("{} down     (wipe also removes the data)", launch::typed_command(&layout));
     launch::welcome(&layout, &started?, &how_to_stop, output)
 }
 
 async fn supervise(layout: &Layout) -> Result<(), Stop> {
-    // Leave the terminal's session, so that neither Ctrl-C nor closing the terminal stops the cluster.
+    // Leave the terminal's session, so that neither Ctrl-C nor closing the terminal stops the
+    // cluster.
     nix::unistd::setsid().map_err(|error| Failure::file("leaving the terminal", &error.into()))?;
     let mut signals = Signals::listen();
     let mut supervisor = tokio::spawn(Supervisor::open(layout).await?.serve());
@@ -155,8 +170,12 @@ async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
     if !dir.exists() {
         return confirm(format!("there is nothing in {}", dir.display()));
     }
-    let foreign =
-        || format!("{} is not a local cluster (it has no cluster.env); remove it yourself if you mean it", dir.display());
+    let foreign = || {
+        format!(
+            "{} is not a local cluster (it has no cluster.env); remove it yourself if you mean it",
+            dir.display()
+        )
+    };
     let layout = Layout::find(dir)?.ok_or_else(|| Failure::refused(foreign()))?;
 
     stop(&layout).await?;
@@ -174,14 +193,18 @@ async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop
     let layout = Layout::open(dir)?;
     strays::refuse(&layout)?;
     let undo = match request {
-        Request::Kill(node) | Request::Stop(node) | Request::Retire(node) => Some(format!("start {node}")),
+        Request::Kill(node) | Request::Stop(node) | Request::Retire(node) => {
+            Some(format!("start {node}"))
+        }
         Request::Pause(node) => Some(format!("resume {node}")),
         Request::Isolate(_) | Request::Slow(..) => Some("heal".to_owned()),
         _ => None,
     };
 
     let (done, state) = control::ask(&layout, request).await?;
-    let hint = undo.map(|verb| format!("; to undo that: {} {verb}", launch::typed_command(&layout))).unwrap_or_default();
+    let hint = undo
+        .map(|verb| format!("; to undo that: {} {verb}", launch::typed_command(&layout)))
+        .unwrap_or_default();
     output.confirm(|| format!("{done}{hint}"), || json!({ "message": done, "nodes": state.nodes }))
 }
 
@@ -216,9 +239,13 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
     } else {
         layout.all().into_iter().map(|node| strays::state(layout, node)).collect()
     };
-    output.print(|| nodes.iter().map(describe).collect::<Vec<_>>().join("\n"), || json!({ "nodes": nodes }))?;
+    output.print(
+        || nodes.iter().map(describe).collect::<Vec<_>>().join("\n"),
+        || json!({ "nodes": nodes }),
+    )?;
 
-    let unavailable = |message| Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into());
+    let unavailable =
+        |message| Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into());
     if nodes.iter().all(|one| one.pid.is_none()) {
         return unavailable("no node runs".to_owned());
     }
@@ -226,13 +253,21 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
     cluster::status(&client, output).await?;
 
     // A node that has just been cut off still answers, and has not noticed yet.
-    match nodes.iter().find(|one| !one.takes_part() && !members::has_left(&client.map(), layout, one.node)) {
+    match nodes
+        .iter()
+        .find(|one| !one.takes_part() && !members::has_left(&client.map(), layout, one.node))
+    {
         Some(one) => unavailable(describe(one)),
         None => Ok(()),
     }
 }
 
-async fn write(layout: &Layout, time: Option<Duration>, timeout: Duration, output: Output) -> Result<(), Stop> {
+async fn write(
+    layout: &Layout,
+    time: Option<Duration>,
+    timeout: Duration,
+    output: Output,
+) -> Result<(), Stop> {
     // Without this cluster's supervisor, another cluster might answer at its ports.
     control::ask(layout, Request::State).await?;
     let client = connect(layout, timeout).await?;

@@ -1,5 +1,5 @@
-//! `status --local`: asks one node whether it is ready. It uses the gRPC health service, which needs no permission and no other
-//! node.
+//! `status --local`: asks one node whether it is ready. It uses the gRPC health service, which
+//! needs no permission and no other node.
 
 use std::io;
 use std::sync::Arc;
@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use kontiki::CallError;
-use kontiki_client::{ClientOptions, Dial, Endpoint as _, Io, NodeRequest, NodeResponse, Remote, TcpDial};
+use kontiki_client::{
+    ClientOptions, Dial, Endpoint as _, Io, NodeRequest, NodeResponse, Remote, TcpDial,
+};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -36,8 +38,8 @@ impl Dial for DialTo {
     }
 }
 
-/// Exits with 0 if the node is ready, and otherwise with 3. The credentials are loaded only if the node does not answer in
-/// plaintext.
+/// Exits with 0 if the node is ready, and otherwise with 3. The credentials are loaded only if the
+/// node does not answer in plaintext.
 pub async fn run(
     asked: Asked<'_>,
     credentials: impl FnOnce() -> Result<Credentials, Failure>,
@@ -48,14 +50,18 @@ pub async fn run(
         (Some(address), _) => address,
         (None, [only]) => only.clone(),
         (None, all) => {
-            let why = format!("--local checks one node, and there are {} endpoints; give one with --endpoints", all.len());
+            let why = format!(
+                "--local checks one node, and there are {} endpoints; give one with --endpoints",
+                all.len()
+            );
             return Err(Failure::usage(why).into());
         }
     };
 
     let name = server.advertise.unwrap_or_else(|| address.clone());
     let until = Instant::now() + asked.timeout;
-    let mut answer = Err(CallError::unavailable("it accepts only TLS, and there are no credentials"));
+    let mut answer =
+        Err(CallError::unavailable("it accepts only TLS, and there are no credentials"));
     if !server.is_tls_only && !asked.asks_for_tls {
         answer = is_ready(&address, &address, &ClientOptions::default(), until).await;
     }
@@ -64,26 +70,46 @@ pub async fn run(
         let credentials = credentials()?;
         if !credentials.is_empty() {
             let Credentials { secret, token, certificates, node_names } = credentials;
-            let options = ClientOptions { secret, token, certificates, node_names, ..ClientOptions::default() };
+            let options = ClientOptions {
+                secret,
+                token,
+                certificates,
+                node_names,
+                ..ClientOptions::default()
+            };
             answer = is_ready(&address, &name, &options, until).await;
         }
     }
 
     let message = match answer {
         Ok(true) => {
-            return output
-                .print(|| format!("the node at {address} is ready"), || json!({ "address": address, "state": "ready" }));
+            return output.print(
+                || format!("the node at {address} is ready"),
+                || json!({ "address": address, "state": "ready" }),
+            );
         }
         Ok(false) => format!("the node at {address} is not ready; its /readyz says why"),
-        Err(error) => format!("the node at {address} does not answer: it is not running, or waits to join a cluster ({error})"),
+        Err(error) => format!(
+            "the node at {address} does not answer: it is not running, or waits to join a cluster \
+             ({error})"
+        ),
     };
     Err(Failure { exit: Exit::Unavailable, kind: "unavailable", message }.into())
 }
 
-async fn is_ready(address: &str, name: &str, options: &ClientOptions, until: Instant) -> Result<bool, CallError> {
+async fn is_ready(
+    address: &str,
+    name: &str,
+    options: &ClientOptions,
+    until: Instant,
+) -> Result<bool, CallError> {
     let left = until.saturating_duration_since(Instant::now());
-    // Let the connection use all the remaining time, because a node that is slow to answer may still be ready.
-    let options = ClientOptions { connect_timeout: left, keep_alive_timeout: left, ..options.clone() };
-    let answer = Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?.handle(NodeRequest::Health, left).await?;
+    // Let the connection use all the remaining time, because a node that is slow to answer may
+    // still be ready.
+    let options =
+        ClientOptions { connect_timeout: left, keep_alive_timeout: left, ..options.clone() };
+    let answer = Remote::new(name, Arc::new(DialTo(address.to_owned())), &options)?
+        .handle(NodeRequest::Health, left)
+        .await?;
     Ok(matches!(answer, NodeResponse::Health(true)))
 }

@@ -1,14 +1,14 @@
-//! `lock`: runs a command while holding a distributed lock. If the lock is lost, the command is stopped before another holder can
-//! start.
+//! `lock`: runs a command while holding a distributed lock. If the lock is lost, the command is
+//! stopped before another holder can start.
 //!
 //! ```text
 //!   shell ── kontiki lock (relay) ── supervisor ── command ── its descendants
 //!            passes signals on       holds the lock, in a session of its own
 //! ```
 //!
-//! A suspended or killed process can neither renew a lease nor stop a command. The lock is therefore held by a second process,
-//! the supervisor, which Ctrl-Z and other signals to the shell job do not reach. If either the relay or the supervisor is killed,
-//! the other stops the command.
+//! A suspended or killed process can neither renew a lease nor stop a command. The lock is
+//! therefore held by a second process, the supervisor, which Ctrl-Z and other signals to the shell
+//! job do not reach. If either the relay or the supervisor is killed, the other stops the command.
 
 mod job;
 mod processes;
@@ -33,33 +33,41 @@ use crate::signals::{Received, Signals};
 use job::{CHECK_EVERY, Job};
 use processes::Ended;
 
-/// The environment variable that makes this program run as the lock supervisor. It holds the process id of the parent, called the
-/// relay.
+/// The environment variable that makes this program run as the lock supervisor. It holds the
+/// process id of the parent, called the relay.
 const PARENT: &str = "KONTIKI_LOCK_PARENT";
 /// How long to wait silently before printing what is being waited for.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The time allowed for SIGKILL to take effect before the next holder starts.
 const KILL_TAKES: Duration = Duration::from_millis(500);
-/// The time allowed for an interrupted waiter to leave the wait queue. If that takes longer, its entry expires after the
-/// TTL.
+/// The time allowed for an interrupted waiter to leave the wait queue. If that takes longer, its
+/// entry expires after the TTL.
 const LEAVING_TAKES: Duration = Duration::from_millis(500);
 /// The timeout for releasing a lock that was lost. The result of the release shows why it was lost.
 const EXPLAINING_TAKES: Duration = Duration::from_secs(2);
 
-/// Returns the process id of the parent (the relay), if this process was started as the lock supervisor.
+/// Returns the process id of the parent (the relay), if this process was started as the lock
+/// supervisor.
 pub fn parent() -> Option<Pid> {
     std::env::var(PARENT).ok()?.parse().ok().map(Pid::from_raw)
 }
 
-/// Runs as the supervisor: waits for the lock, runs the command, and exits with the command's status.
-pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, relay: Pid) -> Result<(), Stop> {
+/// Runs as the supervisor: waits for the lock, runs the command, and exits with the command's
+/// status.
+pub async fn run(
+    client: &Client,
+    output: Output,
+    name: Bytes,
+    asked: LockArgs,
+    relay: Pid,
+) -> Result<(), Stop> {
     // Rename this process, so that `killall kontiki` kills only its parent, the relay.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_name(c"lock-supervisor");
     let mut signals = Signals::listen_until_exit();
     // The user knows the process id of the relay, and not that of this process.
-    let own_label =
-        String::from_utf8_lossy(&client.process_label()).replace(&format!("[{}]", Pid::this()), &format!("[{relay}]"));
+    let own_label = String::from_utf8_lossy(&client.process_label())
+        .replace(&format!("[{}]", Pid::this()), &format!("[{relay}]"));
     let lock = Lock::new(client, &name).label(asked.label.clone().unwrap_or(own_label));
     let lock = lock.ttl(asked.ttl).delay(asked.kill_after.saturating_add(KILL_TAKES));
     let name = output.key(&name);
@@ -70,7 +78,8 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
     };
     let Some(held) = acquired else {
         sleep(LEAVING_TAKES).await;
-        let message = format!("interrupted while waiting for the lock `{name}`; the command has not run");
+        let message =
+            format!("interrupted while waiting for the lock `{name}`; the command has not run");
         return Err(Failure::interrupted(message).into());
     };
 
@@ -87,7 +96,9 @@ pub async fn run(client: &Client, output: Output, name: Bytes, asked: LockArgs, 
     };
 
     if let Err(error) = held.release().await {
-        say(&format!("kontiki: the lock `{name}` was not released, and expires after its TTL: {error}"));
+        say(&format!(
+            "kontiki: the lock `{name}` was not released, and expires after its TTL: {error}"
+        ));
     }
     Err(stop)
 }
@@ -101,7 +112,12 @@ fn lost(message: String) -> Failure {
     Failure { exit: Exit::Lost, kind: ErrorKind::LeaseEnded.name(), message }
 }
 
-async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> Result<Held, Failure> {
+async fn acquire(
+    lock: &Lock,
+    asked: &LockArgs,
+    name: &str,
+    output: Output,
+) -> Result<Held, Failure> {
     let mut acquiring = std::pin::pin!(async {
         match asked.wait.or(asked.no_wait.then_some(Duration::ZERO)) {
             Some(wait_max) => lock.acquire_within(wait_max).await,
@@ -125,9 +141,10 @@ async fn acquire(lock: &Lock, asked: &LockArgs, name: &str, output: Output) -> R
             kind: "held",
             message: format!("another client holds the lock `{name}`; the command has not run"),
         }),
-        Err(error) if error.kind() == ErrorKind::LeaseEnded => {
-            Err(lost(format!("the place in the wait queue for the lock `{name}` was lost; the command has not run: try again")))
-        }
+        Err(error) if error.kind() == ErrorKind::LeaseEnded => Err(lost(format!(
+            "the place in the wait queue for the lock `{name}` was lost; the command has not run: \
+             try again"
+        ))),
         Err(error) => Err(Failure::from(error).with_advice("the command has not run")),
     }
 }
@@ -150,7 +167,8 @@ struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    /// Forwards signals to the command until all its processes have exited or the lock may have been lost.
+    /// Forwards signals to the command until all its processes have exited or the lock may have
+    /// been lost.
     async fn wait(&mut self, held: &Held, acquired_at: Instant, signals: &mut Signals) -> Outcome {
         let mut lost = std::pin::pin!(held.lost());
         let mut checked_at = acquired_at;
@@ -160,10 +178,13 @@ impl Supervisor<'_> {
         let mut is_abandoned = false;
         loop {
             let is_over = self.job.is_over();
-            let result = self.job.ended().filter(|_| is_over || (self.asked.only_command && !is_abandoned));
-            // Check the lock explicitly. If this process was suspended, it may notice other events before the lease's expiry
-            // timer fires.
-            if (result.is_some() || checked_at.elapsed() > 2 * CHECK_EVERY) && held.lost().now_or_never().is_some() {
+            let result =
+                self.job.ended().filter(|_| is_over || (self.asked.only_command && !is_abandoned));
+            // Check the lock explicitly. If this process was suspended, it may notice other events
+            // before the lease's expiry timer fires.
+            if (result.is_some() || checked_at.elapsed() > 2 * CHECK_EVERY)
+                && held.lost().now_or_never().is_some()
+            {
                 break;
             }
             if let Some(ended) = result {
@@ -173,7 +194,10 @@ impl Supervisor<'_> {
             checked_at = Instant::now();
             if !is_abandoned && Pid::parent() != self.relay {
                 is_abandoned = true;
-                say(&format!("kontiki: killed while holding the lock `{}`; stopping the command", self.name));
+                say(&format!(
+                    "kontiki: killed while holding the lock `{}`; stopping the command",
+                    self.name
+                ));
                 self.job.stop(checked_at + self.asked.kill_after).await;
                 continue;
             }
@@ -184,7 +208,8 @@ impl Supervisor<'_> {
                 {
                     self.explain_waiting();
                 }
-                // Escalate to SIGTERM, because shells start background processes with SIGINT and SIGQUIT ignored.
+                // Escalate to SIGTERM, because shells start background processes with SIGINT and
+                // SIGQUIT ignored.
                 if interrupted_at.take_if(|at| at.elapsed() >= self.asked.kill_after).is_some() {
                     self.job.signal_all(Signal::SIGTERM);
                 }
@@ -210,8 +235,8 @@ impl Supervisor<'_> {
         let name = self.name;
         let left = self.job.show_processes();
         say(&format!(
-            "kontiki: the command has ended; the lock `{name}` is held until the processes that it has started end: {left} \
-             (--only-command does not wait for them)"
+            "kontiki: the command has ended; the lock `{name}` is held until the processes that it \
+             has started end: {left} (--only-command does not wait for them)"
         ));
     }
 
@@ -219,9 +244,11 @@ impl Supervisor<'_> {
         match signal {
             // The command has already received this signal from the terminal.
             _ if is_typed => {}
-            Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM => self.job.signal_all(signal),
-            // Other signals, such as SIGUSR1, go only to the command. Their meaning is specific to the command, and they would
-            // kill its descendants.
+            Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM => {
+                self.job.signal_all(signal)
+            }
+            // Other signals, such as SIGUSR1, go only to the command. Their meaning is specific to
+            // the command, and they would kill its descendants.
             _ => self.job.signal_command(signal),
         }
     }
@@ -231,17 +258,24 @@ impl Supervisor<'_> {
         let name = self.name;
         let ttl = self.asked.ttl;
         if !self.job.stop(lost_since + self.asked.kill_after).await {
-            // Leak the guard. Dropping it would revoke the lease, and let the next holder start sooner while these processes
-            // still run.
+            // Leak the guard. Dropping it would revoke the lease, and let the next holder start
+            // sooner while these processes still run.
             std::mem::forget(held);
             let left = self.job.show_processes();
-            return lost(format!("the lock `{name}` was lost, and these processes of the command could not be killed: {left}"));
+            return lost(format!(
+                "the lock `{name}` was lost, and these processes of the command could not be \
+                 killed: {left}"
+            ));
         }
         let why = match timeout(EXPLAINING_TAKES, held.release()).await {
-            Ok(Ok(())) => format!("another caller has removed it, or it could not be renewed for {ttl:?}"),
+            Ok(Ok(())) => {
+                format!("another caller has removed it, or it could not be renewed for {ttl:?}")
+            }
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the cluster has not answered for {ttl:?}"),
         };
-        lost(format!("the lock `{name}` was lost while the command ran, so the command was stopped: {why}"))
+        lost(format!(
+            "the lock `{name}` was lost while the command ran, so the command was stopped: {why}"
+        ))
     }
 }

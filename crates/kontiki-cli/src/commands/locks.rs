@@ -19,7 +19,14 @@ const PAGE_LOCKS: usize = 1000;
 pub async fn run(client: &Client, output: Output, asked: LocksArgs) -> Result<(), Stop> {
     match asked.name {
         Some(name) => show(client, output, &output.encoding.decode_key("name", &name)?).await,
-        None => list(client, output, &output.encoding.decode_key("prefix", &asked.prefix.unwrap_or_default())?).await,
+        None => {
+            list(
+                client,
+                output,
+                &output.encoding.decode_key("prefix", &asked.prefix.unwrap_or_default())?,
+            )
+            .await
+        }
     }
 }
 
@@ -29,7 +36,12 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
     loop {
         let page = locks(client, prefix, after.as_deref(), PAGE_LOCKS).await?;
         for LockSummary { name, holder, waiters, .. } in &page.locks {
-            let cells = || [output.key(name), waiters.to_string()].into_iter().chain(entry_cells(output, holder)).collect();
+            let cells = || {
+                [output.key(name), waiters.to_string()]
+                    .into_iter()
+                    .chain(entry_cells(output, holder))
+                    .collect()
+            };
             listing.push(cells, || {
                 let mut object = entry_json(output, holder, json!({ "waiters": waiters }));
                 output.add_field(&mut object, "name", name);
@@ -37,7 +49,9 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
             })?;
         }
 
-        let Some(next) = page.next else { return listing.finish("no lock is held, and no election has a leader") };
+        let Some(next) = page.next else {
+            return listing.finish("no lock is held, and no election has a leader");
+        };
         listing.flush()?;
         after = Some(next.to_vec());
     }
@@ -53,13 +67,18 @@ async fn show(client: &Client, output: Output, name: &[u8]) -> Result<(), Stop> 
     }
 
     if listing.count == 0 {
-        return Err(Failure::not_found(format!("nobody holds `{}`; see `kontiki locks`", output.key(name))).into());
+        return Err(Failure::not_found(format!(
+            "nobody holds `{}`; see `kontiki locks`",
+            output.key(name)
+        ))
+        .into());
     }
     Ok(())
 }
 
 fn age_ms(entry: &LockEntry) -> u64 {
-    SystemTime::now().duration_since(time_of(entry.version.ms())).unwrap_or_default().as_millis() as u64
+    SystemTime::now().duration_since(time_of(entry.version.ms())).unwrap_or_default().as_millis()
+        as u64
 }
 
 fn entry_cells(output: Output, entry: &LockEntry) -> [String; 3] {

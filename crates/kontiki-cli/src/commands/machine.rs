@@ -7,21 +7,31 @@ use tikv_jemalloc_ctl::{Access as _, AsName as _, arenas};
 
 use crate::settings::Budget;
 
-/// A memory budget below this counts as small: it has no room for the unused parts of huge pages, or for freed memory that the
-/// allocator retains. Each of these two overheads can waste about 100 MB.
+/// A memory budget below this counts as small: it has no room for the unused parts of huge pages,
+/// or for freed memory that the allocator retains. Each of these two overheads can waste about
+/// 100 MB.
 const SMALL_BELOW_BYTES: usize = 512 << 20;
 
-/// Returns the default memory budget: half of the memory that the process may use. The rest is left for the page cache, through
-/// which the storage engine reads its files. Returns `None` on a system with neither cgroups nor `/proc/meminfo`.
+/// Returns the default memory budget: half of the memory that the process may use. The rest is left
+/// for the page cache, through which the storage engine reads its files. Returns `None` on a system
+/// with neither cgroups nor `/proc/meminfo`.
 pub(super) fn default_budget() -> Option<Budget> {
     budget_by(|path| std::fs::read_to_string(path).ok())
 }
 
 fn budget_by(read: impl Fn(&Path) -> Option<String>) -> Option<Budget> {
-    let limits = [(machine_bytes(&read), "the machine's memory"), (cgroup_bytes(&read), "the cgroup's limit")];
-    let (limit, name) = limits.into_iter().filter_map(|(bytes, name)| Some((bytes?, name))).min()?;
-    let part = if limit / 2 < MEMORY_BYTES_MIN { "the minimum, which is more than half" } else { "half" };
-    Some(Budget { bytes: (limit / 2).max(MEMORY_BYTES_MIN), source: format!("{part} of {name} of {} MiB", limit >> 20) })
+    let limits = [
+        (machine_bytes(&read), "the machine's memory"),
+        (cgroup_bytes(&read), "the cgroup's limit"),
+    ];
+    let (limit, name) =
+        limits.into_iter().filter_map(|(bytes, name)| Some((bytes?, name))).min()?;
+    let part =
+        if limit / 2 < MEMORY_BYTES_MIN { "the minimum, which is more than half" } else { "half" };
+    Some(Budget {
+        bytes: (limit / 2).max(MEMORY_BYTES_MIN),
+        source: format!("{part} of {name} of {} MiB", limit >> 20),
+    })
 }
 
 fn machine_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
@@ -30,22 +40,29 @@ fn machine_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
     total.trim().strip_suffix("kB")?.trim().parse::<usize>().ok()?.checked_mul(1024)
 }
 
-/// Returns the lowest memory limit of the process's cgroup (v1 or v2) and its ancestors. In a container, the cgroup's listed path
-/// may not exist, and its limit is then found at the root.
+/// Returns the lowest memory limit of the process's cgroup (v1 or v2) and its ancestors. In a
+/// container, the cgroup's listed path may not exist, and its limit is then found at the root.
 fn cgroup_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
     let mut limits = Vec::new();
     for line in read(Path::new("/proc/self/cgroup"))?.lines() {
-        let Some((controllers, group)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':')) else { continue };
+        let Some((controllers, group)) =
+            line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))
+        else {
+            continue;
+        };
         let (root, files): (&str, &[&str]) = match controllers {
             "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|name| name == "memory") => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            }
             _ => continue,
         };
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            // A cgroup without a limit reports `max`, which does not parse as a number and is skipped.
-            limits.extend(
-                files.iter().filter_map(|file| read(&Path::new(root).join(group).join(file))?.trim().parse::<usize>().ok()),
-            );
+            // A cgroup without a limit reports `max`, which does not parse as a number and is
+            // skipped.
+            limits.extend(files.iter().filter_map(|file| {
+                read(&Path::new(root).join(group).join(file))?.trim().parse::<usize>().ok()
+            }));
         }
     }
     limits.into_iter().min()
@@ -57,7 +74,10 @@ pub(super) fn fit_pages_to(budget: &Budget) {
     if budget.bytes < SMALL_BELOW_BYTES
         && let Err(error) = nix::sys::prctl::set_thp_disable(true)
     {
-        tracing::warn!(%error, "huge pages could not be switched off; the process may exceed its memory budget");
+        tracing::warn!(
+            %error,
+            "huge pages could not be switched off; the process may exceed its memory budget"
+        );
     }
 }
 
@@ -65,16 +85,21 @@ pub(super) fn fit_pages_to(budget: &Budget) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn fit_pages_to(_: &Budget) {}
 
-/// If the memory budget is small, makes the allocator return freed memory to the system immediately.
+/// If the memory budget is small, makes the allocator return freed memory to the system
+/// immediately.
 pub(super) fn fit_allocator_to(budget: &Budget) {
     if budget.bytes >= SMALL_BELOW_BYTES {
         return;
     }
     if let Err(error) = "arenas.dirty_decay_ms\0".name().write(0_isize) {
-        tracing::warn!(%error, "the allocator could not be configured; the process may exceed its memory budget");
+        tracing::warn!(
+            %error,
+            "the allocator could not be configured; the process may exceed its memory budget"
+        );
     }
     for arena in 0..arenas::narenas::read().unwrap_or(0) {
-        // This fails for a jemalloc arena that does not exist yet. Such an arena will use the default that was set above.
+        // This fails for a jemalloc arena that does not exist yet. Such an arena will use the
+        // default that was set above.
         let _ = format!("arena.{arena}.dirty_decay_ms\0").name().write(0_isize);
     }
 }
@@ -88,15 +113,22 @@ mod tests {
     fn only_a_small_budget_makes_the_allocator_return_memory_at_once() {
         let decay_ms = |bytes| -> [isize; 2] {
             fit_allocator_to(&Budget { bytes, source: String::new() });
-            ["arenas.dirty_decay_ms\0", "arena.0.dirty_decay_ms\0"].map(|name| name.name().read().expect("known"))
+            ["arenas.dirty_decay_ms\0", "arena.0.dirty_decay_ms\0"]
+                .map(|name| name.name().read().expect("known"))
         };
         assert!(decay_ms(SMALL_BELOW_BYTES).iter().all(|ms| *ms > 0));
         assert_eq!(decay_ms(SMALL_BELOW_BYTES - 1), [0, 0]);
     }
 
     fn budget(files: &[(&str, &str)]) -> (usize, String) {
-        let files = [&[("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")], files].concat();
-        let read = |path: &Path| files.iter().find(|(name, _)| Path::new(name) == path).map(|(_, text)| (*text).to_owned());
+        let files =
+            [&[("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")], files].concat();
+        let read = |path: &Path| {
+            files
+                .iter()
+                .find(|(name, _)| Path::new(name) == path)
+                .map(|(_, text)| (*text).to_owned())
+        };
         budget_by(read).map(|budget| (budget.bytes >> 20, budget.source)).expect("known")
     }
 
@@ -107,14 +139,22 @@ mod tests {
         let second = ("/proc/self/cgroup", "0::/a.slice/b\n");
         let own = "/sys/fs/cgroup/a.slice/b/memory.max";
         assert_eq!(budget(&[second, (own, "max\n")]), machine);
-        let nested = budget(&[second, (own, "2147483648\n"), ("/sys/fs/cgroup/a.slice/memory.high", "1073741824\n")]);
+        let nested = budget(&[
+            second,
+            (own, "2147483648\n"),
+            ("/sys/fs/cgroup/a.slice/memory.high", "1073741824\n"),
+        ]);
         assert_eq!(nested, (512, "half of the cgroup's limit of 1024 MiB".to_owned()));
 
         let first = ("/proc/self/cgroup", "4:memory:/docker/f0\n0::/\n");
         let root = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(budget(&[first, (root, "9223372036854771712\n")]), machine);
         assert_eq!(budget(&[first, (root, "1073741824\n")]).0, 512);
-        assert_eq!(budget(&[first, (root, "104857600\n")]).0, MEMORY_BYTES_MIN >> 20, "a small container still starts");
+        assert_eq!(
+            budget(&[first, (root, "104857600\n")]).0,
+            MEMORY_BYTES_MIN >> 20,
+            "a small container still starts"
+        );
         assert_eq!(budget_by(|_| None), None);
     }
 }

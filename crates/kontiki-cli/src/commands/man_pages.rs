@@ -1,4 +1,5 @@
-//! `man-pages`: generates one manual page for each command from the clap definition of the command line.
+//! `man-pages`: generates one manual page for each command from the clap definition of the command
+//! line.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +16,9 @@ pub fn write(dir: &Path) -> Result<(), Stop> {
     let mut command = LowArgs::command();
     command.build();
     let written = std::fs::create_dir_all(dir).and_then(|()| pages(&command, dir));
-    written.map_err(|error| Failure::file(format!("writing the manual pages into {}", dir.display()), &error).into())
+    written.map_err(|error| {
+        Failure::file(format!("writing the manual pages into {}", dir.display()), &error).into()
+    })
 }
 
 /// Writes the page of a command, and the pages of its subcommands.
@@ -34,18 +37,34 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = folder.path().join("man1");
         write(&dir).expect("written");
-        let page = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
+        let page = |name: &str| {
+            std::fs::read_to_string(dir.join(name))
+                .unwrap_or_else(|error| panic!("{name}: {error}"))
+        };
         let top = page("kontiki.1");
         for command in LowArgs::command().get_subcommands() {
             let name = command.get_name().replace('-', "\\-");
-            assert!(top.contains(&format!("kontiki\\-{name}(1)")), "kontiki.1 does not name {name}: {top}");
+            assert!(
+                top.contains(&format!("kontiki\\-{name}(1)")),
+                "kontiki.1 does not name {name}: {top}"
+            );
             let text = page(&format!("kontiki-{}.1", command.get_name()));
-            for option in command.get_arguments().filter(|arg| !arg.is_hide_set()).filter_map(clap::Arg::get_long) {
-                assert!(text.contains(&format!("\\-\\-{}", option.replace('-', "\\-"))), "--{option} is not in {text}");
+            for option in command
+                .get_arguments()
+                .filter(|arg| !arg.is_hide_set())
+                .filter_map(clap::Arg::get_long)
+            {
+                assert!(
+                    text.contains(&format!("\\-\\-{}", option.replace('-', "\\-"))),
+                    "--{option} is not in {text}"
+                );
             }
         }
         assert!(page("kontiki-server.1").contains("KONTIKI_DATA"), "variables are named");
-        assert!(page("kontiki-node-list.1").contains("Show the nodes"), "commands of commands have pages");
+        assert!(
+            page("kontiki-node-list.1").contains("Show the nodes"),
+            "commands of commands have pages"
+        );
         assert!(write(&dir.join("kontiki.1")).is_err(), "a file is no directory");
     }
 }

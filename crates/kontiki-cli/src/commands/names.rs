@@ -1,4 +1,5 @@
-//! Finds the names for `table list` and `queue list`. Most come at once, and the rest as a search of all other keys meets them.
+//! Finds the names for `table list` and `queue list`. Most come at once, and the rest as a search
+//! of all other keys meets them.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ pub struct Names {
 impl Names {
     /// Reads nothing yet.
     pub fn new(client: &Client, output: Output, kind: Kind, prefix: &[u8]) -> Self {
-        let explain_at = (output.format == OutputFormat::Table).then(|| Instant::now() + EXPLAIN_AFTER);
+        let explain_at =
+            (output.format == OutputFormat::Table).then(|| Instant::now() + EXPLAIN_AFTER);
         Self { search: Search::new(client, prefix), kind, explain_at }
     }
 
@@ -36,10 +38,17 @@ impl Names {
             return Ok(None);
         }
         if self.explain_at.take_if(|at| Instant::now() >= *at).is_some() {
-            say("kontiki: looking through the other keys for further names; --prefix narrows the search");
+            say("kontiki: looking through the other keys for further names; --prefix narrows the \
+                 search");
         }
 
         let found = self.search.next_within(COLLECT_FOR).await?;
-        Ok(Some(found.into_iter().filter(|found| found.kind == self.kind).map(|found| found.name).collect()))
+        Ok(Some(
+            found
+                .into_iter()
+                .filter(|found| found.kind == self.kind)
+                .map(|found| found.name)
+                .collect(),
+        ))
     }
 }

@@ -12,7 +12,11 @@ use crate::output::{self, Output, Stop};
 use crate::values::{mark_unverified, show_bytes};
 
 /// Applies a change to a namespace, or lists the namespaces if `change` is `None`.
-pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange>) -> Result<(), Stop> {
+pub async fn run(
+    client: &Client,
+    output: Output,
+    change: Option<NamespaceChange>,
+) -> Result<(), Stop> {
     let Some(change) = change else { return list(&client.namespaces().await?, output) };
     let changed = match &change {
         NamespaceChange::Pin { name } => pin(client, name).await?,
@@ -24,47 +28,75 @@ pub async fn run(client: &Client, output: Output, change: Option<NamespaceChange
     }
     let human = || match &change {
         NamespaceChange::Delete { name, now: false } => {
-            format!("done: {change}; its keys are removed in 24 hours, unless you run: kontiki namespace undelete {name}")
+            format!(
+                "done: {change}; its keys are removed in 24 hours, unless you run: kontiki \
+                 namespace undelete {name}"
+            )
         }
         _ => format!("done: {change}"),
     };
-    output
-        .confirm(human, || json!({ "change": change.to_string(), "rules_version": changed.version, "unconfirmed": unconfirmed }))
+    output.confirm(human, || {
+        json!({
+            "change": change.to_string(),
+            "rules_version": changed.version,
+            "unconfirmed": unconfirmed,
+        })
+    })
 }
 
-/// Warns about users whose store-wide grants cover a new namespace. If this check fails, the namespace is still created.
+/// Warns about users whose store-wide grants cover a new namespace. If this check fails, the
+/// namespace is still created.
 async fn warn_of_wide_grants(client: &Client) {
-    let Some(all) = client.users().await.ok().filter(|all| all.mode == Mode::Closed) else { return };
+    let Some(all) = client.users().await.ok().filter(|all| all.mode == Mode::Closed) else {
+        return;
+    };
     let wide = [Right::Read.everywhere(), Right::Write.everywhere()];
-    let users = all.users.iter().filter(|(_, user)| user.grants.iter().any(|grant| wide.contains(grant)));
+    let users =
+        all.users.iter().filter(|(_, user)| user.grants.iter().any(|grant| wide.contains(grant)));
     let names: Vec<_> = users.map(|(name, _)| name.as_str()).collect();
     if !names.is_empty() {
         say(&format!(
-            "kontiki: grants on all namespaces cover this one too: those of {}; grant with --namespace to keep teams apart",
+            "kontiki: grants on all namespaces cover this one too: those of {}; grant with \
+             --namespace to keep teams apart",
             names.join(", ")
         ));
     }
 }
 
-/// Creates a pinned (etcd-compatible) namespace. If another one has had the name, the revisions go on above its own.
+/// Creates a pinned (etcd-compatible) namespace. If another one has had the name, the revisions go
+/// on above its own.
 async fn pin(client: &Client, name: &str) -> Result<AccessChanged, Error> {
-    let refusal = match client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await {
-        Err(error) if error.kind() == ErrorKind::Invalid => error,
-        created => return created,
-    };
-    if client.list_namespaces(Selection::All).await?.namespaces.iter().any(|one| one.is_called(name)) {
+    let refusal =
+        match client.change_namespace(NamespaceChange::PinOnce { name: name.to_owned() }).await {
+            Err(error) if error.kind() == ErrorKind::Invalid => error,
+            created => return created,
+        };
+    if client
+        .list_namespaces(Selection::All)
+        .await?
+        .namespaces
+        .iter()
+        .any(|one| one.is_called(name))
+    {
         return Err(refusal);
     }
     recreate_pinned(client, name).await
 }
 
 fn list(all: &NamespaceList, output: Output) -> Result<(), Stop> {
-    let with_usage = || all.namespaces.iter().map(|one| (one, all.usages.get(&one.id).copied().unwrap_or_default()));
+    let with_usage = || {
+        all.namespaces.iter().map(|one| (one, all.usages.get(&one.id).copied().unwrap_or_default()))
+    };
     let mut header = vec!["NAMESPACE", "ID", "SIZE", "READS/S", "WRITES/S", "WEIGHT"];
-    header.extend(all.namespaces.iter().any(|one| remark(one, all.now_ms).is_some()).then_some("REMARK"));
+    header.extend(
+        all.namespaces.iter().any(|one| remark(one, all.now_ms).is_some()).then_some("REMARK"),
+    );
     output.print(
         || output::table(Some(&header), with_usage().map(|(one, usage)| cells(one, usage, all.now_ms))),
-        || json!({ "rules_version": all.version, "namespaces": with_usage().map(|(one, usage)| described(one, usage)).collect::<Value>() }),
+        || json!({
+            "rules_version": all.version,
+            "namespaces": with_usage().map(|(one, usage)| described(one, usage)).collect::<Value>(),
+        }),
     )
 }
 
@@ -80,7 +112,8 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
     let cells = [
         one.name.clone(),
         one.id.to_string(),
-        mark_unverified(of(usage.bytes, one.quotas.bytes, show_bytes), usage.is_size_unverified) + &total,
+        mark_unverified(of(usage.bytes, one.quotas.bytes, show_bytes), usage.is_size_unverified)
+            + &total,
         of(usage.reads, one.quotas.reads, |count| count.to_string()),
         of(usage.writes, one.quotas.writes, |count| count.to_string()),
         one.quotas.weight.to_string(),
@@ -91,8 +124,13 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
 fn remark(one: &Namespace, now_ms: u64) -> Option<String> {
     match one.gone_at_ms {
         _ if one.is_reserved() => Some("being pinned".to_owned()),
-        Some(at_ms) => Some(format!("deleted: its keys are removed {}", relative_time(at_ms.max(now_ms + 1000), now_ms))),
-        None => (!one.aliases.is_empty()).then(|| format!("also called {}", one.aliases.join(", "))),
+        Some(at_ms) => Some(format!(
+            "deleted: its keys are removed {}",
+            relative_time(at_ms.max(now_ms + 1000), now_ms)
+        )),
+        None => {
+            (!one.aliases.is_empty()).then(|| format!("also called {}", one.aliases.join(", ")))
+        }
     }
 }
 
@@ -104,7 +142,12 @@ fn described(one: &Namespace, usage: Usage) -> Value {
         "id": one.id.0,
         "aliases": one.aliases,
         "gone_at_ms": one.gone_at_ms,
-        "quotas": { "bytes": limit(quotas.bytes), "reads": limit(quotas.reads), "writes": limit(quotas.writes), "weight": quotas.weight },
+        "quotas": {
+            "bytes": limit(quotas.bytes),
+            "reads": limit(quotas.reads),
+            "writes": limit(quotas.writes),
+            "weight": quotas.weight,
+        },
         "usage": {
             "bytes": usage.bytes,
             "reads": usage.reads,

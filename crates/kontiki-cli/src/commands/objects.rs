@@ -1,8 +1,9 @@
-//! Cuts a stream of JSON into objects, whatever its layout: one on each line, indented, or in arrays. It checks only the nesting,
-//! and leaves each object's text to the JSON library, which can neither be fed in pieces nor tell a resumable offset.
+//! Cuts a stream of JSON into objects, whatever its layout: one on each line, indented, or in
+//! arrays. It checks only the nesting, and leaves each object's text to the JSON library, which can
+//! neither be fed in pieces nor tell a resumable offset.
 
-/// The maximum size of an object: the largest key and value with every byte escaped in JSON (six characters each), plus room for
-/// the other fields.
+/// The maximum size of an object: the largest key and value with every byte escaped in JSON (six
+/// characters each), plus room for the other fields.
 const OBJECT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The state between two bytes of the input.
@@ -47,7 +48,9 @@ impl Objects {
 
         if self.is_collecting {
             if self.text.len() == OBJECT_BYTES_MAX {
-                return Err(format!("it is longer than {OBJECT_BYTES_MAX} bytes, or lacks a closing brace"));
+                return Err(format!(
+                    "it is longer than {OBJECT_BYTES_MAX} bytes, or lacks a closing brace"
+                ));
             }
             self.text.push(byte);
         }
@@ -60,7 +63,8 @@ impl Objects {
             (false, b'{') => self.open(),
             (false, b'}') => {
                 self.depth -= 1;
-                return Ok((self.depth == 0 || self.wants_innermost) && std::mem::take(&mut self.is_collecting));
+                return Ok((self.depth == 0 || self.wants_innermost)
+                    && std::mem::take(&mut self.is_collecting));
             }
             _ => {}
         }
@@ -75,7 +79,10 @@ impl Objects {
             (true, b',') | (_, b' ' | b'\t' | b'\r' | b'\n' | 0xef | 0xbb | 0xbf) => {}
             _ => {
                 self.line_breaks_before_text = self.line_breaks;
-                return Err(format!("it has `{}` where a JSON object should begin", byte.escape_ascii()));
+                return Err(format!(
+                    "it has `{}` where a JSON object should begin",
+                    byte.escape_ascii()
+                ));
             }
         }
         Ok(())
@@ -113,7 +120,9 @@ mod tests {
         let mut found = Vec::new();
         for byte in text.bytes() {
             if objects.push(byte)? {
-                found.push(serde_json::from_slice(objects.text()).map_err(|error| error.to_string())?);
+                found.push(
+                    serde_json::from_slice(objects.text()).map_err(|error| error.to_string())?,
+                );
             }
         }
         objects.finish().map(|()| found)
@@ -125,7 +134,8 @@ mod tests {
             texts in prop::collection::vec(r#"[\[\]{}",\\\n å]{0,6}"#, 1..4),
             cut_at: prop::sample::Index,
         ) {
-            let rows: Vec<Value> = texts.iter().map(|text| json!({ "key": text, "flags": [text] })).collect();
+            let rows: Vec<Value> =
+                texts.iter().map(|text| json!({ "key": text, "flags": [text] })).collect();
             let array = Value::from(rows.clone());
             let lines: String = rows.iter().map(|row| format!("{row}\n")).collect();
             let indented: String = rows.iter().map(|row| format!("{row:#}")).collect();

@@ -1,10 +1,13 @@
-//! `partition`: splits and merges partitions, and shows or changes the settings for automatic splits and merges.
+//! `partition`: splits and merges partitions, and shows or changes the settings for automatic
+//! splits and merges.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki::{Descriptor, Error, ErrorKind, PartitionSettings, Reshaped, SettingsChange, SplitLimit};
+use kontiki::{
+    Descriptor, Error, ErrorKind, PartitionSettings, Reshaped, SettingsChange, SplitLimit,
+};
 use kontiki_client::Client;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
@@ -16,7 +19,8 @@ use crate::failure::Failure;
 use crate::output::{self, Output, Stop};
 use crate::values::show_bytes;
 
-/// How long `split` waits for the new partitions to elect leaders, so that it can print the leaders.
+/// How long `split` waits for the new partitions to elect leaders, so that it can print the
+/// leaders.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The polling interval while waiting for the new partitions' leaders.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -40,26 +44,34 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
             let key = show_key(key, encoding);
             let count = done.len();
             let all = keys.len();
-            if all == 1 { failure } else { failure.with_advice(format!("stopped at {key}, after {count} of {all} splits")) }
+            if all == 1 {
+                failure
+            } else {
+                failure.with_advice(format!("stopped at {key}, after {count} of {all} splits"))
+            }
         })?;
         done.push((key, reshaped));
     }
 
-    // A later split may have narrowed a partition that an earlier split created. Both descriptors then have the same start key,
-    // and the `BTreeMap` below keeps the later descriptor.
+    // A later split may have narrowed a partition that an earlier split created. Both descriptors
+    // then have the same start key, and the `BTreeMap` below keeps the later descriptor.
     let touched = done.iter().flat_map(|(_, reshaped)| &reshaped.partitions);
-    let touched: BTreeMap<&Bytes, &Descriptor> = touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
+    let touched: BTreeMap<&Bytes, &Descriptor> =
+        touched.map(|descriptor| (&descriptor.range.start, descriptor)).collect();
     let statuses = await_leaders(client, touched.values().copied()).await;
     let human = || {
         let old = done.iter().filter(|(_, reshaped)| !reshaped.changed).map(|(key, _)| {
-            let right =
-                touched.values().find(|descriptor| descriptor.range.start == kontiki::key::internal(client.namespace_id(), key));
-            let right = right.map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());
+            let right = touched.values().find(|descriptor| {
+                descriptor.range.start == kontiki::key::internal(client.namespace_id(), key)
+            });
+            let right = right
+                .map_or_else(|| "a partition".to_owned(), |descriptor| descriptor.id.to_string());
             format!("{right} begins at {} already; nothing to do", show_key(key, encoding))
         });
 
         let rows = touched.values().map(|descriptor| {
-            let leader = leader_of(descriptor, &statuses).map_or_else(|| "-".to_owned(), |node| node.to_string());
+            let leader = leader_of(descriptor, &statuses)
+                .map_or_else(|| "-".to_owned(), |node| node.to_string());
             vec![descriptor.id.to_string(), show_range(descriptor, encoding), leader]
         });
 
@@ -69,24 +81,33 @@ async fn split(client: &Client, output: Output, keys: Vec<Bytes>) -> Result<(), 
     };
 
     output.confirm(human, || {
-        let split_keys: Vec<_> = done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, encoding)).collect();
+        let split_keys: Vec<_> =
+            done.iter().map(|(key, reshaped)| boundary_json(key, reshaped, encoding)).collect();
         let partitions = touched.values().map(|descriptor| {
             let mut object = descriptor_json(descriptor, encoding);
-            object.insert("leader".to_owned(), leader_of(descriptor, &statuses).map(|node| node.0).into());
+            object.insert(
+                "leader".to_owned(),
+                leader_of(descriptor, &statuses).map(|node| node.0).into(),
+            );
             object
         });
         json!({ "cuts": split_keys, "partitions": partitions.collect::<Vec<_>>() })
     })
 }
 
-/// Returns the nodes' statuses once the new partitions have leaders, or after `LEADERS_TIMEOUT`. The splits have succeeded
-/// either way.
-async fn await_leaders<'a>(client: &Client, partitions: impl Iterator<Item = &'a Descriptor> + Clone) -> Statuses {
+/// Returns the nodes' statuses once the new partitions have leaders, or after `LEADERS_TIMEOUT`.
+/// The splits have succeeded either way.
+async fn await_leaders<'a>(
+    client: &Client,
+    partitions: impl Iterator<Item = &'a Descriptor> + Clone,
+) -> Statuses {
     let client = client.with_timeout(LEADERS_TIMEOUT);
     let until = Instant::now() + LEADERS_TIMEOUT;
     loop {
         let statuses = client.status().await.unwrap_or_default();
-        if Instant::now() >= until || partitions.clone().all(|descriptor| leader_of(descriptor, &statuses).is_some()) {
+        if Instant::now() >= until
+            || partitions.clone().all(|descriptor| leader_of(descriptor, &statuses).is_some())
+        {
             return statuses;
         }
         sleep(POLL_EVERY).await;
@@ -95,27 +116,34 @@ async fn await_leaders<'a>(client: &Client, partitions: impl Iterator<Item = &'a
 
 async fn merge(client: &Client, output: Output, key: Bytes) -> Result<(), Stop> {
     let encoding = output.encoding;
-    let again = "run the same command again, with a longer --timeout if replicas have to move first";
+    let again =
+        "run the same command again, with a longer --timeout if replicas have to move first";
     let reshaped = client.merge_at(key.clone()).await.map_err(|error| unfinished(error, again))?;
     output.confirm(
         || match (reshaped.partitions.first(), reshaped.gone) {
-            (Some(left), Some(gone)) => format!("{} holds {} now; {gone} is gone", left.id, show_range(left, encoding)),
+            (Some(left), Some(gone)) => {
+                format!("{} holds {} now; {gone} is gone", left.id, show_range(left, encoding))
+            }
             _ => format!("no partition begins at {}; nothing to do", show_key(&key, encoding)),
         },
         || {
             let mut object = boundary_json(&key, &reshaped, encoding);
             object.insert("gone".to_owned(), reshaped.gone.map(|gone| gone.0).into());
-            let partitions = reshaped.partitions.iter().map(|descriptor| Value::Object(descriptor_json(descriptor, encoding)));
+            let partitions = reshaped
+                .partitions
+                .iter()
+                .map(|descriptor| Value::Object(descriptor_json(descriptor, encoding)));
             object.insert("partitions".to_owned(), partitions.collect());
             Value::Object(object)
         },
     )
 }
 
-/// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because splits and merges are idempotent.
+/// Appends the retry advice `again` to errors that may be transient. Retrying is safe, because
+/// splits and merges are idempotent.
 fn unfinished(error: Error, again: &str) -> Failure {
-    // This test is narrower than `Error::is_transient`, because the advice to retry suits only a change that did not finish in
-    // time.
+    // This test is narrower than `Error::is_transient`, because the advice to retry suits only a
+    // change that did not finish in time.
     let is_unfinished = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
     if is_unfinished { Failure::from(error).with_advice(again) } else { error.into() }
 }
@@ -154,7 +182,10 @@ fn settings_table(settings: PartitionSettings) -> String {
         ("split-load", show_limit(settings.split_load, |ms| format!("{ms} ms/s"))),
         ("merge", show_switch(settings.merge).to_owned()),
     ];
-    output::table(Some(&["SETTING", "VALUE"]), rows.map(|(name, value)| vec![name.to_owned(), value]))
+    output::table(
+        Some(&["SETTING", "VALUE"]),
+        rows.map(|(name, value)| vec![name.to_owned(), value]),
+    )
 }
 
 fn settings_json(settings: PartitionSettings) -> Value {
@@ -162,5 +193,9 @@ fn settings_json(settings: PartitionSettings) -> Value {
         SplitLimit::At(figure) => Value::from(figure),
         word => show_limit(word, |_| String::new()).into(),
     };
-    json!({ "split_size_bytes": limit(settings.split_size), "split_load_ms": limit(settings.split_load), "merge": settings.merge })
+    json!({
+        "split_size_bytes": limit(settings.split_size),
+        "split_load_ms": limit(settings.split_load),
+        "merge": settings.merge,
+    })
 }

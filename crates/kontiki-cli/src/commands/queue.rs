@@ -23,7 +23,8 @@ use crate::values::{show_ms, time_of};
 const PAGE_JOBS: u64 = 256;
 const SHOWN_DEAD_LETTERS: u64 = 10;
 const READS_AT_ONCE: usize = 4;
-const QUEUE_HEADER: [&str; 7] = ["QUEUE", "STATE", "DUE", "DELAYED", "RUNNING", "DEAD", "OLDEST DUE"];
+const QUEUE_HEADER: [&str; 7] =
+    ["QUEUE", "STATE", "DUE", "DELAYED", "RUNNING", "DEAD", "OLDEST DUE"];
 const JOB_HEADER: [&str; 7] = ["JOB", "STATE", "ORDER KEY", "FAILURES", "TIME", "ERROR", "BODY"];
 
 /// A queue, and how it is printed.
@@ -56,7 +57,8 @@ impl<'q> Pages<'q> {
         };
 
         let jobs = self.queue.jobs(state, self.after.as_deref(), limit).await?;
-        self.after = jobs.last().filter(|_| jobs.len() as u64 == limit).map(|last| last.key.clone());
+        self.after =
+            jobs.last().filter(|_| jobs.len() as u64 == limit).map(|last| last.key.clone());
         if self.after.is_none() {
             self.states = later;
         }
@@ -69,16 +71,27 @@ pub async fn run(client: &Client, output: Output, command: QueueCommand) -> Resu
     let existing = async |typed: QueueName| Named::existing(client, output, &typed).await;
     match command {
         QueueCommand::List { prefix } => {
-            list(client, output, &output.encoding.decode_key("prefix", &prefix.unwrap_or_default())?).await
+            list(
+                client,
+                output,
+                &output.encoding.decode_key("prefix", &prefix.unwrap_or_default())?,
+            )
+            .await
         }
         QueueCommand::Show(queue) => existing(queue).await?.show().await,
-        QueueCommand::Jobs { queue, state, limit } => existing(queue).await?.jobs(state, limit).await,
+        QueueCommand::Jobs { queue, state, limit } => {
+            existing(queue).await?.jobs(state, limit).await
+        }
         QueueCommand::Push(asked) => push(client, output, asked).await,
-        QueueCommand::Retry { queue, number: None, .. } => existing(queue).await?.retry_dead().await,
+        QueueCommand::Retry { queue, number: None, .. } => {
+            existing(queue).await?.retry_dead().await
+        }
         QueueCommand::Retry { queue, number: Some(number), order_key, .. } => {
             existing(queue).await?.retry(number, order_key).await
         }
-        QueueCommand::Cancel { queue, number, order_key } => existing(queue).await?.cancel(number, order_key).await,
+        QueueCommand::Cancel { queue, number, order_key } => {
+            existing(queue).await?.cancel(number, order_key).await
+        }
         QueueCommand::Pause(queue) => {
             let named = existing(queue).await?;
             named.queue.pause().await?;
@@ -105,7 +118,9 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
         let mut reads = std::pin::pin!(reads.buffered(READS_AT_ONCE));
         while let Some((named, stats)) = reads.next().await {
             match stats {
-                Ok(stats) => listing.push(|| named.stats_cells(&stats), || named.stats_json(&stats))?,
+                Ok(stats) => {
+                    listing.push(|| named.stats_cells(&stats), || named.stats_json(&stats))?
+                }
                 // One queue that cannot be read must not hide the others.
                 Err(error) => listing.push(
                     || vec![output.key(&named.name), error.to_string()],
@@ -124,7 +139,8 @@ async fn push(client: &Client, output: Output, asked: PushArgs) -> Result<(), St
     let order_key = encoding.decode_key("order key", &asked.order_key)?;
     let body = read_value(Source::of(asked.body, asked.body_file, encoding)?).await?;
 
-    let number = named.queue.push_after(asked.delay.unwrap_or(Duration::ZERO), order_key, body).await?;
+    let number =
+        named.queue.push_after(asked.delay.unwrap_or(Duration::ZERO), order_key, body).await?;
     named.confirm(&format!("pushed job {number} to"), json!({ "number": number.to_string() }))
 }
 
@@ -133,11 +149,16 @@ impl Named {
         Self { queue: Queue::new(client, &name), name, output }
     }
 
-    /// Refuses an unknown name, so that a typing mistake does not look like an empty or a paused queue.
+    /// Refuses an unknown name, so that a typing mistake does not look like an empty or a paused
+    /// queue.
     async fn existing(client: &Client, output: Output, typed: &QueueName) -> Result<Self, Stop> {
         let name = output.encoding.decode_key("name", &typed.queue)?;
         if !queue_exists(client, &name).await? {
-            return Err(Failure::not_found(format!("there is no queue `{}`; see `kontiki queue list`", output.key(&name))).into());
+            return Err(Failure::not_found(format!(
+                "there is no queue `{}`; see `kontiki queue list`",
+                output.key(&name)
+            ))
+            .into());
         }
         Ok(Self::new(client, output, name))
     }
@@ -148,15 +169,22 @@ impl Named {
     }
 
     fn confirm(&self, done: &str, object: Value) -> Result<(), Stop> {
-        self.output.confirm(|| format!("{done} the queue `{}`", self.output.key(&self.name)), || self.with_name(object))
+        self.output.confirm(
+            || format!("{done} the queue `{}`", self.output.key(&self.name)),
+            || self.with_name(object),
+        )
     }
 
     fn stats_cells(&self, stats: &QueueStats) -> Vec<String> {
         let state = if stats.is_paused { "paused" } else { "active" };
         let mut cells = vec![self.output.key(&self.name), state.to_owned()];
-        cells
-            .extend([stats.due, stats.delayed, stats.running, stats.dead].map(|count| output::at_least(count, stats.is_partial)));
-        cells.push(stats.oldest_due.map_or_else(|| "-".to_owned(), |age| show_ms(age.as_millis() as u64)));
+        cells.extend(
+            [stats.due, stats.delayed, stats.running, stats.dead]
+                .map(|count| output::at_least(count, stats.is_partial)),
+        );
+        cells.push(
+            stats.oldest_due.map_or_else(|| "-".to_owned(), |age| show_ms(age.as_millis() as u64)),
+        );
         cells
     }
 
@@ -174,11 +202,17 @@ impl Named {
 
     async fn show(&self) -> Result<(), Stop> {
         let output = self.output;
-        let (stats, dead) = tokio::try_join!(self.queue.stats(), self.queue.jobs(JobState::Dead, None, SHOWN_DEAD_LETTERS))?;
+        let (stats, dead) = tokio::try_join!(
+            self.queue.stats(),
+            self.queue.jobs(JobState::Dead, None, SHOWN_DEAD_LETTERS)
+        )?;
         let human = || {
             let mut text = output::table(Some(&QUEUE_HEADER), [self.stats_cells(&stats)]);
             if !dead.is_empty() {
-                text += &format!("\n\n{}", output::table(Some(&JOB_HEADER), dead.iter().map(|job| job_cells(output, job))));
+                text += &format!(
+                    "\n\n{}",
+                    output::table(Some(&JOB_HEADER), dead.iter().map(|job| job_cells(output, job)))
+                );
             }
             text
         };
@@ -194,12 +228,18 @@ impl Named {
         let output = self.output;
         let limit = if limit == 0 { u64::MAX } else { limit };
         let mut listing = Listing::new(output, &JOB_HEADER);
-        let mut pages = Pages::new(&self.queue, if state.is_some() { state.as_slice() } else { State::value_variants() });
+        let mut pages = Pages::new(
+            &self.queue,
+            if state.is_some() { state.as_slice() } else { State::value_variants() },
+        );
 
         while listing.count < limit
-            && let Some(page) = listing.while_waiting(pages.next(PAGE_JOBS.min(limit - listing.count))).await?
+            && let Some(page) =
+                listing.while_waiting(pages.next(PAGE_JOBS.min(limit - listing.count))).await?
         {
-            page.iter().try_for_each(|job| listing.push(|| job_cells(output, job), || job_json(output, job)))?;
+            page.iter().try_for_each(|job| {
+                listing.push(|| job_cells(output, job), || job_json(output, job))
+            })?;
         }
 
         let is_cut = listing.count == limit && output.format == OutputFormat::Table;
@@ -216,9 +256,12 @@ impl Named {
             return Ok(self.output.encoding.decode_key("order key", &typed)?);
         }
 
-        // Most calls are about dead letters. The other states follow in the order in which a job may pass them during the search.
-        let mut pages =
-            Pages::new(&self.queue, &[State::Dead, State::Delayed, State::Due, State::Running, State::Delayed, State::Dead]);
+        // Most calls are about dead letters. The other states follow in the order in which a job
+        // may pass them during the search.
+        let mut pages = Pages::new(
+            &self.queue,
+            &[State::Dead, State::Delayed, State::Due, State::Running, State::Delayed, State::Dead],
+        );
         while let Some(page) = pages.next(PAGE_JOBS).await? {
             if let Some(found) = page.into_iter().find(|listed| listed.job.number == number) {
                 return Ok(found.job.order_key);
@@ -228,13 +271,18 @@ impl Named {
     }
 
     fn no_job(&self, number: u128) -> Failure {
-        Failure::not_found(format!("the queue `{}` has no job {number}; it may have been completed", self.output.key(&self.name)))
+        Failure::not_found(format!(
+            "the queue `{}` has no job {number}; it may have been completed",
+            self.output.key(&self.name)
+        ))
     }
 
     async fn retry(&self, number: u128, order_key: Option<String>) -> Result<(), Stop> {
         if !self.queue.retry(self.order_key(number, order_key).await?, number).await? {
-            let message =
-                format!("job {number} is neither dead nor waiting for a retry, or it is already complete; nothing was changed");
+            let message = format!(
+                "job {number} is neither dead nor waiting for a retry, or it is already complete; \
+                 nothing was changed"
+            );
             return Err(Failure::not_found(message).into());
         }
         self.confirm(&format!("retried job {number} of"), json!({ "retried": 1 }))
@@ -245,9 +293,13 @@ impl Named {
         let mut pages = Pages::new(&self.queue, &[State::Dead]);
         while let Some(page) = pages.next(PAGE_JOBS).await? {
             for ListedJob { job, .. } in page {
-                let advised =
-                    |error| Failure::from(error).with_advice(format!("{retried} jobs were retried: run it again for the rest"));
-                retried += u64::from(self.queue.retry(job.order_key, job.number).await.map_err(advised)?);
+                let advised = |error| {
+                    Failure::from(error).with_advice(format!(
+                        "{retried} jobs were retried: run it again for the rest"
+                    ))
+                };
+                retried +=
+                    u64::from(self.queue.retry(job.order_key, job.number).await.map_err(advised)?);
             }
         }
         let jobs = if retried == 1 { "job" } else { "jobs" };

@@ -1,13 +1,13 @@
-//! `recover`: creates a new cluster from the surviving data directories of an old cluster in which a partition has lost its
-//! quorum, or its only replica is damaged. It works offline, on copies. The original directories are locked while they are copied,
-//! and stay unchanged.
+//! `recover`: creates a new cluster from the surviving data directories of an old cluster in which
+//! a partition has lost its quorum, or its only replica is damaged. It works offline, on copies.
+//! The original directories are locked while they are copied, and stay unchanged.
 //!
 //! ```text
 //!   survivors ── copy ──> survey: logs replayed ── choice: per key, the newest range epoch and log ──> rows ──> a new cluster
 //! ```
 //!
-//! Writes that only the lost nodes held are lost, and cannot be listed. The command therefore reports exactly where data
-//! may be missing, and refuses a cluster that can still serve.
+//! Writes that only the lost nodes held are lost, and cannot be listed. The command therefore
+//! reports exactly where data may be missing, and refuses a cluster that can still serve.
 
 mod choice;
 mod copy;
@@ -52,16 +52,20 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let place = TargetDir::claim(&asked.to, &asked.from)?;
     let sources = place.sources();
     let from = asked.from.clone();
-    let found = tokio::task::spawn_blocking(move || inspect(&from, &sources, has_credentials)).await;
-    let found = found.map_err(|error| Failure::internal(format!("inspecting the directories: {error}")))?;
-    let Found { survey, policy, losses } = match found.and_then(|found| check(&found, &asked, output.encoding).map(|()| found)) {
-        Ok(found) => found,
-        Err(failure) => {
-            // Ignore a failed cleanup: the original error matters more, and the next attempt removes any leftovers.
-            let _ = place.give_up();
-            return Err(failure.into());
-        }
-    };
+    let found =
+        tokio::task::spawn_blocking(move || inspect(&from, &sources, has_credentials)).await;
+    let found =
+        found.map_err(|error| Failure::internal(format!("inspecting the directories: {error}")))?;
+    let Found { survey, policy, losses } =
+        match found.and_then(|found| check(&found, &asked, output.encoding).map(|()| found)) {
+            Ok(found) => found,
+            Err(failure) => {
+                // Ignore a failed cleanup: the original error matters more, and the next attempt
+                // removes any leftovers.
+                let _ = place.give_up();
+                return Err(failure.into());
+            }
+        };
 
     let report = report(&survey);
     let damaged = losses::json(&losses, output.encoding);
@@ -77,7 +81,9 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     plan.pinned = survey.pinned();
     plan.logins = policy.logins().shown(true);
 
-    plan.pinned.retain(|id, _| !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved()));
+    plan.pinned.retain(|id, _| {
+        !table.is_gone(*id) && table.get(*id).is_none_or(|namespace| !namespace.is_reserved())
+    });
     plan.boundaries = boundaries(&survey.pieces);
     plan.inherits_cut = true;
     plan.partitioning = survey.partitioning.clone();
@@ -93,11 +99,19 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     let bar = bar(None);
     plan.report_to(note, shown_in(&bar));
 
-    // The closure owns the survey, so the copied data directories are closed before they are removed.
-    let building = plan.build(place, format!("{to} is not complete, and the same command starts over"), move |intake| {
-        // The keys of a deleted namespace may not have been purged yet.
-        intake.send(survey.rows().filter(|row| !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))))
-    });
+    // The closure owns the survey, so the copied data directories are closed before they are
+    // removed.
+    let building =
+        plan.build(
+            place,
+            format!("{to} is not complete, and the same command starts over"),
+            move |intake| {
+                // The keys of a deleted namespace may not have been purged yet.
+                intake.send(survey.rows().filter(|row| {
+                    !row.as_ref().is_ok_and(|(id, _)| policy.namespaces().is_gone(*id))
+                }))
+            },
+        );
     let built = building.await;
     bar.finish_and_clear();
 
@@ -105,7 +119,8 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     output.confirm(
         || {
             format!(
-                "{lines}\nrecovered {} into {to}: the cluster {cluster}, in place of {old}\nstart it: {start}",
+                "{lines}\nrecovered {} into {to}: the cluster {cluster}, in place of {old}\n\
+                 start it: {start}",
                 show_rows(rows)
             )
         },
@@ -130,9 +145,15 @@ fn inspect(from: &[PathBuf], sources: &Path, has_credentials: bool) -> Result<Fo
     Ok(Found { survey, policy, losses })
 }
 
-fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encoding) -> Result<(), Failure> {
+fn check(
+    Found { survey, losses, .. }: &Found,
+    asked: &Recover,
+    encoding: Encoding,
+) -> Result<(), Failure> {
     if survey.is_empty() {
-        return Err(Failure::bad_file("the directories hold no replica at all: there is nothing to recover"));
+        return Err(Failure::bad_file(
+            "the directories hold no replica at all: there is nothing to recover",
+        ));
     }
 
     for (node, why) in &survey.refusals {
@@ -140,31 +161,43 @@ fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encodi
     }
     if survey.is_healthy() && !asked.force {
         let refused: Vec<String> = survey.refusals.keys().map(NodeId::to_string).collect();
-        let except = if refused.is_empty() { String::new() } else { format!(" except {}", refused.join(", ")) };
+        let except = if refused.is_empty() {
+            String::new()
+        } else {
+            format!(" except {}", refused.join(", "))
+        };
         return Err(Failure::usage(format!(
-            "every partition has a majority of its replicas in these directories: the cluster is healthy. Start these \
-             nodes{except} and nothing is lost; then replace the others (`kontiki node remove`). To leave that cluster behind \
-             anyway, or if these are volume snapshots, use --force (docs/operate/backup.md#restore-volume-snapshots)"
+            "every partition has a majority of its replicas in these directories: the cluster is \
+             healthy. Start these nodes{except} and nothing is lost; then replace the others \
+             (`kontiki node remove`). To leave that cluster behind anyway, or if these are volume \
+             snapshots, use --force (docs/operate/backup.md#restore-volume-snapshots)"
         )));
     }
 
-    let missing = survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(|piece| {
-        let keys = show_keys(&piece.keys, Encoding::default());
-        piece.partition.as_ref().map_or_else(|| format!("the keys {keys}"), |known| format!("{} ({keys})", known.id))
-    });
+    let missing =
+        survey.pieces.iter().filter(|piece| !piece.is_system() && piece.source.is_none()).map(
+            |piece| {
+                let keys = show_keys(&piece.keys, Encoding::default());
+                piece.partition.as_ref().map_or_else(
+                    || format!("the keys {keys}"),
+                    |known| format!("{} ({keys})", known.id),
+                )
+            },
+        );
 
     let missing: Vec<String> = missing.collect();
     if !missing.is_empty() && !asked.accept_loss {
         return Err(Failure::bad_file(format!(
-            "no readable replica is left of {}; give more directories with --from, or use --accept-loss to continue without \
-             those keys",
+            "no readable replica is left of {}; give more directories with --from, or use \
+             --accept-loss to continue without those keys",
             missing.join(", ")
         )));
     }
 
     match damage(survey, losses, encoding) {
         Some(damage) if !asked.accept_loss => Err(Failure::bad_file(format!(
-            "{damage}\nrestore a backup, give the directories of other nodes with --from, or add --accept-loss to continue"
+            "{damage}\nrestore a backup, give the directories of other nodes with --from, or add \
+             --accept-loss to continue"
         ))),
         _ => Ok(()),
     }
@@ -172,13 +205,16 @@ fn check(Found { survey, losses, .. }: &Found, asked: &Recover, encoding: Encodi
 
 /// Returns whether some rows come from a directory that has lost the records of its replicas.
 fn has_stand_in(survey: &Survey) -> bool {
-    survey.pieces.iter().any(|piece| !piece.is_system() && piece.source.as_ref().is_some_and(Held::is_stand_in))
+    survey
+        .pieces
+        .iter()
+        .any(|piece| !piece.is_system() && piece.source.as_ref().is_some_and(Held::is_stand_in))
 }
 
 /// Describes what damage has cost, or returns `None` if it has cost nothing.
 fn damage(survey: &Survey, losses: &[Loss], encoding: Encoding) -> Option<String> {
-    let stand_in = "the records of the replicas are lost: a transaction that was in progress may be partly applied, and keys that \
-                    only other nodes held cannot be listed";
+    let stand_in = "the records of the replicas are lost: a transaction that was in progress may \
+                    be partly applied, and keys that only other nodes held cannot be listed";
     let mut parts = Vec::new();
     parts.extend(has_stand_in(survey).then(|| stand_in.to_owned()));
     parts.extend(survey.pieces.iter().filter_map(failed_check));
@@ -191,16 +227,28 @@ fn failed_check(piece: &Piece) -> Option<String> {
     let source = piece.source.as_ref()?;
     let [detail, span, _] = findings::describe(source.failed_check()?);
     let (node, partition) = source.name();
-    Some(format!("the replica of {partition} on {node} has failed a check, so its rows may be wrong: {detail}, {span}"))
+    Some(format!(
+        "the replica of {partition} on {node} has failed a check, so its rows may be wrong: \
+         {detail}, {span}"
+    ))
 }
 
-/// Returns the split keys of the namespace `default`, from the newest known partitions. Their descriptors may date from different
-/// times, so there may be more partitions than a cluster allows. The list is then truncated to that limit.
+/// Returns the split keys of the namespace `default`, from the newest known partitions. Their
+/// descriptors may date from different times, so there may be more partitions than a cluster
+/// allows. The list is then truncated to that limit.
 fn boundaries(pieces: &[Piece]) -> Vec<Bytes> {
     let id = |piece: &Piece| piece.partition.as_ref().map(|known| known.id);
-    let starts = pieces.windows(2).filter(|pair| id(&pair[0]) != id(&pair[1])).map(|pair| &pair[1].keys.start);
-    let starts = starts.filter(|start| other_namespace(start).is_none()).map(|start| user_bound(start));
-    starts.filter(|user| !user.is_empty()).take(limits::PARTITIONS_MAX as usize - 2).map(Bytes::copy_from_slice).collect()
+    let starts = pieces
+        .windows(2)
+        .filter(|pair| id(&pair[0]) != id(&pair[1]))
+        .map(|pair| &pair[1].keys.start);
+    let starts =
+        starts.filter(|start| other_namespace(start).is_none()).map(|start| user_bound(start));
+    starts
+        .filter(|user| !user.is_empty())
+        .take(limits::PARTITIONS_MAX as usize - 2)
+        .map(Bytes::copy_from_slice)
+        .collect()
 }
 
 fn report(survey: &Survey) -> Vec<Value> {
@@ -208,7 +256,13 @@ fn report(survey: &Survey) -> Vec<Value> {
         let id = piece.partition_id()?;
         let source = piece.source.as_ref();
         let log = source.filter(|source| !source.is_stand_in());
-        let end = |end: LogEnd| json!({ "term": end.term, "leader": end.leader.0, "index": end.index });
+        let end = |end: LogEnd| {
+            json!({
+                "term": end.term,
+                "leader": end.leader.0,
+                "index": end.index,
+            })
+        };
         Some(json!({
             "partition": id.0,
             "range": piece.keys.to_string(),
@@ -220,7 +274,12 @@ fn report(survey: &Survey) -> Vec<Value> {
             "majority_seen": piece.has_quorum(),
             "not_seen": piece.not_seen().iter().map(|node| node.0).collect::<Vec<_>>(),
             "failed_check": source.and_then(Held::failed_check).map(findings::to_json),
-            "broken": survey.broken.get(&id).into_iter().flat_map(|nodes| nodes.values()).collect::<Vec<_>>(),
+            "broken": survey
+                .broken
+                .get(&id)
+                .into_iter()
+                .flat_map(|nodes| nodes.values())
+                .collect::<Vec<_>>(),
         }))
     });
     each.collect()
@@ -229,48 +288,67 @@ fn report(survey: &Survey) -> Vec<Value> {
 fn lines(survey: &Survey, encoding: Encoding) -> String {
     let pieces = &survey.pieces;
     let affected = survey.affected();
-    let rows = pieces.iter().filter(|piece| piece.partition.is_some() || !piece.is_system()).map(|piece| {
-        let id = piece.partition_id();
-        let node = piece.source.as_ref().map(|source| source.node);
-        let source = piece.source.as_ref().filter(|source| !source.is_stand_in());
-        let or_none = |cell: Option<String>| cell.unwrap_or_else(|| "none".to_owned());
-        let end = |end: Option<LogEnd>| or_none(end.map(|end| format!("{} of term {}", end.index, end.term)));
+    let rows = pieces.iter().filter(|piece| piece.partition.is_some() || !piece.is_system()).map(
+        |piece| {
+            let id = piece.partition_id();
+            let node = piece.source.as_ref().map(|source| source.node);
+            let source = piece.source.as_ref().filter(|source| !source.is_stand_in());
+            let or_none = |cell: Option<String>| cell.unwrap_or_else(|| "none".to_owned());
+            let end = |end: Option<LogEnd>| {
+                or_none(end.map(|end| format!("{} of term {}", end.index, end.term)))
+            };
 
-        let other = source.map(|source| source.now.id).filter(|other| Some(*other) != id);
-        let other = other.map(|other| format!(" of {other}")).unwrap_or_default();
-        let nodes: Vec<String> = piece.not_seen().iter().map(NodeId::to_string).collect();
-        let lost = match source.map(|source| source.found.last.index) {
-            None if node.is_none() => "EVERYTHING: no replica is left".to_owned(),
-            None if nodes.is_empty() => "what was damaged".to_owned(),
-            None => format!("what was damaged, and what only {} knew", nodes.join(", ")),
-            Some(_) if source.and_then(Held::failed_check).is_some() => "ANYTHING: it has failed a check".to_owned(),
-            Some(_) if piece.has_quorum() && affected.iter().any(|keys| keys.overlaps(&piece.keys)) => {
-                "what was damaged".to_owned()
-            }
-            Some(last) if piece.has_quorum() && !survey.would_serve(piece) => {
-                format!("what was written after entry {last}{other}, if anything")
-            }
-            Some(_) if piece.has_quorum() => "nothing: a majority was seen".to_owned(),
-            Some(last) if nodes.is_empty() => format!("what was written after entry {last}{other}"),
-            Some(last) => format!("what {} knew after entry {last}{other}", nodes.join(", ")),
-        };
+            let other = source.map(|source| source.now.id).filter(|other| Some(*other) != id);
+            let other = other.map(|other| format!(" of {other}")).unwrap_or_default();
+            let nodes: Vec<String> = piece.not_seen().iter().map(NodeId::to_string).collect();
+            let lost = match source.map(|source| source.found.last.index) {
+                None if node.is_none() => "EVERYTHING: no replica is left".to_owned(),
+                None if nodes.is_empty() => "what was damaged".to_owned(),
+                None => format!("what was damaged, and what only {} knew", nodes.join(", ")),
+                Some(_) if source.and_then(Held::failed_check).is_some() => {
+                    "ANYTHING: it has failed a check".to_owned()
+                }
+                Some(_)
+                    if piece.has_quorum()
+                        && affected.iter().any(|keys| keys.overlaps(&piece.keys)) =>
+                {
+                    "what was damaged".to_owned()
+                }
+                Some(last) if piece.has_quorum() && !survey.would_serve(piece) => {
+                    format!("what was written after entry {last}{other}, if anything")
+                }
+                Some(_) if piece.has_quorum() => "nothing: a majority was seen".to_owned(),
+                Some(last) if nodes.is_empty() => {
+                    format!("what was written after entry {last}{other}")
+                }
+                Some(last) => format!("what {} knew after entry {last}{other}", nodes.join(", ")),
+            };
 
-        vec![
-            id.map_or_else(|| "unknown".to_owned(), |id| id.to_string()),
-            if piece.is_system() { "(system)".to_owned() } else { show_keys(&piece.keys, encoding) },
-            or_none(node.map(|node| node.to_string())),
-            end(source.map(|source| source.found.applied)),
-            end(source.map(|source| source.found.committed)),
-            end(source.map(|source| source.found.last)),
-            lost,
-        ]
-    });
+            vec![
+                id.map_or_else(|| "unknown".to_owned(), |id| id.to_string()),
+                if piece.is_system() {
+                    "(system)".to_owned()
+                } else {
+                    show_keys(&piece.keys, encoding)
+                },
+                or_none(node.map(|node| node.to_string())),
+                end(source.map(|source| source.found.applied)),
+                end(source.map(|source| source.found.committed)),
+                end(source.map(|source| source.found.last)),
+                lost,
+            ]
+        },
+    );
 
-    let header = ["PARTITION", "KEYS", "TAKEN FROM", "APPLIED", "COMMITTED", "LAST ENTRY", "MAY BE LOST"];
+    let header =
+        ["PARTITION", "KEYS", "TAKEN FROM", "APPLIED", "COMMITTED", "LAST ENTRY", "MAY BE LOST"];
     let table = output::table(Some(&header), rows);
     let mut users = pieces.iter().filter(|piece| !piece.is_system());
     if users.clone().count() < 2 || users.all(Piece::has_quorum) {
         return table;
     }
-    format!("{table}\nwhere entries are lost, a transaction over several partitions may be partly applied")
+    format!(
+        "{table}\nwhere entries are lost, a transaction over several partitions may be partly \
+         applied"
+    )
 }

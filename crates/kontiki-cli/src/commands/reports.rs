@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::encoding::Encoding;
 
-/// Escapes the control characters in the text of a report, because that text comes from a remote node.
+/// Escapes the control characters in the text of a report, because that text comes from a remote
+/// node.
 pub fn escape(report: &mut CallReport) {
     let causes = report.stages.iter_mut().map(|time| &mut time.cause);
     for text in causes.chain([&mut report.operation]).chain(&mut report.error) {
@@ -22,7 +23,13 @@ pub fn micros(time: Duration) -> u64 {
 
 /// Converts a report to JSON.
 pub fn to_json(report: &CallReport) -> Value {
-    let stage = |time: &StageTime| json!({ "stage": time.stage.name(), "took_us": micros(time.took), "cause": time.cause });
+    let stage = |time: &StageTime| {
+        json!({
+            "stage": time.stage.name(),
+            "took_us": micros(time.took),
+            "cause": time.cause,
+        })
+    };
     json!({
         "ended_ms": report.node.map(|_| report.ended_ms),
         "node": report.node.map(|node| node.0),

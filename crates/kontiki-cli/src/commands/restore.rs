@@ -1,9 +1,13 @@
-//! `restore`: creates a new single-node cluster from a backup, or brings a namespace or a prefix back into a running cluster.
+//! `restore`: creates a new single-node cluster from a backup, or brings a namespace or a prefix
+//! back into a running cluster.
 
 use std::path::Path;
 
 use kontiki::Client;
-use kontiki_backup::{DirectoryRestore, NamespaceRestore, RestoredDirectory, RestoredNamespace, RestoredPrefix, Summary};
+use kontiki_backup::{
+    DirectoryRestore, NamespaceRestore, RestoredDirectory, RestoredNamespace, RestoredPrefix,
+    Summary,
+};
 use serde_json::{Value, json};
 
 use super::backup::{note, shown_in, time};
@@ -16,13 +20,18 @@ use crate::text::for_shell;
 use crate::values::show_rows;
 
 /// How a new data directory takes the place of a cluster that has a member list.
-const WITH_MEMBERS: &str = "with --members, add that member's usual options; once it serves, start the other members as usual, with \
-                            empty directories (docs/operate/backup.md#replace-three-lost-disks)";
+const WITH_MEMBERS: &str = "with --members, add that member's usual options; once it serves, start \
+                            the other members as usual, with empty directories \
+                            (docs/operate/backup.md#replace-three-lost-disks)";
 
-/// Returns the command line that starts a node in a new data directory, and a line about the other members.
+/// Returns the command line that starts a node in a new data directory, and a line about the other
+/// members.
 pub fn start_with(data: &Path, is_closed: bool) -> String {
     let credentials = if is_closed { "  # closed: add its secret or certificates" } else { "" };
-    format!("kontiki server --data {}{credentials}\n{WITH_MEMBERS}", for_shell(&data.to_string_lossy()))
+    format!(
+        "kontiki server --data {}{credentials}\n{WITH_MEMBERS}",
+        for_shell(&data.to_string_lossy())
+    )
 }
 
 /// Adds the backup that `--at` has chosen to a JSON result.
@@ -34,7 +43,8 @@ fn naming(chosen: Option<&Summary>, mut result: Value) -> Value {
     result
 }
 
-/// Builds the data directory. The new cluster requires authentication if the old one did, or if credentials are given.
+/// Builds the data directory. The new cluster requires authentication if the old one did, or if
+/// credentials are given.
 pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Result<(), Stop> {
     // The new node keeps its SST files open, so raise the limit on open files.
     super::server::raise_open_files();
@@ -60,22 +70,39 @@ pub async fn run(output: Output, asked: Restore, has_credentials: bool) -> Resul
     let version = backup.version;
     let start = start_with(&asked.data, is_closed);
     output.confirm(
-        || format!("restored {} of version {version} into {data}: the cluster {cluster}\nstart it: {start}", show_rows(rows)),
+        || {
+            format!(
+                "restored {} of version {version} into {data}: the cluster {cluster}\n\
+                 start it: {start}",
+                show_rows(rows)
+            )
+        },
         || {
             let version = output::version(version);
             let cluster = cluster.to_string();
-            let result =
-                json!({ "rows": rows, "version": version, "cluster": cluster, "cluster_name": cluster_name, "data": data });
+            let result = json!({
+                "rows": rows,
+                "version": version,
+                "cluster": cluster,
+                "cluster_name": cluster_name,
+                "data": data,
+            });
             naming(asked.is_chosen.then_some(&backup), result)
         },
     )
 }
 
 /// Restores one namespace of a backup into a running cluster.
-pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: RestoreInto) -> Result<(), Stop> {
+pub async fn into(
+    client: &Client,
+    source: Option<&str>,
+    output: Output,
+    asked: RestoreInto,
+) -> Result<(), Stop> {
     let bar = bar(None);
     let name = asked.name;
-    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_namespace(client, name.as_str());
+    let mut restore =
+        asked.from.on_note(note).on_progress(shown_in(&bar)).into_namespace(client, name.as_str());
     restore = source.into_iter().fold(restore, NamespaceRestore::source);
     if asked.replace {
         restore = restore.replace();
@@ -88,7 +115,10 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
     let version = backup.version;
     let unconfirmed = super::user::unconfirmed_nodes(&unconfirmed);
     let into = if replaced {
-        format!("{name}; `kontiki namespace list` shows the replaced namespace, which is kept for 24 hours")
+        format!(
+            "{name}; `kontiki namespace list` shows the replaced namespace, which is kept for 24 \
+             hours"
+        )
     } else {
         format!("the new namespace {name}")
     };
@@ -96,16 +126,32 @@ pub async fn into(client: &Client, source: Option<&str>, output: Output, asked: 
         || format!("restored {} of {source} at version {version} into {into}", show_rows(rows)),
         || {
             let version = output::version(version);
-            let result = json!({ "rows": rows, "version": version, "from_namespace": source, "namespace": name, "replaced": replaced, "unconfirmed": unconfirmed });
+            let result = json!({
+                "rows": rows,
+                "version": version,
+                "from_namespace": source,
+                "namespace": name,
+                "replaced": replaced,
+                "unconfirmed": unconfirmed,
+            });
             naming(asked.is_chosen.then_some(&backup), result)
         },
     )
 }
 
 /// Restores the keys under a prefix into a running cluster.
-pub async fn prefix(client: &Client, namespace: &str, output: Output, asked: RestorePrefix) -> Result<(), Stop> {
+pub async fn prefix(
+    client: &Client,
+    namespace: &str,
+    output: Output,
+    asked: RestorePrefix,
+) -> Result<(), Stop> {
     let bar = bar(None);
-    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_prefix(client, namespace, &asked.prefix);
+    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_prefix(
+        client,
+        namespace,
+        &asked.prefix,
+    );
     if asked.replace {
         restore = restore.replace();
     }
@@ -117,9 +163,19 @@ pub async fn prefix(client: &Client, namespace: &str, output: Output, asked: Res
     let version = backup.version;
     let keys = if rows == 1 { "key" } else { "keys" };
     output.confirm(
-        || format!("restored {rows} {keys} under `{}` as of version {version}, and deleted {deleted}", output.key(&asked.prefix)),
         || {
-            let result = json!({ "rows": rows, "deleted": deleted, "version": output::version(version), "namespace": namespace });
+            format!(
+                "restored {rows} {keys} under `{}` as of version {version}, and deleted {deleted}",
+                output.key(&asked.prefix)
+            )
+        },
+        || {
+            let result = json!({
+                "rows": rows,
+                "deleted": deleted,
+                "version": output::version(version),
+                "namespace": namespace,
+            });
             naming(asked.is_chosen.then_some(&backup), result)
         },
     )

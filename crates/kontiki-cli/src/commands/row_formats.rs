@@ -1,7 +1,7 @@
 //! Converts one JSON object of an import to a row.
 //!
-//! etcdctl and Consul put base64 into fields named `key` and `value`, and much plain text is valid base64 too. The format is
-//! therefore never guessed.
+//! etcdctl and Consul put base64 into fields named `key` and `value`, and much plain text is valid
+//! base64 too. The format is therefore never guessed.
 
 use bytes::Bytes;
 use kontiki::limits::{TTL_MS_MAX, TTL_MS_MIN};
@@ -25,7 +25,10 @@ pub enum Parsed {
 /// Parses the text of one object.
 pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<Parsed, String> {
     let object: Object = serde_json::from_slice(text).map_err(|error| {
-        let why = error.to_string().replace(" at line 1 column ", " at byte ").replace(" at line ", " at its line ");
+        let why = error
+            .to_string()
+            .replace(" at line 1 column ", " at byte ")
+            .replace(" at line ", " at its line ");
         format!("it does not parse as a JSON object ({why})")
     })?;
 
@@ -40,10 +43,13 @@ pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<P
     Ok(row)
 }
 
-/// A key, a value and an optional TTL. The only other field allowed is the version that `export` adds.
+/// A key, a value and an optional TTL. The only other field allowed is the version that `export`
+/// adds.
 fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
     if object.contains_key("table") {
-        return Err("it has the field `table`, so its key is decoded; copy a table with `kontiki export --prefix`".to_owned());
+        return Err("it has the field `table`, so its key is decoded; copy a table with \
+                    `kontiki export --prefix`"
+            .to_owned());
     }
     let key = take_field(&mut object, "key", encoding)?;
     let value = take_field(&mut object, "value", encoding)?;
@@ -51,7 +57,9 @@ fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
 
     let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
         let ttl_ms = given.as_u64().filter(|ttl_ms| (TTL_MS_MIN..=TTL_MS_MAX).contains(ttl_ms));
-        ttl_ms.ok_or_else(|| format!("its `ttl_ms` is not a whole number from {TTL_MS_MIN} to {TTL_MS_MAX}"))
+        ttl_ms.ok_or_else(|| {
+            format!("its `ttl_ms` is not a whole number from {TTL_MS_MIN} to {TTL_MS_MAX}")
+        })
     });
     match object.keys().next() {
         Some(unknown) => Err(format!("`{unknown}` is not a known field")),
@@ -83,5 +91,9 @@ fn consul(mut object: Object) -> Result<SavedRow, String> {
 }
 
 fn base64_or_empty(mut object: Object, field: &str) -> Result<Bytes, String> {
-    if object.get(field).is_none_or(Value::is_null) { Ok(Bytes::new()) } else { take_field(&mut object, field, Encoding::Base64) }
+    if object.get(field).is_none_or(Value::is_null) {
+        Ok(Bytes::new())
+    } else {
+        take_field(&mut object, field, Encoding::Base64)
+    }
 }

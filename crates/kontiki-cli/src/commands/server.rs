@@ -1,5 +1,6 @@
-//! `server`: runs a node until a signal asks it to stop. The first SIGINT or SIGTERM stops it cleanly; a second one
-//! does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it. With `--leave-timeout`, SIGTERM makes it leave its cluster first.
+//! `server`: runs a node until a signal asks it to stop. The first SIGINT or SIGTERM stops it
+//! cleanly; a second one does not wait. SIGHUP, SIGUSR1 and SIGUSR2 do not stop it. With
+//! `--leave-timeout`, SIGTERM makes it leave its cluster first.
 
 use std::time::Duration;
 
@@ -17,7 +18,11 @@ use crate::settings::{Credentials, Diagnostics, InitialPartitioning, ServerSetti
 use crate::signals::{Received, Signals};
 
 /// Applies a setting to the builder, if it is given.
-fn with<T>(builder: NodeBuilder, given: Option<T>, set: impl FnOnce(NodeBuilder, T) -> NodeBuilder) -> NodeBuilder {
+fn with<T>(
+    builder: NodeBuilder,
+    given: Option<T>,
+    set: impl FnOnce(NodeBuilder, T) -> NodeBuilder,
+) -> NodeBuilder {
     match given {
         Some(value) => set(builder, value),
         None => builder,
@@ -27,7 +32,11 @@ fn with<T>(builder: NodeBuilder, given: Option<T>, set: impl FnOnce(NodeBuilder,
 /// Returns the builder of the node that the settings describe. Reads the files of its credentials.
 fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
     let Credentials { secret, certificates, node_names, token: _ } = settings.credentials.load()?;
-    let etcd = settings.etcd_credentials.certificates()?.into_iter().fold(settings.etcd.clone(), EtcdOptions::certificates);
+    let etcd = settings
+        .etcd_credentials
+        .certificates()?
+        .into_iter()
+        .fold(settings.etcd.clone(), EtcdOptions::certificates);
 
     let mut node = budgeted(settings)
         .version(env!("PROGRAM_VERSION"))
@@ -77,7 +86,8 @@ fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
     Ok(with(node, settings.diagnostics.check_period, NodeBuilder::check_period))
 }
 
-/// Returns a node builder with the memory settings applied. Logs the memory budget and where it came from.
+/// Returns a node builder with the memory settings applied. Logs the memory budget and where it
+/// came from.
 fn budgeted(settings: &ServerSettings) -> NodeBuilder {
     // The program's runtime has no other work that could delay the node.
     let mut builder = Node::builder(&settings.data).share_runtime().dial_with(local::dial);
@@ -87,18 +97,27 @@ fn budgeted(settings: &ServerSettings) -> NodeBuilder {
         machine::fit_allocator_to(&budget);
         builder = builder.memory(budget.bytes);
     } else {
-        tracing::info!("there is no memory budget, because the machine's memory is not known; --memory sets one");
+        tracing::info!(
+            "there is no memory budget, because the machine's memory is not known; --memory sets \
+             one"
+        );
     }
     builder = with(builder, settings.background_jobs, NodeBuilder::background_jobs);
     with(builder, settings.cache_size, NodeBuilder::cache_size)
 }
 
-/// Returns a problem if the memory budget exceeds the memory that exists, of which the default budget is half.
+/// Returns a problem if the memory budget exceeds the memory that exists, of which the default
+/// budget is half.
 fn excessive_memory(settings: &ServerSettings) -> Option<Problem> {
     let given = settings.memory.as_ref()?.bytes >> 20;
     let existing = machine::default_budget()?.bytes >> 19;
-    let summary = format!("--memory is {given} MiB, but the node can use only {existing} MiB, so it may be killed under load");
-    (given > existing).then(|| Problem::new("bad-setting", Severity::Warning, summary, "lower --memory, or leave it out"))
+    let summary = format!(
+        "--memory is {given} MiB, but the node can use only {existing} MiB, so it may be killed \
+         under load"
+    );
+    (given > existing).then(|| {
+        Problem::new("bad-setting", Severity::Warning, summary, "lower --memory, or leave it out")
+    })
 }
 
 /// Warns of settings for traces that have no effect.
@@ -109,7 +128,8 @@ fn warn_of_traces(diagnostics: &Diagnostics) {
     }
 }
 
-/// Rewrites an error from the node to name command-line flags instead of the library's option names.
+/// Rewrites an error from the node to name command-line flags instead of the library's option
+/// names.
 fn by_flags(error: Error) -> Failure {
     const ETCD_FLAGS: &[&str] = &[
         "advertise",
@@ -125,8 +145,9 @@ fn by_flags(error: Error) -> Failure {
         "metrics",
         "client_cert_auth",
     ];
-    let by_flag =
-        |text: String, name: &&str| text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")));
+    let by_flag = |text: String, name: &&str| {
+        text.replace(&format!("etcd.{name}"), &format!("--etcd-{}", name.replace('_', "-")))
+    };
     let mut failure = Failure::from(error);
     for (option, flag) in [
         ("level_max", "--level-max"),
@@ -137,13 +158,16 @@ fn by_flags(error: Error) -> Failure {
         failure.message = failure.message.replace(option, flag);
     }
     Failure {
-        message: ETCD_FLAGS.iter().fold(failure.message.replace("http_listen", "http").replace("etcd.listen", "--etcd"), by_flag),
+        message: ETCD_FLAGS.iter().fold(
+            failure.message.replace("http_listen", "http").replace("etcd.listen", "--etcd"),
+            by_flag,
+        ),
         ..failure
     }
 }
 
-/// Raises the soft limit on open files and connections to the hard limit. The soft limit is low by default for the sake of
-/// programs that use `select`.
+/// Raises the soft limit on open files and connections to the hard limit. The soft limit is low by
+/// default for the sake of programs that use `select`.
 pub(super) fn raise_open_files() {
     // macOS reports no hard limit, but may refuse a soft limit above its OPEN_MAX.
     let most: rlim_t = if cfg!(target_vendor = "apple") { 10_240 } else { RLIM_INFINITY };
@@ -154,19 +178,20 @@ pub(super) fn raise_open_files() {
     }
 }
 
-/// Logs and otherwise ignores the signals that log rotation and certificate renewal tools commonly send to servers. By default,
-/// they would terminate the process.
+/// Logs and otherwise ignores the signals that log rotation and certificate renewal tools commonly
+/// send to servers. By default, they would terminate the process.
 async fn survive(mut signals: Signals) {
     loop {
         let signal = signals.next().await.signal;
         tracing::info!(
-            "{signal} has no effect: the node keeps running; it rereads certificate files by itself, and its settings only at a start"
+            "{signal} has no effect: the node keeps running; it rereads certificate files by \
+             itself, and its settings only at a start"
         );
     }
 }
 
-/// Serves the web console on the node's HTTP port. Anyone who may read the metrics can open the console, so it shows no stored
-/// keys.
+/// Serves the web console on the node's HTTP port. Anyone who may read the metrics can open the
+/// console, so it shows no stored keys.
 fn serve_console(node: &Node, http: Option<&str>, hosts: &[String]) {
     let Some(http) = http else { return };
     let own = [http.trim_start_matches("https://").to_owned(), node.status().node.addr];
@@ -174,9 +199,14 @@ fn serve_console(node: &Node, http: Option<&str>, hosts: &[String]) {
     node.serve_pages(move |request| console.respond(request));
 }
 
-/// Stops the backup scheduler before the node, because the scheduler needs the node to resign from its leader election. With a
-/// `leave_timeout`, the node first tries to leave its cluster. It stops even if that fails.
-async fn stop(node: &Node, scheduler: Option<kontiki_backup::Scheduler>, leave_timeout: Option<Duration>) -> Result<(), Failure> {
+/// Stops the backup scheduler before the node, because the scheduler needs the node to resign from
+/// its leader election. With a `leave_timeout`, the node first tries to leave its cluster. It stops
+/// even if that fails.
+async fn stop(
+    node: &Node,
+    scheduler: Option<kontiki_backup::Scheduler>,
+    leave_timeout: Option<Duration>,
+) -> Result<(), Failure> {
     if let Some(scheduler) = scheduler {
         scheduler.stop().await;
     }
@@ -191,7 +221,8 @@ async fn stop(node: &Node, scheduler: Option<kontiki_backup::Scheduler>, leave_t
         let has_timed_out = error.kind() == kontiki::ErrorKind::Unavailable;
         let mut failure = Failure::from(error);
         if has_timed_out {
-            failure.message += "; it has stopped as a member: keep its data directory until `kontiki node list` shows it as gone";
+            failure.message += "; it has stopped as a member: keep its data directory until \
+                                `kontiki node list` shows it as gone";
         }
         failure
     })
@@ -211,14 +242,16 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     let replicas = settings.replicas;
     let is_partitioned = settings.partitioning.is_some();
     let builder = node_builder(&settings)?;
-    let bad_settings: Vec<_> = settings.problems.iter().cloned().chain(excessive_memory(&settings)).collect();
+    let bad_settings: Vec<_> =
+        settings.problems.iter().cloned().chain(excessive_memory(&settings)).collect();
     let backups = settings.backups.clone();
     let retention = settings.retention;
     let leave_timeout = settings.leave_timeout;
     if settings.raft != RaftOptions::default() {
         let RaftOptions { heartbeat_ms, election_min_ms, election_max_ms, .. } = settings.raft;
         tracing::info!(
-            "the heartbeat interval is {heartbeat_ms} ms, and the election timeout {election_min_ms} to {election_max_ms} ms; use the same --heartbeat on every node"
+            "the heartbeat interval is {heartbeat_ms} ms, and the election timeout \
+             {election_min_ms} to {election_max_ms} ms; use the same --heartbeat on every node"
         );
     }
 
@@ -261,7 +294,10 @@ pub async fn run(settings: ServerSettings) -> Result<(), Stop> {
     tokio::select! {
         stopped = stop(&node, scheduler, leave_timeout) => stopped?,
         Received { signal: name, .. } = signals.next() => {
-            return Err(Failure::interrupted(format!("{name} again: ended before everything was flushed; the next start replays the log")).into());
+            return Err(Failure::interrupted(format!(
+                "{name} again: ended before everything was flushed; the next start replays the log"
+            ))
+            .into());
         }
     }
     Ok(())

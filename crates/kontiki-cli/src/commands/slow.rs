@@ -17,7 +17,9 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     for (node, answer) in answers {
         match answer {
             Ok(listed) => calls.extend(listed),
-            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error.into()),
+            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => {
+                return Err(error.into());
+            }
             Err(error) => {
                 let why = Encoding::Text.show(error.to_string().as_bytes());
                 say(&format!("kontiki: the slow calls of {} are missing: {why}", node.id));
@@ -25,12 +27,17 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
         }
     }
     calls.sort_by_key(|call| call.ended_ms);
-    output.print(|| table(&calls), || json!({ "slow_calls": calls.iter().map(reports::to_json).collect::<Value>() }))
+    output.print(
+        || table(&calls),
+        || json!({ "slow_calls": calls.iter().map(reports::to_json).collect::<Value>() }),
+    )
 }
 
 fn table(calls: &[CallReport]) -> String {
     if calls.is_empty() {
-        return "no slow calls are recorded; `kontiki server --slow-call` sets how long a call must take".to_owned();
+        return "no slow calls are recorded; `kontiki server --slow-call` sets how long a call must \
+                take"
+            .to_owned();
     }
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     let rows = calls.iter().cloned().map(|mut call| {
@@ -45,7 +52,10 @@ fn table(calls: &[CallReport]) -> String {
             call.summary(),
         ]
     });
-    output::table(Some(&["TIME", "NODE", "OPERATION", "PARTITION", "TOOK", "ERROR", "STAGES"]), rows)
+    output::table(
+        Some(&["TIME", "NODE", "OPERATION", "PARTITION", "TOOK", "ERROR", "STAGES"]),
+        rows,
+    )
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Reports the state of a server to systemd, by the protocol of sd_notify(3). Without the variable `NOTIFY_SOCKET` it does nothing.
+//! Reports the state of a server to systemd, by the protocol of sd_notify(3). Without the variable
+//! `NOTIFY_SOCKET` it does nothing.
 
 use std::convert::Infallible;
 use std::ffi::OsStr;
@@ -18,21 +19,35 @@ pub struct Notifier(Option<(UnixDatagram, SocketAddr)>);
 impl Notifier {
     /// Uses the socket that the environment names.
     pub fn from_environment() -> Self {
-        let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else { return Self(None) };
+        let Some(name) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
+            return Self(None);
+        };
         let open = || {
             let socket = UnixDatagram::unbound()?;
             socket.set_nonblocking(true)?;
             Ok::<_, io::Error>((socket, address(&name)?))
         };
-        Self(open().inspect_err(|error| tracing::warn!(%error, "NOTIFY_SOCKET cannot be used; systemd is not notified")).ok())
+        Self(
+            open()
+                .inspect_err(|error| {
+                    tracing::warn!(
+                        %error,
+                        "NOTIFY_SOCKET cannot be used; systemd is not notified"
+                    )
+                })
+                .ok(),
+        )
     }
 
-    /// Sends lines of the form `NAME=VALUE`. Returns `true` if the receiver was busy, in which case the caller can try again.
+    /// Sends lines of the form `NAME=VALUE`. Returns `true` if the receiver was busy, in which case
+    /// the caller can try again.
     pub fn send(&self, state: &str) -> bool {
         let Some((socket, address)) = &self.0 else { return false };
         match socket.send_to_addr(state.as_bytes(), address) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
-            Err(error) => tracing::warn!(%error, state, "a notification could not be sent to NOTIFY_SOCKET"),
+            Err(error) => {
+                tracing::warn!(%error, state, "a notification could not be sent to NOTIFY_SOCKET")
+            }
             Ok(_) => {}
         }
         false
@@ -44,14 +59,15 @@ impl Notifier {
             let mut reported = String::new();
             while let Err(error) = node.ready(REPORT_EVERY).await {
                 let text = error.to_string().replace('\n', " ");
-                // Strip the start of the message, which says how long this one poll has waited and would mean nothing to an
-                // operator.
+                // Strip the start of the message, which says how long this one poll has waited and
+                // would mean nothing to an operator.
                 let why = text.split_once(" ms: ").map_or(text.as_str(), |(_, why)| why);
                 if why != reported && !self.send(&format!("STATUS=not ready: {why}")) {
                     why.clone_into(&mut reported);
                 }
             }
-            while self.send(&format!("READY=1\nSTATUS=serving as {} at {}", node.id(), node.addr())) {
+            while self.send(&format!("READY=1\nSTATUS=serving as {} at {}", node.id(), node.addr()))
+            {
                 sleep(REPORT_EVERY).await;
             }
         }
@@ -59,7 +75,8 @@ impl Notifier {
     }
 }
 
-/// Returns the socket address for `name`, which is a path or, if it begins with `@`, the name of an abstract socket.
+/// Returns the socket address for `name`, which is a path or, if it begins with `@`, the name of an
+/// abstract socket.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_encoded_bytes().strip_prefix(b"@") {

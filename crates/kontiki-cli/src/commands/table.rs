@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::{Client, Error, key};
-use kontiki_recipes::inspect::{IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple};
+use kontiki_recipes::inspect::{
+    IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple,
+};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -37,7 +39,9 @@ pub async fn run(client: &Client, output: Output, command: TableCommand) -> Resu
             }
             Ok(())
         }
-        TableCommand::Get { table, key: Tuple(key), index } => get(&TableView::new(client, &table)?, output, key, index).await,
+        TableCommand::Get { table, key: Tuple(key), index } => {
+            get(&TableView::new(client, &table)?, output, key, index).await
+        }
         TableCommand::Export { rows, file } => {
             let (table, selection) = select(client, rows)?;
             export(&table, output, selection, file).await
@@ -48,7 +52,13 @@ pub async fn run(client: &Client, output: Output, command: TableCommand) -> Resu
 fn select(client: &Client, rows: RowArgs) -> Result<(TableView, RowSelection), Error> {
     let RowArgs { table, index, prefix, after, reverse } = rows;
     let prefix = prefix.map(|prefix| prefix.0).unwrap_or_default();
-    let selection = RowSelection { index, prefix, after: after.map(|after| after.0), reverse, expected_rows: None };
+    let selection = RowSelection {
+        index,
+        prefix,
+        after: after.map(|after| after.0),
+        reverse,
+        expected_rows: None,
+    };
     Ok((TableView::new(client, &table)?, selection))
 }
 
@@ -60,7 +70,11 @@ async fn check_exists(table: &TableView) -> Result<(), Stop> {
     if table.count(1).await? > 0 || table.schema().await?.is_some() {
         return Ok(());
     }
-    Err(Failure::not_found(format!("there is no table `{}`; see `kontiki table list`", name_of(table))).into())
+    Err(Failure::not_found(format!(
+        "there is no table `{}`; see `kontiki table list`",
+        name_of(table)
+    ))
+    .into())
 }
 
 async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop> {
@@ -78,7 +92,9 @@ async fn list(client: &Client, output: Output, prefix: &[u8]) -> Result<(), Stop
             // One record that cannot be read must not hide the other tables.
             let cells = || match &schema {
                 Ok(None) => vec![name_of(&table), "plain".to_owned()],
-                Ok(Some(schema)) => vec![name_of(&table), schema.version.to_string(), show_indexes(schema)],
+                Ok(Some(schema)) => {
+                    vec![name_of(&table), schema.version.to_string(), show_indexes(schema)]
+                }
                 Err(error) => vec![name_of(&table), "?".to_owned(), error.to_string()],
             };
             listing.push(cells, || match &schema {
@@ -104,12 +120,19 @@ fn show_indexes(schema: &TableSchema) -> String {
 }
 
 fn described(table: &TableView, schema: Option<&TableSchema>) -> Value {
-    let index = |index: &IndexInfo| json!({ "name": index.name, "unique": index.is_unique, "finished": index.is_finished });
+    let index = |index: &IndexInfo| {
+        json!({
+            "name": index.name,
+            "unique": index.is_unique,
+            "finished": index.is_finished,
+        })
+    };
     json!({
         "table": table.name(),
         "version": schema.map(|schema| schema.version),
         "min_version": schema.map(|schema| schema.min_version),
-        "indexes": schema.into_iter().flat_map(|schema| &schema.indexes).map(index).collect::<Value>(),
+        "indexes":
+            schema.into_iter().flat_map(|schema| &schema.indexes).map(index).collect::<Value>(),
     })
 }
 
@@ -126,8 +149,15 @@ async fn show(table: &TableView, output: Output) -> Result<(), Stop> {
         Some(schema) => facts.extend([
             ("version", schema.version.to_string()),
             ("writers", format!("version {} and higher", schema.min_version.max(1))),
-            ("upgrade", if is_upgrading { "started, and not finished" } else { "none under way" }.to_owned()),
-            ("indexes", if schema.indexes.is_empty() { "none".to_owned() } else { show_indexes(schema) }),
+            (
+                "upgrade",
+                if is_upgrading { "started, and not finished" } else { "none under way" }
+                    .to_owned(),
+            ),
+            (
+                "indexes",
+                if schema.indexes.is_empty() { "none".to_owned() } else { show_indexes(schema) },
+            ),
         ]),
     }
 
@@ -139,20 +169,32 @@ async fn show(table: &TableView, output: Output) -> Result<(), Stop> {
 }
 
 /// Prints up to `limit` rows, or all for 0, and returns their number.
-async fn scan(table: &TableView, output: Output, selection: RowSelection, limit: u64) -> Result<u64, Stop> {
-    let header: &[&str] = if selection.index.is_some() { &["INDEXED", "KEY", "VALUE"] } else { &["KEY", "VALUE"] };
+async fn scan(
+    table: &TableView,
+    output: Output,
+    selection: RowSelection,
+    limit: u64,
+) -> Result<u64, Stop> {
+    let header: &[&str] =
+        if selection.index.is_some() { &["INDEXED", "KEY", "VALUE"] } else { &["KEY", "VALUE"] };
     let mut listing = Listing::new(output, header);
     let expected_rows = u32::try_from(limit).ok().filter(|limit| *limit > 0);
     let mut rows = table.rows(RowSelection { expected_rows, ..selection }).await?;
 
     while let Some(row) = listing.checked(rows.next().await)? {
         let tuples = row.indexed.iter().chain([&row.key]).map(|tuple| format_tuple(tuple));
-        listing.push(|| tuples.chain([output.cell(&row.stored.value)]).collect(), || row_json(table, &row))?;
+        listing.push(
+            || tuples.chain([output.cell(&row.stored.value)]).collect(),
+            || row_json(table, &row),
+        )?;
 
         if listing.count == limit {
             listing.flush()?;
             if output.format == OutputFormat::Table && rows.try_next().await?.is_some() {
-                say(&format!("kontiki: for further rows, add --after={}", for_shell(&format_tuple(&row.position))));
+                say(&format!(
+                    "kontiki: for further rows, add --after={}",
+                    for_shell(&format_tuple(&row.position))
+                ));
             }
             break;
         }
@@ -160,51 +202,93 @@ async fn scan(table: &TableView, output: Output, selection: RowSelection, limit:
     Ok(listing.count)
 }
 
-/// Formats a row as one line of JSON. The key and the value are inserted as text, because parsing them would round large numbers.
-/// The field `table` also keeps `import` from taking the line for a raw key and value.
+/// Formats a row as one line of JSON. The key and the value are inserted as text, because parsing
+/// them would round large numbers. The field `table` also keeps `import` from taking the line for a
+/// raw key and value.
 fn row_json(table: &TableView, row: &TableRow) -> String {
     let stored = &row.stored.value;
-    let value = match str::from_utf8(stored).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok()) {
+    let value = match str::from_utf8(stored)
+        .ok()
+        .filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
+    {
         // In JSON, a line break can only stand between tokens.
         Some(text) => format!(r#""value":{}"#, text.replace(['\n', '\r'], "")),
         None => format!(r#""value_base64":"{}""#, Encoding::Base64.show(stored)),
     };
-    let indexed = row.indexed.as_ref().map(|value| format!(r#""indexed":{},"#, format_tuple(value))).unwrap_or_default();
+    let indexed = row
+        .indexed
+        .as_ref()
+        .map(|value| format!(r#""indexed":{},"#, format_tuple(value)))
+        .unwrap_or_default();
 
     let name = Value::from(table.name());
     let key = format_tuple(&row.key);
     format!(r#"{{"table":{name},{indexed}"key":{key},{value},"version":"{}"}}"#, row.stored.version)
 }
 
-async fn get(table: &TableView, output: Output, key: Vec<u8>, index: Option<String>) -> Result<(), Stop> {
+async fn get(
+    table: &TableView,
+    output: Output,
+    key: Vec<u8>,
+    index: Option<String>,
+) -> Result<(), Stop> {
     let shown = format_tuple(&key);
     if index.is_some() {
-        if scan(table, output, RowSelection { index: index.clone(), prefix: key, ..RowSelection::default() }, 0).await? > 0 {
+        if scan(
+            table,
+            output,
+            RowSelection { index: index.clone(), prefix: key, ..RowSelection::default() },
+            0,
+        )
+        .await?
+            > 0
+        {
             return Ok(());
         }
     } else if let Some(row) = table.get(&key).await? {
         return match (output.format, str::from_utf8(&row.stored.value)) {
             (OutputFormat::Json, _) => output::line(&row_json(table, &row)),
             (OutputFormat::Table, Ok(text)) => output::value(text),
-            (OutputFormat::Table, Err(_)) => Err(Failure::usage("the row's value is not UTF-8 text; add --output json").into()),
+            (OutputFormat::Table, Err(_)) => {
+                Err(Failure::usage("the row's value is not UTF-8 text; add --output json").into())
+            }
         };
     }
 
     // The usual mistake is a key of another type, such as 7 for "7".
     check_exists(table).await?;
     let what = if index.is_some() { "indexed value" } else { "key" };
-    let first = table.rows(RowSelection { index, expected_rows: Some(1), ..RowSelection::default() }).await?.try_next().await?;
-    let example = first.map(|row| format!("; the first {what} is {}", format_tuple(&row.indexed.unwrap_or(row.key))));
-    let message = format!("the table `{}` has no row with the {what} {shown}{}", name_of(table), example.unwrap_or_default());
+    let first = table
+        .rows(RowSelection { index, expected_rows: Some(1), ..RowSelection::default() })
+        .await?
+        .try_next()
+        .await?;
+    let example = first.map(|row| {
+        format!("; the first {what} is {}", format_tuple(&row.indexed.unwrap_or(row.key)))
+    });
+    let message = format!(
+        "the table `{}` has no row with the {what} {shown}{}",
+        name_of(table),
+        example.unwrap_or_default()
+    );
     Err(Failure::not_found(message).into())
 }
 
-async fn export(table: &TableView, output: Output, selection: RowSelection, file: Option<PathBuf>) -> Result<(), Stop> {
+async fn export(
+    table: &TableView,
+    output: Output,
+    selection: RowSelection,
+    file: Option<PathBuf>,
+) -> Result<(), Stop> {
     check_exists(table).await?;
     let mut rows = table.rows(selection).await?;
     let file = file.filter(|file| file != Path::new("-"));
     if let Some(file) = file.as_ref().filter(|file| file.exists()) {
-        return Err(Failure::bad_file(format!("{} already exists; remove it, or give another name", file.display())).into());
+        return Err(Failure::bad_file(format!(
+            "{} already exists; remove it, or give another name",
+            file.display()
+        ))
+        .into());
     }
     let mut sink = Sink::open(&file.clone().map_or(Target::Stdout, Target::New)).await?;
 
@@ -221,7 +305,9 @@ async fn export(table: &TableView, output: Output, selection: RowSelection, file
         }
     };
     sink.flush().await?;
-    ended.map_err(|failure| failure.with_advice(format!("the export is incomplete, with {}", show_rows(sink.rows))))?;
+    ended.map_err(|failure| {
+        failure.with_advice(format!("the export is incomplete, with {}", show_rows(sink.rows)))
+    })?;
 
     let summary = format!("exported {}", show_rows(sink.rows));
     if file.is_none() {

@@ -1,7 +1,8 @@
 //! Keeps raw writes from bypassing the indexes of a typed table.
 //!
-//! Only the application can compute index entries. A write to part of an indexed table is therefore refused. With `--force`, it
-//! removes the indexes from the table's schema record, so that lookups fail until an upgrade has built them again.
+//! Only the application can compute index entries. A write to part of an indexed table is therefore
+//! refused. With `--force`, it removes the indexes from the table's schema record, so that lookups
+//! fail until an upgrade has built them again.
 
 use std::collections::BTreeMap;
 
@@ -33,17 +34,20 @@ impl Table {
     fn unfinish(&self, force: bool) -> Result<WriteBatch, Error> {
         let name = key::escape(self.name.as_bytes());
         if !force {
-            let indexes: Vec<_> = self.schema.indexes.iter().map(|index| index.name.as_str()).collect();
+            let indexes: Vec<_> =
+                self.schema.indexes.iter().map(|index| index.name.as_str()).collect();
             let why = format!(
-                "the table `{name}` has indexes ({}) that this write would not update; change it through the application, where \
-                 `Query::revert_to` undoes a mistake, or add --force, after which lookups fail until `Table::upgrade` has run",
+                "the table `{name}` has indexes ({}) that this write would not update; change it \
+                 through the application, where `Query::revert_to` undoes a mistake, or add \
+                 --force, after which lookups fail until `Table::upgrade` has run",
                 indexes.join(", ")
             );
             return Err(Error::new(ErrorKind::Invalid, why));
         }
 
         say(&format!(
-            "kontiki: lookups in the indexes of the table `{name}` will fail until the application calls `Table::upgrade`"
+            "kontiki: lookups in the indexes of the table `{name}` will fail until the application \
+             calls `Table::upgrade`"
         ));
         Ok(self.schema.without_indexes())
     }
@@ -51,16 +55,24 @@ impl Table {
 
 /// Checks a write of one key, and returns what must be written with it.
 pub async fn guard_key(client: &Client, key: &[u8], force: bool) -> Result<WriteBatch, Error> {
-    let Some(parsed) = TableKey::parse(key).filter(|key| key.part != TablePart::Record) else { return Ok(WriteBatch::new()) };
-    let table = Table::read(client, parsed.table).await?.filter(|table| table.schema.is_harmed_by(key, &key::successor(key)));
+    let Some(parsed) = TableKey::parse(key).filter(|key| key.part != TablePart::Record) else {
+        return Ok(WriteBatch::new());
+    };
+    let table = Table::read(client, parsed.table)
+        .await?
+        .filter(|table| table.schema.is_harmed_by(key, &key::successor(key)));
     table.map_or_else(|| Ok(WriteBatch::new()), |table| table.unfinish(force))
 }
 
-/// Prepares the delete of a range. Only a table in which the range starts or ends can be deleted in part.
+/// Prepares the delete of a range. Only a table in which the range starts or ends can be deleted in
+/// part.
 pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result<(), Error> {
     let names = [&span.start, &span.end].into_iter().filter_map(|bound| TableKey::table_of(bound));
     for name in names.filter(|name| reaches_rows_or_entries(span, name)) {
-        if let Some(table) = Table::read(client, name).await?.filter(|table| table.schema.is_harmed_by(&span.start, &span.end)) {
+        if let Some(table) = Table::read(client, name)
+            .await?
+            .filter(|table| table.schema.is_harmed_by(&span.start, &span.end))
+        {
             client.write(table.unfinish(force)?).await?;
         }
     }
@@ -78,7 +90,8 @@ fn reaches_rows_or_entries(span: &KeySpan, table: &str) -> bool {
 /// A table as an import has first seen it, and whether the import has forced a write to it.
 type Seen = (Table, bool);
 
-/// Checks the rows of an import. A table that did not exist when the import met it is being copied, which needs no check.
+/// Checks the rows of an import. A table that did not exist when the import met it is being copied,
+/// which needs no check.
 pub struct ImportGuard {
     client: Client,
     force: bool,
@@ -93,7 +106,9 @@ impl ImportGuard {
 
     /// Returns whether a row must be written.
     pub async fn admits(&self, key: &Bytes, value: &Bytes) -> Result<bool, Error> {
-        let Some(TableKey { table: name, part, .. }) = TableKey::parse(key) else { return Ok(true) };
+        let Some(TableKey { table: name, part, .. }) = TableKey::parse(key) else {
+            return Ok(true);
+        };
         if part == TablePart::Witness {
             return Ok(false);
         }
@@ -105,7 +120,8 @@ impl ImportGuard {
         }
         let Some(Some((table, is_forced))) = tables.get_mut(name) else { return Ok(true) };
 
-        // An imported record could call an index finished that lacks the rows which were here before.
+        // An imported record could call an index finished that lacks the rows which were here
+        // before.
         if part == TablePart::Record {
             return Ok(false);
         }
@@ -122,10 +138,16 @@ impl ImportGuard {
         Ok(true)
     }
 
-    /// Makes the indexes unfinished again if an upgrade has run during the import, because it has not seen the later rows.
+    /// Makes the indexes unfinished again if an upgrade has run during the import, because it has
+    /// not seen the later rows.
     pub async fn finish(&self) -> Result<(), Error> {
-        for (table, _) in self.tables.lock().await.values().flatten().filter(|(_, is_forced)| *is_forced) {
-            if let Some(table) = Table::read(&self.client, &table.name).await?.filter(|table| !table.schema.indexes.is_empty()) {
+        for (table, _) in
+            self.tables.lock().await.values().flatten().filter(|(_, is_forced)| *is_forced)
+        {
+            if let Some(table) = Table::read(&self.client, &table.name)
+                .await?
+                .filter(|table| !table.schema.indexes.is_empty())
+            {
                 self.client.write(table.unfinish(true)?).await?;
             }
         }

@@ -20,14 +20,20 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
     for (node, answer) in answers {
         match answer {
             Ok(listed) => all.extend(listed),
-            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error.into()),
-            Err(error) => say(&format!("kontiki: the partitions that {node} leads are missing: {error}")),
+            Err(error) if !has_answer || error.kind() == ErrorKind::Denied => {
+                return Err(error.into());
+            }
+            Err(error) => {
+                say(&format!("kontiki: the partitions that {node} leads are missing: {error}"))
+            }
         }
     }
 
     all.sort_by_key(|txn| Reverse(txn.age_ms));
     let map = client.map();
-    let decider = |txn: &TxnStatus| map.lookup(&kontiki::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id);
+    let decider = |txn: &TxnStatus| {
+        map.lookup(&kontiki::key::internal(txn.namespace, &txn.anchor)).map(|home| home.id)
+    };
     let rows = all.iter().map(|txn| {
         let age = format!("{:.1} s", txn.age_ms as f64 / 1000.0);
         let decider = decider(txn).map(|id| id.to_string()).unwrap_or_default();
@@ -62,7 +68,13 @@ pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
 
     let header = ["TRANSACTION", "PARTITION", "STATE", "LOCKS", "AGE", "DECIDED BY", "ANCHOR"];
     output.print(
-        || if all.is_empty() { "no transaction is under way".to_owned() } else { output::table(Some(&header), rows) },
+        || {
+            if all.is_empty() {
+                "no transaction is under way".to_owned()
+            } else {
+                output::table(Some(&header), rows)
+            }
+        },
         || json!({ "transactions": objects.collect::<Value>() }),
     )
 }

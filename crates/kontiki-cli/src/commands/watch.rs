@@ -12,11 +12,11 @@ use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
 
-/// How often JSON output includes a resume token while there are no writes. This keeps a saved token from becoming older than the
-/// retained history.
+/// How often JSON output includes a resume token while there are no writes. This keeps a saved
+/// token from becoming older than the retained history.
 const QUIET_TOKEN_EVERY: Duration = Duration::from_secs(5);
-/// The lag at which the user is warned that the watch is behind. Without the warning, a lack of output could be mistaken for a
-/// lack of writes.
+/// The lag at which the user is warned that the watch is behind. Without the warning, a lack of
+/// output could be mistaken for a lack of writes.
 const STALE: Duration = Duration::from_secs(5);
 
 /// Prints updates, and tracks what has been printed.
@@ -39,9 +39,15 @@ impl Printer {
         if self.output.format == OutputFormat::Json {
             lines.extend(update.restarts.then(|| json!({ "type": "restart" }).to_string()));
             lines.extend(update.events.iter().map(|event| self.object(event).to_string()));
-            if !lines.is_empty() || ends_rows || self.token_printed_at.is_none_or(|at| at.elapsed() >= QUIET_TOKEN_EVERY) {
+            if !lines.is_empty()
+                || ends_rows
+                || self.token_printed_at.is_none_or(|at| at.elapsed() >= QUIET_TOKEN_EVERY)
+            {
                 let age_ms = update.age.map(|age| age.as_millis() as u64);
-                lines.push(json!({ "type": "mark", "mark": update.mark.to_string(), "age_ms": age_ms }).to_string());
+                lines.push(
+                    json!({ "type": "mark", "mark": update.mark.to_string(), "age_ms": age_ms })
+                        .to_string(),
+                );
                 self.token_printed_at = Some(Instant::now());
             }
         } else {
@@ -66,9 +72,10 @@ impl Printer {
         }
         let is_stale = update.age.is_some_and(|age| age >= STALE);
         match (std::mem::replace(&mut self.is_stale, is_stale), is_stale) {
-            (false, true) => {
-                say(&format!("kontiki: this watch is more than {STALE:?} behind the cluster; it continues, and loses no events"))
-            }
+            (false, true) => say(&format!(
+                "kontiki: this watch is more than {STALE:?} behind the cluster; it continues, and \
+                 loses no events"
+            )),
             (true, false) => say("kontiki: this watch has caught up"),
             _ => {}
         }
@@ -77,7 +84,9 @@ impl Printer {
     fn line(&self, event: &Event) -> String {
         let head = format!("{}  {:7}  {}", event.version, kind(event), self.output.key(&event.key));
         match &event.value {
-            Some(value) if !self.keys_only && !value.is_empty() => format!("{head}  {}", self.output.cell(value)),
+            Some(value) if !self.keys_only && !value.is_empty() => {
+                format!("{head}  {}", self.output.cell(value))
+            }
             _ => head,
         }
     }
@@ -103,10 +112,16 @@ fn kind(event: &Event) -> &'static str {
 }
 
 /// Prints events until the watch fails, a signal arrives, or standard output is closed.
-pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_only: bool) -> Result<(), Stop> {
+pub async fn run(
+    client: &Client,
+    output: Output,
+    options: WatchOptions,
+    keys_only: bool,
+) -> Result<(), Stop> {
     let mut signals = Signals::listen_with_deadline();
     let mut reader_gone = std::pin::pin!(output::reader_gone());
-    let mut printer = Printer { output, keys_only, token_printed_at: None, is_stale: false, is_in_rows: false };
+    let mut printer =
+        Printer { output, keys_only, token_printed_at: None, is_stale: false, is_in_rows: false };
     let mut watch = client.watch(options);
     let mut resume_token = None::<Mark>;
     let failure = loop {
@@ -122,9 +137,13 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
                 printer.print(&update)?;
                 resume_token = Some(update.mark);
             }
-            Some(Err(error)) if matches!(error.kind(), ErrorKind::Version | ErrorKind::HistoryChanged) => {
-                let message =
-                    format!("the watch cannot resume after its mark: start over with --rows, without --after ({error})");
+            Some(Err(error))
+                if matches!(error.kind(), ErrorKind::Version | ErrorKind::HistoryChanged) =>
+            {
+                let message = format!(
+                    "the watch cannot resume after its mark: start over with --rows, without \
+                     --after ({error})"
+                );
                 return Err(Failure { message, ..Failure::from(error) }.into());
             }
             Some(Err(error)) => break error.into(),
@@ -133,7 +152,9 @@ pub async fn run(client: &Client, output: Output, options: WatchOptions, keys_on
     };
 
     Err(match resume_token {
-        Some(resume_token) => failure.with_advice(format!("to resume, add --after {resume_token}")).into(),
+        Some(resume_token) => {
+            failure.with_advice(format!("to resume, add --after {resume_token}")).into()
+        }
         None => failure.into(),
     })
 }

@@ -1,5 +1,5 @@
-//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC or HTTP. If the collector is down or slow, spans may be lost, but
-//! nothing else may be affected.
+//! Sends spans to an OpenTelemetry collector, by OTLP over gRPC or HTTP. If the collector is down
+//! or slow, spans may be lost, but nothing else may be affected.
 //!
 //! ```text
 //!   ended spans ──> queue of bounded size ──> one thread ──> connection, on a runtime of its own ──> collector
@@ -32,20 +32,24 @@ const WARN_EVERY: Duration = Duration::from_secs(600);
 /// The export, if it has been started.
 static EXPORT: OnceLock<SdkTracerProvider> = OnceLock::new();
 
-/// Starts the export if the settings ask for one, or says why it cannot start. The connection is made when the first spans are sent.
+/// Starts the export if the settings ask for one, or says why it cannot start. The connection is
+/// made when the first spans are sent.
 pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
     let Some(export) = &settings.diagnostics.export else { return Ok(None) };
     kontiki_tls::install_default_provider().map_err(|error| error.to_string())?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("otlp").enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("otlp")
+        .enable_all()
+        .build();
     // The runtime is never shut down, because an export in progress would then panic.
     let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
 
     let exporter = exporter(export, runtime).map_err(|error| match error {
         // The library's message quotes the endpoint, which may hold credentials.
-        ExporterBuildError::InvalidConfiguration(_) => {
-            "the endpoint is not a URL such as http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has"
-                .to_owned()
-        }
+        ExporterBuildError::InvalidConfiguration(_) => "the endpoint is not a URL such as \
+            http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has"
+            .to_owned(),
         other => format!("{other}; the export over HTTP needs the system's CA certificates"),
     })?;
     let provider = SdkTracerProvider::builder()
@@ -61,16 +65,25 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
 }
 
 /// Creates the exporter for the collector of `--otlp`, or else for that of the variables.
-fn exporter(export: &TraceExport, runtime: &Runtime) -> Result<opentelemetry_otlp::SpanExporter, ExporterBuildError> {
+fn exporter(
+    export: &TraceExport,
+    runtime: &Runtime,
+) -> Result<opentelemetry_otlp::SpanExporter, ExporterBuildError> {
     let _entered = runtime.enter();
     let builder = opentelemetry_otlp::SpanExporter::builder();
     match export.collector.as_deref() {
         None if export.implies_grpc => builder.with_tonic().with_protocol(Protocol::Grpc).build(),
         None => builder.build(),
-        Some(address) if addresses::port_of(address) == Some(HTTP_PORT) => {
-            builder.with_http().with_protocol(Protocol::HttpBinary).with_endpoint(format!("http://{address}/v1/traces")).build()
-        }
-        Some(address) => builder.with_tonic().with_protocol(Protocol::Grpc).with_endpoint(format!("http://{address}")).build(),
+        Some(address) if addresses::port_of(address) == Some(HTTP_PORT) => builder
+            .with_http()
+            .with_protocol(Protocol::HttpBinary)
+            .with_endpoint(format!("http://{address}/v1/traces"))
+            .build(),
+        Some(address) => builder
+            .with_tonic()
+            .with_protocol(Protocol::Grpc)
+            .with_endpoint(format!("http://{address}"))
+            .build(),
     }
 }
 
@@ -82,7 +95,11 @@ fn resource(settings: &ServerSettings) -> Resource {
     ]);
     let resource = own.with_detector(Box::new(EnvResourceDetector::new()));
     let is_named = std::env::var_os("OTEL_SERVICE_NAME").is_some_and(|name| !name.is_empty());
-    if is_named { resource.with_detector(Box::new(SdkProvidedResourceDetector)).build() } else { resource.build() }
+    if is_named {
+        resource.with_detector(Box::new(SdkProvidedResourceDetector)).build()
+    } else {
+        resource.build()
+    }
 }
 
 /// Waits a bounded time for queued spans to be exported.
@@ -93,7 +110,8 @@ pub fn finish() {
     }
 }
 
-/// An exporter that logs a warning periodically while exports fail. OpenTelemetry itself would drop the spans silently.
+/// An exporter that logs a warning periodically while exports fail. OpenTelemetry itself would drop
+/// the spans silently.
 #[derive(Debug)]
 struct Collector<E> {
     exporter: E,
@@ -106,7 +124,10 @@ impl<E: SpanExporter> SpanExporter for Collector<E> {
             let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
             if warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
                 *warned_at = Some(Instant::now());
-                tracing::warn!(%error, "spans are lost, because no collector accepts them; calls are not affected");
+                tracing::warn!(
+                    %error,
+                    "spans are lost, because no collector accepts them; calls are not affected"
+                );
             }
         })
     }

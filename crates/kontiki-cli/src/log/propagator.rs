@@ -1,5 +1,6 @@
-//! Connects Kontiki's spans with OpenTelemetry, so that a trace continues from one process to the next. An application that
-//! uses `tracing-opentelemetry` can copy this file, and call `kontiki::set_propagator(TraceContext)` at its start.
+//! Connects Kontiki's spans with OpenTelemetry, so that a trace continues from one process to the
+//! next. An application that uses `tracing-opentelemetry` can copy this file, and call
+//! `kontiki::set_propagator(TraceContext)` at its start.
 
 use std::collections::HashMap;
 
@@ -24,6 +25,8 @@ impl kontiki::Propagator for TraceContext {
     fn set_parent(&self, span: &Span, traceparent: &str) {
         let headers = HashMap::from([(HEADER.to_owned(), traceparent.to_owned())]);
         // This fails only for a span that is not exported.
-        let _ = span.set_parent(TraceContextPropagator::new().extract_with_context(&Context::new(), &headers));
+        let _ = span.set_parent(
+            TraceContextPropagator::new().extract_with_context(&Context::new(), &headers),
+        );
     }
 }

@@ -32,8 +32,12 @@ struct Waiting {
 }
 
 impl Queue {
-    /// Starts the writer thread. If lines were dropped, the thread calls `lost` with their number after the next write.
-    pub fn start(mut sink: impl Write + Send + 'static, lost: impl Fn(u64) + Send + 'static) -> io::Result<Self> {
+    /// Starts the writer thread. If lines were dropped, the thread calls `lost` with their number
+    /// after the next write.
+    pub fn start(
+        mut sink: impl Write + Send + 'static,
+        lost: impl Fn(u64) + Send + 'static,
+    ) -> io::Result<Self> {
         let queue = Self::default();
         let written = queue.clone();
         std::thread::Builder::new().name("log".to_owned()).spawn(move || {
@@ -51,7 +55,8 @@ impl Queue {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for queued lines and writes them. Returns the number of lines dropped since the previous write.
+    /// Waits for queued lines and writes them. Returns the number of lines dropped since the
+    /// previous write.
     fn write_next(&self, sink: &mut impl Write) -> u64 {
         let waiting = self.0.changed.wait_while(self.lock(), |waiting| waiting.text.is_empty());
         let mut waiting = waiting.unwrap_or_else(PoisonError::into_inner);
@@ -59,7 +64,8 @@ impl Queue {
         let lost = std::mem::take(&mut waiting.lost);
         waiting.writing = true;
         drop(waiting);
-        // Ignore a write error, such as a full disk. These lines are lost, but later writes may succeed.
+        // Ignore a write error, such as a full disk. These lines are lost, but later writes may
+        // succeed.
         let _ = sink.write_all(&text).and_then(|()| sink.flush());
         self.lock().writing = false;
         self.0.changed.notify_all();
@@ -123,7 +129,9 @@ mod tests {
     fn callers_do_not_wait_for_a_reader_that_stands_still() {
         let (sender, reader) = mpsc::sync_channel(0);
         let (told, lost) = mpsc::channel();
-        let queue = Queue::start(Reader(sender), move |lines| told.send(lines).expect("the test listens")).expect("a thread");
+        let queue =
+            Queue::start(Reader(sender), move |lines| told.send(lines).expect("the test listens"))
+                .expect("a thread");
         queue.push(b"first");
         while !queue.lock().writing {
             std::thread::yield_now();

@@ -1,7 +1,8 @@
-//! Decides which spans go to OpenTelemetry. The decision is made before a span exists, so a call that is not sampled creates
-//! no span at all.
+//! Decides which spans go to OpenTelemetry. The decision is made before a span exists, so a call
+//! that is not sampled creates no span at all.
 //!
-//! **Invariant:** OpenTelemetry gets only the spans of calls, and no events, because events may contain keys.
+//! **Invariant:** OpenTelemetry gets only the spans of calls, and no events, because events may
+//! contain keys.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, Filter};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The maximum number of requests that are traced in one second. The limit also applies to requests that the caller has sampled.
+/// The maximum number of requests that are traced in one second. The limit also applies to requests
+/// that the caller has sampled.
 pub const TRACES_PER_SECOND_MAX: u32 = 1000;
 
 /// The destination of traces, and the sampling ratio.
@@ -36,9 +38,10 @@ impl Traces {
             .with_location(false)
             .with_threads(false)
             .with_target(false);
-        // The registry creates a span even if all per-layer filters reject it, and Kontiki's libraries would then treat the call
-        // as traced. Only a `Layer` can prevent a span from being created, so the sampler is a layer. `SpansOfCalls` hides the
-        // log's spans and events from the sampler, so that the sampler cannot suppress them.
+        // The registry creates a span even if all per-layer filters reject it, and Kontiki's
+        // libraries would then treat the call as traced. Only a `Layer` can prevent a span from
+        // being created, so the sampler is a layer. `SpansOfCalls` hides the log's spans and events
+        // from the sampler, so that the sampler cannot suppress them.
         layer.and_then(Sampler::new(self.ratio)).with_filter(SpansOfCalls)
     }
 }
@@ -59,8 +62,8 @@ impl<S> Filter<S> for SpansOfCalls {
         if is_span_of_call(metadata) { Interest::sometimes() } else { Interest::never() }
     }
 
-    /// Rejects events a second time. If evaluating an event's fields logs another event, `tracing_subscriber` forgets that
-    /// `enabled` has rejected the outer event.
+    /// Rejects events a second time. If evaluating an event's fields logs another event,
+    /// `tracing_subscriber` forgets that `enabled` has rejected the outer event.
     fn event_enabled(&self, _: &Event<'_>, _: &Context<'_, S>) -> bool {
         false
     }
@@ -89,7 +92,8 @@ impl Sampler {
         f64::from(u32::from_be_bytes([a, b, c, d])) < self.ratio * (f64::from(u32::MAX) + 1.0)
     }
 
-    /// Counts a trace and returns `true`, unless the current second has already reached `TRACES_PER_SECOND_MAX`.
+    /// Counts a trace and returns `true`, unless the current second has already reached
+    /// `TRACES_PER_SECOND_MAX`.
     pub fn admit(&self, now: Instant) -> bool {
         let (since, traces) = &mut *self.second.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(*since) >= Duration::from_secs(1) {
@@ -109,10 +113,12 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>> Layer<S> for Sampler {
 
     fn enabled(&self, metadata: &Metadata<'_>, context: Context<'_, S>) -> bool {
         if metadata.name() != "request" {
-            // The context contains only spans that this sampler has accepted, so a current span means that the request is traced.
+            // The context contains only spans that this sampler has accepted, so a current span
+            // means that the request is traced.
             return context.lookup_current().is_some();
         }
         // The span has this field only if the caller has sampled the request.
-        (metadata.fields().field("traceparent").is_some() || self.draw()) && self.admit(Instant::now())
+        (metadata.fields().field("traceparent").is_some() || self.draw())
+            && self.admit(Instant::now())
     }
 }

@@ -40,10 +40,16 @@ impl SpanExporter for Sink {
     }
 }
 
-/// Runs `work` under the program's subscriber, which exports traces if there is a `ratio`. Returns the log and the spans.
-fn observe(filter: &str, format: LogFormat, ratio: Option<f64>, work: impl FnOnce()) -> (String, Vec<SpanData>) {
-    // The maximum level and the interest in each callsite are shared by all subscribers of a process, so only one test may run
-    // its subscriber at a time.
+/// Runs `work` under the program's subscriber, which exports traces if there is a `ratio`. Returns
+/// the log and the spans.
+fn observe(
+    filter: &str,
+    format: LogFormat,
+    ratio: Option<f64>,
+    work: impl FnOnce(),
+) -> (String, Vec<SpanData>) {
+    // The maximum level and the interest in each callsite are shared by all subscribers of a
+    // process, so only one test may run its subscriber at a time.
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let sink = Sink::default();
@@ -51,14 +57,19 @@ fn observe(filter: &str, format: LogFormat, ratio: Option<f64>, work: impl FnOnc
     let traces = ratio.map(|ratio| Traces { tracer: provider.tracer("test"), ratio });
     let log = sink.clone();
     let lines = lines(format, BoxMakeWriter::new(move || log.clone()), false);
-    tracing::dispatcher::with_default(&subscriber(lines, parse(filter).expect(filter), traces), work);
+    tracing::dispatcher::with_default(
+        &subscriber(lines, parse(filter).expect(filter), traces),
+        work,
+    );
     let log = String::from_utf8(sink.log.lock().expect("not poisoned").clone()).expect("text");
     (log, sink.spans.lock().expect("not poisoned").clone())
 }
 
 /// Returns the span of a request, as a node makes it.
 fn request(traceparent: Option<&str>) -> Span {
-    let Some(traceparent) = traceparent else { return debug_span!(target: TRACE_TARGET, parent: None, "request") };
+    let Some(traceparent) = traceparent else {
+        return debug_span!(target: TRACE_TARGET, parent: None, "request");
+    };
     let span = debug_span!(target: TRACE_TARGET, parent: None, "request", traceparent);
     TraceContext.set_parent(&span, traceparent);
     span
@@ -113,11 +124,15 @@ fn the_log_is_the_same_with_an_export_and_never_shows_its_spans() {
             let logged = |ratio| {
                 let (log, _) = observe(filter, format, ratio, log_in_a_request);
                 // Each line begins with its time, which ends in `Z`.
-                log.lines().map(|line| line.split_once('Z').expect("a time").1.to_owned()).collect::<Vec<_>>()
+                log.lines()
+                    .map(|line| line.split_once('Z').expect("a time").1.to_owned())
+                    .collect::<Vec<_>>()
             };
             let lines = logged(None);
             assert_eq!(lines.len(), count, "{filter}: {lines:?}");
-            let is_clean = |line: &String| line.contains("logged") && !line.contains("request") && !line.contains("serve");
+            let is_clean = |line: &String| {
+                line.contains("logged") && !line.contains("request") && !line.contains("serve")
+            };
             assert!(lines.iter().all(is_clean), "{filter}: {lines:?}");
             assert_eq!(logged(Some(1.0)), lines, "{filter}");
         }
@@ -130,7 +145,10 @@ fn a_sampled_request_is_exported_without_events_whatever_the_log_filter() {
         let (_, spans) = observe(filter, LogFormat::Text, Some(0.0), log_in_a_request);
         let [serve, request] = spans.as_slice() else { panic!("{filter}: {spans:?}") };
         assert_eq!((serve.name.as_ref(), request.name.as_ref()), ("serve", "request"));
-        assert_eq!(format!("00-{}-{}-01", serve.span_context.trace_id(), request.parent_span_id), TRACEPARENT);
+        assert_eq!(
+            format!("00-{}-{}-01", serve.span_context.trace_id(), request.parent_span_id),
+            TRACEPARENT
+        );
         assert_eq!(serve.parent_span_id, request.span_context.span_id());
         assert!(spans.iter().all(|span| span.events.is_empty()), "{filter}: {spans:?}");
     }
@@ -141,7 +159,8 @@ fn the_traceparent_for_the_next_node_names_the_current_span() {
     let mut sent = None;
     let (_, spans) = observe("info", LogFormat::Text, Some(1.0), || {
         assert_eq!(TraceContext.traceparent(&Span::current()), None);
-        sent = request(None).in_scope(|| serve().in_scope(|| TraceContext.traceparent(&Span::current())));
+        sent = request(None)
+            .in_scope(|| serve().in_scope(|| TraceContext.traceparent(&Span::current())));
     });
     let serve = &spans[0].span_context;
     assert_eq!(sent, Some(format!("00-{}-{}-01", serve.trace_id(), serve.span_id())));
@@ -160,8 +179,12 @@ fn a_call_that_is_not_sampled_creates_no_span() {
 
 #[test]
 fn the_ratio_is_the_share_of_requests_that_are_traced() {
-    for (ratio, requests, expected) in [(0.0, 10_000, 0..=0), (0.05, 10_000, 350..=650), (1.0, 900, 900..=900)] {
-        let (_, spans) = observe("info", LogFormat::Text, Some(ratio), || (0..requests).for_each(|_| drop(request(None))));
+    for (ratio, requests, expected) in
+        [(0.0, 10_000, 0..=0), (0.05, 10_000, 350..=650), (1.0, 900, 900..=900)]
+    {
+        let (_, spans) = observe("info", LogFormat::Text, Some(ratio), || {
+            (0..requests).for_each(|_| drop(request(None)))
+        });
         assert!(expected.contains(&spans.len()), "{} of {requests} at {ratio}", spans.len());
     }
 }
@@ -170,7 +193,9 @@ fn the_ratio_is_the_share_of_requests_that_are_traced() {
 fn traces_are_capped_for_each_second() {
     let sampler = Sampler::new(1.0);
     let now = Instant::now();
-    let admitted = |after_ms| (0..1500).filter(|_| sampler.admit(now + Duration::from_millis(after_ms))).count();
+    let admitted = |after_ms| {
+        (0..1500).filter(|_| sampler.admit(now + Duration::from_millis(after_ms))).count()
+    };
     assert_eq!([1000, 1999, 2000].map(admitted), [1000, 0, 1000]);
 
     let since = Instant::now();

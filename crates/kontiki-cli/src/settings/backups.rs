@@ -35,20 +35,34 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Merges the flags with the settings file, and reads the credentials for S3 if they are needed.
-    pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
-        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
+    /// Merges the flags with the settings file, and reads the credentials for S3 if they are
+    /// needed.
+    pub fn merge(
+        args: &ServerArgs,
+        file: &SettingsFile,
+        from: &Sources<'_>,
+    ) -> Result<Self, Failure> {
+        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
+            from.one(name, typed.clone(), in_file.clone())
+        };
         let backups = Self {
-            to: one("backup_to", &args.backup_to, &file.backup_to).map(|given| location(&given, from.file)).transpose()?,
+            to: one("backup_to", &args.backup_to, &file.backup_to)
+                .map(|given| location(&given, from.file))
+                .transpose()?,
             every: read(one("backup_every", &args.backup_every, &file.backup_every), interval)?,
-            full_every: read(one("backup_full_every", &args.backup_full_every, &file.backup_full_every), interval)?,
+            full_every: read(
+                one("backup_full_every", &args.backup_full_every, &file.backup_full_every),
+                interval,
+            )?,
             keep: read(one("backup_keep", &args.backup_keep, &file.backup_keep), keep)?,
         };
 
-        if backups.to.is_none() && (backups.every.or(backups.full_every).is_some() || backups.keep.is_some()) {
+        if backups.to.is_none()
+            && (backups.every.or(backups.full_every).is_some() || backups.keep.is_some())
+        {
             return Err(Failure::config(
-                "a schedule of backups is given without --backup-to (KONTIKI_BACKUP_TO), so none would be taken; give a location, \
-                 or remove the other --backup- settings",
+                "a schedule of backups is given without --backup-to (KONTIKI_BACKUP_TO), so none \
+                 would be taken; give a location, or remove the other --backup- settings",
             ));
         }
         Ok(backups)
@@ -59,9 +73,12 @@ impl Backups {
         let absolute = |path: &Path| std::path::absolute(path).ok();
         let to = self.to.as_ref().map(Location::to_string).filter(|to| !to.starts_with("s3://"));
         match to.and_then(|to| absolute(Path::new(&to))).zip(absolute(data)) {
-            Some((to, data)) if to.strip_prefix(&data).is_ok_and(|below| !below.starts_with("..")) => {
+            Some((to, data))
+                if to.strip_prefix(&data).is_ok_and(|below| !below.starts_with("..")) =>
+            {
                 Err(Failure::config(format!(
-                    "--backup-to is {}, which is inside the data directory; give a directory on another disk, or s3://BUCKET/PREFIX",
+                    "--backup-to is {}, which is inside the data directory; give a directory on \
+                     another disk, or s3://BUCKET/PREFIX",
                     to.display()
                 )))
             }
@@ -84,26 +101,39 @@ impl Backups {
     }
 }
 
-/// Parses the location. Unlike for other settings, an error does not quote the value, because the value may contain a credential.
+/// Parses the location. Unlike for other settings, an error does not quote the value, because the
+/// value may contain a credential.
 fn location(given: &Given, file: &Path) -> Result<Location, Failure> {
     // A path in the settings file is relative to that file.
     let folder = file.parent().filter(|_| given.source == Source::File).unwrap_or(Path::new(""));
     let typed = TypedLocation::setting(OsStr::new(&given.line()), folder).map_err(Failure::config);
-    typed.and_then(TypedLocation::location).map_err(|failure| Failure { message: format!("{given}: {failure}"), ..failure })
+    typed
+        .and_then(TypedLocation::location)
+        .map_err(|failure| Failure { message: format!("{given}: {failure}"), ..failure })
 }
 
 fn interval(typed: &str) -> Result<Duration, String> {
     let interval = amounts::period(typed)?;
-    if interval < EVERY_MIN { Err(format!("give a time of at least {EVERY_MIN:?}, such as 30m")) } else { Ok(interval) }
+    if interval < EVERY_MIN {
+        Err(format!("give a time of at least {EVERY_MIN:?}, such as 30m"))
+    } else {
+        Ok(interval)
+    }
 }
 
 /// Parses a number of chains, or a period with its unit.
 fn keep(typed: &str) -> Result<Keep, String> {
     let keep = match amounts::count::<u32>(typed) {
         Ok(chains) => (chains > 0).then_some(Keep::Chains(chains)),
-        Err(_) => amounts::duration(typed).ok().filter(|_| typed.contains(char::is_alphabetic)).map(Keep::For),
+        Err(_) => amounts::duration(typed)
+            .ok()
+            .filter(|_| typed.contains(char::is_alphabetic))
+            .map(Keep::For),
     };
-    keep.ok_or_else(|| "give a number of full backups, 1 or more, or a period with its unit, such as 14d".to_owned())
+    keep.ok_or_else(|| {
+        "give a number of full backups, 1 or more, or a period with its unit, such as 14d"
+            .to_owned()
+    })
 }
 
 #[cfg(test)]
@@ -112,12 +142,16 @@ mod tests {
 
     fn merged(args: &ServerArgs, file: &str) -> Result<Backups, Failure> {
         let from = Sources { from_environment: &[], file: Path::new("/etc/kontiki/server.toml") };
-        Backups::merge(args, &toml::from_str(file).expect("TOML"), &from)?.outside(Path::new("/var/lib/kontiki"))
+        Backups::merge(args, &toml::from_str(file).expect("TOML"), &from)?
+            .outside(Path::new("/var/lib/kontiki"))
     }
 
     #[test]
     fn flags_override_the_file_whose_paths_are_relative_to_it() {
-        let file = "backup_to = \"backups\"\nbackup-every = \"10m\"\nbackup_full_every = \"1d\"\nbackup_keep = 3";
+        let file = "backup_to = \"backups\"\n\
+                    backup-every = \"10m\"\n\
+                    backup_full_every = \"1d\"\n\
+                    backup_keep = 3";
         let expected = Backups {
             to: Some("/etc/kontiki/backups".into()),
             every: Some(Duration::from_secs(600)),
@@ -125,7 +159,11 @@ mod tests {
             keep: Some(Keep::Chains(3)),
         };
         assert_eq!(merged(&ServerArgs::default(), file), Ok(expected.clone()));
-        let args = ServerArgs { backup_to: Some("/mnt/b".into()), backup_keep: Some("2d".into()), ..ServerArgs::default() };
+        let args = ServerArgs {
+            backup_to: Some("/mnt/b".into()),
+            backup_keep: Some("2d".into()),
+            ..ServerArgs::default()
+        };
         let to = Some("/mnt/b".into());
         let keep = Some(Keep::For(Duration::from_secs(2 * 86_400)));
         assert_eq!(merged(&args, file), Ok(Backups { to, keep, ..expected }));
@@ -133,7 +171,9 @@ mod tests {
 
     #[test]
     fn a_large_interval_needs_no_unit() {
-        let backups = merged(&ServerArgs::default(), "backup_to = \"backups\"\nbackup_every = 1800").expect("it starts");
+        let backups =
+            merged(&ServerArgs::default(), "backup_to = \"backups\"\nbackup_every = 1800")
+                .expect("it starts");
         assert_eq!(backups.every, Some(Duration::from_secs(1800)));
     }
 
@@ -152,7 +192,9 @@ mod tests {
         ] {
             let failure = merged(&ServerArgs::default(), file).expect_err(file);
             assert!(
-                failure.exit as u8 == 2 && failure.message.contains(words) && !failure.message.contains("hidden"),
+                failure.exit as u8 == 2
+                    && failure.message.contains(words)
+                    && !failure.message.contains("hidden"),
                 "{failure}"
             );
         }

@@ -1,6 +1,8 @@
-//! Reads secrets, tokens and certificates from files and variables, and reloads certificate files when they are replaced.
+//! Reads secrets, tokens and certificates from files and variables, and reloads certificate files
+//! when they are replaced.
 //!
-//! **Invariant:** no message contains a secret, not even one that was given in place of a file name.
+//! **Invariant:** no message contains a secret, not even one that was given in place of a file
+//! name.
 
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -18,8 +20,8 @@ use crate::failure::Failure;
 use crate::text::{self, bare};
 use crate::values::addresses::asks_for_tls;
 
-/// The interval at which the certificate files are polled. Their contents are compared, so changed links and renames are
-/// detected too.
+/// The interval at which the certificate files are polled. Their contents are compared, so changed
+/// links and renames are detected too.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// The maximum size of a credential file: ten times an operating system's CA bundle.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -54,7 +56,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// The environment variables that hold a credential rather than a file name. They have no corresponding flag.
+    /// The environment variables that hold a credential rather than a file name. They have no
+    /// corresponding flag.
     pub const VARIABLES: [&str; 2] = ["KONTIKI_SECRET", "KONTIKI_TOKEN"];
 
     /// Whether no credentials are set.
@@ -65,12 +68,18 @@ impl Credentials {
 
 /// Returns the value of an environment variable, unless it is empty.
 pub(super) fn variable(name: &str) -> Option<String> {
-    std::env::var_os(name).map(|text| text.to_string_lossy().into_owned()).filter(|text| !bare(text).is_empty())
+    std::env::var_os(name)
+        .map(|text| text.to_string_lossy().into_owned())
+        .filter(|text| !bare(text).is_empty())
 }
 
 impl CredentialSources {
     /// Returns the credential sources of a node.
-    pub(super) fn of_server(args: &ServerArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
+    pub(super) fn of_server(
+        args: &ServerArgs,
+        file: &SettingsFile,
+        path: &Path,
+    ) -> Result<Self, Failure> {
         let from = Sources { from_environment: &[], file: path };
         let addresses = [
             from.several("members", args.members.clone(), file.members.clone()),
@@ -79,7 +88,11 @@ impl CredentialSources {
             from.one("advertise", args.advertise.clone(), file.advertise.clone()),
             from.one("http", args.http.clone(), file.http.clone()),
             from.several("etcd", Vec::from_iter(args.etcd.clone()), file.etcd.clone()),
-            from.several("etcd_advertise", Vec::from_iter(args.etcd_advertise.clone()), file.etcd_advertise.clone()),
+            from.several(
+                "etcd_advertise",
+                Vec::from_iter(args.etcd_advertise.clone()),
+                file.etcd_advertise.clone(),
+            ),
         ];
         let needs_tls = addresses.iter().flatten().any(|given| asks_for_tls(&given.line()));
         Ok(Self {
@@ -91,39 +104,62 @@ impl CredentialSources {
     }
 
     /// Returns the sources of the etcd port's own certificates.
-    pub(super) fn of_etcd(args: &ServerArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
+    pub(super) fn of_etcd(
+        args: &ServerArgs,
+        file: &SettingsFile,
+        path: &Path,
+    ) -> Result<Self, Failure> {
         let own = Self {
-            certificate: file_name("etcd-cert-file", &args.etcd_cert_file, &file.etcd_cert_file, path)?,
+            certificate: file_name(
+                "etcd-cert-file",
+                &args.etcd_cert_file,
+                &file.etcd_cert_file,
+                path,
+            )?,
             key: file_name("etcd-key-file", &args.etcd_key_file, &file.etcd_key_file, path)?,
-            authorities: file_name("etcd-trusted-ca-file", &args.etcd_trusted_ca_file, &file.etcd_trusted_ca_file, path)?,
+            authorities: file_name(
+                "etcd-trusted-ca-file",
+                &args.etcd_trusted_ca_file,
+                &file.etcd_trusted_ca_file,
+                path,
+            )?,
             is_for_etcd: true,
             ..Self::default()
         };
         if let Some((flag, _)) = own.files().next().filter(|_| own.certificate.is_none()) {
-            return Err(Failure::config(format!("{flag} is given without --etcd-cert-file; give both")));
+            return Err(Failure::config(format!(
+                "{flag} is given without --etcd-cert-file; give both"
+            )));
         }
         // A node that replaces etcd may have inherited its environment.
-        let list = ["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"].into_iter().find(|name| variable(name).is_some());
+        let list = ["ETCD_CLIENT_CRL_FILE", "ETCD_PEER_CRL_FILE"]
+            .into_iter()
+            .find(|name| variable(name).is_some());
         if let Some(name) = list.filter(|_| args.etcd.is_some() || file.etcd.is_some()) {
             return Err(Failure::config(format!(
-                "{name} is set, but revocation lists are not supported; remove the users of the revoked certificates, or trust a \
-                 new authority, and unset it"
+                "{name} is set, but revocation lists are not supported; remove the users of the \
+                 revoked certificates, or trust a new authority, and unset it"
             )));
         }
         Ok(own)
     }
 
-    /// Returns the credential sources of a client. If none are given, uses the sources in the node's settings file, whose path is
-    /// in `KONTIKI_CONFIG`.
+    /// Returns the credential sources of a client. If none are given, uses the sources in the
+    /// node's settings file, whose path is in `KONTIKI_CONFIG`.
     pub fn of_client(args: &CredentialArgs) -> Result<Self, Failure> {
         let own = Self::merge(args, &SettingsFile::default(), Path::new(""))?;
-        let is_given = [&own.certificate, &own.authorities, &own.secret, &own.token].iter().any(|file| file.is_some())
+        let is_given = [&own.certificate, &own.authorities, &own.secret, &own.token]
+            .iter()
+            .any(|file| file.is_some())
             || Credentials::VARIABLES.into_iter().any(|name| variable(name).is_some());
         let config = variable("KONTIKI_CONFIG").map(PathBuf::from).filter(|_| !is_given);
         match config.map(|path| (SettingsFile::read(&path), path)) {
             Some((Ok(file), path)) => Self::merge(args, &file, &path),
             Some((Err(failure), _)) => {
-                tracing::warn!("no credentials are taken from KONTIKI_CONFIG, so this command uses no TLS: {failure}");
+                tracing::warn!(
+                    "no credentials are taken from KONTIKI_CONFIG, so this command uses no TLS: \
+                     {failure}"
+                );
                 Ok(own)
             }
             None => Ok(own),
@@ -131,19 +167,30 @@ impl CredentialSources {
     }
 
     fn merge(args: &CredentialArgs, file: &SettingsFile, path: &Path) -> Result<Self, Failure> {
-        let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| file_name(flag, typed, line, path);
-        let names =
-            Sources { from_environment: &[], file: path }.several("node_names", args.node_names.clone(), file.node_names.clone());
+        let one = |flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>| {
+            file_name(flag, typed, line, path)
+        };
+        let names = Sources { from_environment: &[], file: path }.several(
+            "node_names",
+            args.node_names.clone(),
+            file.node_names.clone(),
+        );
         let names = names.map(|names| names.line()).unwrap_or_default();
         // A variable overrides the settings file.
-        let secret_in_file = file.secret_file.clone().filter(|_| variable("KONTIKI_SECRET").is_none());
+        let secret_in_file =
+            file.secret_file.clone().filter(|_| variable("KONTIKI_SECRET").is_none());
         Ok(Self {
             certificate: one("tls-cert", &args.tls_cert, &file.tls_cert)?,
             key: one("tls-key", &args.tls_key, &file.tls_key)?,
             authorities: one("tls-ca", &args.tls_ca, &file.tls_ca)?,
             secret: one("secret-file", &args.secret_file, &secret_in_file)?,
             token: one("token-file", &args.token_file, &None)?,
-            node_names: bare(&names).split(',').map(bare).filter(|name| !name.is_empty()).map(str::to_owned).collect(),
+            node_names: bare(&names)
+                .split(',')
+                .map(bare)
+                .filter(|name| !name.is_empty())
+                .map(str::to_owned)
+                .collect(),
             ignores_token: args.ignores_token,
             needs_tls: args.needs_tls,
             empty: Vec::new(),
@@ -151,24 +198,31 @@ impl CredentialSources {
         })
     }
 
-    /// Reads the credentials. Must be called inside the runtime, because it spawns a task that reloads the certificate
-    /// files.
+    /// Reads the credentials. Must be called inside the runtime, because it spawns a task that
+    /// reloads the certificate files.
     pub fn load(&self) -> Result<Credentials, Failure> {
         let credentials = Credentials {
             certificates: self.certificates()?,
             secret: line(self.secret.as_deref(), "KONTIKI_SECRET")?,
-            token: if self.ignores_token { None } else { line(self.token.as_deref(), "KONTIKI_TOKEN")? },
+            token: if self.ignores_token {
+                None
+            } else {
+                line(self.token.as_deref(), "KONTIKI_TOKEN")?
+            },
             node_names: self.node_names.clone(),
         };
         if self.needs_tls && credentials.is_empty() {
             return Err(Failure::config(
-                "an address asks for TLS, and there are no credentials; give --tls-ca, a token or the secret",
+                "an address asks for TLS, and there are no credentials; give --tls-ca, a token or \
+                 the secret",
             ));
         }
         if credentials.is_empty() {
-            self.empty
-                .iter()
-                .for_each(|name| tracing::warn!("{name} is empty, so the node starts without credentials and speaks no TLS"));
+            self.empty.iter().for_each(|name| {
+                tracing::warn!(
+                    "{name} is empty, so the node starts without credentials and speaks no TLS"
+                )
+            });
         }
         Ok(credentials)
     }
@@ -201,13 +255,14 @@ impl CredentialSources {
     }
 
     fn with_files(&self, error: &Error) -> Failure {
-        let files: Vec<_> = self.files().map(|(flag, path)| format!("{flag} {}", path.display())).collect();
+        let files: Vec<_> =
+            self.files().map(|(flag, path)| format!("{flag} {}", path.display())).collect();
         Failure::config(format!("{error} ({})", files.join(" ")))
     }
 
     fn pem(&self) -> Result<Pem, Failure> {
-        let [certificate, key, authorities] =
-            [&self.certificate, &self.key, &self.authorities].map(|path| path.as_deref().map(read).transpose());
+        let [certificate, key, authorities] = [&self.certificate, &self.key, &self.authorities]
+            .map(|path| path.as_deref().map(read).transpose());
         let certificate = certificate?;
         let key = key?.or_else(|| certificate.clone().filter(|both| both.contains("PRIVATE KEY")));
         Ok(Pem { certificate, key, authorities: authorities? })
@@ -220,12 +275,18 @@ impl CredentialSources {
             tokio::time::sleep(POLL_EVERY).await;
             let sources = self.clone();
             let Ok(now) = tokio::task::spawn_blocking(move || sources.pem()).await else { return };
-            // Reload only once the files have been unchanged for one interval, because a half-written list of certificates may
-            // also parse as valid.
+            // Reload only once the files have been unchanged for one interval, because a
+            // half-written list of certificates may also parse as valid.
             if now == before && now != handled {
-                match now.clone().and_then(|pem| certificates.replace(&pem).map_err(|error| self.with_files(&error))) {
-                    Ok(()) => tracing::info!("the certificate files have changed, and are read again"),
-                    Err(failure) => tracing::warn!("the former certificates stay in use: {failure}"),
+                match now.clone().and_then(|pem| {
+                    certificates.replace(&pem).map_err(|error| self.with_files(&error))
+                }) {
+                    Ok(()) => {
+                        tracing::info!("the certificate files have changed, and are read again")
+                    }
+                    Err(failure) => {
+                        tracing::warn!("the former certificates stay in use: {failure}")
+                    }
                 }
                 handled = now.clone();
             }
@@ -234,8 +295,8 @@ impl CredentialSources {
     }
 }
 
-/// Lists the credential settings that are empty. They count as unset, but deserve a warning, because a script or template may
-/// have failed to look up the value.
+/// Lists the credential settings that are empty. They count as unset, but deserve a warning,
+/// because a script or template may have failed to look up the value.
 fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
     let files = [
         ("secret_file", &args.secret_file, &file.secret_file),
@@ -243,24 +304,45 @@ fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
         ("tls_key", &args.tls_key, &file.tls_key),
         ("tls_ca", &args.tls_ca, &file.tls_ca),
     ];
+    let variables = files
+        .iter()
+        .map(|(name, ..)| format!("KONTIKI_{}", name.to_uppercase()))
+        .chain(["KONTIKI_SECRET".to_owned()]);
     let variables =
-        files.iter().map(|(name, ..)| format!("KONTIKI_{}", name.to_uppercase())).chain(["KONTIKI_SECRET".to_owned()]);
-    let variables = variables.filter(|name| std::env::var_os(name).is_some() && variable(name).is_none());
+        variables.filter(|name| std::env::var_os(name).is_some() && variable(name).is_none());
     let mut empty: Vec<_> = variables.map(|name| format!("the variable {name}")).collect();
     for (name, typed, in_file) in files {
-        empty.extend(typed.as_ref().filter(|typed| typed.is_empty()).map(|_| format!("--{}", name.replace('_', "-"))));
         empty.extend(
-            in_file.as_ref().filter(|SettingValue(line)| line.is_empty()).map(|_| format!("{name} in the settings file")),
+            typed
+                .as_ref()
+                .filter(|typed| typed.is_empty())
+                .map(|_| format!("--{}", name.replace('_', "-"))),
+        );
+        empty.extend(
+            in_file
+                .as_ref()
+                .filter(|SettingValue(line)| line.is_empty())
+                .map(|_| format!("{name} in the settings file")),
         );
     }
     empty
 }
 
 /// Returns the file that a flag names, or otherwise a line of the settings file at `path`.
-fn file_name(flag: &str, typed: &Option<OsString>, line: &Option<SettingValue>, path: &Path) -> Result<Option<PathBuf>, Failure> {
-    let texts = [typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()), line.clone().map(|SettingValue(line)| line)];
+fn file_name(
+    flag: &str,
+    typed: &Option<OsString>,
+    line: &Option<SettingValue>,
+    path: &Path,
+) -> Result<Option<PathBuf>, Failure> {
+    let texts = [
+        typed.as_ref().map(|typed| typed.to_string_lossy().into_owned()),
+        line.clone().map(|SettingValue(line)| line),
+    ];
     if texts.iter().flatten().any(|text| is_confidential(text) || text.contains("-----BEGIN")) {
-        return Err(Failure::config(format!("--{flag} is given the content of a file; give its name")));
+        return Err(Failure::config(format!(
+            "--{flag} is given the content of a file; give its name"
+        )));
     }
     path_setting(typed.clone(), line.clone(), path)
 }
@@ -271,15 +353,21 @@ fn line<T: FromStr<Err = Error>>(file: Option<&Path>, name: &str) -> Result<Opti
         Some(path) => (Some(read(path)?), path.display().to_string()),
         None => (variable(name), format!("the variable {name}")),
     };
-    text.map(|text| text.parse().map_err(|error| Failure::config(format!("{source}: {error}")))).transpose()
+    text.map(|text| text.parse().map_err(|error| Failure::config(format!("{source}: {error}"))))
+        .transpose()
 }
 
 fn read(path: &Path) -> Result<String, Failure> {
     let shown = path.display();
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if read.map_err(|error| Failure::file(format!("reading {shown}"), &error))? as u64 > FILE_BYTES_MAX {
-        return Err(Failure::config(format!("{shown} has more than {FILE_BYTES_MAX} bytes; give the file with the credential")));
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| Failure::file(format!("reading {shown}"), &error))? as u64
+        > FILE_BYTES_MAX
+    {
+        return Err(Failure::config(format!(
+            "{shown} has more than {FILE_BYTES_MAX} bytes; give the file with the credential"
+        )));
     }
     // Comments around PEM blocks may be in any encoding.
     Ok(text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))

@@ -18,9 +18,11 @@ const CHECK_PERIOD_MIN: Duration = Duration::from_secs(1);
 /// The settings for slow calls, replica checks and traces.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Diagnostics {
-    /// A call that takes this long is slow. `Duration::MAX` means that no call is slow, and `None` uses the default.
+    /// A call that takes this long is slow. `Duration::MAX` means that no call is slow, and `None`
+    /// uses the default.
     pub slow_call: Option<Duration>,
-    /// The period of replica checks in the background. `Duration::MAX` turns them off, and `None` uses the default.
+    /// The period of replica checks in the background. `Duration::MAX` turns them off, and `None`
+    /// uses the default.
     pub check_period: Option<Duration>,
     /// The export of traces. Without one, nothing is traced.
     pub export: Option<TraceExport>,
@@ -32,14 +34,23 @@ pub struct Diagnostics {
 
 impl Diagnostics {
     /// Merges the flags with the settings file.
-    pub fn merge(args: &ServerArgs, file: &SettingsFile, from: &Sources<'_>) -> Result<Self, Failure> {
-        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| from.one(name, typed.clone(), in_file.clone());
+    pub fn merge(
+        args: &ServerArgs,
+        file: &SettingsFile,
+        from: &Sources<'_>,
+    ) -> Result<Self, Failure> {
+        let one = |name, typed: &Option<String>, in_file: &Option<SettingValue>| {
+            from.one(name, typed.clone(), in_file.clone())
+        };
         let otlp = read(one("otlp", &args.otlp, &file.otlp), collector)?;
         let trace_ratio = read(one("trace_ratio", &args.trace_ratio, &file.trace_ratio), ratio)?;
         let (export, warnings) = otel::export(otlp, trace_ratio, &variable);
         Ok(Self {
             slow_call: read(one("slow_call", &args.slow_call, &file.slow_call), time_or_off)?,
-            check_period: read(one("check_period", &args.check_period, &file.check_period), check_period)?,
+            check_period: read(
+                one("check_period", &args.check_period, &file.check_period),
+                check_period,
+            )?,
             export,
             trace_ratio,
             warnings,
@@ -56,15 +67,17 @@ fn time_or_off(typed: &str) -> Result<Duration, String> {
 
 fn check_period(typed: &str) -> Result<Duration, String> {
     let period = time_or_off(typed).ok().filter(|period| *period >= CHECK_PERIOD_MIN);
-    period.ok_or_else(|| format!("give a time of at least {CHECK_PERIOD_MIN:?}, such as 7d, or off"))
+    period
+        .ok_or_else(|| format!("give a time of at least {CHECK_PERIOD_MIN:?}, such as 7d, or off"))
 }
 
 fn collector(typed: &str) -> Result<String, String> {
     if addresses::asks_for_tls(typed) {
-        return Err(
-            "this option sends traces without TLS; give an https:// URL in OTEL_EXPORTER_OTLP_ENDPOINT instead".to_owned()
-        );
+        return Err("this option sends traces without TLS; give an https:// URL in \
+                    OTEL_EXPORTER_OTLP_ENDPOINT instead"
+            .to_owned());
     }
-    addresses::called(typed, Some(OTLP_PORT))
-        .map_err(|why| format!("{why} (a collector usually receives OTLP/gRPC at http://HOST:{OTLP_PORT})"))
+    addresses::called(typed, Some(OTLP_PORT)).map_err(|why| {
+        format!("{why} (a collector usually receives OTLP/gRPC at http://HOST:{OTLP_PORT})")
+    })
 }

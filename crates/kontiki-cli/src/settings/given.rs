@@ -61,8 +61,8 @@ impl Given {
     }
 }
 
-/// Selects each setting from the command line, the environment or the settings file. An empty value counts as unset, because
-/// Compose, systemd and CI systems pass absent settings that way.
+/// Selects each setting from the command line, the environment or the settings file. An empty value
+/// counts as unset, because Compose, systemd and CI systems pass absent settings that way.
 pub struct Sources<'a> {
     /// The names of the arguments whose values clap took from environment variables.
     pub from_environment: &'a [String],
@@ -72,15 +72,33 @@ pub struct Sources<'a> {
 
 impl Sources<'_> {
     /// Selects a setting that has a single value.
-    pub fn one(&self, name: &'static str, typed: Option<String>, file: Option<SettingValue>) -> Option<Given> {
-        self.several(name, typed.into_iter().collect(), file.map(|SettingValue(line)| SettingList::Joined(line)))
+    pub fn one(
+        &self,
+        name: &'static str,
+        typed: Option<String>,
+        file: Option<SettingValue>,
+    ) -> Option<Given> {
+        self.several(
+            name,
+            typed.into_iter().collect(),
+            file.map(|SettingValue(line)| SettingList::Joined(line)),
+        )
     }
 
     /// Selects a setting that has several values. Repeated flags are combined.
-    pub fn several(&self, name: &'static str, typed: Vec<String>, file: Option<SettingList>) -> Option<Given> {
-        let typed_source =
-            if self.from_environment.iter().any(|variable| variable == name) { Source::Environment } else { Source::Typed };
-        let given = |source, lines| Given { name, source, lines, file: self.file.display().to_string() };
+    pub fn several(
+        &self,
+        name: &'static str,
+        typed: Vec<String>,
+        file: Option<SettingList>,
+    ) -> Option<Given> {
+        let typed_source = if self.from_environment.iter().any(|variable| variable == name) {
+            Source::Environment
+        } else {
+            Source::Typed
+        };
+        let given =
+            |source, lines| Given { name, source, lines, file: self.file.display().to_string() };
         let typed = given(typed_source, SettingList::Joined(typed.join(",")));
         let file = file.map(|lines| given(Source::File, lines));
         let is_there = |given: &Given| !bare(&given.line()).trim_matches(',').trim().is_empty();
@@ -88,14 +106,19 @@ impl Sources<'_> {
     }
 }
 
-/// Resolves two mutually exclusive settings by keeping the one whose source takes precedence. Fails if they have the same
-/// source.
-pub fn one_of(a: Option<Given>, b: Option<Given>) -> Result<(Option<Given>, Option<Given>), Failure> {
+/// Resolves two mutually exclusive settings by keeping the one whose source takes precedence. Fails
+/// if they have the same source.
+pub fn one_of(
+    a: Option<Given>,
+    b: Option<Given>,
+) -> Result<(Option<Given>, Option<Given>), Failure> {
     match (a, b) {
-        (Some(a), Some(b)) if a.source == b.source => {
-            Err(Failure::config(format!("{a} and {b} are both given, but are mutually exclusive; leave one of them out")))
+        (Some(a), Some(b)) if a.source == b.source => Err(Failure::config(format!(
+            "{a} and {b} are both given, but are mutually exclusive; leave one of them out"
+        ))),
+        (Some(a), Some(b)) => {
+            Ok(if a.source > b.source { (Some(a), None) } else { (None, Some(b)) })
         }
-        (Some(a), Some(b)) => Ok(if a.source > b.source { (Some(a), None) } else { (None, Some(b)) }),
         either => Ok(either),
     }
 }

@@ -1,5 +1,5 @@
-//! Finds the server on the same machine as a client command, from the environment variables and the settings file that they
-//! share.
+//! Finds the server on the same machine as a client command, from the environment variables and the
+//! settings file that they share.
 
 use std::path::Path;
 
@@ -11,7 +11,8 @@ use crate::failure::Failure;
 use crate::paths;
 use crate::values::addresses::{self, PORT};
 
-/// What the environment says about the server on this machine. A server's flags are not visible here.
+/// What the environment says about the server on this machine. A server's flags are not visible
+/// here.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct LocalServer {
     /// The address to connect to.
@@ -25,9 +26,11 @@ pub struct LocalServer {
 impl LocalServer {
     /// Reads `KONTIKI_LISTEN`, `KONTIKI_ADVERTISE` and the file that `KONTIKI_CONFIG` names.
     pub fn find() -> Result<Self, Failure> {
-        let config = variable("KONTIKI_CONFIG").map(|config| paths::setting(config.as_ref(), Path::new("")));
+        let config =
+            variable("KONTIKI_CONFIG").map(|config| paths::setting(config.as_ref(), Path::new("")));
         let config = config.transpose().map_err(Failure::config)?;
-        let file = config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
+        let file =
+            config.as_deref().map_or_else(|| Ok(SettingsFile::default()), SettingsFile::read)?;
         let from_environment = ["listen", "advertise"].map(str::to_owned);
         let path = config.unwrap_or_default();
         let from = Sources { from_environment: &from_environment, file: &path };

@@ -17,8 +17,8 @@ use crate::text::bare;
 pub enum TypedLocation {
     /// A local path.
     Path(PathBuf),
-    /// A URL that has not been checked yet. It is checked outside clap, because clap's errors quote the rejected value, and a URL
-    /// may contain a credential.
+    /// A URL that has not been checked yet. It is checked outside clap, because clap's errors quote
+    /// the rejected value, and a URL may contain a credential.
     Url(String),
 }
 
@@ -34,7 +34,9 @@ impl fmt::Debug for TypedLocation {
 impl TypedLocation {
     /// Returns the clap parser for locations.
     pub fn parser() -> impl TypedValueParser<Value = Self> {
-        OsStringValueParser::new().try_map(|typed| Self::url(&typed).map_or_else(|| paths::argument(&typed).map(Self::Path), Ok))
+        OsStringValueParser::new().try_map(|typed| {
+            Self::url(&typed).map_or_else(|| paths::argument(&typed).map(Self::Path), Ok)
+        })
     }
 
     /// Parses a setting. A path is relative to `folder`.
@@ -46,7 +48,8 @@ impl TypedLocation {
     fn url(typed: &OsStr) -> Option<Self> {
         let text = bare(typed.to_str()?);
         let (scheme, rest) = text.split_once("://").filter(|(scheme, _)| !scheme.contains('/'))?;
-        (scheme.eq_ignore_ascii_case("s3") || rest.contains(['@', '?'])).then(|| Self::Url(text.to_owned()))
+        (scheme.eq_ignore_ascii_case("s3") || rest.contains(['@', '?']))
+            .then(|| Self::Url(text.to_owned()))
     }
 
     /// Checks a URL, and reads the credentials for it.

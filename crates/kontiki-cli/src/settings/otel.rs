@@ -1,7 +1,9 @@
-//! Decides whether traces are exported, and how many, from `--otlp`, `--trace-ratio` and OpenTelemetry's standard variables, which
-//! the flags override. OpenTelemetry's exporter reads the other variables itself.
+//! Decides whether traces are exported, and how many, from `--otlp`, `--trace-ratio` and
+//! OpenTelemetry's standard variables, which the flags override. OpenTelemetry's exporter reads the
+//! other variables itself.
 //!
-//! **Invariant:** a value that cannot be used only causes a warning, because a platform may set it for all of its programs.
+//! **Invariant:** a value that cannot be used only causes a warning, because a platform may set it
+//! for all of its programs.
 
 use crate::text::bare;
 use crate::values::addresses;
@@ -22,7 +24,8 @@ pub struct TraceExport {
     pub ratio: f64,
 }
 
-/// Returns the export, if there is to be one, and the warnings. `lookup` returns a variable unless it is unset or empty.
+/// Returns the export, if there is to be one, and the warnings. `lookup` returns a variable unless
+/// it is unset or empty.
 pub fn export(
     collector: Option<String>,
     ratio: Option<f64>,
@@ -47,12 +50,20 @@ impl Variables<'_> {
 
     fn parse<T>(&mut self, name: &str, parser: impl Fn(&str) -> Result<T, String>) -> Option<T> {
         let value = self.get(name)?;
-        parser(&value).map_err(|why| self.warnings.push(format!("{name} is `{value}`, which is ignored: {why}"))).ok()
+        parser(&value)
+            .map_err(|why| {
+                self.warnings.push(format!("{name} is `{value}`, which is ignored: {why}"))
+            })
+            .ok()
     }
 
     fn choice(&mut self, name: &str, known: &[&'static str]) -> Option<&'static str> {
         self.parse(name, |value| {
-            known.iter().copied().find(|one| *one == value).ok_or_else(|| format!("give {}", known.join(" or ")))
+            known
+                .iter()
+                .copied()
+                .find(|one| *one == value)
+                .ok_or_else(|| format!("give {}", known.join(" or ")))
         })
     }
 
@@ -78,7 +89,10 @@ impl Variables<'_> {
 
         let names_otlp = exporters.split(',').any(|exporter| exporter.trim() == "otlp");
         if !names_otlp && exporters != "none" {
-            self.warnings.push(format!("OTEL_TRACES_EXPORTER is `{exporters}`, which counts as none: only otlp is supported"));
+            self.warnings.push(format!(
+                "OTEL_TRACES_EXPORTER is `{exporters}`, which counts as none: only otlp is \
+                 supported"
+            ));
         }
         names_otlp
     }
@@ -95,8 +109,10 @@ impl Variables<'_> {
         ];
         let Some(sampler) = self.choice("OTEL_TRACES_SAMPLER", &known) else { return Some(RATIO) };
         if matches!(sampler, "traceidratio" | "always_on") {
-            self.warnings
-                .push(format!("OTEL_TRACES_SAMPLER counts as parentbased_{sampler}, because a node follows its callers"));
+            self.warnings.push(format!(
+                "OTEL_TRACES_SAMPLER counts as parentbased_{sampler}, because a node follows its \
+                 callers"
+            ));
         }
         match sampler {
             "always_off" => None,
@@ -109,7 +125,9 @@ impl Variables<'_> {
 
 pub(super) fn ratio(typed: &str) -> Result<f64, String> {
     let ratio = bare(typed).parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
-    ratio.ok_or_else(|| "give a number from 0 to 1, such as 0.01 for one call in a hundred".to_owned())
+    ratio.ok_or_else(|| {
+        "give a number from 0 to 1, such as 0.01 for one call in a hundred".to_owned()
+    })
 }
 
 #[cfg(test)]

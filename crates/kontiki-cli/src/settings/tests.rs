@@ -17,16 +17,23 @@ fn typed(text: &str) -> Option<String> {
 #[test]
 fn what_is_typed_wins_over_the_file_and_the_file_over_the_default() {
     let args = ServerArgs { listen: typed("0.0.0.0:1"), ..Default::default() };
-    let text = "data = \"d\"\nlisten = \"0.0.0.0:2\"\nhttp = \"0.0.0.0:3\"\nsnapshot_rate = \"8MiB\"\ndisk_reserve = \"2GiB\"";
+    let text = "data = \"d\"\n\
+                listen = \"0.0.0.0:2\"\n\
+                http = \"0.0.0.0:3\"\n\
+                snapshot_rate = \"8MiB\"\n\
+                disk_reserve = \"2GiB\"";
     let settings = merge(args, text).expect("merges");
     assert_eq!(settings.listen, "0.0.0.0:1");
     assert_eq!(settings.http.as_deref(), Some("0.0.0.0:3"));
     assert_eq!((settings.snapshot_rate, settings.disk_reserve), (Some(8 << 20), Some(2 << 30)));
-    assert_eq!((settings.cluster_name.as_str(), settings.node_id, settings.partitioning), ("", NodeId(1), None));
+    assert_eq!(
+        (settings.cluster_name.as_str(), settings.node_id, settings.partitioning),
+        ("", NodeId(1), None)
+    );
 }
 
-/// A setting, its accepted forms, and their expected meaning. Each form is tested as a string in the settings file, as a native
-/// TOML value if it parses as one, and as a flag.
+/// A setting, its accepted forms, and their expected meaning. Each form is tested as a string in
+/// the settings file, as a native TOML value if it parses as one, and as a flag.
 struct Case {
     name: &'static str,
     forms: &'static [&'static str],
@@ -35,15 +42,30 @@ struct Case {
 }
 
 const CASES: &[Case] = &[
-    Case { name: "node_id", forms: &["3", "n3", " 3 ", "'3'"], actual: |s| s.node_id.to_string(), expected: "n3" },
+    Case {
+        name: "node_id",
+        forms: &["3", "n3", " 3 ", "'3'"],
+        actual: |s| s.node_id.to_string(),
+        expected: "n3",
+    },
     Case {
         name: "listen",
         forms: &["10.0.0.1:7601", "http://10.0.0.1:7601/", "10.0.0.1", " 10.0.0.1:7601\r"],
         actual: |s| s.listen.clone(),
         expected: "10.0.0.1:7601",
     },
-    Case { name: "listen", forms: &["[::1]:5", "http://[::1]:5"], actual: |s| s.listen.clone(), expected: "[::1]:5" },
-    Case { name: "listen", forms: &[":5", "0.0.0.0:5"], actual: |s| s.listen.clone(), expected: "0.0.0.0:5" },
+    Case {
+        name: "listen",
+        forms: &["[::1]:5", "http://[::1]:5"],
+        actual: |s| s.listen.clone(),
+        expected: "[::1]:5",
+    },
+    Case {
+        name: "listen",
+        forms: &[":5", "0.0.0.0:5"],
+        actual: |s| s.listen.clone(),
+        expected: "0.0.0.0:5",
+    },
     Case {
         name: "advertise",
         forms: &["a", "a:7601", "'a:7601'", "http://a:7601"],
@@ -58,7 +80,12 @@ const CASES: &[Case] = &[
     },
     Case {
         name: "members",
-        forms: &["1=a:7601,2=b:7601", "1=a, 2=b,", "n2=http://b:7601,n1=http://a:7601", "1 = a:7601 2 = b:7601"],
+        forms: &[
+            "1=a:7601,2=b:7601",
+            "1=a, 2=b,",
+            "n2=http://b:7601,n1=http://a:7601",
+            "1 = a:7601 2 = b:7601",
+        ],
         actual: |s| format!("{:?}", s.members),
         expected: "[(NodeId(1), \"a:7601\"), (NodeId(2), \"b:7601\")]",
     },
@@ -80,7 +107,12 @@ const CASES: &[Case] = &[
         actual: |s| format!("{:?}", s.partitioning),
         expected: "Some(At([b\"g\", b\"p\"]))",
     },
-    Case { name: "replicas", forms: &["5", "'5'"], actual: |s| s.replicas.unwrap_or_default().to_string(), expected: "5" },
+    Case {
+        name: "replicas",
+        forms: &["5", "'5'"],
+        actual: |s| s.replicas.unwrap_or_default().to_string(),
+        expected: "5",
+    },
     Case {
         name: "dead_after",
         forms: &["90", "90s", "1m30s", "1.5m", "1min 30s"],
@@ -117,8 +149,18 @@ const CASES: &[Case] = &[
         actual: |s| s.memory.as_ref().map_or(0, |budget| budget.bytes).to_string(),
         expected: "536870912",
     },
-    Case { name: "cache_size", forms: &["1GiB", "1g"], actual: |s| format!("{:?}", s.cache_size), expected: "Some(1073741824)" },
-    Case { name: "background_jobs", forms: &["4", "'4'"], actual: |s| format!("{:?}", s.background_jobs), expected: "Some(4)" },
+    Case {
+        name: "cache_size",
+        forms: &["1GiB", "1g"],
+        actual: |s| format!("{:?}", s.cache_size),
+        expected: "Some(1073741824)",
+    },
+    Case {
+        name: "background_jobs",
+        forms: &["4", "'4'"],
+        actual: |s| format!("{:?}", s.background_jobs),
+        expected: "Some(4)",
+    },
     Case {
         name: "level_max",
         forms: &["17", " 17 ", "'17'"],
@@ -152,7 +194,9 @@ const CASES: &[Case] = &[
     Case {
         name: "otlp",
         forms: &["otel", "otel:4317", "http://otel:4317/", "'http://otel'"],
-        actual: |s| s.diagnostics.export.clone().and_then(|export| export.collector).unwrap_or_default(),
+        actual: |s| {
+            s.diagnostics.export.clone().and_then(|export| export.collector).unwrap_or_default()
+        },
         expected: "otel:4317",
     },
     Case {
@@ -168,9 +212,24 @@ const CASES: &[Case] = &[
         expected: "Some(0.0)",
     },
     Case { name: "zone", forms: &["rack 1"], actual: |s| s.zone.clone(), expected: "rack 1" },
-    Case { name: "leader_zone", forms: &["rack 1"], actual: |s| s.leader_zone.clone(), expected: "rack 1" },
-    Case { name: "spread_leaders", forms: &["true", "1"], actual: |s| s.spread_leaders.to_string(), expected: "true" },
-    Case { name: "cluster_name", forms: &["prod"], actual: |s| s.cluster_name.clone(), expected: "prod" },
+    Case {
+        name: "leader_zone",
+        forms: &["rack 1"],
+        actual: |s| s.leader_zone.clone(),
+        expected: "rack 1",
+    },
+    Case {
+        name: "spread_leaders",
+        forms: &["true", "1"],
+        actual: |s| s.spread_leaders.to_string(),
+        expected: "true",
+    },
+    Case {
+        name: "cluster_name",
+        forms: &["prod"],
+        actual: |s| s.cluster_name.clone(),
+        expected: "prod",
+    },
 ];
 
 /// Builds the arguments that clap would produce for one flag.
@@ -215,20 +274,28 @@ fn flag(name: &str, value: &str) -> ServerArgs {
 fn every_setting_is_taken_in_every_form_from_every_source() {
     for Case { name, forms, actual, expected } in CASES {
         for form in *forms {
-            let settings = merge(flag(name, form), "").unwrap_or_else(|failure| panic!("{name} {form}: {failure}"));
+            let settings = merge(flag(name, form), "")
+                .unwrap_or_else(|failure| panic!("{name} {form}: {failure}"));
             assert_eq!(actual(&settings), *expected, "--{name} {form}");
             let text = toml::Value::from(*form);
             let dashes = name.replace('_', "-");
-            let bare = if form.parse::<u64>().is_ok() { (*form).to_owned() } else { text.to_string() };
-            for line in [format!("{name} = {text}"), format!("{dashes} = {text}"), format!("{name} = {bare}")] {
-                let settings = merge(flag("zone", ""), &line).unwrap_or_else(|failure| panic!("{line}: {failure}"));
+            let bare =
+                if form.parse::<u64>().is_ok() { (*form).to_owned() } else { text.to_string() };
+            for line in [
+                format!("{name} = {text}"),
+                format!("{dashes} = {text}"),
+                format!("{name} = {bare}"),
+            ] {
+                let settings = merge(flag("zone", ""), &line)
+                    .unwrap_or_else(|failure| panic!("{line}: {failure}"));
                 assert_eq!(actual(&settings), *expected, "{line}");
             }
         }
         // An empty value, which is how an absent optional setting is passed, counts as unset.
         let none = merge(flag("zone", ""), "").expect("merges");
         for empty in ["", " ", "\"\""] {
-            let settings = merge(flag(name, empty), "").unwrap_or_else(|failure| panic!("{name} {empty:?}: {failure}"));
+            let settings = merge(flag(name, empty), "")
+                .unwrap_or_else(|failure| panic!("{name} {empty:?}: {failure}"));
             assert_eq!(actual(&settings), actual(&none), "--{name} {empty:?}");
             let line = format!("{name} = {}", toml::Value::from(empty));
             assert_eq!(merge(flag("zone", ""), &line).expect("merges"), none, "{line}");
@@ -252,7 +319,12 @@ fn a_node_is_known_by_the_address_at_which_others_reach_it() {
 fn the_heartbeat_scales_all_raft_timers() {
     let timers = |heartbeat: &str| merge(flag("heartbeat", heartbeat), "").expect("merges").raft;
     assert_eq!([timers(""), timers("100ms")], [RaftOptions::default(), RaftOptions::default()]);
-    let longest = RaftOptions { heartbeat_ms: 300, election_min_ms: 1050, election_max_ms: 1800, rest_after_ms: 15_000 };
+    let longest = RaftOptions {
+        heartbeat_ms: 300,
+        election_min_ms: 1050,
+        election_max_ms: 1800,
+        rest_after_ms: 15_000,
+    };
     assert_eq!(timers("300ms"), longest);
     for heartbeat_ms in 100..=300 {
         let raft = timers(&format!("{heartbeat_ms}ms"));
@@ -285,31 +357,60 @@ fn lists_of_the_file_may_be_lists_of_toml() {
 
 #[test]
 fn of_what_excludes_each_other_the_nearer_source_wins_as_a_whole() {
-    let at = |key: &'static str| Some(InitialPartitioning::At(vec![Bytes::from_static(key.as_bytes())]));
+    let at =
+        |key: &'static str| Some(InitialPartitioning::At(vec![Bytes::from_static(key.as_bytes())]));
     assert_eq!(
         merge(flag("partitions", "4"), "boundaries = [\"m\"]").expect("merges").partitioning,
         Some(InitialPartitioning::Even(4))
     );
-    assert_eq!(merge(flag("boundaries", "m"), "partitions = 4").expect("merges").partitioning, at("m"));
+    assert_eq!(
+        merge(flag("boundaries", "m"), "partitions = 4").expect("merges").partitioning,
+        at("m")
+    );
     let settings = merge(flag("join", "a:1"), "members = \"1=b:1\"").expect("merges");
     assert_eq!((settings.join.len(), settings.members.len()), (1, 0));
-    let both = ServerArgs { join: vec!["a:1".to_owned()], from_environment: vec!["join".to_owned()], ..flag("members", "1=b:1") };
+    let both = ServerArgs {
+        join: vec!["a:1".to_owned()],
+        from_environment: vec!["join".to_owned()],
+        ..flag("members", "1=b:1")
+    };
     assert_eq!(merge(both, "").expect("typed over the environment").join, Vec::<String>::new());
     for (args, text, words) in [
-        (flag("zone", ""), "partitions = 2\nboundaries = [\"m\"]", ["partitions in node.toml", "boundaries in node.toml"]),
-        (ServerArgs { join: vec!["a:1".to_owned()], ..flag("members", "1=b:1") }, "", ["--members", "--join"]),
-        (ServerArgs { join: vec!["a:1".to_owned()], ..flag("node_id", "4") }, "", ["--node-id", "leave it out"]),
+        (
+            flag("zone", ""),
+            "partitions = 2\nboundaries = [\"m\"]",
+            ["partitions in node.toml", "boundaries in node.toml"],
+        ),
+        (
+            ServerArgs { join: vec!["a:1".to_owned()], ..flag("members", "1=b:1") },
+            "",
+            ["--members", "--join"],
+        ),
+        (
+            ServerArgs { join: vec!["a:1".to_owned()], ..flag("node_id", "4") },
+            "",
+            ["--node-id", "leave it out"],
+        ),
     ] {
         let failure = merge(args, text).expect_err(words[0]);
-        assert!(words.iter().all(|word| failure.message.contains(word)) && failure.exit as u8 == 2, "{failure}");
+        assert!(
+            words.iter().all(|word| failure.message.contains(word)) && failure.exit as u8 == 2,
+            "{failure}"
+        );
     }
 }
 
 #[test]
 fn mistakes_are_named_with_their_source_and_their_value() {
-    let environment = ServerArgs { from_environment: vec!["dead_after".to_owned()], ..flag("dead_after", "soon") };
+    let environment = ServerArgs {
+        from_environment: vec!["dead_after".to_owned()],
+        ..flag("dead_after", "soon")
+    };
     let failure = merge(environment, "").expect_err("no time");
-    assert!(failure.message.starts_with("the variable KONTIKI_DEAD_AFTER is `soon`: give a number"), "{failure}");
+    assert!(
+        failure.message.starts_with("the variable KONTIKI_DEAD_AFTER is `soon`: give a number"),
+        "{failure}"
+    );
 
     let failure = merge(flag("dead_after", "soon"), "").expect_err("no time");
     assert!(failure.message.starts_with("--dead-after is `soon`: "), "{failure}");
@@ -349,7 +450,8 @@ fn mistakes_are_named_with_their_source_and_their_value() {
         let failure = merge(flag("zone", ""), text).expect_err(text);
         let name = text.split(' ').next().expect("a name");
         assert!(
-            failure.message.contains(&format!("{name} in node.toml is `")) && failure.message.contains(word),
+            failure.message.contains(&format!("{name} in node.toml is `"))
+                && failure.message.contains(word),
             "{text}: {failure}"
         );
         assert_eq!(failure.exit as u8, 2);
@@ -360,8 +462,15 @@ fn mistakes_are_named_with_their_source_and_their_value() {
 fn names_keep_their_quotes_and_it_is_said() {
     let settings = merge(flag("cluster_name", "\"prod\""), "").expect("merges");
     assert_eq!(settings.cluster_name, "\"prod\"");
-    assert!(settings.doubts[0].contains("the quotes are a part of the name"), "{:?}", settings.doubts);
-    assert_eq!(merge(flag("cluster_name", "it's"), "").expect("merges").doubts, Vec::<String>::new());
+    assert!(
+        settings.doubts[0].contains("the quotes are a part of the name"),
+        "{:?}",
+        settings.doubts
+    );
+    assert_eq!(
+        merge(flag("cluster_name", "it's"), "").expect("merges").doubts,
+        Vec::<String>::new()
+    );
 }
 
 #[test]
@@ -370,16 +479,25 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
     let path = folder.path().join("node.toml");
     let load = |bytes: &[u8]| {
         std::fs::write(&path, bytes).expect("writes");
-        ServerSettings::load(ServerArgs { config: Some(path.clone().into()), ..Default::default() }, Encoding::Text)
+        ServerSettings::load(
+            ServerArgs { config: Some(path.clone().into()), ..Default::default() },
+            Encoding::Text,
+        )
     };
 
-    let text = "data = \"here\"\r\nnode-id = 2\r\nlog = \"debug\"\r\nlog_format = \"JSON\"";
+    let text = "data = \"here\"\r\n\
+                node-id = 2\r\n\
+                log = \"debug\"\r\n\
+                log_format = \"JSON\"";
     let marked = format!("\u{feff}{text}");
     let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [text.as_bytes(), marked.as_bytes(), &utf16] {
         let settings = load(bytes).expect("loads");
         assert_eq!((settings.data, settings.node_id), (folder.path().join("here"), NodeId(2)));
-        assert_eq!((settings.log.as_deref(), settings.log_format), (Some("debug"), Some(LogFormat::Json)));
+        assert_eq!(
+            (settings.log.as_deref(), settings.log_format),
+            (Some("debug"), Some(LogFormat::Json))
+        );
     }
 
     for (text, word) in [
@@ -397,5 +515,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
 
     std::fs::remove_file(&path).expect("removes");
     let gone = ServerArgs { config: Some(path.clone().into()), ..Default::default() };
-    assert!(ServerSettings::load(gone, Encoding::Text).expect_err("gone").message.contains("node.toml"));
+    assert!(
+        ServerSettings::load(gone, Encoding::Text).expect_err("gone").message.contains("node.toml")
+    );
 }

@@ -1,5 +1,6 @@
-//! Parses addresses and address lists in the forms that users expect: with `http://`, with spaces, or without a port. A plain
-//! `HOST:PORT` is kept exactly as typed, because nodes compare addresses as strings.
+//! Parses addresses and address lists in the forms that users expect: with `http://`, with spaces,
+//! or without a port. A plain `HOST:PORT` is kept exactly as typed, because nodes compare addresses
+//! as strings.
 
 use std::net::Ipv6Addr;
 
@@ -27,7 +28,8 @@ pub fn called(typed: &str, port: Option<u16>) -> Result<String, String> {
     }
     if port_of(&address) == Some(0) {
         return Err(format!(
-            "`{typed}` has the port 0, at which nothing can be reached; give HOST:PORT, such as 127.0.0.1:{PORT}"
+            "`{typed}` has the port 0, at which nothing can be reached; give HOST:PORT, such as \
+             127.0.0.1:{PORT}"
         ));
     }
     Ok(address)
@@ -69,14 +71,20 @@ fn plain(typed: &str, port: Option<u16>) -> Result<String, String> {
 
     let end_of_host = match text.find(']') {
         Some(end) if text.starts_with('[') && is_ipv6(&text[1..end]) => end + 1,
-        None if !text.contains('[') && text.matches(':').count() < 2 => text.find(':').unwrap_or(text.len()),
+        None if !text.contains('[') && text.matches(':').count() < 2 => {
+            text.find(':').unwrap_or(text.len())
+        }
         _ => return Err(in_brackets(text)),
     };
     let (host, given) = text.split_at(end_of_host);
     match (given.strip_prefix(':'), port) {
         (Some(digits), _) if digits.parse::<u16>().is_ok() => Ok(text.to_owned()),
-        (Some(digits), _) => Err(format!("`{text}` has the port `{digits}`; a port is a number up to 65535")),
-        (None, _) if host.parse::<u32>().is_ok() => Err(format!("`{text}` is a port without a host; give 127.0.0.1:{text}")),
+        (Some(digits), _) => {
+            Err(format!("`{text}` has the port `{digits}`; a port is a number up to 65535"))
+        }
+        (None, _) if host.parse::<u32>().is_ok() => {
+            Err(format!("`{text}` is a port without a host; give 127.0.0.1:{text}"))
+        }
         (None, Some(port)) if given.is_empty() => Ok(format!("{host}:{port}")),
         (None, _) => Err(format!("`{text}` has no port; give HOST:PORT")),
     }
@@ -84,7 +92,9 @@ fn plain(typed: &str, port: Option<u16>) -> Result<String, String> {
 
 /// Strips the scheme, because users of etcd and other systems are used to giving URLs.
 fn without_scheme(text: &str) -> Result<&str, String> {
-    let Some((scheme, address)) = text.split_once("://") else { return Ok(text.trim_end_matches('/')) };
+    let Some((scheme, address)) = text.split_once("://") else {
+        return Ok(text.trim_end_matches('/'));
+    };
     let address = address.trim_end_matches('/');
     match scheme.to_lowercase().as_str() {
         "http" | "tcp" | "grpc" | "https" | "grpcs" => Ok(address),
@@ -102,20 +112,28 @@ fn is_ipv6(host: &str) -> bool {
     host.split('%').next().is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
 }
 
-/// Returns the error message for an address that is or resembles IPv6 with missing or misplaced brackets.
+/// Returns the error message for an address that is or resembles IPv6 with missing or misplaced
+/// brackets.
 fn in_brackets(text: &str) -> String {
     let bare = text.replace(['[', ']'], "");
     let meant = match bare.rsplit_once(':') {
-        Some((host, port)) if is_ipv6(host) && port.parse::<u16>().is_ok() => format!("[{host}]:{port}"),
+        Some((host, port)) if is_ipv6(host) && port.parse::<u16>().is_ok() => {
+            format!("[{host}]:{port}")
+        }
         _ if is_ipv6(&bare) => format!("[{bare}]:{PORT}"),
-        _ => return format!("`{text}` is not an address; give HOST:PORT, such as 127.0.0.1:{PORT}"),
+        _ => {
+            return format!("`{text}` is not an address; give HOST:PORT, such as 127.0.0.1:{PORT}");
+        }
     };
     format!("`{text}` is an IPv6 address without its brackets; give {meant}")
 }
 
 /// Splits a list of addresses at commas and whitespace, ignoring empty items.
 pub fn items(typed: &str) -> impl Iterator<Item = &str> {
-    bare(typed).split(|c: char| c == ',' || c.is_whitespace()).map(bare).filter(|item| !item.is_empty())
+    bare(typed)
+        .split(|c: char| c == ',' || c.is_whitespace())
+        .map(bare)
+        .filter(|item| !item.is_empty())
 }
 
 /// Parses a list of addresses to connect to.
@@ -128,18 +146,22 @@ pub fn is_plain_list(typed: &str) -> bool {
     !typed.contains('=')
 }
 
-/// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`, or `HOST:PORT,HOST:PORT`. A list without ids gets placeholder ids,
-/// counted from 1.
+/// Parses the initial members: `1=HOST:PORT,2=HOST:PORT`, or `HOST:PORT,HOST:PORT`. A list without
+/// ids gets placeholder ids, counted from 1.
 pub fn members(typed: &str) -> Result<Members, String> {
     if is_plain_list(typed) {
-        let Addresses(all) = list(typed).map_err(|why| format!("{why} (a member is HOST:PORT or ID=HOST:PORT)"))?;
+        let Addresses(all) =
+            list(typed).map_err(|why| format!("{why} (a member is HOST:PORT or ID=HOST:PORT)"))?;
         return Ok(Members((1..).map(NodeId).zip(all).collect()));
     }
     // There may be spaces around the `=` too.
     let joined = bare(typed).split('=').map(str::trim).collect::<Vec<_>>().join("=");
     let member = |item: &str| {
-        let form = || format!("`{item}` is not of the form ID=HOST:PORT, such as 1=127.0.0.1:{PORT}");
-        let (id, address) = item.split_once('=').ok_or_else(|| format!("{}; give ids to all members, or to none", form()))?;
+        let form =
+            || format!("`{item}` is not of the form ID=HOST:PORT, such as 1=127.0.0.1:{PORT}");
+        let (id, address) = item
+            .split_once('=')
+            .ok_or_else(|| format!("{}; give ids to all members, or to none", form()))?;
         let id = node(id).map_err(|_| format!("{}; `{id}` is not a node id", form()))?;
         Ok((id, called(address, Some(PORT))?))
     };
@@ -213,9 +235,16 @@ mod tests {
     #[test]
     fn lists_may_have_spaces_quotes_and_a_comma_too_many() {
         let expected = Addresses(vec!["a:1".to_owned(), "b:7601".to_owned()]);
-        for typed in
-            ["a:1,b", "a:1, b,", " a:1 b ", "\"a:1,b\"", "'a:1','b'", "http://a:1,http://b/", "a:1,\n b:7601\n", ",a:1,,b"]
-        {
+        for typed in [
+            "a:1,b",
+            "a:1, b,",
+            " a:1 b ",
+            "\"a:1,b\"",
+            "'a:1','b'",
+            "http://a:1,http://b/",
+            "a:1,\n b:7601\n",
+            ",a:1,,b",
+        ] {
             assert_eq!(list(typed), Ok(expected.clone()), "{typed}");
         }
         assert_eq!(list(" , "), Ok(Addresses::default()));
@@ -224,9 +253,14 @@ mod tests {
     #[test]
     fn members_have_numbers() {
         let expected = Members(vec![(NodeId(1), "a:1".to_owned()), (NodeId(2), "b:2".to_owned())]);
-        for typed in
-            ["1=a:1,2=b:2", "2=b:2, 1=a:1,", "1 = a:1, 2 = b:2", "n1=http://a:1,n2=http://b:2", "\"1=a:1 2=b:2\"", "a:1, b:2"]
-        {
+        for typed in [
+            "1=a:1,2=b:2",
+            "2=b:2, 1=a:1,",
+            "1 = a:1, 2 = b:2",
+            "n1=http://a:1,n2=http://b:2",
+            "\"1=a:1 2=b:2\"",
+            "a:1, b:2",
+        ] {
             assert_eq!(members(typed), Ok(expected.clone()), "{typed}");
         }
         for (typed, word) in [
@@ -247,11 +281,17 @@ mod tests {
             prop_assert_eq!(called(&address, Some(PORT)), Ok(address.clone()));
             prop_assert_eq!(port_of(&address), Some(port));
             prop_assert_eq!(members(&address), members(&format!("1={address}")));
-            prop_assert_eq!(list(&format!("{address}, {address}")), Ok(Addresses(vec![address.clone(), address])));
+            prop_assert_eq!(
+                list(&format!("{address}, {address}")),
+                Ok(Addresses(vec![address.clone(), address]))
+            );
         }
 
         #[test]
-        fn nothing_that_is_typed_makes_a_parser_panic(typed in "\\PC*", more in "[a-z0-9:.,=\\[\\]/ '\"]*") {
+        fn nothing_that_is_typed_makes_a_parser_panic(
+            typed in "\\PC*",
+            more in "[a-z0-9:.,=\\[\\]/ '\"]*"
+        ) {
             for typed in [typed, more] {
                 let _ = (list(&typed), members(&typed), listened(&typed, None));
             }

@@ -1,4 +1,5 @@
-//! Parses durations, sizes, counts and booleans, in the formats that systemd, Compose, Go and curl use.
+//! Parses durations, sizes, counts and booleans, in the formats that systemd, Compose, Go and curl
+//! use.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -16,7 +17,8 @@ const TIMES: &[(&[&str], f64)] = &[
     (&["w", "week", "weeks"], 604_800.0),
 ];
 
-/// In a long period, a smaller number without a unit is more likely a count, or hours or days, than seconds.
+/// In a long period, a smaller number without a unit is more likely a count, or hours or days, than
+/// seconds.
 const BARE_PERIOD_MIN: Duration = Duration::from_secs(300);
 
 /// Splits a text into a leading number, its unit, and the rest.
@@ -47,7 +49,8 @@ pub fn duration(typed: &str) -> Result<Duration, String> {
             None if unit.is_empty() => return Err(example()),
             None => return Err(format!("the unit `{unit}` is not one of ms, s, m, h, d")),
         };
-        let part = Duration::try_from_secs_f64(number * seconds).map_err(|error| error.to_string())?;
+        let part =
+            Duration::try_from_secs_f64(number * seconds).map_err(|error| error.to_string())?;
         total = total.checked_add(part).ok_or_else(|| format!("{text} is too large"))?;
         rest = after;
     }
@@ -58,19 +61,22 @@ pub fn duration(typed: &str) -> Result<Duration, String> {
 pub fn duration_with_unit(typed: &str) -> Result<Duration, String> {
     let time = duration(typed)?;
     match amount(bare(typed)) {
-        (number, "", _) => Err(format!("add the unit that you mean: {number}s, {number}m, {number}h or {number}d")),
+        (number, "", _) => {
+            Err(format!("add the unit that you mean: {number}s, {number}m, {number}h or {number}d"))
+        }
         _ => Ok(time),
     }
 }
 
-/// A [`duration`] that decides how long data is kept. A small number needs a unit, because seconds would discard the data.
+/// A [`duration`] that decides how long data is kept. A small number needs a unit, because seconds
+/// would discard the data.
 pub fn period(typed: &str) -> Result<Duration, String> {
     let time = duration(typed)?;
     if time < BARE_PERIOD_MIN { duration_with_unit(typed) } else { Ok(time) }
 }
 
-/// Parses a number of bytes: `64MiB`, `64M`, `64mb`, `64Mi`, `1.5GiB`, or a bare number. Units are powers of 1024, as in
-/// systemd and Docker.
+/// Parses a number of bytes: `64MiB`, `64M`, `64mb`, `64Mi`, `1.5GiB`, or a bare number. Units are
+/// powers of 1024, as in systemd and Docker.
 pub fn bytes(typed: &str) -> Result<u64, String> {
     let text = bare(typed);
     let (number, unit, rest) = amount(text);
@@ -88,7 +94,8 @@ pub fn bytes(typed: &str) -> Result<u64, String> {
     let (Ok(whole), Some(part), "") = (whole.parse::<u64>(), part, rest) else {
         return Err("give a number with a unit, such as 64MiB".to_owned());
     };
-    let total = whole.checked_mul(scale).and_then(|total| total.checked_add((part * scale as f64) as u64));
+    let total =
+        whole.checked_mul(scale).and_then(|total| total.checked_add((part * scale as f64) as u64));
     total.ok_or_else(|| format!("{text} is too large"))
 }
 
@@ -182,21 +189,32 @@ mod tests {
             assert_eq!(bytes(typed), Ok(expected), "{typed}");
             assert_eq!(rate(&format!("{typed}/s")), Ok(expected), "{typed}");
         }
-        for bad in ["", "MiB", "-1", "1.5", "1.5.5M", "64MiBs", "64M 3", "many", "18446744073709551615GiB"] {
+        for bad in
+            ["", "MiB", "-1", "1.5", "1.5.5M", "64MiBs", "64M 3", "many", "18446744073709551615GiB"]
+        {
             assert!(bytes(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn switches_and_counts() {
-        for (typed, expected) in
-            [("true", true), ("YES", true), ("1", true), ("on", true), ("false", false), ("0", false), ("no", false)]
-        {
+        for (typed, expected) in [
+            ("true", true),
+            ("YES", true),
+            ("1", true),
+            ("on", true),
+            ("false", false),
+            ("0", false),
+            ("no", false),
+        ] {
             assert_eq!(switch(typed), Ok(expected), "{typed}");
         }
         assert!(switch("maybe").is_err() && switch("").is_err());
         assert_eq!((count::<u32>(" 3 "), count::<u32>("\"3\"")), (Ok(3), Ok(3)));
-        assert_eq!((within::<1, 9>("9"), within::<1, 9>("0").is_err(), within::<1, 9>("10").is_err()), (Ok(9), true, true));
+        assert_eq!(
+            (within::<1, 9>("9"), within::<1, 9>("0").is_err(), within::<1, 9>("10").is_err()),
+            (Ok(9), true, true)
+        );
         assert!(count::<u32>("-3").is_err() && count::<u32>("three").is_err());
     }
 
@@ -212,7 +230,10 @@ mod tests {
                 _ => format!("{hours}h{minutes}m{}.{:03}s", left / 1000, left % 1000),
             };
             prop_assert_eq!(duration(&text), Ok(Duration::from_millis(ms)));
-            prop_assert_eq!(duration(&format!("{ms}ms")).map(|time| time.as_millis() as u64), Ok(ms));
+            prop_assert_eq!(
+                duration(&format!("{ms}ms")).map(|time| time.as_millis() as u64),
+                Ok(ms)
+            );
         }
 
         #[test]

@@ -37,11 +37,10 @@ fn seen_from(now: SystemTime, typed: &str) -> Result<At, String> {
 
     let last_part = typed.rsplit('/').next().unwrap_or_default();
     if typed.is_empty() || last_part.contains([' ', ':']) {
-        return Err(
-            "give a time with its seconds and zone such as 2026-01-05T02:30:00Z or 2026-01-05T03:30:00+01:00, an age such as \
-             \"1 hour ago\", the name of a backup, or latest"
-                .to_owned(),
-        );
+        return Err("give a time with its seconds and zone such as 2026-01-05T02:30:00Z or \
+                    2026-01-05T03:30:00+01:00, an age such as \"1 hour ago\", the name of a \
+                    backup, or latest"
+            .to_owned());
     }
     Ok(At::Name(typed.to_owned()))
 }
@@ -60,10 +59,18 @@ mod tests {
         let then = humantime::parse_rfc3339("2026-01-05T02:30:00Z").expect("a time");
         let at = |typed| seen_from(then + Duration::from_secs(86_400), typed);
 
-        for typed in ["2026-01-05T02:30:00Z", "2026-01-05 03:30:00.000+01:00", "1 day ago", "23h 60m ago"] {
+        for typed in
+            ["2026-01-05T02:30:00Z", "2026-01-05 03:30:00.000+01:00", "1 day ago", "23h 60m ago"]
+        {
             assert_eq!(at(typed), Ok(At::Time(then)), "{typed}");
         }
-        for typed in ["2026-01-05", "yesterday", "2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd", "s3://b/0230", "latest/"] {
+        for typed in [
+            "2026-01-05",
+            "yesterday",
+            "2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd",
+            "s3://b/0230",
+            "latest/",
+        ] {
             assert_eq!(at(typed), Ok(At::Name(typed.to_owned())));
         }
         assert_eq!(at("Latest"), Ok(At::Latest));
@@ -71,7 +78,9 @@ mod tests {
 
     #[test]
     fn nothing_is_guessed() {
-        for typed in ["", "02:30", "2026-01-05 02:30:00", "2026-01-05T02:30Z", "2026-01-05 02:30:00 CET"] {
+        for typed in
+            ["", "02:30", "2026-01-05 02:30:00", "2026-01-05T02:30Z", "2026-01-05 02:30:00 CET"]
+        {
             assert!(at(typed).expect_err(typed).contains("such as 2026-01-05T02:30:00Z"));
         }
         for typed in ["5 ago", "1 month ago"] {
@@ -84,7 +93,10 @@ mod tests {
         fn any_age_is_counted_from_now(hours in 1..9999_u64, minutes in 0..99_u64) {
             let now = time_of(1_800_000_000_000);
             let back = Duration::from_secs(hours * 3600 + minutes * 60);
-            prop_assert_eq!(seen_from(now, &format!("{hours} hours {minutes}m ago")), Ok(At::Time(now - back)));
+            prop_assert_eq!(
+                seen_from(now, &format!("{hours} hours {minutes}m ago")),
+                Ok(At::Time(now - back))
+            );
         }
 
         #[test]

@@ -26,7 +26,11 @@ impl Running {
     }
 
     async fn line(&mut self) -> String {
-        timeout(DEADLINE, self.lines.next_line()).await.expect("in time").expect("text").expect("one more line")
+        timeout(DEADLINE, self.lines.next_line())
+            .await
+            .expect("in time")
+            .expect("text")
+            .expect("one more line")
     }
 
     /// Returns the words of the next line, without the leading version.
@@ -39,15 +43,19 @@ impl Running {
     }
 
     fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.child.id().expect("it runs") as i32), signal).expect("own children can be signalled");
+        kill(Pid::from_raw(self.child.id().expect("it runs") as i32), signal)
+            .expect("own children can be signalled");
     }
 
-    /// Waits until no process holds the command's standard error open. Returns the exit code, as a shell reports it, and the
-    /// standard error.
+    /// Waits until no process holds the command's standard error open. Returns the exit code, as a
+    /// shell reports it, and the standard error.
     async fn end(&mut self) -> (Option<i32>, String) {
         let mut err = self.child.stderr.take().expect("piped");
         let mut said = String::new();
-        timeout(DEADLINE, err.read_to_string(&mut said)).await.expect("all its processes end").expect("text");
+        timeout(DEADLINE, err.read_to_string(&mut said))
+            .await
+            .expect("all its processes end")
+            .expect("text");
         let status = self.child.wait().await.expect("its own child");
         (status.code().or(status.signal().map(|signal| 128 + signal)), said)
     }
@@ -56,7 +64,8 @@ impl Running {
 /// Waits until there are `count` leases, and returns them.
 pub(crate) async fn leases(server: &Server, count: usize) -> Vec<Value> {
     let counted = || async {
-        let listed: Value = serde_json::from_str(&server.ok(&["lease", "list", "-o", "json"]).await).expect("JSON");
+        let listed: Value =
+            serde_json::from_str(&server.ok(&["lease", "list", "-o", "json"]).await).expect("JSON");
         let leases = listed["leases"].as_array().expect("a list").clone();
         ensure(leases.len() == count, listed).map(|()| leases)
     };
@@ -79,10 +88,18 @@ async fn a_watch_prints_rows_and_writes_and_goes_on_behind_its_mark() {
     let (_, mark) = said.trim().split_once("to resume, add --after ").expect("advice");
     assert_eq!(code, Some(130));
 
-    let put: Value = serde_json::from_str(&server.ok(&["put", "svc/3", "three", "-o", "json"]).await).expect("JSON");
-    let mut watch = Running::start(&server, &["watch", "--prefix", "svc/", "--after", mark, "--keys-only", "-o", "json"]);
+    let put: Value =
+        serde_json::from_str(&server.ok(&["put", "svc/3", "three", "-o", "json"]).await)
+            .expect("JSON");
+    let mut watch = Running::start(
+        &server,
+        &["watch", "--prefix", "svc/", "--after", mark, "--keys-only", "-o", "json"],
+    );
     assert_eq!(watch.object().await, json!({ "type": "mark", "mark": mark, "age_ms": null }));
-    assert_eq!(watch.object().await, json!({ "type": "put", "key": "svc/3", "version": put["version"] }));
+    assert_eq!(
+        watch.object().await,
+        json!({ "type": "put", "key": "svc/3", "version": put["version"] })
+    );
     assert_eq!(watch.object().await["type"], "mark");
 
     let stranger = Server::start(&[], &[], Stdio::null()).await;
@@ -97,8 +114,14 @@ async fn a_lock_runs_commands_in_turn_and_exits_as_they_do() {
     let mut first = Running::start(&server, &script);
     let number: u64 = first.line().await.parse().expect("a number");
     for patience in [&["--no-wait"][..], &["--wait", "200ms"]] {
-        let (code, out, said) = server.run(&[&["lock", "job"], patience, &["--", "echo", "ran"]].concat()).await;
-        assert!(code == Some(1) && out.is_empty() && said.contains("another client holds the lock `job`"), "{code:?}: {said}");
+        let (code, out, said) =
+            server.run(&[&["lock", "job"], patience, &["--", "echo", "ran"]].concat()).await;
+        assert!(
+            code == Some(1)
+                && out.is_empty()
+                && said.contains("another client holds the lock `job`"),
+            "{code:?}: {said}"
+        );
     }
     let mut leaving = Running::start(&server, &["lock", "job", "--ttl", "1h", "--", "true"]);
     leases(&server, 2).await;
@@ -115,7 +138,10 @@ async fn a_lock_runs_commands_in_turn_and_exits_as_they_do() {
     assert_eq!(second.end().await.0, Some(128 + 15), "the signal is passed on");
 
     let (code, _, said) = server.run(&["lock", "job", "--", "no-such-command"]).await;
-    assert!(code == Some(127) && said.contains("running `no-such-command` failed"), "{code:?}: {said}");
+    assert!(
+        code == Some(127) && said.contains("running `no-such-command` failed"),
+        "{code:?}: {said}"
+    );
     assert_eq!(server.ok(&["lease", "list"]).await, "there is no lease\n");
 }
 
@@ -124,13 +150,20 @@ async fn a_command_whose_lease_is_ended_is_stopped_with_all_its_processes() {
     let server = Server::start(&[], &[], Stdio::null()).await;
     // The second process ignores SIGTERM, and outlives the first.
     let script = "trap 'echo told; exit' TERM; (trap '' TERM; echo holds; sleep 100) & wait";
-    let mut holder = Running::start(&server, &["lock", "job", "--kill-after", "1s", "--", "sh", "-c", script]);
+    let mut holder =
+        Running::start(&server, &["lock", "job", "--kill-after", "1s", "--", "sh", "-c", script]);
     assert_eq!(holder.line().await, "holds");
     let lease = leases(&server, 1).await.remove(0);
     let id = lease["id"].as_str().expect("text");
-    assert_eq!((&lease["at"], &lease["key_count"], &lease["ttl_ms"]), (&json!("job/.lock/"), &json!(1), &json!(11_500)));
+    assert_eq!(
+        (&lease["at"], &lease["key_count"], &lease["ttl_ms"]),
+        (&json!("job/.lock/"), &json!(1), &json!(11_500))
+    );
     assert!(server.ok(&["lease", "show", id]).await.contains("\nKEY\njob/.lock/"));
-    assert_eq!(server.ok(&["lease", "end", id]).await, format!("revoked the lease {id} at `job/.lock/`, with 1 key\n"));
+    assert_eq!(
+        server.ok(&["lease", "end", id]).await,
+        format!("revoked the lease {id} at `job/.lock/`, with 1 key\n")
+    );
     assert_eq!(holder.line().await, "told");
     let (code, said) = holder.end().await;
     assert!(code == Some(75) && said.contains("the lock `job` was lost"), "{code:?}: {said}");
@@ -140,7 +173,10 @@ async fn a_command_whose_lease_is_ended_is_stopped_with_all_its_processes() {
 #[tokio::test]
 async fn a_command_is_stopped_when_the_cluster_falls_silent() {
     let mut server = Server::start(&[], &[], Stdio::null()).await;
-    let mut holder = Running::start(&server, &["lock", "job", "--ttl", "3s", "--", "sh", "-c", "echo holds; exec sleep 100"]);
+    let mut holder = Running::start(
+        &server,
+        &["lock", "job", "--ttl", "3s", "--", "sh", "-c", "echo holds; exec sleep 100"],
+    );
     assert_eq!(holder.line().await, "holds");
     server.process.kill().expect("its own child");
     assert_eq!(holder.end().await.0, Some(75));

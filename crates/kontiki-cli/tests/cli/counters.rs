@@ -10,7 +10,9 @@ use crate::Server;
 async fn adds_count_within_bounds_and_keep_a_ttl() {
     let server = Server::start(&[], &[], Stdio::null()).await;
     let ok = async |line: &str| server.ok(&line.split(' ').collect::<Vec<_>>()).await;
-    let json = async |line: &str| serde_json::from_str::<Value>(&ok(&format!("-o json {line}")).await).expect("JSON");
+    let json = async |line: &str| {
+        serde_json::from_str::<Value>(&ok(&format!("-o json {line}")).await).expect("JSON")
+    };
     assert_eq!(ok("add n --ttl 1h").await, "1\n");
     assert_eq!(ok("add n -6 --min -5 --ttl 9h").await, "-5\n");
     assert_eq!(json("add n +2").await["value"], "-3");
@@ -33,7 +35,10 @@ async fn adds_count_within_bounds_and_keep_a_ttl() {
         ("ttl absent", 1, "`absent` is not there"),
     ] {
         let (found, out, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;
-        assert!(found == Some(code) && format!("{out}{err}").contains(words), "{line}: {found:?} {out} {err}");
+        assert!(
+            found == Some(code) && format!("{out}{err}").contains(words),
+            "{line}: {found:?} {out} {err}"
+        );
     }
     assert_eq!(ok("get n").await, "-3\n");
 

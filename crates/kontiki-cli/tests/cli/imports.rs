@@ -1,5 +1,5 @@
-//! Tests importing files as other systems save them, the dumps of other programs, and imports for which no checkpoint
-//! can be stored.
+//! Tests importing files as other systems save them, the dumps of other programs, and imports for
+//! which no checkpoint can be stored.
 
 use std::process::Stdio;
 
@@ -17,18 +17,31 @@ async fn rows_come_from_every_form_of_text_and_from_pipes() {
     let folder = tempfile::tempdir().expect("a folder");
     let marked = format!("\u{feff}{ROWS}").replace('\n', "\r\n");
     let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let forms = [("plain", ROWS.as_bytes().to_vec()), ("marked", marked.into_bytes()), ("utf16", utf16), ("pipe", ROWS.into())];
+    let forms = [
+        ("plain", ROWS.as_bytes().to_vec()),
+        ("marked", marked.into_bytes()),
+        ("utf16", utf16),
+        ("pipe", ROWS.into()),
+    ];
     for (name, bytes) in forms {
         let path = folder.path().join(name);
         if name == "pipe" {
             mkfifo(&path, Mode::S_IRWXU).expect("a pipe with a name");
         }
 
-        // Write on another thread, because a write to a named pipe blocks until the pipe has a reader.
+        // Write on another thread, because a write to a named pipe blocks until the pipe has a
+        // reader.
         let to = path.clone();
         let writing = tokio::task::spawn_blocking(move || std::fs::write(to, bytes));
-        let writing = if name == "pipe" { Some(writing) } else { writing.await.map(|_| None).expect("written") };
-        assert!(server.ok(&["import", &path.to_string_lossy()]).await.starts_with("imported 2 rows"), "{name}");
+        let writing = if name == "pipe" {
+            Some(writing)
+        } else {
+            writing.await.map(|_| None).expect("written")
+        };
+        assert!(
+            server.ok(&["import", &path.to_string_lossy()]).await.starts_with("imported 2 rows"),
+            "{name}"
+        );
 
         if let Some(writing) = writing {
             writing.await.expect("no panic").expect("written");
@@ -41,7 +54,11 @@ async fn rows_come_from_every_form_of_text_and_from_pipes() {
         assert_eq!(server.ok(&["delete", "--range", "a", "c"]).await, "deleted 2 keys\n", "{name}");
     }
 
-    assert_eq!(std::fs::read_dir(folder.path()).expect("listed").count(), 4, "no checkpoint is left");
+    assert_eq!(
+        std::fs::read_dir(folder.path()).expect("listed").count(),
+        4,
+        "no checkpoint is left"
+    );
     assert!(server.stop().await.success());
 }
 
@@ -53,7 +70,11 @@ async fn an_import_goes_on_where_no_checkpoint_can_be_written() {
     let import = ["import", &path, "--state", "/proc/none/state"];
     std::fs::write(&path, format!("{ROWS}\nnonsense\n")).expect("written");
     let (code, _, err) = server.run(&import).await;
-    let words = ["writing the checkpoint /proc/none/state failed", "line 3 of", "2 rows put; use --state FILE"];
+    let words = [
+        "writing the checkpoint /proc/none/state failed",
+        "line 3 of",
+        "2 rows put; use --state FILE",
+    ];
     assert!(code == Some(2) && words.iter().all(|word| err.contains(word)), "{err}");
     std::fs::write(&path, ROWS).expect("written");
     assert!(server.ok(&import).await.starts_with("imported 2 rows"));
@@ -68,13 +89,25 @@ async fn a_dump_is_decoded_only_if_its_program_is_named() {
     let path = folder.path().join("a dump.json").to_string_lossy().into_owned();
 
     let etcd = json!([
-        { "key": "ZGI=", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "aG9zdA==" },
+        {
+            "key": "ZGI=",
+            "create_revision": 2,
+            "mod_revision": 2,
+            "version": 1,
+            "value": "aG9zdA==",
+        },
         { "key": "ZGlyLw==", "create_revision": 3, "mod_revision": 3, "version": 1 },
         { "key": "bG9jaw==", "create_revision": 4, "mod_revision": 4, "version": 1, "lease": 7 },
     ]);
     let etcdctl = json!({ "header": { "revision": 4 }, "kvs": etcd, "count": 3 });
-    let consul = json!([{ "key": "db", "flags": 0, "value": "aG9zdA==" }, { "key": "dir/", "flags": 0, "value": "" }]);
-    let consul_api = json!([{ "Key": "db", "Flags": 0, "Value": "aG9zdA==" }, { "Key": "dir/", "Flags": 0, "Value": null }]);
+    let consul = json!([
+        { "key": "db", "flags": 0, "value": "aG9zdA==" },
+        { "key": "dir/", "flags": 0, "value": "" },
+    ]);
+    let consul_api = json!([
+        { "Key": "db", "Flags": 0, "Value": "aG9zdA==" },
+        { "Key": "dir/", "Flags": 0, "Value": null },
+    ]);
     let own = json!([{ "key": "db", "value": "host" }, { "key": "dir/", "value": "" }]);
     for (from, dump) in [
         (Some("etcd"), format!("{etcdctl}")),
@@ -115,7 +148,10 @@ async fn an_import_obeys_the_encoding_and_a_command_that_cannot_warns() {
     let (_, _, err) = server.run(&["secret", "-n", "app", "-o", "json"]).await;
     assert!(err.contains("--namespace has no effect on `secret`"), "{err}");
     let (_, _, err) = server.run(&["cert", "ca", "-n", "app", "-o", "json"]).await;
-    assert!(serde_json::from_str::<serde_json::Value>(&err).is_ok(), "a failure is only JSON: {err}");
+    assert!(
+        serde_json::from_str::<serde_json::Value>(&err).is_ok(),
+        "a failure is only JSON: {err}"
+    );
     let (_, _, err) = server.run(&["secret"]).await;
     assert_eq!(err, "", "KONTIKI_ENDPOINTS may be meant for other commands");
     assert!(server.stop().await.success());

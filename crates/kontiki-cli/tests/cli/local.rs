@@ -1,4 +1,5 @@
-//! `kontiki local`, and `scripts/local-cluster` around it: each verb has the effect that it reports, and no node is left behind.
+//! `kontiki local`, and `scripts/local-cluster` around it: each verb has the effect that it
+//! reports, and no node is left behind.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ use tokio::time::timeout;
 
 use crate::{KONTIKI, command, run};
 
-/// The directory and the ports of a cluster. Removing the directory also ends a supervisor that a failed test has left.
+/// The directory and the ports of a cluster. Removing the directory also ends a supervisor that a
+/// failed test has left.
 struct Local {
     folder: TempDir,
     base: u16,
@@ -31,7 +33,10 @@ impl Local {
                 break ports[0];
             }
         };
-        Self { folder: tempfile::Builder::new().prefix("a user's ").tempdir().expect("a folder"), base }
+        Self {
+            folder: tempfile::Builder::new().prefix("a user's ").tempdir().expect("a folder"),
+            base,
+        }
     }
 
     fn dir(&self) -> PathBuf {
@@ -39,7 +44,9 @@ impl Local {
     }
 
     fn aimed(&self, mut command: Command) -> Command {
-        command.env("KONTIKI_CLUSTER_DIR", self.dir()).env("KONTIKI_BASE_PORT", self.base.to_string());
+        command
+            .env("KONTIKI_CLUSTER_DIR", self.dir())
+            .env("KONTIKI_BASE_PORT", self.base.to_string());
         command
     }
 
@@ -55,30 +62,52 @@ impl Local {
 
     async fn refuses(&self, args: &[&str], why: &str) {
         let (code, out, err) = run(&mut self.command(args)).await;
-        assert!(code == Some(1) && err.contains(why) && out.is_empty(), "{args:?} ends with {code:?}: {out}{err}");
+        assert!(
+            code == Some(1) && err.contains(why) && out.is_empty(),
+            "{args:?} ends with {code:?}: {out}{err}"
+        );
     }
 
     /// Returns whether a write succeeds within the given time.
     async fn writes_within(&self, time: &str) -> bool {
-        let endpoints = format!("127.0.0.1:{},127.0.0.1:{},127.0.0.1:{}", self.base, self.base + 1, self.base + 2);
-        run(&mut command(&["--endpoints", &endpoints, "--timeout", time, "put", "k", "v"])).await.0 == Some(0)
+        let endpoints = format!(
+            "127.0.0.1:{},127.0.0.1:{},127.0.0.1:{}",
+            self.base,
+            self.base + 1,
+            self.base + 2
+        );
+        run(&mut command(&["--endpoints", &endpoints, "--timeout", time, "put", "k", "v"])).await.0
+            == Some(0)
     }
 
     fn listening_nodes(&self) -> usize {
-        (0..3).filter(|offset| TcpStream::connect(("127.0.0.1", self.base + offset)).is_ok()).count()
+        (0..3)
+            .filter(|offset| TcpStream::connect(("127.0.0.1", self.base + offset)).is_ok())
+            .count()
     }
 
     /// Starts the cluster in the foreground, and waits until it serves.
     async fn in_foreground(&self, args: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
-        let mut child = self.command(&[&["--output", "json", "--partitions", "1"], args].concat()).spawn().expect("started");
+        let mut child = self
+            .command(&[&["--output", "json", "--partitions", "1"], args].concat())
+            .spawn()
+            .expect("started");
         let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
-        assert_eq!(next(&mut lines).await["console"], format!("http://127.0.0.1:{}/", self.base + 9));
+        assert_eq!(
+            next(&mut lines).await["console"],
+            format!("http://127.0.0.1:{}/", self.base + 9)
+        );
         (child, lines)
     }
 
     async fn console(&self) -> String {
-        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", self.base + 9)).await.expect("the console listens");
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await.expect("sent");
+        let mut stream = tokio::net::TcpStream::connect(("127.0.0.1", self.base + 9))
+            .await
+            .expect("the console listens");
+        stream
+            .write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            .await
+            .expect("sent");
         let mut page = String::new();
         stream.read_to_string(&mut page).await.expect("read");
         page
@@ -87,20 +116,30 @@ impl Local {
     async fn await_console_with(&self, node: u16) {
         eventually("the console shows the node", || async {
             let page = self.console().await;
-            ensure(page.starts_with("HTTP/1.1 200") && page.contains(&format!("127.0.0.1:{}", self.base + node - 1)), page)
+            ensure(
+                page.starts_with("HTTP/1.1 200")
+                    && page.contains(&format!("127.0.0.1:{}", self.base + node - 1)),
+                page,
+            )
         })
         .await;
     }
 }
 
 async fn next(lines: &mut Lines<BufReader<ChildStdout>>) -> Value {
-    let line = timeout(2 * DEADLINE, lines.next_line()).await.expect("in time").expect("readable").expect("one more line");
+    let line = timeout(2 * DEADLINE, lines.next_line())
+        .await
+        .expect("in time")
+        .expect("readable")
+        .expect("one more line");
     serde_json::from_str(&line).expect("JSON")
 }
 
 /// Reads the writer's reports until one has acknowledged writes, or has none.
 async fn await_rate(lines: &mut Lines<BufReader<ChildStdout>>, is_positive: bool) {
-    let waited = async { while (next(lines).await["writes_per_second"].as_f64() > Some(0.0)) != is_positive {} };
+    let waited = async {
+        while (next(lines).await["writes_per_second"].as_f64() > Some(0.0)) != is_positive {}
+    };
     timeout(DEADLINE, waited).await.expect("the rate changes in time");
 }
 
@@ -144,8 +183,14 @@ async fn each_fault_takes_a_node_out_and_the_writer_loses_nothing() {
             break line;
         }
     };
-    assert!(verdict["acknowledged"].as_u64() > Some(0) && verdict["longest_pause_ms"].as_u64() >= Some(1000), "{verdict}");
-    assert!(timeout(DEADLINE, child.wait()).await.expect("in time").expect("its own child").success());
+    assert!(
+        verdict["acknowledged"].as_u64() > Some(0)
+            && verdict["longest_pause_ms"].as_u64() >= Some(1000),
+        "{verdict}"
+    );
+    assert!(
+        timeout(DEADLINE, child.wait()).await.expect("in time").expect("its own child").success()
+    );
     assert_eq!(local.listening_nodes(), 0);
 }
 
@@ -169,10 +214,16 @@ async fn the_cluster_grows_and_shrinks_and_the_writer_loses_nothing() {
 
     send(&child, Signal::SIGINT);
     while next(&mut lines).await["lost"] != 0 {}
-    assert!(timeout(DEADLINE, child.wait()).await.expect("in time").expect("its own child").success());
+    assert!(
+        timeout(DEADLINE, child.wait()).await.expect("in time").expect("its own child").success()
+    );
 
-    let again: Value = serde_json::from_str(&local.ok(&["--output", "json", "up"]).await).expect("JSON");
-    assert_eq!(again["endpoints"], json!([2, 3, 4].map(|offset| format!("127.0.0.1:{}", local.base + offset))));
+    let again: Value =
+        serde_json::from_str(&local.ok(&["--output", "json", "up"]).await).expect("JSON");
+    assert_eq!(
+        again["endpoints"],
+        json!([2, 3, 4].map(|offset| format!("127.0.0.1:{}", local.base + offset)))
+    );
     assert!(local.ok(&["start", "1"]).await.contains("the cluster calls it n6"));
     local.ok(&["wipe"]).await;
     assert!(!local.dir().exists());
@@ -185,7 +236,8 @@ async fn the_cluster_starts_again_after_a_node_was_removed() {
     local.ok(&["kill", "1"]).await;
     let survivor = format!("127.0.0.1:{}", local.base + 1);
     eventually("the dead node is removed", || async {
-        let (code, _, err) = run(&mut command(&["--endpoints", &survivor, "node", "remove", "1"])).await;
+        let (code, _, err) =
+            run(&mut command(&["--endpoints", &survivor, "node", "remove", "1"])).await;
         ensure(code == Some(0), err)
     })
     .await;
@@ -209,12 +261,23 @@ async fn options_reach_the_nodes_and_are_kept_unless_they_fail() {
         log.rsplit("the memory budget is ").next().expect("a part")[..7].to_owned()
     };
 
-    for (option, why) in [("--listen=127.0.0.1:1", "use --base-port"), ("--memroy=1GiB", "'--memroy'")] {
+    for (option, why) in
+        [("--listen=127.0.0.1:1", "use --base-port"), ("--memroy=1GiB", "'--memroy'")]
+    {
         let (code, _, err) = run(&mut local.command(&["up", "--", option])).await;
         assert!(code == Some(2) && err.contains(why) && !local.dir().exists(), "{option}: {err}");
     }
 
-    let mut up = local.command(&["up", "--nodes=1", "--partitions=1", "--etcd", &etcd.to_string(), "--", "--memory", "200MiB"]);
+    let mut up = local.command(&[
+        "up",
+        "--nodes=1",
+        "--partitions=1",
+        "--etcd",
+        &etcd.to_string(),
+        "--",
+        "--memory",
+        "200MiB",
+    ]);
     let (code, out, err) = run(up.env("KONTIKI_ZONE", "a")).await;
     assert!(code == Some(0) && err.contains("the nodes ignore KONTIKI_ZONE"), "{out}{err}");
     local.refuses(&["up", "--", "--memory", "300MiB"], "runs with other options").await;
@@ -244,7 +307,10 @@ async fn no_node_outlives_a_killed_supervisor() {
     local.ok(&["pause", "2"]).await;
 
     send(&child, Signal::SIGKILL);
-    eventually("all nodes have stopped", || async { ensure(local.listening_nodes() == 0, "one listens") }).await;
+    eventually("all nodes have stopped", || async {
+        ensure(local.listening_nodes() == 0, "one listens")
+    })
+    .await;
     local.refuses(&["resume", "2"], "does not run").await;
 }
 
@@ -280,12 +346,21 @@ async fn a_verb_that_would_do_nothing_is_refused() {
 async fn the_script_keeps_data_and_program_and_builds_nothing() {
     let local = Local::new();
     let script = async |args: &[&str], program: &str| {
-        let mut command =
-            local.aimed(kontiki_launcher::command(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/local-cluster")).into());
+        let mut command = local.aimed(
+            kontiki_launcher::command(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../../scripts/local-cluster"
+            ))
+            .into(),
+        );
         // Without cargo in PATH, a build would fail.
         command.args(args).env("KONTIKI_BIN", program).env("PATH", "/usr/bin:/bin");
-        let output = timeout(2 * DEADLINE, command.output()).await.expect("in time").expect("started");
-        (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+        let output =
+            timeout(2 * DEADLINE, command.output()).await.expect("in time").expect("started");
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        )
     };
 
     let (code, said) = script(&["up", "--nodes", "1", "--partitions", "1"], KONTIKI).await;
@@ -301,7 +376,8 @@ async fn the_script_keeps_data_and_program_and_builds_nothing() {
         assert!(said.0 == Some(code) && said.1.contains(text), "{verb:?}: {said:?}");
     }
 
-    let kept = run(&mut command(&["--endpoints", &format!("127.0.0.1:{}", local.base), "get", "k"])).await;
+    let kept =
+        run(&mut command(&["--endpoints", &format!("127.0.0.1:{}", local.base), "get", "k"])).await;
     assert_eq!(kept.1, "v\n", "{kept:?}");
     assert_eq!(script(&["wipe"], "").await, (Some(0), "wiped\n".to_owned()));
     assert!(!local.dir().exists() && local.listening_nodes() == 0);

@@ -55,7 +55,8 @@ async fn a_daemon_of_the_command_keeps_the_lock_unless_only_the_command_counts()
     holder.signal(Signal::SIGTERM);
     assert_eq!(holder.end().await.code(), Some(7));
 
-    let mut holder = Shell::start(&server.addr, &format!("exec kontiki lock job --only-command -- {daemon}"));
+    let mut holder =
+        Shell::start(&server.addr, &format!("exec kontiki lock job --only-command -- {daemon}"));
     let pid = printed_pid(&mut holder).await;
     assert_eq!(holder.status().await.code(), Some(7));
     assert!(is_free(&server, &["--no-wait"]).await);
@@ -88,7 +89,8 @@ async fn the_command_can_read_the_terminal_while_its_input_is_a_pipe() {
 #[tokio::test]
 async fn ctrl_c_ends_a_shell_loop_and_the_background_processes_of_the_command() {
     let server = server().await;
-    let script = "for _ in 1 2; do kontiki lock job --kill-after 200ms -- sh -c 'sleep 100 & echo holds; wait'; done";
+    let script = "for _ in 1 2; do kontiki lock job --kill-after 200ms -- sh -c 'sleep 100 & echo \
+                  holds; wait'; done";
     let mut holder = Shell::at_terminal(&server.addr, script);
     holder.until("holds").await;
     holder.write("\x03");
@@ -99,21 +101,26 @@ async fn ctrl_c_ends_a_shell_loop_and_the_background_processes_of_the_command() 
 #[tokio::test]
 async fn ctrl_c_ends_a_shell_loop_that_waits_for_the_lock() {
     let server = server().await;
-    let mut holder = Shell::start(&server.addr, "exec kontiki lock job -- sh -c 'echo holds; read go'");
+    let mut holder =
+        Shell::start(&server.addr, "exec kontiki lock job -- sh -c 'echo holds; read go'");
     holder.until("holds").await;
-    let mut waiter = Shell::at_terminal(&server.addr, "for _ in 1 2; do kontiki lock job --ttl 1h -- true; done");
+    let mut waiter = Shell::at_terminal(
+        &server.addr,
+        "for _ in 1 2; do kontiki lock job --ttl 1h -- true; done",
+    );
     leases(&server, 2).await;
     waiter.write("\x03");
     assert_eq!(waiter.status().await.signal(), Some(Signal::SIGINT as i32));
     leases(&server, 1).await;
 }
 
-/// If Ctrl-C is typed before the supervisor process exists, the supervisor misses the terminal's SIGINT. It receives only the
-/// SIGVTALRM with which its parent relays the Ctrl-C.
+/// If Ctrl-C is typed before the supervisor process exists, the supervisor misses the terminal's
+/// SIGINT. It receives only the SIGVTALRM with which its parent relays the Ctrl-C.
 #[tokio::test]
 async fn a_relayed_ctrl_c_ends_a_waiter_with_sigint() {
     let server = server().await;
-    let mut holder = Shell::start(&server.addr, "exec kontiki lock job -- sh -c 'echo holds; read go'");
+    let mut holder =
+        Shell::start(&server.addr, "exec kontiki lock job -- sh -c 'echo holds; read go'");
     holder.until("holds").await;
     let mut waiter = Shell::start(&server.addr, "exec kontiki lock job -- true");
     leases(&server, 2).await;
@@ -125,7 +132,9 @@ async fn a_relayed_ctrl_c_ends_a_waiter_with_sigint() {
 async fn signals_that_arrive_after_the_command_has_ended_do_not_replace_its_status() {
     let server = server().await;
     for target in ["$$", "\\$PPID"] {
-        let script = format!(r#"exec kontiki lock job -- sh -c "trap '' USR1; echo pid={target}.; read go; exit 7""#);
+        let script = format!(
+            r#"exec kontiki lock job -- sh -c "trap '' USR1; echo pid={target}.; read go; exit 7""#
+        );
         let mut holder = Shell::start(&server.addr, &script);
         let pid = printed_pid(&mut holder).await;
         let signals = std::thread::spawn(move || while kill(pid, Signal::SIGUSR1).is_ok() {});
@@ -138,10 +147,14 @@ async fn signals_that_arrive_after_the_command_has_ended_do_not_replace_its_stat
 #[tokio::test]
 async fn a_job_keeps_its_lock_while_ctrl_z_suspends_it() {
     let server = server().await;
-    let script = format!("set -m; kontiki lock job {SHORT} -- sh -c 'echo holds; read go'; echo suspended; read go; fg");
+    let script = format!(
+        "set -m; kontiki lock job {SHORT} -- sh -c 'echo holds; read go'; echo suspended; read go; \
+         fg"
+    );
     let mut holder = Shell::at_terminal(&server.addr, &script);
     holder.until("holds").await;
-    // This check takes long enough for the supervisor to leave the shell's job before Ctrl-Z is typed.
+    // This check takes long enough for the supervisor to leave the shell's job before Ctrl-Z is
+    // typed.
     assert!(!is_free(&server, &["--no-wait"]).await);
     holder.write("\x1a");
     holder.until("suspended").await;
@@ -153,7 +166,10 @@ async fn a_job_keeps_its_lock_while_ctrl_z_suspends_it() {
 #[tokio::test]
 async fn the_lock_is_kept_while_kontiki_is_stopped() {
     let server = server().await;
-    let mut holder = Shell::start(&server.addr, &format!("exec kontiki lock job {SHORT} -- sh -c 'echo holds; read go'"));
+    let mut holder = Shell::start(
+        &server.addr,
+        &format!("exec kontiki lock job {SHORT} -- sh -c 'echo holds; read go'"),
+    );
     holder.until("holds").await;
     holder.signal(Signal::SIGSTOP);
     assert!(!is_free(&server, &["--wait", "6s"]).await);
@@ -208,8 +224,16 @@ async fn a_real_time_signal_that_kills_the_command_is_reported_as_by_a_shell() {
 #[tokio::test]
 async fn the_command_is_stopped_if_a_real_time_signal_kills_the_supervisor() {
     let server = server().await;
-    let mut holder = Shell::start(&server.addr, "exec kontiki lock job -- sh -c 'kill -40 $PPID; exec sleep 100'");
-    holder.until("a real-time signal has ended the process that held the lock, so the command was killed").await;
+    let mut holder = Shell::start(
+        &server.addr,
+        "exec kontiki lock job -- sh -c 'kill -40 $PPID; exec sleep 100'",
+    );
+    holder
+        .until(
+            "a real-time signal has ended the process that held the lock, so the command was \
+             killed",
+        )
+        .await;
     assert_eq!(holder.end().await.code(), Some(75));
 }
 
@@ -245,7 +269,8 @@ async fn a_script_without_an_interpreter_line_is_run_by_the_shell() {
 #[tokio::test]
 async fn the_command_inherits_ignored_signals_and_no_others() {
     let server = server().await;
-    // Compare only the low bits of the signal masks, because the C library reserves some signals above 31.
+    // Compare only the low bits of the signal masks, because the C library reserves some signals
+    // above 31.
     let script = r#"masks() { "$@" cat /proc/self/status | sed -n 's/^Sig\(Ign\|Blk\):.*\(.......\)$/\2/p' | xargs; }
         echo "plain $(masks kontiki lock job --)"; echo "nohup $(masks nohup kontiki lock job --)""#;
     let mut shell = Shell::start(&server.addr, script);

@@ -1,6 +1,10 @@
-//! Tests the program as people and supervisors use it: with the variables that Compose passes, with files saved by other
-//! systems, and with output to full disks and closed pipes.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that starts processes and looks at files")]
+//! Tests the program as people and supervisors use it: with the variables that Compose passes, with
+//! files saved by other systems, and with output to full disks and closed pipes.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that starts processes and looks at files"
+)]
 
 mod addresses;
 mod checks;
@@ -36,18 +40,20 @@ use tokio::time::{Instant, timeout};
 /// The program.
 const KONTIKI: &str = env!("CARGO_BIN_EXE_kontiki");
 
-/// Builds a command of the program, without the `KONTIKI_` variables of the user who runs the tests.
+/// Builds a command of the program, without the `KONTIKI_` variables of the user who runs the
+/// tests.
 fn command(args: &[&str]) -> Command {
     let mut command = Command::from(kontiki_launcher::command(KONTIKI));
     command.args(args).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }
 
-/// Runs a command to completion. Returns its exit code, and its standard output and standard error unless the test has
-/// redirected them.
+/// Runs a command to completion. Returns its exit code, and its standard output and standard error
+/// unless the test has redirected them.
 async fn run(command: &mut Command) -> (Option<i32>, String, String) {
     let output = command.spawn().expect("it can be started").wait_with_output();
-    let Output { status, stdout, stderr } = timeout(DEADLINE, output).await.expect("it ends in time").expect("its own child");
+    let Output { status, stdout, stderr } =
+        timeout(DEADLINE, output).await.expect("it ends in time").expect("its own child");
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     (status.code(), text(stdout), text(stderr))
 }
@@ -67,13 +73,21 @@ impl Server {
     }
 
     /// Like `start`, using the directory `data` in `folder`.
-    async fn start_in(folder: TempDir, options: &[&str], variables: &[(&str, &str)], log: Stdio) -> Self {
+    async fn start_in(
+        folder: TempDir,
+        options: &[&str],
+        variables: &[(&str, &str)],
+        log: Stdio,
+    ) -> Self {
         let addr = free_addr();
         let data = folder.path().join("data").to_string_lossy().into_owned();
         let mut command = command(&["server", "--data", &data, "--listen", &addr]);
         command.args(options).envs(variables.iter().copied()).stdout(Stdio::null()).stderr(log);
-        let mut server =
-            Self { process: Process::spawn(command.as_std_mut()).expect("it can be started"), addr, _folder: folder };
+        let mut server = Self {
+            process: Process::spawn(command.as_std_mut()).expect("it can be started"),
+            addr,
+            _folder: folder,
+        };
         let until = Instant::now() + DEADLINE;
         // Exit code 6 (denied) also shows that the server is up, if it requires authentication.
         while !matches!(server.run(&["--timeout", "2s", "scan", "--count"]).await.0, Some(0 | 6)) {

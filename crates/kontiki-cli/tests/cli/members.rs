@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use crate::{DEADLINE, Server, command, free_addr, run};
 
-/// Runs `status --local` with these variables until it exits with `code`, and returns its standard error.
+/// Runs `status --local` with these variables until it exits with `code`, and returns its standard
+/// error.
 async fn local_status(variables: &[(&str, &str)], code: i32) -> String {
     let until = Instant::now() + DEADLINE;
     loop {
@@ -27,17 +28,28 @@ async fn the_local_status_finds_the_server_by_its_own_settings_and_needs_no_perm
     let elsewhere = format!("{},{}", free_addr(), free_addr());
     let everywhere = addr.replace("127.0.0.1", "0.0.0.0");
     local_status(&[("KONTIKI_ENDPOINTS", addr.as_str())], 0).await;
-    local_status(&[("KONTIKI_LISTEN", everywhere.as_str()), ("KONTIKI_ENDPOINTS", elsewhere.as_str())], 0).await;
-    assert!(local_status(&[("KONTIKI_ENDPOINTS", elsewhere.as_str())], 2).await.contains("--local checks one node"));
+    local_status(
+        &[("KONTIKI_LISTEN", everywhere.as_str()), ("KONTIKI_ENDPOINTS", elsewhere.as_str())],
+        0,
+    )
+    .await;
+    assert!(
+        local_status(&[("KONTIKI_ENDPOINTS", elsewhere.as_str())], 2)
+            .await
+            .contains("--local checks one node")
+    );
 
     let folder = tempfile::tempdir().expect("a folder");
     let config = folder.path().join("server.toml").to_string_lossy().into_owned();
     std::fs::write(folder.path().join("secret"), &secret).expect("written");
-    std::fs::write(&config, format!("listen = \"https://{addr}\"\nsecret_file = \"secret\"")).expect("written");
+    std::fs::write(&config, format!("listen = \"https://{addr}\"\nsecret_file = \"secret\""))
+        .expect("written");
     local_status(&[("KONTIKI_CONFIG", config.as_str())], 0).await;
 
     assert!(server.stop().await.success());
-    assert!(local_status(&[("KONTIKI_LISTEN", addr.as_str())], 3).await.contains("does not answer"));
+    assert!(
+        local_status(&[("KONTIKI_LISTEN", addr.as_str())], 3).await.contains("does not answer")
+    );
 }
 
 #[tokio::test]
@@ -59,11 +71,18 @@ async fn replicas_are_shown_and_set_for_the_cluster_and_for_a_namespace() {
     let (code, out, err) = server.run(&["replicas", "set", "3", "-n", "orders"]).await;
     assert!(code == Some(0) && out.contains("orders is changing to 3 replicas"), "{code:?} {out}");
     assert!(err.contains("3 replicas need 3 nodes, and the cluster has 1"), "{err}");
-    let shown: Value = serde_json::from_str(&server.ok(&["replicas", "-o", "json"]).await).expect("JSON");
+    let shown: Value =
+        serde_json::from_str(&server.ok(&["replicas", "-o", "json"]).await).expect("JSON");
     let own = &shown["namespaces"][0];
-    assert_eq!(json!([shown["replicas"], own["name"], own["replicas"], own["inherited"]]), json!([1, "orders", 3, false]));
+    assert_eq!(
+        json!([shown["replicas"], own["name"], own["replicas"], own["inherited"]]),
+        json!([1, "orders", 3, false])
+    );
 
-    assert_eq!(server.ok(&["replicas", "inherit", "-n", "orders", "--wait"]).await, "the namespace orders has 1 replica\n");
+    assert_eq!(
+        server.ok(&["replicas", "inherit", "-n", "orders", "--wait"]).await,
+        "the namespace orders has 1 replica\n"
+    );
     assert!(server.ok(&["replicas", "-n", "orders"]).await.contains("1 (inherited)"));
 }
 
@@ -72,9 +91,13 @@ async fn every_command_takes_the_address_of_a_node() {
     let server = Server::start(&[], &[], Stdio::null()).await;
     assert_eq!(server.ok(&["transfer-leader", "p2", server.addr.as_str()]).await, "n1 leads p2\n");
     let absent = free_addr();
-    for command in
-        [["node", "decommission"], ["node", "remove"], ["node", "can-stop"], ["node", "readmit"], ["transfer-leader", "p2"]]
-    {
+    for command in [
+        ["node", "decommission"],
+        ["node", "remove"],
+        ["node", "can-stop"],
+        ["node", "readmit"],
+        ["transfer-leader", "p2"],
+    ] {
         let (code, _, err) = server.run(&[command[0], command[1], absent.as_str()]).await;
         let words = format!("no node has the address {absent}; the members are at {}", server.addr);
         assert!(code == Some(2) && err.contains(&words), "{command:?}: {code:?} {err}");

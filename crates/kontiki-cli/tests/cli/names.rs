@@ -1,4 +1,5 @@
-//! Tests that a restored cluster keeps its custom name, and that the printed command for starting it works unchanged.
+//! Tests that a restored cluster keeps its custom name, and that the printed command for starting
+//! it works unchanged.
 
 use std::process::Stdio;
 
@@ -15,11 +16,16 @@ async fn a_restored_cluster_is_called_what_the_old_one_was() {
     old.ok(&["put", "a", "1"]).await;
     old.ok(&["backup", "--to", &at("backup")]).await;
     assert!(old.stop().await.success());
-    let (code, out, err) = run(&mut command(&["restore", "--from", &at("backup"), "--data", &at("new data")])).await;
+    let (code, out, err) =
+        run(&mut command(&["restore", "--from", &at("backup"), "--data", &at("new data")])).await;
     assert_eq!(code, Some(0), "{err}");
-    let start = out.lines().find_map(|line| line.strip_prefix("start it: kontiki ")).expect("it says how to start it");
+    let start = out
+        .lines()
+        .find_map(|line| line.strip_prefix("start it: kontiki "))
+        .expect("it says how to start it");
     let line = format!("exec {KONTIKI} {start} --listen 127.0.0.1:0");
-    let server = Command::new("sh").args(["-c", &line]).stderr(Stdio::piped()).kill_on_drop(true).spawn();
+    let server =
+        Command::new("sh").args(["-c", &line]).stderr(Stdio::piped()).kill_on_drop(true).spawn();
     let mut server = server.expect("a shell");
     let mut log = BufReader::new(server.stderr.take().expect("piped"));
     let mut said = String::new();
@@ -27,6 +33,8 @@ async fn a_restored_cluster_is_called_what_the_old_one_was() {
         assert!(log.read_line(&mut said).await.expect("readable") > 0, "it did not start: {said}");
     }
     server.kill().await.expect("killed");
-    let (code, _, err) = run(&mut command(&["server", "--data", &at("new data"), "--cluster-name", "another"])).await;
+    let (code, _, err) =
+        run(&mut command(&["server", "--data", &at("new data"), "--cluster-name", "another"]))
+            .await;
     assert!(code != Some(0) && err.contains("belongs to cluster `the store`"), "{err}");
 }

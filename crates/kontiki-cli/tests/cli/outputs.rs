@@ -1,4 +1,5 @@
-//! Tests output that cannot be written. Losing data is an error, but losing a log line, a note or a confirmation is not.
+//! Tests output that cannot be written. Losing data is an error, but losing a log line, a note or a
+//! confirmation is not.
 
 use std::fs::File;
 use std::process::Stdio;
@@ -58,9 +59,14 @@ async fn results_that_cannot_be_written_are_an_error_and_confirmations_are_not()
 
     // Losing notes and error messages does not change the exit code.
     let (code, _, err) = server.run(&["put", "b", "3", "--if-exists", "--if-value", "none"]).await;
-    assert!(code == Some(1) && err.contains("--if-value does not hold, the key has version"), "{err}");
+    assert!(
+        code == Some(1) && err.contains("--if-value does not hold, the key has version"),
+        "{err}"
+    );
 
-    for (line, code) in [("get b", 0), ("get none", 1), ("export", 0), ("get", 2), (import.as_str(), 0)] {
+    for (line, code) in
+        [("get b", 0), ("get none", 1), ("export", 0), ("get", 2), (import.as_str(), 0)]
+    {
         let args: Vec<&str> = line.split(' ').collect();
         let (found, _, _) = run(server.command(&args).stderr(full_disk())).await;
         assert_eq!(found, Some(code), "{line}");
@@ -74,7 +80,9 @@ async fn a_reader_that_has_seen_enough_ends_a_command_quietly() {
     let folder = tempfile::tempdir().expect("a folder");
     let rows = folder.path().join("rows.jsonl").to_string_lossy().into_owned();
     // These rows are more data than a pipe can hold.
-    let text: String = (0..3000).map(|at| format!("{{\"key\":\"k{at:04}\",\"value\":\"{}\"}}\n", "v".repeat(100))).collect();
+    let text: String = (0..3000)
+        .map(|at| format!("{{\"key\":\"k{at:04}\",\"value\":\"{}\"}}\n", "v".repeat(100)))
+        .collect();
     std::fs::write(&rows, text).expect("written");
     server.ok(&["import", &rows]).await;
     for line in ["scan", "scan -o json", "export"] {
@@ -84,8 +92,15 @@ async fn a_reader_that_has_seen_enough_ends_a_command_quietly() {
         let mut reader = child.stdout.take().expect("piped");
         reader.read_exact(&mut [0; 10]).await.expect("its first bytes");
         drop(reader);
-        let output = timeout(DEADLINE, child.wait_with_output()).await.expect("it ends").expect("its own child");
-        assert_eq!((output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()), (Some(0), ""), "{line}");
+        let output = timeout(DEADLINE, child.wait_with_output())
+            .await
+            .expect("it ends")
+            .expect("its own child");
+        assert_eq!(
+            (output.status.code(), String::from_utf8_lossy(&output.stderr).as_ref()),
+            (Some(0), ""),
+            "{line}"
+        );
     }
     assert!(server.stop().await.success());
 }

@@ -1,7 +1,7 @@
 //! Generates the manual's list of metrics from a running server, and fails if it is stale.
 //!
-//! A node omits some families until their first event. The test therefore causes those events, and waits until the scrape has
-//! every name that the sources register.
+//! A node omits some families until their first event. The test therefore causes those events, and
+//! waits until the scrape has every name that the sources register.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -40,11 +40,15 @@ fn parse(text: &str) -> BTreeMap<String, Family> {
     let mut families = BTreeMap::new();
     for block in text.split("# HELP ").skip(1) {
         let mut lines = block.lines();
-        let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a name and its help");
+        let (name, help) =
+            lines.next().and_then(|line| line.split_once(' ')).expect("a name and its help");
         let (_, kind) = lines.next().and_then(|line| line.rsplit_once(' ')).expect("its type");
         let listed = UNSAMPLED.iter().find(|entry| entry.0 == name).map(|entry| entry.1.to_owned());
         let labels = lines.next().map(label_names).or(listed);
-        families.insert(name.to_owned(), Family { kind: kind.to_owned(), labels, help: help.trim_end_matches('.').to_owned() });
+        families.insert(
+            name.to_owned(),
+            Family { kind: kind.to_owned(), labels, help: help.trim_end_matches('.').to_owned() },
+        );
     }
     families
 }
@@ -59,8 +63,10 @@ fn label_names(sample: &str) -> String {
 /// Returns the names that the sources register as literals. They may lack their unit and `_total`.
 fn registered() -> Vec<String> {
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let folder = std::fs::read_dir(crates.join("kontiki-server/src/state/metrics")).expect("a folder");
-    let files = ["kontiki-server/src/state/metrics.rs", "kontiki-etcd/src/services/metrics.rs"].map(|file| crates.join(file));
+    let folder =
+        std::fs::read_dir(crates.join("kontiki-server/src/state/metrics")).expect("a folder");
+    let files = ["kontiki-server/src/state/metrics.rs", "kontiki-etcd/src/services/metrics.rs"]
+        .map(|file| crates.join(file));
     // These two are registered from a table, once the node has measured its disk.
     let mut names = vec!["kontiki_disk_size".to_owned(), "kontiki_disk_free".to_owned()];
     for path in folder.map(|entry| entry.expect("readable").path()).chain(files) {
@@ -79,7 +85,8 @@ fn registered() -> Vec<String> {
     names
 }
 
-/// Scrapes a node. Fails if a registered family is absent, or if the labels of a family are unknown.
+/// Scrapes a node. Fails if a registered family is absent, or if the labels of a family are
+/// unknown.
 async fn scrape(addr: &str, registered: &[String]) -> Result<BTreeMap<String, Family>, String> {
     let mut stream = TcpStream::connect(addr).await.expect("the node listens");
     let mut text = String::new();
@@ -87,34 +94,59 @@ async fn scrape(addr: &str, registered: &[String]) -> Result<BTreeMap<String, Fa
     timeout(DEADLINE, stream.read_to_string(&mut text)).await.expect("in time").expect("text");
     let families = parse(&text);
     let endings = ["", "_total", "_bytes", "_bytes_total", "_seconds", "_seconds_total"];
-    let is_exported = |name: &str| endings.iter().any(|ending| families.contains_key(&format!("{name}{ending}")));
-    let mut missing: Vec<&String> = registered.iter().filter(|name| !is_exported(name.as_str())).collect();
-    missing.extend(families.iter().filter(|(_, family)| family.labels.is_none()).map(|(name, _)| name));
+    let is_exported =
+        |name: &str| endings.iter().any(|ending| families.contains_key(&format!("{name}{ending}")));
+    let mut missing: Vec<&String> =
+        registered.iter().filter(|name| !is_exported(name.as_str())).collect();
+    missing.extend(
+        families.iter().filter(|(_, family)| family.labels.is_none()).map(|(name, _)| name),
+    );
     ensure(missing.is_empty(), format!("make `cause_events` produce a sample of {missing:?}"))?;
     Ok(families)
 }
 
-/// Repeats a command with the cluster's secret until it succeeds, because the node may still be creating etcd's namespace.
+/// Repeats a command with the cluster's secret until it succeeds, because the node may still be
+/// creating etcd's namespace.
 async fn as_root(server: &Server, secret: &str, line: &str) {
     let args: Vec<&str> = line.split(' ').collect();
     let attempt = || async {
-        let (code, _, err) = run(server.command(&args).env("KONTIKI_SECRET", secret).env("KONTIKI_TIMEOUT", "30s")).await;
+        let (code, _, err) =
+            run(server.command(&args).env("KONTIKI_SECRET", secret).env("KONTIKI_TIMEOUT", "30s"))
+                .await;
         ensure(code == Some(0), err)
     };
     eventually(&format!("`{line}` succeeds"), attempt).await;
 }
 
-/// Causes a call in a namespace, a refusal, an expiry, a split that ends a watch's stream, and a merge.
+/// Causes a call in a namespace, a refusal, an expiry, a split that ends a watch's stream, and a
+/// merge.
 async fn cause_events(server: &Server, secret: &str) {
-    for line in ["namespace set etcd --total-bytes 1GiB", "namespace create team", "-n team put k v", "put k v"] {
+    for line in [
+        "namespace set etcd --total-bytes 1GiB",
+        "namespace create team",
+        "-n team put k v",
+        "put k v",
+    ] {
         as_root(server, secret, line).await;
     }
-    assert_eq!(server.run(&["get", "k"]).await.0, Some(6), "a caller without the secret is refused");
-    let mut watch = server.command(&["watch", "--rows"]).env("KONTIKI_SECRET", secret).spawn().expect("it starts");
+    assert_eq!(
+        server.run(&["get", "k"]).await.0,
+        Some(6),
+        "a caller without the secret is refused"
+    );
+    let mut watch = server
+        .command(&["watch", "--rows"])
+        .env("KONTIKI_SECRET", secret)
+        .spawn()
+        .expect("it starts");
     let mut lines = BufReader::new(watch.stdout.take().expect("piped")).lines();
     // The watch prints the existing row, then the put, and then the expiry.
     for line in ["put k v --ttl 500ms", "partition split --at m", "partition merge --at m"] {
-        timeout(DEADLINE, lines.next_line()).await.expect("in time").expect("text").expect("one more line");
+        timeout(DEADLINE, lines.next_line())
+            .await
+            .expect("in time")
+            .expect("text")
+            .expect("one more line");
         as_root(server, secret, line).await;
     }
 }
@@ -125,7 +157,8 @@ async fn the_metrics_page_is_current() {
     let etcd = free_addr();
     let names = registered();
     let options = ["--etcd", etcd.as_str(), "--http-open"];
-    let server = Server::start(&options, &[("KONTIKI_SECRET", secret.trim())], Stdio::inherit()).await;
+    let server =
+        Server::start(&options, &[("KONTIKI_SECRET", secret.trim())], Stdio::inherit()).await;
     cause_events(&server, secret.trim()).await;
     let families = eventually("the node exports every family", || scrape(&etcd, &names)).await;
     assert!(server.stop().await.success());
@@ -137,7 +170,10 @@ async fn the_metrics_page_is_current() {
     }
     let mut text = String::new();
     for (title, rows) in ["Kontiki's metrics", "Only on the etcd port"].into_iter().zip(sections) {
-        text.push_str(&format!("\n## {title}\n{}", page::table(["metric", "type", "labels", "meaning"], &rows)));
+        text.push_str(&format!(
+            "\n## {title}\n{}",
+            page::table(["metric", "type", "labels", "meaning"], &rows)
+        ));
     }
     page::check("metrics.md", &text);
 }

@@ -16,11 +16,13 @@ use tokio::time::timeout;
 
 use crate::{DEADLINE, KONTIKI};
 
-/// A running script. It has its own process session and working directory, ignores no signals, and has `kontiki` in its `PATH`.
+/// A running script. It has its own process session and working directory, ignores no signals, and
+/// has `kontiki` in its `PATH`.
 pub(crate) struct Shell {
     child: Child,
     input: File,
-    /// The script's standard output and standard error. The buffer is small, so the script blocks if the test does not read.
+    /// The script's standard output and standard error. The buffer is small, so the script blocks
+    /// if the test does not read.
     output: mpsc::Receiver<Vec<u8>>,
     unread: String,
     _folder: TempDir,
@@ -31,7 +33,12 @@ impl Shell {
     pub(crate) fn start(endpoints: &str, script: &str) -> Self {
         let (stdin, input) = std::io::pipe().expect("a pipe");
         let (output, stdout) = std::io::pipe().expect("a pipe");
-        Self::spawn(&[], endpoints, script, [stdin.into(), stdout.into(), input.into(), output.into()])
+        Self::spawn(
+            &[],
+            endpoints,
+            script,
+            [stdin.into(), stdout.into(), input.into(), output.into()],
+        )
     }
 
     /// Starts a script with a controlling terminal.
@@ -41,16 +48,36 @@ impl Shell {
         for end in ends {
             fcntl(end, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).expect("an open file");
         }
-        Self::spawn(&["--ctty"], endpoints, script, ends.map(|end| end.try_clone().expect("an open file")))
+        Self::spawn(
+            &["--ctty"],
+            endpoints,
+            script,
+            ends.map(|end| end.try_clone().expect("an open file")),
+        )
     }
 
-    fn spawn(options: &[&str], endpoints: &str, script: &str, [stdin, stdout, input, output]: [OwnedFd; 4]) -> Self {
+    fn spawn(
+        options: &[&str],
+        endpoints: &str,
+        script: &str,
+        [stdin, stdout, input, output]: [OwnedFd; 4],
+    ) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let programs = Path::new(KONTIKI).parent().expect("a folder").display();
         let mut command = Command::new("setsid");
-        command.args(options).args(["env", "--default-signal", "bash", "-c", script]).current_dir(folder.path()).env_clear();
-        command.env("PATH", format!("{programs}:{}", std::env::var("PATH").expect("a path"))).env("KONTIKI_ENDPOINTS", endpoints);
-        command.stdin(Stdio::from(stdin)).stderr(stdout.try_clone().expect("an open file")).stdout(stdout).kill_on_drop(true);
+        command
+            .args(options)
+            .args(["env", "--default-signal", "bash", "-c", script])
+            .current_dir(folder.path())
+            .env_clear();
+        command
+            .env("PATH", format!("{programs}:{}", std::env::var("PATH").expect("a path")))
+            .env("KONTIKI_ENDPOINTS", endpoints);
+        command
+            .stdin(Stdio::from(stdin))
+            .stderr(stdout.try_clone().expect("an open file"))
+            .stdout(stdout)
+            .kill_on_drop(true);
         let (sender, receiver) = mpsc::channel(1);
         std::thread::spawn(move || {
             let mut output = File::from(output);
@@ -60,7 +87,13 @@ impl Shell {
             {}
         });
         let child = command.spawn().expect("setsid can be started");
-        Self { child, input: input.into(), output: receiver, unread: String::new(), _folder: folder }
+        Self {
+            child,
+            input: input.into(),
+            output: receiver,
+            unread: String::new(),
+            _folder: folder,
+        }
     }
 
     /// Writes to the script's standard input, or types at its terminal.
@@ -70,15 +103,19 @@ impl Shell {
 
     /// Signals the shell, or the program that has replaced it by `exec`.
     pub(crate) fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.child.id().expect("it runs").cast_signed()), signal).expect("own children can be signalled");
+        kill(Pid::from_raw(self.child.id().expect("it runs").cast_signed()), signal)
+            .expect("own children can be signalled");
     }
 
     async fn read(&mut self, waits_for: &str) -> bool {
-        let Ok(bytes) = timeout(DEADLINE, self.output.recv()).await else { panic!("no {waits_for} after: {}", self.unread) };
+        let Ok(bytes) = timeout(DEADLINE, self.output.recv()).await else {
+            panic!("no {waits_for} after: {}", self.unread)
+        };
         bytes.inspect(|bytes| self.unread += &String::from_utf8_lossy(bytes)).is_some()
     }
 
-    /// Waits until the script prints `text`, and returns the output between the previous match and this one.
+    /// Waits until the script prints `text`, and returns the output between the previous match and
+    /// this one.
     pub(crate) async fn until(&mut self, text: &str) -> String {
         loop {
             if let Some((before, after)) = self.unread.split_once(text) {
@@ -93,7 +130,8 @@ impl Shell {
     /// Waits for the shell's exit status without reading its output.
     pub(crate) async fn status(&mut self) -> ExitStatus {
         let Ok(status) = timeout(DEADLINE, self.child.wait()).await else {
-            let later: Vec<u8> = std::iter::from_fn(|| self.output.try_recv().ok()).flatten().collect();
+            let later: Vec<u8> =
+                std::iter::from_fn(|| self.output.try_recv().ok()).flatten().collect();
             panic!("it has not ended after: {}{}", self.unread, String::from_utf8_lossy(&later))
         };
         status.expect("its own child")

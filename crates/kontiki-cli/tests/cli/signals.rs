@@ -17,7 +17,8 @@ use crate::{DEADLINE, Server, command, free_addr};
 async fn a_server_that_waits_for_others_is_stopped_as_any_other() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("data").to_string_lossy().into_owned();
-    let mut server = command(&["server", "--data", &data, "--listen", &free_addr(), "--join", &free_addr()]);
+    let mut server =
+        command(&["server", "--data", &data, "--listen", &free_addr(), "--join", &free_addr()]);
     let mut server = Process::spawn(server.as_std_mut()).expect("it starts");
     // The server listens for signals before it opens its data directory.
     let opened = || async { ensure(Path::new(&data).exists(), "there is no data directory") };
@@ -35,7 +36,9 @@ async fn a_server_outlives_the_signals_of_log_rotation() {
         server.signal(signal);
         server.until(&format!("{signal} has no effect")).await;
     }
-    let (code, _, said) = crate::run(&mut command(&["--endpoints", &addr, "--timeout", "60s", "put", "k", "v"])).await;
+    let (code, _, said) =
+        crate::run(&mut command(&["--endpoints", &addr, "--timeout", "60s", "put", "k", "v"]))
+            .await;
     assert_eq!(code, Some(0), "{said}");
     server.signal(Signal::SIGTERM);
     assert_eq!(server.end().await.code(), Some(0));
@@ -45,7 +48,9 @@ async fn a_server_outlives_the_signals_of_log_rotation() {
 async fn a_server_with_a_leave_timeout_hands_its_data_over_on_sigterm() {
     let old = Server::start(&["--leave-timeout", "60s"], &[], Stdio::null()).await;
     old.ok(&["put", "k", "kept"]).await;
-    let new = Server::start(&["--join", &old.addr], &[("KONTIKI_LEAVE_TIMEOUT", "1s")], Stdio::null()).await;
+    let new =
+        Server::start(&["--join", &old.addr], &[("KONTIKI_LEAVE_TIMEOUT", "1s")], Stdio::null())
+            .await;
 
     assert!(old.stop().await.success());
     assert!(new.ok(&["get", "k"]).await.contains("kept"));
@@ -64,7 +69,8 @@ async fn notified(systemd: &UnixDatagram, text: &str) -> String {
     let mut before = String::new();
     let mut buffer = [0; 4096];
     loop {
-        let size = timeout(DEADLINE, systemd.recv(&mut buffer)).await.expect(text).expect("a datagram");
+        let size =
+            timeout(DEADLINE, systemd.recv(&mut buffer)).await.expect(text).expect("a datagram");
         match String::from_utf8_lossy(&buffer[..size]) {
             message if message.contains(text) => return before,
             message => before += &message,
@@ -81,7 +87,10 @@ async fn systemd_hears_that_a_node_is_ready_only_once_it_has_a_majority() {
     let member = |id: usize| {
         let members = format!("1={},2={}", addrs[0], addrs[1]);
         let addr = &addrs[id - 1];
-        format!("exec kontiki server --data data --node-id {id} --listen {addr} --members {members} --log error")
+        format!(
+            "exec kontiki server --data data --node-id {id} --listen {addr} --members {members} \
+             --log error"
+        )
     };
     let mut first = Shell::start("", &format!("NOTIFY_SOCKET={} {}", socket.display(), member(1)));
     let early = notified(&systemd, "STATUS=not ready: ").await;
@@ -97,7 +106,8 @@ async fn systemd_hears_that_a_node_is_ready_only_once_it_has_a_majority() {
 async fn a_watch_ends_when_its_reader_does() {
     let server = Server::start(&[], &[], Stdio::null()).await;
     server.ok(&["put", "ready", "yes"]).await;
-    let mut pipeline = Shell::start(&server.addr, "set -o pipefail; kontiki watch ready --rows | head -n 1");
+    let mut pipeline =
+        Shell::start(&server.addr, "set -o pipefail; kontiki watch ready --rows | head -n 1");
     pipeline.until("ready  yes").await;
     assert_eq!(pipeline.end().await.code(), Some(0));
 }
@@ -145,7 +155,9 @@ async fn an_import_notes_its_progress_at_every_stopping_signal() {
     for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGTERM] {
         let mut import = Shell::start(&server.addr, "exec kontiki import - --state state");
         import.write(&format!("{{\"key\":\"{signal}\",\"value\":\"v\"}}\n"));
-        let found = || async { ensure(server.run(&["get", signal.as_str()]).await.0 == Some(0), "it is missing") };
+        let found = || async {
+            ensure(server.run(&["get", signal.as_str()]).await.0 == Some(0), "it is missing")
+        };
         eventually("the row is imported", found).await;
         import.signal(signal);
         import.until("1 row put and checkpointed").await;

@@ -15,17 +15,27 @@ async fn raw_writes_leave_no_index_silently_wrong() {
     let ok = async |line: &str| server.ok(&line.split(' ').collect::<Vec<_>>()).await;
     let refused = async |line: &str| {
         let (code, _, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;
-        assert!(code == Some(2) && err.contains("the table `users` has indexes (mail)"), "{line}: {code:?} {err}");
+        assert!(
+            code == Some(2) && err.contains("the table `users` has indexes (mail)"),
+            "{line}: {code:?} {err}"
+        );
     };
 
     let client = Client::connect([server.addr.clone()]).await.expect("connects");
     let users = Table::<u64, String>::new(&client, "users").expect("a table").version(1);
     let by_mail = users.unique_index("mail", String::clone).expect("an index");
-    let owner = async || by_mail.get("anna").await.map(|row| row.map(|(id, _)| id)).map_err(|error| SchemaError::of(&error));
+    let owner = async || {
+        by_mail
+            .get("anna")
+            .await
+            .map(|row| row.map(|(id, _)| id))
+            .map_err(|error| SchemaError::of(&error))
+    };
     users.put(&7, &"anna".to_owned()).await.expect("written");
     ok(&format!("export {file} --prefix users/")).await;
 
-    // A whole table can be deleted and copied, and an index that is no longer declared can be removed.
+    // A whole table can be deleted and copied, and an index that is no longer declared can be
+    // removed.
     ok("delete --prefix users/").await;
     ok(&format!("import {file}")).await;
     ok(&format!("import {file}")).await;
@@ -34,7 +44,12 @@ async fn raw_writes_leave_no_index_silently_wrong() {
 
     users.delete(&7).await.expect("deleted");
     users.put(&9, &"anna".to_owned()).await.expect("written");
-    for line in ["put users/.rows/x 1", "add users/.rows/x", "delete users/.rows/x", "delete --prefix users/.index/"] {
+    for line in [
+        "put users/.rows/x 1",
+        "add users/.rows/x",
+        "delete users/.rows/x",
+        "delete --prefix users/.index/",
+    ] {
         refused(line).await;
     }
     refused("delete --range a users/.rows/x").await;

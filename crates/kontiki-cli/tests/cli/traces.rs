@@ -16,8 +16,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::{DEADLINE, Server, free_addr};
 
-/// The time limit for the server to stop. A failing collector may delay the stop by at most one second, whereas waiting for the
-/// export to time out would take ten.
+/// The time limit for the server to stop. A failing collector may delay the stop by at most one
+/// second, whereas waiting for the export to time out would take ten.
 const STOPS_WITHIN: Duration = Duration::from_secs(6);
 
 /// Spans otherwise wait five seconds for their batch to fill.
@@ -35,11 +35,16 @@ async fn serves_and_stops_promptly(server: Server) {
 
 #[tokio::test]
 async fn a_collector_that_is_down_costs_one_warning() {
-    let mut server = Server::start(&["--otlp", &free_addr(), "--trace-ratio", "1"], &[PROMPTLY], Stdio::piped()).await;
+    let mut server =
+        Server::start(&["--otlp", &free_addr(), "--trace-ratio", "1"], &[PROMPTLY], Stdio::piped())
+            .await;
     let mut log = BufReader::new(server.log());
     let mut text = String::new();
     while !text.contains("spans are lost") {
-        let size = timeout(DEADLINE, log.read_line(&mut text)).await.expect("it warns in time").expect("read");
+        let size = timeout(DEADLINE, log.read_line(&mut text))
+            .await
+            .expect("it warns in time")
+            .expect("read");
         assert!(size > 0, "the log has ended: {text}");
     }
     serves_and_stops_promptly(server).await;
@@ -52,13 +57,25 @@ async fn a_collector_that_never_answers_delays_neither_calls_nor_the_stop() {
     let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", collector.local_addr().expect("it is bound"));
     // The log filter must not keep spans from being exported.
-    let variables = [("KONTIKI_OTLP", url.as_str()), ("KONTIKI_TRACE_RATIO", "1"), ("KONTIKI_LOG", "off"), PROMPTLY];
+    let variables = [
+        ("KONTIKI_OTLP", url.as_str()),
+        ("KONTIKI_TRACE_RATIO", "1"),
+        ("KONTIKI_LOG", "off"),
+        PROMPTLY,
+    ];
     let mut server = Server::start(&[], &variables, Stdio::piped()).await;
     let mut log = server.log();
     let mut text = String::new();
-    let _connection = timeout(DEADLINE, collector.accept()).await.expect("it connects in time").expect("accepted");
-    // These calls create more spans than the export queue holds. If a full queue blocked, the calls would time out.
-    let client = kontiki::Client::connect([server.addr.clone()]).await.expect("connects").with_timeout(STOPS_WITHIN);
+    let _connection = timeout(DEADLINE, collector.accept())
+        .await
+        .expect("it connects in time")
+        .expect("accepted");
+    // These calls create more spans than the export queue holds. If a full queue blocked, the calls
+    // would time out.
+    let client = kontiki::Client::connect([server.addr.clone()])
+        .await
+        .expect("connects")
+        .with_timeout(STOPS_WITHIN);
     let mut pace = tokio::time::interval(Duration::from_millis(1));
     for _ in 0..6000 {
         pace.tick().await;
@@ -74,8 +91,16 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
     let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", collector.local_addr().expect("it is bound"));
     let (sender, mut batches) = tokio::sync::mpsc::channel(64);
-    let receive = move |headers: HeaderMap, body: Bytes| async move { drop(sender.try_send((headers, body))) };
-    tokio::spawn(axum::serve(collector, axum::Router::new().route("/v1/traces", axum::routing::post(receive))).into_future());
+    let receive = move |headers: HeaderMap, body: Bytes| async move {
+        drop(sender.try_send((headers, body)))
+    };
+    tokio::spawn(
+        axum::serve(
+            collector,
+            axum::Router::new().route("/v1/traces", axum::routing::post(receive)),
+        )
+        .into_future(),
+    );
 
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
@@ -89,17 +114,23 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
     let _server = Server::start(&[], &variables, Stdio::null()).await;
 
     loop {
-        let (headers, body) = timeout(DEADLINE, batches.recv()).await.expect("it exports in time").expect("a batch");
+        let (headers, body) =
+            timeout(DEADLINE, batches.recv()).await.expect("it exports in time").expect("a batch");
         assert_eq!(headers["authorization"], "Basic a2V5==");
 
-        let sent = ExportTraceServiceRequest::decode(body).expect("protobuf").resource_spans.remove(0);
+        let sent =
+            ExportTraceServiceRequest::decode(body).expect("protobuf").resource_spans.remove(0);
         let attributes = sent.resource.expect("a resource").attributes;
         for (key, value) in [("service.name", "orders"), ("team", "a")] {
-            let found = attributes.iter().find(|one| one.key == key).and_then(|one| one.value.clone()?.value);
+            let found = attributes
+                .iter()
+                .find(|one| one.key == key)
+                .and_then(|one| one.value.clone()?.value);
             assert_eq!(found, Some(Value::StringValue(value.to_owned())));
         }
 
-        if let Some(request) = sent.scope_spans[0].spans.iter().find(|span| span.name == "request") {
+        if let Some(request) = sent.scope_spans[0].spans.iter().find(|span| span.name == "request")
+        {
             assert_eq!(request.kind(), SpanKind::Server);
             return;
         }
@@ -115,7 +146,10 @@ async fn a_busy_collector_gets_the_same_spans_again() {
         drop(sender.try_send(body));
         StatusCode::SERVICE_UNAVAILABLE
     };
-    tokio::spawn(axum::serve(collector, axum::Router::new().route("/spans", axum::routing::post(refuse))).into_future());
+    tokio::spawn(
+        axum::serve(collector, axum::Router::new().route("/spans", axum::routing::post(refuse)))
+            .into_future(),
+    );
 
     let variables = [("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url.as_str()), PROMPTLY];
     let _server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::null()).await;
@@ -146,7 +180,10 @@ async fn a_disabled_sdk_exports_nothing() {
     // If an export were running, it would send its spans no later than when the server stops.
     serves_and_stops_promptly(server).await;
     collector.set_nonblocking(true).expect("a socket");
-    assert_eq!(collector.accept().expect_err("the node does not connect").kind(), ErrorKind::WouldBlock);
+    assert_eq!(
+        collector.accept().expect_err("the node does not connect").kind(),
+        ErrorKind::WouldBlock
+    );
     log.read_to_string(&mut text).await.expect("read");
     assert!(text.contains("--trace-ratio has no effect without --otlp"), "{text}");
 }

@@ -1,4 +1,5 @@
-//! Tests that empty environment variables count as unset, and that whitespace and quotes around a value are ignored.
+//! Tests that empty environment variables count as unset, and that whitespace and quotes around a
+//! value are ignored.
 
 use std::process::Stdio;
 
@@ -28,9 +29,13 @@ async fn quotes_and_spaces_that_no_shell_has_removed_are_no_part_of_a_value() {
         ("KONTIKI_LOG_FORMAT", "\"json\""),
     ];
     let server = Server::start(&[], &variables, Stdio::inherit()).await;
-    let (_, out, err) =
-        run(server.command(&["partitions"]).env("KONTIKI_OUTPUT", "\"JSON\"").env("KONTIKI_TIMEOUT", " 20s")).await;
-    let partitions: serde_json::Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}{err}"));
+    let (_, out, err) = run(server
+        .command(&["partitions"])
+        .env("KONTIKI_OUTPUT", "\"JSON\"")
+        .env("KONTIKI_TIMEOUT", " 20s"))
+    .await;
+    let partitions: serde_json::Value =
+        serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}{err}"));
     assert_eq!(partitions["partitions"].as_array().map(Vec::len), Some(5), "4 and the system's");
     assert!(server.stop().await.success());
 }
@@ -40,33 +45,51 @@ async fn a_server_runs_with_a_longer_heartbeat_and_refuses_one_out_of_range() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("data");
     let path = folder.path().join("log");
-    let mut refused = command(&["server", "--heartbeat", "2s", "--listen", "127.0.0.1:0", "--data"]);
+    let mut refused =
+        command(&["server", "--heartbeat", "2s", "--listen", "127.0.0.1:0", "--data"]);
     let (code, _, err) = run(refused.arg(&data)).await;
-    assert!(code == Some(2) && err.contains("--heartbeat is `2s`: give a time from 100ms to 300ms") && !data.exists(), "{err}");
+    assert!(
+        code == Some(2)
+            && err.contains("--heartbeat is `2s`: give a time from 100ms to 300ms")
+            && !data.exists(),
+        "{err}"
+    );
 
     let log = std::fs::File::create(&path).expect("created");
-    let server = Server::start(&[], &[("KONTIKI_HEARTBEAT", "200ms"), ("KONTIKI_LOG", "info")], log.into()).await;
+    let server =
+        Server::start(&[], &[("KONTIKI_HEARTBEAT", "200ms"), ("KONTIKI_LOG", "info")], log.into())
+            .await;
     server.ok(&["put", "a", "1"]).await;
     assert!(server.stop().await.success());
     let log = std::fs::read_to_string(&path).expect("read");
-    assert!(log.contains("the heartbeat interval is 200 ms, and the election timeout 700 to 1200 ms"), "{log}");
+    assert!(
+        log.contains("the heartbeat interval is 200 ms, and the election timeout 700 to 1200 ms"),
+        "{log}"
+    );
 }
 
 #[tokio::test]
 async fn a_log_level_shows_the_routine_of_openraft_only_on_request() {
     for (filter, shows) in [("info", false), ("info,openraft=info", true)] {
         let file = tempfile::NamedTempFile::new().expect("a file");
-        let server = Server::start(&[], &[("KONTIKI_LOG", filter)], file.reopen().expect("it opens").into()).await;
+        let server =
+            Server::start(&[], &[("KONTIKI_LOG", filter)], file.reopen().expect("it opens").into())
+                .await;
         assert!(server.stop().await.success());
 
         let log = std::fs::read_to_string(file.path()).expect("it is text");
-        assert_eq!(log.lines().any(|line| line.contains("INFO") && line.contains(" openraft::")), shows, "{filter}: {log}");
+        assert_eq!(
+            log.lines().any(|line| line.contains("INFO") && line.contains(" openraft::")),
+            shows,
+            "{filter}: {log}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_mistake_in_a_variable_names_it() {
-    let (code, _, err) = run(command(&["server", "--data", "d"]).env("KONTIKI_DEAD_AFTER", "soon")).await;
+    let (code, _, err) =
+        run(command(&["server", "--data", "d"]).env("KONTIKI_DEAD_AFTER", "soon")).await;
     assert!(code == Some(2) && err.contains("the variable KONTIKI_DEAD_AFTER is `soon`"), "{err}");
     let (code, _, err) = run(command(&["status"]).env("KONTIKI_OUTPUT", "yaml")).await;
     assert!(code == Some(2) && err.contains("that of the variable KONTIKI_OUTPUT"), "{err}");

@@ -1,5 +1,5 @@
-//! Access control: users, grants, enforcing authentication, denied requests, the audit log, and acting on behalf of other
-//! users.
+//! Access control: users, grants, enforcing authentication, denied requests, the audit log, and
+//! acting on behalf of other users.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,9 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use kontiki_tls::UserToken;
-use kontiki_types::access::{AccessChange, AuditRow, Caller, Fingerprint, Grant, OnBehalf, Refusals, Users};
+use kontiki_types::access::{
+    AccessChange, AuditRow, Caller, Fingerprint, Grant, OnBehalf, Refusals, Users,
+};
 use kontiki_types::logins::{LoginChange, Logins};
 use kontiki_types::{CallError, Error, NodeId, PartitionId, PartitionMap};
 
@@ -25,8 +27,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct AccessChanged {
     /// The version of the access rules that contains the change.
     pub version: u64,
-    /// The members that have not confirmed the change. They authorize requests with older rules until they are reachable
-    /// again.
+    /// The members that have not confirmed the change. They authorize requests with older rules
+    /// until they are reachable again.
     pub unconfirmed: Vec<NodeId>,
 }
 
@@ -36,15 +38,17 @@ pub(super) fn members(map: &PartitionMap) -> impl Iterator<Item = NodeId> {
 
 /// Users and permissions.
 impl Client {
-    /// Returns a clone that has only the permissions of `user`, even in an open (unauthenticated) cluster.
+    /// Returns a clone that has only the permissions of `user`, even in an open (unauthenticated)
+    /// cluster.
     ///
-    /// This works for a node's embedded client and for `root`. For any other client, the calls of the clone are denied.
+    /// This works for a node's embedded client and for `root`. For any other client, the calls of
+    /// the clone are denied.
     pub fn acting_as(&self, user: impl Into<String>) -> Self {
         self.on_behalf(OnBehalf { callers: vec![Caller::ActingAs(user.into())], rules_version: 0 })
     }
 
-    /// Returns a clone for requests that a node forwards on behalf of `callers`. If this client already acts for other callers,
-    /// `callers` are appended to that list.
+    /// Returns a clone for requests that a node forwards on behalf of `callers`. If this client
+    /// already acts for other callers, `callers` are appended to that list.
     #[doc(hidden)]
     pub fn on_behalf(&self, mut callers: OnBehalf) -> Self {
         if let Some(before) = &self.on_behalf {
@@ -53,13 +57,14 @@ impl Client {
         Self { on_behalf: Some(Arc::new(callers)), ..self.clone() }
     }
 
-    /// Returns the access mode and the users. An administrator sees all users, and any other caller sees only itself.
+    /// Returns the access mode and the users. An administrator sees all users, and any other caller
+    /// sees only itself.
     pub async fn users(&self) -> Result<Users, Error> {
         self.router().users(true, self.call()).await.map_err(|error| self.failed(error))
     }
 
-    /// Returns the fingerprints of the certificate keys that were revoked because their nodes were removed. Requires the admin
-    /// permission.
+    /// Returns the fingerprints of the certificate keys that were revoked because their nodes were
+    /// removed. Requires the admin permission.
     #[doc(hidden)]
     pub async fn revoked_node_keys(&self) -> Result<BTreeMap<Fingerprint, NodeId>, Error> {
         self.router().revoked_node_keys(self.call()).await.map_err(|error| self.failed(error))
@@ -67,12 +72,16 @@ impl Client {
 
     /// Changes the access rules, and waits up to 5 s for all members to enforce the new rules.
     pub async fn change_access(&self, change: AccessChange) -> Result<AccessChanged, Error> {
-        let version = self.router().change_access(&change, self.call()).await.map_err(|error| self.failed(error))?;
+        let version = self
+            .router()
+            .change_access(&change, self.call())
+            .await
+            .map_err(|error| self.failed(error))?;
         Ok(self.confirmed(version).await)
     }
 
-    /// Returns etcd's accounts and roles. A caller without the admin permission learns only whether etcd's authentication is
-    /// enabled.
+    /// Returns etcd's accounts and roles. A caller without the admin permission learns only whether
+    /// etcd's authentication is enabled.
     #[doc(hidden)]
     pub async fn logins(&self) -> Result<Logins, Error> {
         self.router().logins(self.call()).await.map_err(|error| self.failed(error))
@@ -84,13 +93,15 @@ impl Client {
         Ok(self.confirmed(self.commit_logins(&change).await?).await)
     }
 
-    /// Like [`Client::change_logins`], but returns the new version of the access rules without waiting for the members.
+    /// Like [`Client::change_logins`], but returns the new version of the access rules without
+    /// waiting for the members.
     #[doc(hidden)]
     pub async fn commit_logins(&self, change: &LoginChange) -> Result<u64, CallError> {
         self.router().change_logins(change, self.call()).await
     }
 
-    /// Returns whether a member confirms, within this client's timeout, that it enforces a version of the access rules.
+    /// Returns whether a member confirms, within this client's timeout, that it enforces a version
+    /// of the access rules.
     #[doc(hidden)]
     pub async fn is_enforced_by(&self, node: NodeId, version: u64) -> bool {
         self.router().confirms(&self.map(), node, version, self.call()).await
@@ -105,48 +116,85 @@ impl Client {
         let _ = router.refresh(&refresh, router.map.view().generation).await;
         router.refresh_from_source(&refresh).await;
         let map = self.map();
-        let confirmed = join_all(members(&map).map(|node| router.confirms(&map, node, version, patient.call()))).await;
-        let unconfirmed = members(&map).zip(confirmed).filter(|(_, confirmed)| !confirmed).map(|(node, _)| node).collect();
+        let confirmed = join_all(
+            members(&map).map(|node| router.confirms(&map, node, version, patient.call())),
+        )
+        .await;
+        let unconfirmed = members(&map)
+            .zip(confirmed)
+            .filter(|(_, confirmed)| !confirmed)
+            .map(|(node, _)| node)
+            .collect();
         AccessChanged { version, unconfirmed }
     }
 
-    /// Creates a user without any grants, unless the user exists, and returns a new access token for that user. The token expires
-    /// after `valid`, if that is given. The token is generated in this process and cannot be retrieved later.
-    pub async fn add_user(&self, user: impl Into<String>, valid: Option<Duration>) -> Result<(UserToken, AccessChanged), Error> {
-        let now = self.router().users(false, self.call()).await.map_err(|error| self.failed(error))?;
-        let expires_ms = valid.map(|valid| now.now_ms.saturating_add(valid.as_millis().try_into().unwrap_or(u64::MAX)));
+    /// Creates a user without any grants, unless the user exists, and returns a new access token
+    /// for that user. The token expires after `valid`, if that is given. The token is generated in
+    /// this process and cannot be retrieved later.
+    pub async fn add_user(
+        &self,
+        user: impl Into<String>,
+        valid: Option<Duration>,
+    ) -> Result<(UserToken, AccessChanged), Error> {
+        let now =
+            self.router().users(false, self.call()).await.map_err(|error| self.failed(error))?;
+        let expires_ms = valid.map(|valid| {
+            now.now_ms.saturating_add(valid.as_millis().try_into().unwrap_or(u64::MAX))
+        });
         let token = UserToken::generate(&now.authority, expires_ms)?;
-        let changed = self.change_access(AccessChange::AddUser { user: user.into(), key: Some(token.key()?) }).await?;
+        let changed = self
+            .change_access(AccessChange::AddUser { user: user.into(), key: Some(token.key()?) })
+            .await?;
         Ok((token, changed))
     }
 
     /// Adds grants to a user.
-    pub async fn grant(&self, user: impl Into<String>, grants: impl Into<Vec<Grant>>) -> Result<AccessChanged, Error> {
+    pub async fn grant(
+        &self,
+        user: impl Into<String>,
+        grants: impl Into<Vec<Grant>>,
+    ) -> Result<AccessChanged, Error> {
         self.change_access(AccessChange::Grant { user: user.into(), grants: grants.into() }).await
     }
 
     /// Revokes grants from a user. Each grant must be specified exactly as it was granted.
-    pub async fn revoke(&self, user: impl Into<String>, grants: impl Into<Vec<Grant>>) -> Result<AccessChanged, Error> {
+    pub async fn revoke(
+        &self,
+        user: impl Into<String>,
+        grants: impl Into<Vec<Grant>>,
+    ) -> Result<AccessChanged, Error> {
         self.change_access(AccessChange::Revoke { user: user.into(), grants: grants.into() }).await
     }
 
     /// Returns the requests that each member has denied, ordered by node id.
     pub async fn refusals(&self) -> Result<Vec<(NodeId, Result<Refusals, Error>)>, Error> {
         let map = self.refresh_map().await?;
-        let answers = join_all(members(&map).map(|node| self.router().refusals(&map, node, self.call()))).await;
-        Ok(members(&map).zip(answers).map(|(node, answer)| (node, answer.map_err(|error| self.failed(error)))).collect())
+        let answers =
+            join_all(members(&map).map(|node| self.router().refusals(&map, node, self.call())))
+                .await;
+        Ok(members(&map)
+            .zip(answers)
+            .map(|(node, answer)| (node, answer.map_err(|error| self.failed(error))))
+            .collect())
     }
 
-    /// Streams the audit log entries numbered above `after`, each exactly once, oldest first. With `follow`, the stream continues
-    /// with new entries, even across leader changes. The stream ends after an error.
+    /// Streams the audit log entries numbered above `after`, each exactly once, oldest first. With
+    /// `follow`, the stream continues with new entries, even across leader changes. The stream ends
+    /// after an error.
     pub fn audit(&self, after: u64, follow: bool) -> BoxStream<'static, Result<AuditRow, Error>> {
-        let rows = stream::try_unfold((self.clone(), None, after), move |(client, mut rows, after)| async move {
-            let open = |endpoint: &dyn Endpoint, time| endpoint.audit(after, follow, time);
-            let row = client.router().next_item(&mut rows, PartitionId::SYSTEM, || client.call(), open).await;
-            let Some(row) = row.map_err(|error| client.failed(error))? else { return Ok(None) };
-            let after = row.number;
-            Ok(Some((row, (client, rows, after))))
-        });
+        let rows = stream::try_unfold(
+            (self.clone(), None, after),
+            move |(client, mut rows, after)| async move {
+                let open = |endpoint: &dyn Endpoint, time| endpoint.audit(after, follow, time);
+                let row = client
+                    .router()
+                    .next_item(&mut rows, PartitionId::SYSTEM, || client.call(), open)
+                    .await;
+                let Some(row) = row.map_err(|error| client.failed(error))? else { return Ok(None) };
+                let after = row.number;
+                Ok(Some((row, (client, rows, after))))
+            },
+        );
         rows.boxed()
     }
 }

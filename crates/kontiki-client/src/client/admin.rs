@@ -7,7 +7,9 @@ use futures::future::join_all;
 use kontiki_types::namespace::check_name;
 use kontiki_types::replication::{Replication, check_factor};
 use kontiki_types::report::CallReport;
-use kontiki_types::{CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId};
+use kontiki_types::{
+    CallError, Error, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, ReplicaId,
+};
 
 use super::Client;
 use crate::endpoint::cluster_change::{ClusterChange, Join, Joined};
@@ -16,25 +18,33 @@ use crate::endpoint::status::NodeStatus;
 
 /// Status and leadership.
 impl Client {
-    /// Returns the status of each member of the cluster, ordered by node id. All members are queried concurrently, each
-    /// within the timeout of one attempt. Former members are not queried.
+    /// Returns the status of each member of the cluster, ordered by node id. All members are
+    /// queried concurrently, each within the timeout of one attempt. Former members are not
+    /// queried.
     pub async fn status(&self) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
         self.status_within(|_| self.attempt_max).await
     }
 
-    /// Like [`Client::status`], but with a shorter timeout for some members. The placement driver uses it.
+    /// Like [`Client::status`], but with a shorter timeout for some members. The placement driver
+    /// uses it.
     #[doc(hidden)]
     pub async fn status_within(
         &self,
         timeout: impl Fn(NodeId) -> Duration,
     ) -> Result<Vec<(NodeInfo, Result<NodeStatus, Error>)>, Error> {
         let map = self.map_for_all().await?;
-        Ok(self.ask_members(&map, |node| self.router().status(&map, node, self.call().with_attempts_of(timeout(node)))).await)
+        Ok(self
+            .ask_members(&map, |node| {
+                self.router().status(&map, node, self.call().with_attempts_of(timeout(node)))
+            })
+            .await)
     }
 
-    /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as by [`Client::status`].
-    /// Requires the permission `observe`.
-    pub async fn slow_calls(&self) -> Result<Vec<(NodeInfo, Result<Vec<CallReport>, Error>)>, Error> {
+    /// Returns the last 128 slow calls of each member, the oldest first. The members are queried as
+    /// by [`Client::status`]. Requires the permission `observe`.
+    pub async fn slow_calls(
+        &self,
+    ) -> Result<Vec<(NodeInfo, Result<Vec<CallReport>, Error>)>, Error> {
         let map = self.map_for_all().await?;
         Ok(self.ask_members(&map, |node| self.router().slow_calls(&map, node, self.call())).await)
     }
@@ -45,21 +55,27 @@ impl Client {
         map: &PartitionMap,
         ask: impl Fn(NodeId) -> F,
     ) -> Vec<(NodeInfo, Result<T, Error>)> {
-        let members: Vec<_> = map.nodes.iter().filter(|node| node.state.is_member()).cloned().collect();
+        let members: Vec<_> =
+            map.nodes.iter().filter(|node| node.state.is_member()).cloned().collect();
         let answers = join_all(members.iter().map(|node| ask(node.id)).collect::<Vec<_>>()).await;
-        members.into_iter().zip(answers).map(|(node, answer)| (node, answer.map_err(|error| self.failed(error)))).collect()
+        members
+            .into_iter()
+            .zip(answers)
+            .map(|(node, answer)| (node, answer.map_err(|error| self.failed(error))))
+            .collect()
     }
 
     /// Tries to refresh the partition map, and returns the map that lists the members to query.
     pub(super) async fn map_for_all(&self) -> Result<Arc<PartitionMap>, Error> {
         let view = self.router().map.view();
-        // Limit the map refresh to the time of one attempt, so that this call does not wait for several unresponsive nodes in
-        // sequence.
+        // Limit the map refresh to the time of one attempt, so that this call does not wait for
+        // several unresponsive nodes in sequence.
         let refresh = self.with_timeout(self.timeout.min(self.attempt_max)).call();
         if view.map.nodes.is_empty() {
             self.refresh_map().await?;
         } else if let Err(error) = self.router().refresh(&refresh, view.generation).await {
-            // The status matters most while the cluster has a problem, so continue with the cached map.
+            // The status matters most while the cluster has a problem, so continue with the cached
+            // map.
             tracing::debug!(%error, "the map could not be refreshed");
         }
         self.router().refresh_from_source(&refresh).await;
@@ -68,16 +84,24 @@ impl Client {
 
     /// Transfers the leadership of a partition to another of its replicas.
     ///
-    /// Automatic placement then leaves the leader alone for ten minutes, unless its node becomes slow or gives up the replica.
-    /// Calling this again renews that time, and an election ends it.
+    /// Automatic placement then leaves the leader alone for ten minutes, unless its node becomes
+    /// slow or gives up the replica. Calling this again renews that time, and an election ends it.
     #[doc(alias = "move_leader")]
     pub async fn transfer_leader(&self, partition: PartitionId, to: NodeId) -> Result<(), Error> {
-        self.router().transfer_leader(partition, to, self.call()).await.map_err(|error| self.failed(error))
+        self.router()
+            .transfer_leader(partition, to, self.call())
+            .await
+            .map_err(|error| self.failed(error))
     }
 
     /// Asks the leader `from` for a transfer that automatic placement may undo at any time.
     #[doc(hidden)]
-    pub async fn place_leader(&self, partition: PartitionId, from: NodeId, to: NodeId) -> Result<(), CallError> {
+    pub async fn place_leader(
+        &self,
+        partition: PartitionId,
+        from: NodeId,
+        to: NodeId,
+    ) -> Result<(), CallError> {
         self.router().place_leader(partition, from, to, self.call()).await
     }
 }
@@ -87,15 +111,22 @@ impl Client {
     /// Adds a node to the cluster.
     #[doc(hidden)]
     pub async fn join(&self, join: Join) -> Result<Joined, Error> {
-        let joined =
-            self.router().change_cluster(ClusterChange::Join(join), self.call()).await.map_err(|error| self.failed(error))?;
-        joined.ok_or_else(|| self.failed(Reject::invalid("the response to a join has no node id").into()))
+        let joined = self
+            .router()
+            .change_cluster(ClusterChange::Join(join), self.call())
+            .await
+            .map_err(|error| self.failed(error))?;
+        joined.ok_or_else(|| {
+            self.failed(Reject::invalid("the response to a join has no node id").into())
+        })
     }
 
-    /// Moves replicas of a partition: adds a replica on each node in `add`, and removes the replicas in `remove`.
+    /// Moves replicas of a partition: adds a replica on each node in `add`, and removes the
+    /// replicas in `remove`.
     ///
-    /// `conf` is the partition's membership epoch (`epoch.conf` in its descriptor) as the caller last saw it, or 0 to accept any
-    /// epoch. Returns once the change is recorded. The partition's leader then carries it out.
+    /// `conf` is the partition's membership epoch (`epoch.conf` in its descriptor) as the caller
+    /// last saw it, or 0 to accept any epoch. Returns once the change is recorded. The partition's
+    /// leader then carries it out.
     pub async fn change_replicas(
         &self,
         partition: PartitionId,
@@ -104,7 +135,11 @@ impl Client {
         remove: Vec<ReplicaId>,
     ) -> Result<(), Error> {
         let change = ClusterChange::Replicas { partition, conf, add, remove };
-        self.router().change_cluster(change, self.call()).await.map(drop).map_err(|error| self.failed(error))
+        self.router()
+            .change_cluster(change, self.call())
+            .await
+            .map(drop)
+            .map_err(|error| self.failed(error))
     }
 
     /// Starts moving all replicas off a node. The node can be shut down once its state is `Gone`.
@@ -116,19 +151,25 @@ impl Client {
             .map_err(|error| self.failed(error))
     }
 
-    /// Removes a node that is permanently lost. The call is rejected if a partition would lose its quorum for good.
+    /// Removes a node that is permanently lost. The call is rejected if a partition would lose its
+    /// quorum for good.
     ///
-    /// A node that still responds is removed only with `force`. It then stops being a member, and any data that only it
-    /// holds is lost.
+    /// A node that still responds is removed only with `force`. It then stops being a member, and
+    /// any data that only it holds is lost.
     #[doc(alias = "member_remove")]
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let change = ClusterChange::Remove { node, force };
-        self.router().change_cluster(change, self.call()).await.map(drop).map_err(|error| self.failed(error))
+        self.router()
+            .change_cluster(change, self.call())
+            .await
+            .map(drop)
+            .map_err(|error| self.failed(error))
     }
 
-    /// Lets the node at `addr`, which was decommissioned or removed, return as a new node. The node moves its old data to a
-    /// subdirectory and joins, either immediately or at its next start. The readmission ends when a node joins at the address,
-    /// and can be withdrawn with [`Client::remove_node`].
+    /// Lets the node at `addr`, which was decommissioned or removed, return as a new node. The node
+    /// moves its old data to a subdirectory and joins, either immediately or at its next start. The
+    /// readmission ends when a node joins at the address, and can be withdrawn with
+    /// [`Client::remove_node`].
     ///
     /// Certificate keys that the removal has revoked stay revoked. Requires the permission `admin`.
     pub async fn readmit(&self, addr: &str) -> Result<(), Error> {
@@ -143,7 +184,8 @@ impl Client {
         }
     }
 
-    /// Sends a request about readmissions or replication factors to the leader of the system partition.
+    /// Sends a request about readmissions or replication factors to the leader of the system
+    /// partition.
     #[doc(hidden)]
     pub async fn ask_membership(&self, request: NodeRequest) -> Result<NodeResponse, Error> {
         self.router().ask_membership(request, self.call()).await.map_err(|error| self.failed(error))
@@ -152,7 +194,8 @@ impl Client {
 
 /// Replication factors.
 impl Client {
-    /// Returns the replication factors of the cluster and of its namespaces. Requires the permission `observe`.
+    /// Returns the replication factors of the cluster and of its namespaces. Requires the
+    /// permission `observe`.
     pub async fn replication(&self) -> Result<Replication, Error> {
         match self.ask_membership(NodeRequest::Replication).await? {
             NodeResponse::Replication(replication) => Ok(replication),
@@ -160,20 +203,32 @@ impl Client {
         }
     }
 
-    /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do not have their own factor.
+    /// Sets the cluster's replication factor to 1, 3, 5 or 7. It applies to all namespaces that do
+    /// not have their own factor.
     ///
-    /// Returns once the factor is stored. The cluster then adds or removes replicas while it keeps serving, as far as the number
-    /// of nodes allows. Requires the permission `admin`.
+    /// Returns once the factor is stored. The cluster then adds or removes replicas while it keeps
+    /// serving, as far as the number of nodes allows. Requires the permission `admin`.
     #[doc(alias = "replication_factor")]
     pub async fn set_replicas(&self, replicas: u32) -> Result<(), Error> {
         check_factor(replicas).map_err(|reject| self.failed(reject.into()))?;
-        self.ask_membership(NodeRequest::SetReplicas { namespace: None, replicas: Some(replicas) }).await.map(drop)
+        self.ask_membership(NodeRequest::SetReplicas { namespace: None, replicas: Some(replicas) })
+            .await
+            .map(drop)
     }
 
-    /// Like [`Client::set_replicas`], for one namespace. The cluster splits partitions to separate the namespace from neighbours
-    /// that have a different factor. With `None`, the namespace inherits the cluster's factor again.
-    pub async fn set_namespace_replicas(&self, name: &str, replicas: Option<u32>) -> Result<(), Error> {
-        check_name(name).and(replicas.map_or(Ok(()), check_factor)).map_err(|reject| self.failed(reject.into()))?;
-        self.ask_membership(NodeRequest::SetReplicas { namespace: Some(name.to_owned()), replicas }).await.map(drop)
+    /// Like [`Client::set_replicas`], for one namespace. The cluster splits partitions to separate
+    /// the namespace from neighbours that have a different factor. With `None`, the namespace
+    /// inherits the cluster's factor again.
+    pub async fn set_namespace_replicas(
+        &self,
+        name: &str,
+        replicas: Option<u32>,
+    ) -> Result<(), Error> {
+        check_name(name)
+            .and(replicas.map_or(Ok(()), check_factor))
+            .map_err(|reject| self.failed(reject.into()))?;
+        self.ask_membership(NodeRequest::SetReplicas { namespace: Some(name.to_owned()), replicas })
+            .await
+            .map(drop)
     }
 }

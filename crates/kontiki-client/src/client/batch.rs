@@ -11,28 +11,30 @@ use super::bounds;
 use super::keys::{set_namespace, user};
 use super::lease::{Lease, ms};
 
-/// A lock or similar claim on which a write can be made conditional. It is represented by a key whose version stays the same for
-/// as long as the claim is held.
+/// A lock or similar claim on which a write can be made conditional. It is represented by a key
+/// whose version stays the same for as long as the claim is held.
 #[doc(alias = "fencing_token")]
 pub trait Fence {
     /// Returns the key, and the version that the key has while the fence is held.
     fn fence(&self) -> (Bytes, Version);
 }
 
-/// A set of operations that are applied atomically if all conditions hold, and not at all otherwise. The keys can be in any
-/// partitions. Conditions are evaluated against the state before the first operation.
+/// A set of operations that are applied atomically if all conditions hold, and not at all
+/// otherwise. The keys can be in any partitions. Conditions are evaluated against the state before
+/// the first operation.
 ///
 /// ```
 /// use kontiki_client::WriteBatch;
 ///
-/// let move_money = WriteBatch::new().if_value("a", "10").if_absent("b").put("a", "3").put("b", "7");
+/// let move_money =
+///     WriteBatch::new().if_value("a", "10").if_absent("b").put("a", "3").put("b", "7");
 /// assert_eq!(move_money.len(), 2);
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use = "a batch does nothing until it is given to Client::write"]
 pub struct WriteBatch {
-    /// The conditions and operations contain internal keys of the namespace `default`, so that a key is copied only once. A client
-    /// of another namespace overwrites their prefix.
+    /// The conditions and operations contain internal keys of the namespace `default`, so that a
+    /// key is copied only once. A client of another namespace overwrites their prefix.
     pub(crate) conditions: Vec<Condition<Bytes>>,
     pub(crate) ops: Vec<Op<Bytes>>,
     /// The leases that the batch attaches keys to.
@@ -58,8 +60,8 @@ impl WriteBatch {
         self.condition(Condition::Exists { key: stored(key) })
     }
 
-    /// Adds the condition that the key was last written at exactly this version, for compare-and-swap. `Version::ZERO`
-    /// requires the key to be absent.
+    /// Adds the condition that the key was last written at exactly this version, for
+    /// compare-and-swap. `Version::ZERO` requires the key to be absent.
     #[doc(alias = "compare_and_swap", alias = "cas", alias = "compare_and_set")]
     pub fn if_version(self, key: impl AsRef<[u8]>, version: Version) -> Self {
         self.condition(Condition::VersionIs { key: stored(key), version })
@@ -71,28 +73,37 @@ impl WriteBatch {
         self.condition(Condition::ValueIs { key: stored(key), value: value.into() })
     }
 
-    /// Adds the condition that the key's version is higher than `version`. An absent key has `Version::ZERO`.
+    /// Adds the condition that the key's version is higher than `version`. An absent key has
+    /// `Version::ZERO`.
     pub fn if_version_above(self, key: impl AsRef<[u8]>, version: Version) -> Self {
         self.condition(Condition::VersionAbove { key: stored(key), version })
     }
 
-    /// Adds the condition that the key's version is lower than `version`. An absent key has `Version::ZERO`.
+    /// Adds the condition that the key's version is lower than `version`. An absent key has
+    /// `Version::ZERO`.
     pub fn if_version_below(self, key: impl AsRef<[u8]>, version: Version) -> Self {
         self.condition(Condition::VersionBelow { key: stored(key), version })
     }
 
-    /// Adds the condition that no key in `[start, end)` was written or deleted after `since`, the version of the scan that
-    /// read the range. An empty `end` means no upper bound.
+    /// Adds the condition that no key in `[start, end)` was written or deleted after `since`, the
+    /// version of the scan that read the range. An empty `end` means no upper bound.
     ///
-    /// The ranges of one write may contain at most `limits::CONDITION_KEYS_MAX` keys in each partition.
+    /// The ranges of one write may contain at most `limits::CONDITION_KEYS_MAX` keys in each
+    /// partition.
     #[doc(alias = "read_conflict_range")]
-    pub fn if_unchanged(self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>, since: Version) -> Self {
-        let KeyRange { start, end } = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_ref(), end.as_ref());
+    pub fn if_unchanged(
+        self,
+        start: impl AsRef<[u8]>,
+        end: impl AsRef<[u8]>,
+        since: Version,
+    ) -> Self {
+        let KeyRange { start, end } =
+            KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_ref(), end.as_ref());
         self.condition(Condition::Unchanged { start, end, since })
     }
 
-    /// Creates a write that changes no key, and only advances the clock of the partition that contains `start`. Its single
-    /// condition always holds.
+    /// Creates a write that changes no key, and only advances the clock of the partition that
+    /// contains `start`. Its single condition always holds.
     #[doc(hidden)]
     pub fn moving_clock_at(start: &[u8]) -> Self {
         Self::new().if_version_below(if start.is_empty() { &[0][..] } else { start }, Version::MAX)
@@ -105,45 +116,73 @@ impl WriteBatch {
         self.if_version(key, version)
     }
 
-    /// Sets a key with a TTL. The key expires no sooner than `ttl` after the write was sent. Overwriting the key replaces
-    /// its expiry.
+    /// Sets a key with a TTL. The key expires no sooner than `ttl` after the write was sent.
+    /// Overwriting the key replaces its expiry.
     #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
     pub fn put_for(self, ttl: Duration, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::PutFor { key: stored(key), value: value.into(), life: Box::new(Life::Ms(ms(ttl))) })
+        self.op(Op::PutFor {
+            key: stored(key),
+            value: value.into(),
+            life: Box::new(Life::Ms(ms(ttl))),
+        })
     }
 
-    /// Gives a key a new TTL, as [`Client::touch`](crate::Client::touch) does. An absent key stays absent; add
-    /// [`WriteBatch::if_exists`] to learn of that.
+    /// Gives a key a new TTL, as [`Client::touch`](crate::Client::touch) does. An absent key stays
+    /// absent; add [`WriteBatch::if_exists`] to learn of that.
     pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.op(Op::Touch { key: stored(key), ttl_ms: ms(ttl) })
     }
 
-    /// Sets a key and attaches it to a lease. The key is deleted when the lease expires or is revoked, unless it has been
-    /// overwritten by then.
+    /// Sets a key and attaches it to a lease. The key is deleted when the lease expires or is
+    /// revoked, unless it has been overwritten by then.
     ///
-    /// The write fails with `ErrorKind::LeaseEnded` if the lease has already expired or been revoked.
+    /// The write fails with `ErrorKind::LeaseEnded` if the lease has already expired or been
+    /// revoked.
     #[doc(alias = "with_lease", alias = "attach")]
     pub fn put_with(self, lease: &Lease, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.using(lease).op(Op::PutFor { key: stored(key), value: value.into(), life: life_of(lease) })
+        self.using(lease).op(Op::PutFor {
+            key: stored(key),
+            value: value.into(),
+            life: life_of(lease),
+        })
     }
 
-    /// Creates a new key that sorts after all keys previously appended to this prefix. [`WriteBatch::appended`] returns
-    /// that key.
+    /// Creates a new key that sorts after all keys previously appended to this prefix.
+    /// [`WriteBatch::appended`] returns that key.
     ///
-    /// Do not store other binary keys under the prefix. A range delete in the same batch does not see the new key.
+    /// Do not store other binary keys under the prefix. A range delete in the same batch does not
+    /// see the new key.
     #[doc(alias = "versionstamp", alias = "sequential_key")]
     pub fn append(self, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.op(Op::Append { slot: stored(append_slot(prefix.as_ref())), value: value.into(), life: None })
+        self.op(Op::Append {
+            slot: stored(append_slot(prefix.as_ref())),
+            value: value.into(),
+            life: None,
+        })
     }
 
     /// Like [`WriteBatch::append`], but the new key has a TTL, as after [`WriteBatch::put_for`].
-    pub fn append_for(self, ttl: Duration, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+    pub fn append_for(
+        self,
+        ttl: Duration,
+        prefix: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+    ) -> Self {
         let life = Some(Box::new(Life::Ms(ms(ttl))));
-        self.op(Op::Append { slot: stored(append_slot(prefix.as_ref())), value: value.into(), life })
+        self.op(Op::Append {
+            slot: stored(append_slot(prefix.as_ref())),
+            value: value.into(),
+            life,
+        })
     }
 
     /// Like [`WriteBatch::append`], but attaches the new key to a lease.
-    pub fn append_with(self, lease: &Lease, prefix: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+    pub fn append_with(
+        self,
+        lease: &Lease,
+        prefix: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+    ) -> Self {
         self.using(lease).op(Op::Append {
             slot: stored(append_slot(prefix.as_ref())),
             value: value.into(),
@@ -151,8 +190,8 @@ impl WriteBatch {
         })
     }
 
-    /// Returns the key that an append created. `version` is the version of the write, and `index` is the position of the
-    /// append among the operations of the batch.
+    /// Returns the key that an append created. `version` is the version of the write, and `index`
+    /// is the position of the append among the operations of the batch.
     pub fn appended(prefix: impl AsRef<[u8]>, version: Version, index: u16) -> Bytes {
         appended_key(prefix.as_ref(), version, index)
     }
@@ -188,16 +227,18 @@ impl WriteBatch {
 
     /// Sets a key, and keeps its remaining TTL or its lease.
     ///
-    /// From cluster level 18, the whole write fails with `ErrorKind::ConditionFailed` if the key is absent, even if the write has an
-    /// else branch. An expired key therefore never comes back as a permanent one.
+    /// From cluster level 18, the whole write fails with `ErrorKind::ConditionFailed` if the key is
+    /// absent, even if the write has an else branch. An expired key therefore never comes back as a
+    /// permanent one.
     #[doc(alias = "ignore_lease", alias = "keep_ttl")]
     pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.op(Op::PutKeepingTtl { key: stored(key), value: value.into() })
     }
 
     /// Adds to a counter, as [`Client::add`](crate::Client::add) does. To get the new value, call
-    /// [`OpResult::number`](kontiki_types::OpResult::number) on this operation's result. If the increment is rejected, the whole
-    /// write fails, even if it has an else branch (see `Client::write_or_else`).
+    /// [`OpResult::number`](kontiki_types::OpResult::number) on this operation's result. If the
+    /// increment is rejected, the whole write fails, even if it has an else branch (see
+    /// `Client::write_or_else`).
     #[doc(alias = "increment", alias = "atomic_add")]
     pub fn add(self, key: impl AsRef<[u8]>, increment: impl Into<Increment>) -> Self {
         self.op(Op::Add { key: stored(key), increment: Box::new(increment.into()) })
@@ -210,19 +251,22 @@ impl WriteBatch {
 
     /// Deletes the keys in `[start, end)`.
     ///
-    /// The whole write fails with `ErrorKind::Invalid` if a bound is empty, or if the range has more than
-    /// `limits::DELETE_RANGE_KEYS_MAX` keys in a partition. `Client::delete_range` handles ranges of any size.
+    /// The whole write fails with `ErrorKind::Invalid` if a bound is empty, or if the range has
+    /// more than `limits::DELETE_RANGE_KEYS_MAX` keys in a partition. `Client::delete_range`
+    /// handles ranges of any size.
     #[doc(alias = "clear_range")]
     pub fn delete_range(self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
         self.delete_keys(bounds::range(start.as_ref(), end.as_ref()))
     }
 
-    /// Like [`WriteBatch::delete_range`], for the keys that start with a prefix, which must not be empty.
+    /// Like [`WriteBatch::delete_range`], for the keys that start with a prefix, which must not be
+    /// empty.
     pub fn delete_prefix(self, prefix: impl AsRef<[u8]>) -> Self {
         self.delete_keys(bounds::prefix(prefix.as_ref()))
     }
 
-    /// Like [`WriteBatch::delete_range`], for `start` and all later keys. `start` must not be empty.
+    /// Like [`WriteBatch::delete_range`], for `start` and all later keys. `start` must not be
+    /// empty.
     pub fn delete_from(self, start: impl AsRef<[u8]>) -> Self {
         self.delete_keys(bounds::from(start.as_ref()))
     }
@@ -232,7 +276,8 @@ impl WriteBatch {
         self.ops.len()
     }
 
-    /// Returns whether the batch has no operations. Writing such a batch only checks its conditions.
+    /// Returns whether the batch has no operations. Writing such a batch only checks its
+    /// conditions.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -245,7 +290,8 @@ impl WriteBatch {
     fn delete_keys(self, range: Result<KeyRange, &'static str>) -> Self {
         match range {
             Ok(range) => {
-                let KeyRange { start, end } = KeyRange::in_namespace(NamespaceId::DEFAULT, &range.start, &range.end);
+                let KeyRange { start, end } =
+                    KeyRange::in_namespace(NamespaceId::DEFAULT, &range.start, &range.end);
                 self.op(Op::DeleteRange { start, end })
             }
             Err(why) => Self { mistake: self.mistake.or(Some(why)), ..self },
@@ -272,7 +318,9 @@ impl WriteBatch {
 
     /// Gives every key and range in the batch the prefix of `namespace`.
     fn move_to(&mut self, namespace: NamespaceId) {
-        let range = |start: &Bytes, end: &Bytes| KeyRange::in_namespace(namespace, &user(start), &user(end));
+        let range = |start: &Bytes, end: &Bytes| {
+            KeyRange::in_namespace(namespace, &user(start), &user(end))
+        };
         for condition in &mut self.conditions {
             match condition {
                 Condition::Exists { key }
@@ -281,7 +329,9 @@ impl WriteBatch {
                 | Condition::VersionAbove { key, .. }
                 | Condition::VersionBelow { key, .. }
                 | Condition::ValueIs { key, .. } => set_namespace(key, namespace),
-                Condition::Unchanged { start, end, .. } => KeyRange { start: *start, end: *end } = range(start, end),
+                Condition::Unchanged { start, end, .. } => {
+                    KeyRange { start: *start, end: *end } = range(start, end)
+                }
             }
         }
 
@@ -296,7 +346,9 @@ impl WriteBatch {
                 | Op::Append { slot: key, .. }
                 | Op::Grant { at: key, .. }
                 | Op::End { at: key, .. } => set_namespace(key, namespace),
-                Op::DeleteRange { start, end } => KeyRange { start: *start, end: *end } = range(start, end),
+                Op::DeleteRange { start, end } => {
+                    KeyRange { start: *start, end: *end } = range(start, end)
+                }
             }
 
             if let Op::PutFor { life, .. } | Op::Append { life: Some(life), .. } = op
@@ -318,9 +370,15 @@ fn life_of(lease: &Lease) -> Box<Life<Bytes>> {
 }
 
 impl From<Write<Bytes>> for WriteBatch {
-    /// Converts a write with internal keys to a batch. The write's namespace, epoch and request id are dropped.
+    /// Converts a write with internal keys to a batch. The write's namespace, epoch and request id
+    /// are dropped.
     fn from(write: Write<Bytes>) -> Self {
-        let mut batch = Self { conditions: write.conditions, ops: write.ops, leases: Vec::new(), mistake: None };
+        let mut batch = Self {
+            conditions: write.conditions,
+            ops: write.ops,
+            leases: Vec::new(),
+            mistake: None,
+        };
         batch.move_to(NamespaceId::DEFAULT);
         batch
     }
@@ -332,13 +390,20 @@ mod tests {
 
     #[test]
     fn keys_get_a_namespace_and_lose_it_again() {
-        let batch = WriteBatch::new().if_absent("a").if_value("b", "1").if_unchanged("", "", Version::ZERO);
+        let batch =
+            WriteBatch::new().if_absent("a").if_value("b", "1").if_unchanged("", "", Version::ZERO);
         let batch = batch.put("c", "2").append("c/", "3").delete("d").delete_from("e");
         let write = batch.clone().into_write(NamespaceId(7));
         let namespace = KeyRange::namespace(NamespaceId(7));
-        assert!(write.conditions.iter().all(|condition| namespace.contains(condition.key())), "{write:?}");
+        assert!(
+            write.conditions.iter().all(|condition| namespace.contains(condition.key())),
+            "{write:?}"
+        );
         assert!(write.ops.iter().all(|op| namespace.contains(op.key())), "{write:?}");
-        assert!(matches!(write.ops.last(), Some(Op::DeleteRange { end, .. }) if *end == namespace.end), "{write:?}");
+        assert!(
+            matches!(write.ops.last(), Some(Op::DeleteRange { end, .. }) if *end == namespace.end),
+            "{write:?}"
+        );
         assert_eq!(WriteBatch::from(write), batch);
     }
 }

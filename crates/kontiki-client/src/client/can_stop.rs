@@ -1,13 +1,15 @@
 //! Checks whether every partition would keep a quorum of caught-up replicas if some nodes stopped.
 //!
-//! A follower has caught up if it has applied what its leader had committed when the check began. Counting the log entries that a
-//! follower lacks is not enough, since a few entries may hold many megabytes. Likewise, a link counts only if it has
-//! carried a ping since the check began.
+//! A follower has caught up if it has applied what its leader had committed when the check began.
+//! Counting the log entries that a follower lacks is not enough, since a few entries may hold many
+//! megabytes. Likewise, a link counts only if it has carried a ping since the check began.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId, PartitionMap, Replica, Role};
+use kontiki_types::{
+    Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId, PartitionMap, Replica, Role,
+};
 use tokio::time::{Instant, sleep};
 
 use super::Client;
@@ -32,7 +34,8 @@ impl StopCheck {
         self.obstacle.is_none()
     }
 
-    /// Returns why the nodes cannot be stopped: a partition, and the nodes that are missing, cut off or behind.
+    /// Returns why the nodes cannot be stopped: a partition, and the nodes that are missing, cut
+    /// off or behind.
     pub fn obstacle(&self) -> Option<&str> {
         self.obstacle.as_deref()
     }
@@ -40,11 +43,13 @@ impl StopCheck {
 
 /// Rolling restarts.
 impl Client {
-    /// Checks whether every partition would keep a quorum of caught-up replicas if these nodes stopped together, like
-    /// `kontiki node can-stop`. Waits two seconds for that before it reports an obstacle. Requires the permission `observe`.
+    /// Checks whether every partition would keep a quorum of caught-up replicas if these nodes
+    /// stopped together, like `kontiki node can-stop`. Waits two seconds for that before it reports
+    /// an obstacle. Requires the permission `observe`.
     ///
-    /// The check takes no lock, so only one caller at a time may act on it. Fails with `ErrorKind::Invalid` if a node is unknown,
-    /// or if another member has replaced it at its address.
+    /// The check takes no lock, so only one caller at a time may act on it. Fails with
+    /// `ErrorKind::Invalid` if a node is unknown, or if another member has replaced it at its
+    /// address.
     pub async fn can_stop(&self, nodes: &[NodeId]) -> Result<StopCheck, Error> {
         let began = Instant::now();
         let mut committed = BTreeMap::new();
@@ -54,12 +59,16 @@ impl Client {
             let health = Health::survey_once(self, false).await?;
 
             let map = self.map();
-            // Check in every iteration, because a node may rejoin under a new id with a new disk during the wait.
+            // Check in every iteration, because a node may rejoin under a new id with a new disk
+            // during the wait.
             nodes.iter().try_for_each(|node| check_id(&map, *node))?;
-            let obstacle = match &obstacles(&map, &health.nodes, &mut committed, nodes, within_ms)[..] {
+            let obstacle = match &obstacles(&map, &health.nodes, &mut committed, nodes, within_ms)[..]
+            {
                 [] => None,
                 [only] => Some(only.clone()),
-                [first, others @ ..] => Some(format!("{first} (other partitions affected: {})", others.len())),
+                [first, others @ ..] => {
+                    Some(format!("{first} (other partitions affected: {})", others.len()))
+                }
             };
             if obstacle.is_none() || asked - began >= CATCH_UP_TIMEOUT {
                 return Ok(StopCheck { obstacle });
@@ -69,21 +78,29 @@ impl Client {
     }
 }
 
-/// Refuses an id whose result could be mistaken for permission to stop a running server that has another id.
+/// Refuses an id whose result could be mistaken for permission to stop a running server that has
+/// another id.
 fn check_id(map: &PartitionMap, node: NodeId) -> Result<(), Error> {
     let invalid = |message| Error::new(ErrorKind::Invalid, message);
-    let NodeInfo { state, addr, .. } =
-        map.node(node).ok_or_else(|| invalid(format!("there is no node {node}; `kontiki node list` shows the nodes")))?;
-    match map.nodes.iter().find(|new| !state.is_member() && new.state.is_member() && new.addr == *addr) {
+    let NodeInfo { state, addr, .. } = map.node(node).ok_or_else(|| {
+        invalid(format!("there is no node {node}; `kontiki node list` shows the nodes"))
+    })?;
+    match map
+        .nodes
+        .iter()
+        .find(|new| !state.is_member() && new.state.is_member() && new.addr == *addr)
+    {
         Some(NodeInfo { id, .. }) => Err(invalid(format!(
-            "{node} is {state}, and the server at its address {addr} is now {id}; give that id if you mean this server"
+            "{node} is {state}, and the server at its address {addr} is now {id}; give that id if \
+             you mean this server"
         ))),
         None => Ok(()),
     }
 }
 
-/// Returns one message for each partition that would lose its quorum. `committed` remembers each partition's commit index from
-/// the first time that its leader was seen. `within_ms` is the age of the check.
+/// Returns one message for each partition that would lose its quorum. `committed` remembers each
+/// partition's commit index from the first time that its leader was seen. `within_ms` is the age of
+/// the check.
 fn obstacles(
     map: &PartitionMap,
     members: &[Member],
@@ -91,19 +108,25 @@ fn obstacles(
     stopping: &[NodeId],
     within_ms: u64,
 ) -> Vec<String> {
-    // A partition that was just created by a split may have a leader before it appears in the partition map.
+    // A partition that was just created by a split may have a leader before it appears in the
+    // partition map.
     let replicas = members.iter().filter_map(Member::working).flat_map(|status| &status.partitions);
     let led = replicas.filter(|replica| !replica.voters.is_empty()).map(|replica| replica.id);
-    let partitions: BTreeSet<_> = map.partitions.iter().map(|descriptor| descriptor.id).chain(led).collect();
+    let partitions: BTreeSet<_> =
+        map.partitions.iter().map(|descriptor| descriptor.id).chain(led).collect();
 
     let obstacle = |partition: PartitionId| {
         let quorum = Quorum::of(partition, members);
-        let Some((_, leader)) = quorum.leader else { return Some(format!("{partition} has no leader")) };
+        let Some((_, leader)) = quorum.leader else {
+            return Some(format!("{partition} has no leader"));
+        };
         let index = *committed.entry(partition).or_insert(leader.committed_index);
         let quorum = quorum.after(Stop { nodes: stopping, index, within_ms });
 
         let sets = voter_sets(&leader.voters, leader.descriptor.as_ref());
-        sets.iter().find_map(|voters| shortfall(&quorum, voters)).map(|why| format!("{partition} {why}"))
+        sets.iter()
+            .find_map(|voters| shortfall(&quorum, voters))
+            .map(|why| format!("{partition} {why}"))
     };
     partitions.into_iter().filter_map(obstacle).collect()
 }
@@ -111,11 +134,16 @@ fn obstacles(
 /// Says which voters would be missing, unless a majority remains.
 fn shortfall(quorum: &Quorum<'_>, voters: &[NodeId]) -> Option<String> {
     let all = voters.len();
-    let mut lacking: BTreeMap<_, _> =
-        quorum.absent(voters).into_iter().map(|(node, why)| (node, format!("{node} {why}"))).collect();
+    let mut lacking: BTreeMap<_, _> = quorum
+        .absent(voters)
+        .into_iter()
+        .map(|(node, why)| (node, format!("{node} {why}")))
+        .collect();
 
-    // Adding data needs a majority with room. If that is lost already, the remedy is a rolling restart, which must stay possible.
-    let full: Vec<_> = voters.iter().filter(|node| quorum.member(**node).is_some_and(Member::is_full)).collect();
+    // Adding data needs a majority with room. If that is lost already, the remedy is a rolling
+    // restart, which must stay possible.
+    let full: Vec<_> =
+        voters.iter().filter(|node| quorum.member(**node).is_some_and(Member::is_full)).collect();
     if full.len() * 2 < all {
         for node in full {
             lacking.entry(*node).or_insert_with(|| format!("{node} has a full disk"));
@@ -123,22 +151,38 @@ fn shortfall(quorum: &Quorum<'_>, voters: &[NodeId]) -> Option<String> {
     }
 
     let left = all - lacking.len();
-    (left * 2 <= all)
-        .then(|| format!("would keep {left} of its {all} voters: {}", Vec::from_iter(lacking.into_values()).join(", ")))
+    (left * 2 <= all).then(|| {
+        format!(
+            "would keep {left} of its {all} voters: {}",
+            Vec::from_iter(lacking.into_values()).join(", ")
+        )
+    })
 }
 
-/// Returns the voter sets that each need a majority. In a joint configuration, `voters` is the union of the old and the new set.
+/// Returns the voter sets that each need a majority. In a joint configuration, `voters` is the
+/// union of the old and the new set.
 fn voter_sets(voters: &[NodeId], descriptor: Option<&Descriptor>) -> Vec<Vec<NodeId>> {
     let role = |node: NodeId| Some(descriptor?.replica_on(node)?.role);
-    let without = |left_out| voters.iter().copied().filter(|node| role(*node) != Some(left_out)).collect::<Vec<_>>();
+    let without = |left_out| {
+        voters.iter().copied().filter(|node| role(*node) != Some(left_out)).collect::<Vec<_>>()
+    };
     let old = without(Role::Joining);
     let new = without(Role::Leaving);
     // The new set cannot take over while a joining replica is still a learner.
-    let is_learner = |replica: &Replica| replica.role == Role::Joining && !voters.contains(&replica.node);
-    let may_switch = |descriptor: &&Descriptor| old.len() < voters.len() || !descriptor.replicas.iter().any(is_learner);
-    let Some(descriptor) = descriptor.filter(may_switch).filter(|_| old != new) else { return vec![old] };
-    // Once the leaving replicas have stopped being voters, the old voter set does not need a majority.
-    let has_left = descriptor.replicas.iter().any(|replica| replica.role == Role::Leaving && !voters.contains(&replica.node));
+    let is_learner =
+        |replica: &Replica| replica.role == Role::Joining && !voters.contains(&replica.node);
+    let may_switch = |descriptor: &&Descriptor| {
+        old.len() < voters.len() || !descriptor.replicas.iter().any(is_learner)
+    };
+    let Some(descriptor) = descriptor.filter(may_switch).filter(|_| old != new) else {
+        return vec![old];
+    };
+    // Once the leaving replicas have stopped being voters, the old voter set does not need a
+    // majority.
+    let has_left = descriptor
+        .replicas
+        .iter()
+        .any(|replica| replica.role == Role::Leaving && !voters.contains(&replica.node));
     if has_left { vec![new] } else { vec![old, new] }
 }
 
@@ -152,9 +196,14 @@ mod tests {
 
     const PARTITION: PartitionId = PartitionId(2);
 
-    /// Returns why the nodes in `stopping` cannot be stopped, for a partition that n1 leads with commit index 100. `applied` has
-    /// the applied index of each responding node.
-    fn obstacle(roles: &[Role], voters: &[u64], applied: &[(u64, u64)], stopping: &[u64]) -> Option<String> {
+    /// Returns why the nodes in `stopping` cannot be stopped, for a partition that n1 leads with
+    /// commit index 100. `applied` has the applied index of each responding node.
+    fn obstacle(
+        roles: &[Role],
+        voters: &[u64],
+        applied: &[(u64, u64)],
+        stopping: &[u64],
+    ) -> Option<String> {
         obstacle_among(&members(roles, voters, applied), stopping)
     }
 
@@ -201,9 +250,16 @@ mod tests {
     }
 
     fn members(roles: &[Role], voters: &[u64], applied: &[(u64, u64)]) -> Vec<Member> {
-        let replica = |(node, role): (u64, &Role)| Replica { id: ReplicaId(node), node: NodeId(node), role: *role };
+        let replica = |(node, role): (u64, &Role)| Replica {
+            id: ReplicaId(node),
+            node: NodeId(node),
+            role: *role,
+        };
         let replicas = (1..).zip(roles).map(replica).collect();
-        let descriptor = Descriptor { replicas, ..Descriptor::new(PARTITION, KeyRange::new("a", "b"), &[NodeId(1)]) };
+        let descriptor = Descriptor {
+            replicas,
+            ..Descriptor::new(PARTITION, KeyRange::new("a", "b"), &[NodeId(1)])
+        };
         let status = |(node, applied_index): &(u64, u64)| PartitionStatus {
             id: PARTITION,
             replica: ReplicaId(*node),
@@ -225,7 +281,11 @@ mod tests {
     fn the_remaining_voters_must_reach_each_other_in_both_directions() {
         let mut three = healthy(3);
         three[2].own.as_mut().unwrap().links.get_mut(&NodeId(2)).unwrap().is_broken = true;
-        assert!(obstacle_among(&three, &[1]).unwrap().ends_with("n1 is to stop, n3 has no working link with n2"));
+        assert!(
+            obstacle_among(&three, &[1])
+                .unwrap()
+                .ends_with("n1 is to stop, n3 has no working link with n2")
+        );
         assert_eq!(obstacle_among(&three, &[2]), None);
 
         let mut five = healthy(5);
@@ -236,7 +296,9 @@ mod tests {
 
     #[test]
     fn a_link_must_have_carried_a_timely_ping_during_the_check() {
-        for (ago_ms, slower_than_ms, is_safe) in [(900, None, true), (1100, None, false), (900, Some(400), false)] {
+        for (ago_ms, slower_than_ms, is_safe) in
+            [(900, None, true), (1100, None, false), (900, Some(400), false)]
+        {
             let mut link = PeerLink::default();
             link.answered_ago_ms = Some(ago_ms);
             link.slower_than_ms = slower_than_ms;
@@ -260,18 +322,26 @@ mod tests {
 
     #[test]
     fn the_replica_that_is_to_remain_alone_cannot_stop() {
-        let shrinking = members(&[Role::Voter, Role::Leaving, Role::Leaving], &[1, 2, 3], &[(1, 100), (2, 100), (3, 100)]);
+        let shrinking = members(
+            &[Role::Voter, Role::Leaving, Role::Leaving],
+            &[1, 2, 3],
+            &[(1, 100), (2, 100), (3, 100)],
+        );
         assert!(obstacle_among(&shrinking, &[1]).is_some());
         assert_eq!(obstacle_among(&shrinking, &[2]), None);
     }
 
     #[test]
     fn only_voters_that_answer_and_have_caught_up_count() {
-        let of = |applied: &[(u64, u64)], stopping: &[u64]| obstacle(&[Role::Voter; 3], &[1, 2, 3], applied, stopping);
+        let of = |applied: &[(u64, u64)], stopping: &[u64]| {
+            obstacle(&[Role::Voter; 3], &[1, 2, 3], applied, stopping)
+        };
         let current = [(1, 100), (2, 100), (3, 100)];
         let lagging = [(1, 100), (2, 100), (3, 99)];
         assert_eq!(of(&current, &[1]), None);
-        assert!(of(&current, &[1, 2]).is_some_and(|why| why.contains("would keep 1 of its 3 voters")));
+        assert!(
+            of(&current, &[1, 2]).is_some_and(|why| why.contains("would keep 1 of its 3 voters"))
+        );
         assert!(of(&lagging, &[2]).is_some_and(|why| why.contains("n3 has not caught up")));
         assert_eq!(of(&lagging, &[3]), None);
         assert!(of(&current[..2], &[2]).is_some_and(|why| why.contains("n3 does not answer")));
@@ -285,7 +355,10 @@ mod tests {
         let roles = [Role::Voter, Role::Voter, Role::Leaving, Role::Joining];
         let applied = [(1, 100), (2, 100), (4, 100)];
         assert!(obstacle(&roles, &[1, 2, 3], &applied, &[2]).is_some(), "a learner does not count");
-        assert!(obstacle(&roles, &[1, 2, 3, 4], &applied, &[2]).is_some(), "the old set would lose its majority");
+        assert!(
+            obstacle(&roles, &[1, 2, 3, 4], &applied, &[2]).is_some(),
+            "the old set would lose its majority"
+        );
         assert_eq!(obstacle(&roles, &[1, 2, 4], &applied, &[2]), None);
     }
 }

@@ -1,11 +1,12 @@
-//! Reads the changes since a version, for incremental backups. All partitions that overlap the range are read at one
-//! version.
+//! Reads the changes since a version, for incremental backups. All partitions that overlap the
+//! range are read at one version.
 //!
 //! ```text
 //!   state at `after`  +  changes(after, T)  =  state at T
 //! ```
 //!
-//! Unlike a scan, this does not prefetch the next page, because a page may have to examine many keys to return a few changes.
+//! Unlike a scan, this does not prefetch the next page, because a page may have to examine many
+//! keys to return a few changes.
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -21,7 +22,8 @@ use super::key::copied;
 use super::keys::user;
 use crate::router::Failure;
 
-/// A builder that selects the changes for `Client::changes`. By default it selects the changes of all keys, up to now.
+/// A builder that selects the changes for `Client::changes`. By default it selects the changes of
+/// all keys, up to now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "options do nothing until they are given to Client::changes"]
 pub struct ChangesOptions {
@@ -51,25 +53,27 @@ impl ChangesOptions {
         self
     }
 
-    /// Selects changes up to this version, which must come from a response of the cluster. The default is the newest
-    /// version of all partitions.
+    /// Selects changes up to this version, which must come from a response of the cluster. The
+    /// default is the newest version of all partitions.
     pub fn at(mut self, version: Version) -> Self {
         self.version = Some(version);
         self
     }
 
-    /// Sets the page size. The default and the maximum are `limits::SCAN_ROWS_MAX` rows and `limits::SCAN_PAGE_BYTES_MAX`
-    /// bytes.
+    /// Sets the page size. The default and the maximum are `limits::SCAN_ROWS_MAX` rows and
+    /// `limits::SCAN_PAGE_BYTES_MAX` bytes.
     pub fn page(mut self, rows_max: u32, bytes_max: u32) -> Self {
         self.page_rows_max = rows_max.clamp(1, SCAN_ROWS_MAX);
         self.page_bytes_max = bytes_max.clamp(1, SCAN_PAGE_BYTES_MAX);
         self
     }
 
-    /// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular partition.
+    /// Builds the options from a gRPC `Kv.Changes` request that is not addressed to a particular
+    /// partition.
     #[doc(hidden)]
     pub fn from_request(request: v1::ChangesRequest) -> Result<Self, Reject> {
-        let (at, changes) = convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
+        let (at, changes) =
+            convert::read_of_changes(v1::ChangesRequest { route: None, ..request })?.body;
         let Changes { range, after, rows_max, bytes_max } = changes;
         let asked = Self::after(after).range(user(&range.start), user(&range.end));
         let version = (at > Version::ZERO).then_some(at);
@@ -80,7 +84,10 @@ impl ChangesOptions {
 /// Changes.
 impl Client {
     /// Reads the changes since a version, in key order, page by page, all at one version.
-    pub fn changes(&self, options: ChangesOptions) -> BoxStream<'static, Result<ChangesPage, Error>> {
+    pub fn changes(
+        &self,
+        options: ChangesOptions,
+    ) -> BoxStream<'static, Result<ChangesPage, Error>> {
         pages(self.clone(), options)
     }
 }
@@ -101,14 +108,18 @@ pub struct ChangesPage {
 
 struct Pager {
     client: Client,
-    /// The request for the changes that are still unread. The next page begins at the start of its range.
+    /// The request for the changes that are still unread. The next page begins at the start of its
+    /// range.
     left: Changes,
     version: Option<Version>,
     done: bool,
 }
 
 /// Returns the stream of pages, which ends after an error.
-fn pages(client: Client, options: ChangesOptions) -> BoxStream<'static, Result<ChangesPage, Error>> {
+fn pages(
+    client: Client,
+    options: ChangesOptions,
+) -> BoxStream<'static, Result<ChangesPage, Error>> {
     let ChangesOptions { start, end, after, version, page_rows_max, page_bytes_max } = options;
     let range = KeyRange::in_namespace(client.namespace, &start, &end);
     let done = range.is_empty() && !range.is_reversed();
@@ -128,14 +139,17 @@ fn pages(client: Client, options: ChangesOptions) -> BoxStream<'static, Result<C
 impl Pager {
     async fn page(&mut self) -> Result<ChangesPage, CallError> {
         limits::check_range(&self.left.range)?;
-        let mut held = self.version.map(Held::Snapshot).into_iter().chain([Held::After(self.left.after)]);
+        let mut held =
+            self.version.map(Held::Snapshot).into_iter().chain([Held::After(self.left.after)]);
         held.try_for_each(|held| held.check(self.client.named_at))?;
 
         let router = self.client.router();
         let version = match self.version {
             Some(version) => version,
             None => {
-                let newest = router.common_version(&self.left.range, &ReadLevel::Linearizable, self.client.call()).await?;
+                let newest = router
+                    .common_version(&self.left.range, &ReadLevel::Linearizable, self.client.call())
+                    .await?;
                 *self.version.insert(newest)
             }
         };
@@ -143,7 +157,12 @@ impl Pager {
         // No write has version zero, and the protocol would interpret zero as "the newest version".
         if version == Version::ZERO && self.left.after == Version::ZERO {
             self.done = true;
-            return Ok(ChangesPage { changes: Vec::new(), resume: None, version, token: Token::default() });
+            return Ok(ChangesPage {
+                changes: Vec::new(),
+                resume: None,
+                version,
+                token: Token::default(),
+            });
         }
 
         let page = router.changes_page(&self.left, version, self.client.call()).await;
@@ -151,7 +170,9 @@ impl Pager {
         let partition = served.partition;
         let seen = served.seen(&ReadLevel::Snapshot(version));
         let ReadData::Changes { changes, resume } = served.reply.data else {
-            return Err(CallError::unavailable("the node answered with something other than changes"));
+            return Err(CallError::unavailable(
+                "the node answered with something other than changes",
+            ));
         };
 
         self.left.range.start = resume.unwrap_or(subrange.end);
@@ -159,7 +180,8 @@ impl Pager {
         self.client.observe(partition, seen);
 
         let token = self.client.token_of(partition, seen);
-        let changes = changes.into_iter().map(|change| Change { key: user(&change.key), ..change }).collect();
+        let changes =
+            changes.into_iter().map(|change| Change { key: user(&change.key), ..change }).collect();
         let resume = if self.done { None } else { Some(user(&self.left.range.start)) };
         Ok(ChangesPage { changes, resume, version, token })
     }

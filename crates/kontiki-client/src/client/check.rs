@@ -1,4 +1,5 @@
-//! Replica checks that a caller starts explicitly. A check compares the data of a partition's replicas.
+//! Replica checks that a caller starts explicitly. A check compares the data of a partition's
+//! replicas.
 
 use std::time::Duration;
 
@@ -26,24 +27,30 @@ pub struct ReplicaCheck {
 }
 
 impl ReplicaCheck {
-    /// Replaces the replicas that differ from a majority by copies of the majority's. **This deletes the writes that only they
-    /// hold,** as after most nodes were started on snapshots of their volumes.
+    /// Replaces the replicas that differ from a majority by copies of the majority's. **This
+    /// deletes the writes that only they hold,** as after most nodes were started on snapshots of
+    /// their volumes.
     pub fn discard_diverged(self) -> Self {
         Self { discard_diverged: true, ..self }
     }
 
-    /// Checks the next span (a part of one partition's key range), which takes about half a second. Returns `None` once all spans
-    /// have been checked. After an error, the next call tries the same span again.
+    /// Checks the next span (a part of one partition's key range), which takes about half a second.
+    /// Returns `None` once all spans have been checked. After an error, the next call tries the
+    /// same span again.
     ///
     /// A partition that is split or merged meanwhile is checked again from its start.
     pub async fn next(&mut self) -> Result<Option<CheckedSpan>, Error> {
         let Some(remaining) = self.remaining.clone() else { return Ok(None) };
-        let checked = self.client.check_span(&remaining.start, self.resume.as_ref(), self.discard_diverged).await;
+        let checked = self
+            .client
+            .check_span(&remaining.start, self.resume.as_ref(), self.discard_diverged)
+            .await;
         let (descriptor, span) = checked?;
         self.resume = (!span.is_last()).then(|| (descriptor.route(), span.next.clone()));
         if span.is_last() {
             let end = descriptor.range.end;
-            self.remaining = (!end.is_empty() && remaining.contains(&end)).then(|| KeyRange::new(end, remaining.end));
+            self.remaining = (!end.is_empty() && remaining.contains(&end))
+                .then(|| KeyRange::new(end, remaining.end));
         }
         Ok(Some(span))
     }
@@ -51,8 +58,9 @@ impl ReplicaCheck {
 
 /// Replica checks. The cluster also runs them by itself, once a week by default.
 impl Client {
-    /// Compares the replicas of all partitions, in all namespaces, span by span. A replica that differs from a majority is stopped,
-    /// and keeps its data unless you call [`ReplicaCheck::discard_diverged`]. One that cannot be read is replaced. Requires the
+    /// Compares the replicas of all partitions, in all namespaces, span by span. A replica that
+    /// differs from a majority is stopped, and keeps its data unless you call
+    /// [`ReplicaCheck::discard_diverged`]. One that cannot be read is replaced. Requires the
     /// permission `admin`, and every voter of a partition must answer.
     ///
     /// ```no_run
@@ -66,13 +74,23 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn check_replicas(&self) -> ReplicaCheck {
-        ReplicaCheck { client: self.clone(), remaining: Some(KeyRange::default()), resume: None, discard_diverged: false }
+        ReplicaCheck {
+            client: self.clone(),
+            remaining: Some(KeyRange::default()),
+            resume: None,
+            discard_diverged: false,
+        }
     }
 
     /// Like [`Client::check_replicas`], for the keys that one partition holds now.
     pub async fn check_partition(&self, partition: PartitionId) -> Result<ReplicaCheck, Error> {
-        let range = self.refresh_map().await?.get(partition).map(|descriptor| descriptor.range.clone());
-        let unknown = || Reject::invalid(format!("there is no partition {partition}; `kontiki partitions` lists them"));
+        let range =
+            self.refresh_map().await?.get(partition).map(|descriptor| descriptor.range.clone());
+        let unknown = || {
+            Reject::invalid(format!(
+                "there is no partition {partition}; `kontiki partitions` lists them"
+            ))
+        };
         let remaining = Some(range.ok_or_else(|| self.failed(unknown().into()))?);
         Ok(ReplicaCheck { remaining, ..self.check_replicas() })
     }
@@ -97,21 +115,32 @@ impl Client {
         {
             return Ok(found);
         }
-        self.router().check_span(key, resume, discard_diverged, self.call()).await.map_err(|error| self.failed(error))
+        self.router()
+            .check_span(key, resume, discard_diverged, self.call())
+            .await
+            .map_err(|error| self.failed(error))
     }
 
-    /// Looks for diverged replicas of the partition that holds `key` in the statuses of its nodes. Silent nodes are skipped, because
-    /// a check fails without them.
+    /// Looks for diverged replicas of the partition that holds `key` in the statuses of its nodes.
+    /// Silent nodes are skipped, because a check fails without them.
     async fn find_diverged(&self, key: &[u8]) -> Option<(Descriptor, CheckedSpan)> {
         let map = self.refresh_map().await.ok()?;
         let descriptor = map.lookup(key)?;
         let brief = self.with_timeout(STATUS_TIMEOUT);
-        let asked: Vec<_> = descriptor.replicas.iter().map(|one| brief.router().status(&map, one.node, brief.call())).collect();
+        let asked: Vec<_> = descriptor
+            .replicas
+            .iter()
+            .map(|one| brief.router().status(&map, one.node, brief.call()))
+            .collect();
 
         let mut diverged = Vec::new();
         for (replica, status) in descriptor.replicas.iter().zip(join_all(asked).await) {
             let Ok(status) = status else { continue };
-            let fault = status.partitions.iter().find(|one| one.id == descriptor.id).and_then(|one| one.fault.as_ref());
+            let fault = status
+                .partitions
+                .iter()
+                .find(|one| one.id == descriptor.id)
+                .and_then(|one| one.fault.as_ref());
             if fault.is_some_and(|fault| fault.contains(DIVERGED)) {
                 diverged.push(*replica);
             }
@@ -120,12 +149,20 @@ impl Client {
         if diverged.is_empty() {
             return None;
         }
-        Some((descriptor.clone(), CheckedSpan::of_diverged(descriptor.id, descriptor.replicas.len(), diverged, 0)))
+        Some((
+            descriptor.clone(),
+            CheckedSpan::of_diverged(descriptor.id, descriptor.replicas.len(), diverged, 0),
+        ))
     }
 
-    /// Asks one node for the digest of one page of its replica's data, on behalf of the partition's leader.
+    /// Asks one node for the digest of one page of its replica's data, on behalf of the partition's
+    /// leader.
     #[doc(hidden)]
-    pub async fn check_page(&self, node: NodeId, page: PageRequest) -> Result<PageReply, CallError> {
+    pub async fn check_page(
+        &self,
+        node: NodeId,
+        page: PageRequest,
+    ) -> Result<PageReply, CallError> {
         self.router().check_page(node, page, self.call()).await
     }
 }

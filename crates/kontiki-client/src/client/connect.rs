@@ -1,4 +1,5 @@
-//! The usual ways to get a client. They have a module of their own, so that the reference begins with them.
+//! The usual ways to get a client. They have a module of their own, so that the reference begins
+//! with them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,12 @@ use crate::options::ClientOptions;
 
 /// Connecting.
 impl Client {
-    /// Connects to a cluster, given the address of any of its nodes as `host:port` or as a URL. Pass several addresses, so
-    /// that the client can connect while some nodes are down. An address may also be a load balancer, or a name for several nodes.
+    /// Connects to a cluster, given the address of any of its nodes as `host:port` or as a URL.
+    /// Pass several addresses, so that the client can connect while some nodes are down. An address
+    /// may also be a load balancer, or a name for several nodes.
     ///
-    /// Waits until it has fetched the partition map. Fails with `ErrorKind::Unavailable` if no address responds in time.
+    /// Waits until it has fetched the partition map. Fails with `ErrorKind::Unavailable` if no
+    /// address responds in time.
     ///
     /// ```no_run
     /// # use kontiki_client::*;
@@ -24,16 +27,22 @@ impl Client {
     /// let client = Client::connect(["10.0.0.1:7601", "10.0.0.2:7601"]).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn connect(addrs: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, Error> {
+    pub async fn connect(
+        addrs: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<Self, Error> {
         Self::connect_with(addrs, ClientOptions::default()).await
     }
 
     /// Like [`Client::connect`], but with options.
-    pub async fn connect_with(addrs: impl IntoIterator<Item = impl Into<String>>, options: ClientOptions) -> Result<Self, Error> {
+    pub async fn connect_with(
+        addrs: impl IntoIterator<Item = impl Into<String>>,
+        options: ClientOptions,
+    ) -> Result<Self, Error> {
         Self::connect_by(Arc::new(TcpDial), addrs, options).await
     }
 
-    /// Returns a clone with a different timeout. The timeout covers a whole call, including its retries.
+    /// Returns a clone with a different timeout. The timeout covers a whole call, including its
+    /// retries.
     ///
     /// ```
     /// # use kontiki_client::*;
@@ -47,8 +56,8 @@ impl Client {
         Self { timeout, ..self.clone() }
     }
 
-    /// Returns a clone whose timeout is what is left of this one's, for the next part of a call that
-    /// began earlier. Used by tables.
+    /// Returns a clone whose timeout is what is left of this one's, for the next part of a call
+    /// that began earlier. Used by tables.
     #[doc(hidden)]
     pub fn since(&self, began: Instant) -> Self {
         self.with_timeout(self.timeout.saturating_sub(began.elapsed()))

@@ -1,4 +1,5 @@
-//! The health of a cluster: the status of all nodes and the reports of their replicas, joined with the partition map.
+//! The health of a cluster: the status of all nodes and the reports of their replicas, joined with
+//! the partition map.
 #![allow(missing_docs, reason = "public only for the console and the command line")]
 
 use std::collections::BTreeMap;
@@ -22,10 +23,11 @@ const ELECTION: Duration = Duration::from_secs(1);
 #[non_exhaustive]
 pub struct Health {
     pub nodes: Vec<Member>,
-    /// The partitions in key order. Empty if no node has responded, because then no node has confirmed that the caller has
-    /// permission to see them.
+    /// The partitions in key order. Empty if no node has responded, because then no node has
+    /// confirmed that the caller has permission to see them.
     pub partitions: Vec<Partition>,
-    /// Each zone or host that holds a majority of some partition's replicas, with the partitions affected.
+    /// Each zone or host that holds a majority of some partition's replicas, with the partitions
+    /// affected.
     pub zone_risks: BTreeMap<String, Vec<PartitionId>>,
     /// The zone or host that holds all replicas, if one does.
     pub sole_domain: Option<String>,
@@ -42,7 +44,8 @@ pub struct Partition {
     pub boundary: Option<BoundaryReason>,
     /// When the last complete replica check started, in ms since the Unix epoch.
     pub checked_ms: Option<u64>,
-    /// What a replica check has found. If keys are hidden, the finding's `span` is empty and its `detail` is a placeholder.
+    /// What a replica check has found. If keys are hidden, the finding's `span` is empty and its
+    /// `detail` is a placeholder.
     pub finding: Option<Finding>,
     /// The voters that cannot take part in a write.
     pub(super) absent: BTreeMap<NodeId, Absence>,
@@ -92,9 +95,16 @@ impl Health {
         let asked: Vec<_> = members.map(|node| Member::ask(client, &map, node, began)).collect();
         let (mut nodes, reports): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
 
-        // If keys are hidden, hide the fault messages too: they may quote the key of a corrupt record.
-        for status in nodes.iter_mut().filter(|_| !shows_keys).filter_map(|node| node.status.as_mut().ok()) {
-            let faults = status.partitions.iter_mut().map(|replica| &mut replica.fault).chain([&mut status.fault]);
+        // If keys are hidden, hide the fault messages too: they may quote the key of a corrupt
+        // record.
+        for status in
+            nodes.iter_mut().filter(|_| !shows_keys).filter_map(|node| node.status.as_mut().ok())
+        {
+            let faults = status
+                .partitions
+                .iter_mut()
+                .map(|replica| &mut replica.fault)
+                .chain([&mut status.fault]);
             faults.flatten().for_each(|fault| *fault = "its log says why".to_owned());
         }
 
@@ -106,17 +116,27 @@ impl Health {
             };
         }
 
-        let reports = reports.into_iter().flatten().map(|report| ((report.descriptor.id, report.node), report));
+        let reports = reports
+            .into_iter()
+            .flatten()
+            .map(|report| ((report.descriptor.id, report.node), report));
         let reports: BTreeMap<_, ReplicaReport> = reports.collect();
-        let reasons: BTreeMap<_, _> = reports.values().flat_map(|report| &report.boundaries).collect();
-        let mut partitions: Vec<_> = map.partitions.iter().map(|descriptor| Partition::new(descriptor, &nodes)).collect();
+        let reasons: BTreeMap<_, _> =
+            reports.values().flat_map(|report| &report.boundaries).collect();
+        let mut partitions: Vec<_> =
+            map.partitions.iter().map(|descriptor| Partition::new(descriptor, &nodes)).collect();
         for partition in &mut partitions {
-            let report = partition.leader.and_then(|leader| reports.get(&(partition.descriptor.id, leader)));
-            let report = report.filter(|report| report.descriptor.range == partition.descriptor.range);
+            let report =
+                partition.leader.and_then(|leader| reports.get(&(partition.descriptor.id, leader)));
+            let report =
+                report.filter(|report| report.descriptor.range == partition.descriptor.range);
             partition.figures = report.and_then(|report| report.figures.clone());
-            partition.boundary = reasons.get(&partition.descriptor.range.start).map(|reason| **reason);
-            // A follower may be behind, so its report counts only if the leader's report is missing.
-            let nodes = partition.leader.iter().chain(partition.replicas.iter().map(|(node, _)| node));
+            partition.boundary =
+                reasons.get(&partition.descriptor.range.start).map(|reason| **reason);
+            // A follower may be behind, so its report counts only if the leader's report is
+            // missing.
+            let nodes =
+                partition.leader.iter().chain(partition.replicas.iter().map(|(node, _)| node));
             let mut known = nodes.filter_map(|node| reports.get(&(partition.descriptor.id, *node)));
             if let Some(report) = known.find(|report| report.has_state) {
                 partition.note_checks(report, shows_keys);
@@ -134,16 +154,26 @@ impl Health {
 impl Partition {
     pub fn new(descriptor: &Descriptor, nodes: &[Member]) -> Self {
         let quorum = Quorum::of(descriptor.id, nodes);
-        let voters: Vec<_> = descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
+        let voters: Vec<_> = descriptor
+            .replicas
+            .iter()
+            .filter(|replica| replica.votes())
+            .map(|replica| replica.node)
+            .collect();
         let absent = quorum.absent(&voters);
-        let has_majority = absent.values().filter(|why| why.is_failure()).count() * 2 < voters.len();
+        let has_majority =
+            absent.values().filter(|why| why.is_failure()).count() * 2 < voters.len();
         // A leader that has just lost its majority does not know that yet.
         let leader = quorum.leader.map(|(node, _)| node).filter(|_| has_majority);
 
         let mut replicas = Vec::new();
         for replica in &descriptor.replicas {
             let node = replica.node;
-            let state = match absent.get(&node).copied().or_else(|| quorum.absence(node, leader.unwrap_or(node))) {
+            let state = match absent
+                .get(&node)
+                .copied()
+                .or_else(|| quorum.absence(node, leader.unwrap_or(node)))
+            {
                 Some(Absence::Silent) => ReplicaState::Unreachable,
                 Some(Absence::Faulty) => ReplicaState::Stopped,
                 Some(Absence::CutOff(_)) => ReplicaState::CutOff,
@@ -179,7 +209,8 @@ impl Partition {
     }
 
     fn may_be_electing(&self) -> bool {
-        self.state == PartitionState::NoLeader || self.absent.values().any(|why| *why == Absence::Detached)
+        self.state == PartitionState::NoLeader
+            || self.absent.values().any(|why| *why == Absence::Detached)
     }
 
     /// Copies the results of replica checks from a replica's report.
@@ -188,7 +219,8 @@ impl Partition {
         self.finding = report.finding.clone();
         if let Some(finding) = self.finding.as_mut().filter(|_| !shows_keys) {
             finding.span = String::new();
-            // The detail may quote an error of the storage engine, and is hidden like the message of a fault.
+            // The detail may quote an error of the storage engine, and is hidden like the message
+            // of a fault.
             finding.detail = "kontiki status shows the details".to_owned();
         }
     }

@@ -8,7 +8,8 @@ use kontiki_types::{Error, ErrorKind};
 
 use super::tuple::{DecodeKey, ESCAPE, EncodeKey};
 
-/// Copies borrowed data, so that it can be passed as a value. Literals, `String` and `Vec<u8>` need no copy.
+/// Copies borrowed data, so that it can be passed as a value. Literals, `String` and `Vec<u8>` need
+/// no copy.
 ///
 /// ```
 /// # use kontiki_client::{Client, Error, copied};
@@ -20,10 +21,11 @@ pub fn copied(data: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(data.as_ref())
 }
 
-/// A key that consists of a raw byte prefix followed by an encoded tuple. Either part may be empty. Pass it, or a reference to
-/// it, wherever a key is expected.
+/// A key that consists of a raw byte prefix followed by an encoded tuple. Either part may be empty.
+/// Pass it, or a reference to it, wherever a key is expected.
 ///
-/// Keys with the same raw prefix sort as their tuples do. See [`EncodeKey`] for the types that a tuple can contain.
+/// Keys with the same raw prefix sort as their tuples do. See [`EncodeKey`] for the types that a
+/// tuple can contain.
 ///
 /// ```
 /// use kontiki_client::Key;
@@ -58,27 +60,35 @@ impl Key {
         Self(bytes.into())
     }
 
-    /// Returns the range `[start, end)` of this key and all keys that [`Key::with`] can build from it.
+    /// Returns the range `[start, end)` of this key and all keys that [`Key::with`] can build from
+    /// it.
     ///
-    /// Use this instead of a byte prefix: the bytes of `("a",)` are also a prefix of the bytes of `("a\0b",)`.
+    /// Use this instead of a byte prefix: the bytes of `("a",)` are also a prefix of the bytes of
+    /// `("a\0b",)`.
     pub fn range(&self) -> (Bytes, Bytes) {
         (self.0.clone(), [&self.0[..], &[ESCAPE]].concat().into())
     }
 
-    /// Decodes a key that [`Key::tuple`] built. Fails with `ErrorKind::Invalid` unless the whole key is one `T`.
+    /// Decodes a key that [`Key::tuple`] built. Fails with `ErrorKind::Invalid` unless the whole
+    /// key is one `T`.
     pub fn decode<T: DecodeKey>(key: impl AsRef<[u8]>) -> Result<T, Error> {
         Self::default().decode_suffix(key)
     }
 
-    /// Decodes what [`Key::with`] appended to this key. Fails with `ErrorKind::Invalid` unless `key` is this key followed
-    /// by one `T`.
+    /// Decodes what [`Key::with`] appended to this key. Fails with `ErrorKind::Invalid` unless
+    /// `key` is this key followed by one `T`.
     pub fn decode_suffix<T: DecodeKey>(&self, key: impl AsRef<[u8]>) -> Result<T, Error> {
         let key = key.as_ref();
         let invalid = |why: String| {
-            let message = format!("the key `{}` cannot be decoded: {why}; use the types that it was built from", display(key));
+            let message = format!(
+                "the key `{}` cannot be decoded: {why}; use the types that it was built from",
+                display(key)
+            );
             Error::new(ErrorKind::Invalid, message)
         };
-        let mut rest = key.strip_prefix(&self.0[..]).ok_or_else(|| invalid(format!("it does not start with `{self}`")))?;
+        let mut rest = key
+            .strip_prefix(&self.0[..])
+            .ok_or_else(|| invalid(format!("it does not start with `{self}`")))?;
         let value = T::decode_key(&mut rest).map_err(|error| invalid(error.to_string()))?;
         if !rest.is_empty() {
             return Err(invalid(format!("expected the end, but found `{}`", display(rest))));

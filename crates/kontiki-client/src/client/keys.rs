@@ -18,8 +18,8 @@ pub(super) fn set_namespace(internal: &mut Bytes, namespace: NamespaceId) {
     *internal = key.freeze();
 }
 
-/// Converts an internal key to a user key without copying. The upper bound of a namespace becomes the empty key, which at the end
-/// of a user's range means "no upper bound".
+/// Converts an internal key to a user key without copying. The upper bound of a namespace becomes
+/// the empty key, which at the end of a user's range means "no upper bound".
 pub(super) fn user(internal: &Bytes) -> Bytes {
     match key::split_internal(internal) {
         Some(_) => internal.slice(key::NAMESPACE_PREFIX_BYTES..),

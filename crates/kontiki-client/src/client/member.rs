@@ -26,14 +26,28 @@ pub struct Member {
 }
 
 impl Member {
-    pub(super) async fn ask(client: &Client, map: &PartitionMap, info: &NodeInfo, began: Instant) -> (Self, Vec<ReplicaReport>) {
-        let own = async { (client.router().problems(map, info.id, client.call()).await, began.elapsed().as_millis() as u64) };
+    pub(super) async fn ask(
+        client: &Client,
+        map: &PartitionMap,
+        info: &NodeInfo,
+        began: Instant,
+    ) -> (Self, Vec<ReplicaReport>) {
+        let own = async {
+            (
+                client.router().problems(map, info.id, client.call()).await,
+                began.elapsed().as_millis() as u64,
+            )
+        };
         let reports = client.reports_of(info.id, None);
-        let (status, (own, took_ms), reports) = join3(client.router().status(map, info.id, client.call()), own, reports).await;
+        let (status, (own, took_ms), reports) =
+            join3(client.router().status(map, info.id, client.call()), own, reports).await;
         let status = status.and_then(|status| match &own {
-            // A fault explains itself, even if it is that of another directory at the member's address.
+            // A fault explains itself, even if it is that of another directory at the member's
+            // address.
             _ if status.fault.is_some() => Ok(status),
-            _ if status.node.id != info.id => Err(CallError::unavailable(format!("{} answers at its address", status.node.id))),
+            _ if status.node.id != info.id => {
+                Err(CallError::unavailable(format!("{} answers at its address", status.node.id)))
+            }
             // A node whose problems are unknown must not look healthy.
             Err(error @ CallError::Retry(_)) => Err(error.clone()),
             _ => Ok(status),
@@ -44,7 +58,8 @@ impl Member {
         (Self { info: info.clone(), status, own, clock_ms }, reports.unwrap_or_default())
     }
 
-    /// Returns the status, unless the node is silent, has a fault, or runs on another directory than the member's.
+    /// Returns the status, unless the node is silent, has a fault, or runs on another directory
+    /// than the member's.
     pub(super) fn working(&self) -> Option<&NodeStatus> {
         let status = self.status.as_ref().ok()?;
         let is_member = self.info.store.is_none_or(|store| status.node.store == Some(store));
@@ -60,21 +75,30 @@ impl Member {
         self.own.iter().flat_map(|own| &own.problems).any(|problem| problem.code == code::DISK_FULL)
     }
 
-    /// Returns whether this member hears from a peer to which it cannot connect. That peer need not answer the caller either.
+    /// Returns whether this member hears from a peer to which it cannot connect. That peer need not
+    /// answer the caller either.
     pub(super) fn only_hears(&self, peer: &Self) -> bool {
         let link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id));
         link.is_some_and(|link| link.is_one_way || link.blocks_connections)
     }
 
-    /// Returns why this member's connections to a peer fail, if the cause is the credentials of either.
+    /// Returns why this member's connections to a peer fail, if the cause is the credentials of
+    /// either.
     pub(super) fn refusal_with(&self, peer: &Self) -> Option<&String> {
         self.own.as_ref()?.links.get(&peer.info.id)?.refusal.as_ref()
     }
 
     /// Returns the link from this member to another. Nothing is known about it unless both work.
     pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
-        let (Some(from), Some(to)) = (self.working(), peer.working()) else { return PeerLink::default() };
-        let mut link = self.own.as_ref().and_then(|own| own.links.get(&peer.info.id)).cloned().unwrap_or_default();
+        let (Some(from), Some(to)) = (self.working(), peer.working()) else {
+            return PeerLink::default();
+        };
+        let mut link = self
+            .own
+            .as_ref()
+            .and_then(|own| own.links.get(&peer.info.id))
+            .cloned()
+            .unwrap_or_default();
         link.is_broken &= from.uptime_ms.min(to.uptime_ms) >= CONNECT_GRACE_MS;
         link
     }

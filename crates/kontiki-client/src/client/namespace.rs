@@ -1,22 +1,29 @@
 //! Clients for other namespaces, and the calls that create, change and list namespaces.
 
 use kontiki_types::namespace::{
-    DEFAULT_NAME, Held, Namespace, NamespaceChange, NamespaceList, QuotaChange, Selection, UsageQuery, Usages, check_name,
+    DEFAULT_NAME, Held, Namespace, NamespaceChange, NamespaceList, QuotaChange, Selection,
+    UsageQuery, Usages, check_name,
 };
-use kontiki_types::{CallError, Descriptor, Error, ErrorKind, KeyRange, NamespaceId, NodeId, ReadLevel, Reject, Version, pinned};
+use kontiki_types::{
+    CallError, Descriptor, Error, ErrorKind, KeyRange, NamespaceId, NodeId, ReadLevel, Reject,
+    Version, pinned,
+};
 
 use super::Client;
 use super::access::AccessChanged;
 
 /// Namespaces.
 impl Client {
-    /// Returns a client for the keys of the named namespace. It shares this client's connections, partition map, sessions and
-    /// read token. It stores the namespace id, so renaming the namespace does not affect it.
+    /// Returns a client for the keys of the named namespace. It shares this client's connections,
+    /// partition map, sessions and read token. It stores the namespace id, so renaming the
+    /// namespace does not affect it.
     ///
-    /// Fails with `ErrorKind::NoNamespace` if the namespace does not exist or the caller has no permission in it.
+    /// Fails with `ErrorKind::NoNamespace` if the namespace does not exist or the caller has no
+    /// permission in it.
     ///
-    /// If the name previously belonged to another namespace, the returned client rejects versions (`ErrorKind::Version`) and
-    /// sessions (`ErrorKind::Session`) that date from the time of that other namespace.
+    /// If the name previously belonged to another namespace, the returned client rejects versions
+    /// (`ErrorKind::Version`) and sessions (`ErrorKind::Session`) that date from the time of that
+    /// other namespace.
     ///
     /// ```
     /// # use kontiki_client::*;
@@ -35,11 +42,14 @@ impl Client {
         }
         check_name(name)?;
         let found = self.list_namespaces(Selection::Named(name.to_owned())).await?.namespaces.pop();
-        let found = found.ok_or_else(|| Error::new(ErrorKind::Internal, "the node returned no namespace for the name"))?;
+        let found = found.ok_or_else(|| {
+            Error::new(ErrorKind::Internal, "the node returned no namespace for the name")
+        })?;
         Ok(Self { named_at: found.named_at, ..self.in_namespace(found.id) })
     }
 
-    /// Rejects a snapshot read at a version so old that this namespace's name may then have belonged to another namespace.
+    /// Rejects a snapshot read at a version so old that this namespace's name may then have
+    /// belonged to another namespace.
     pub(super) fn check_level(&self, level: &ReadLevel) -> Result<(), Reject> {
         match level {
             ReadLevel::Snapshot(version) => Held::Snapshot(*version).check(self.named_at),
@@ -58,13 +68,14 @@ impl Client {
         self.namespace
     }
 
-    /// Lists the namespaces in which the caller has a permission, with their usage. A caller with the observe permission
-    /// sees all namespaces.
+    /// Lists the namespaces in which the caller has a permission, with their usage. A caller with
+    /// the observe permission sees all namespaces.
     pub async fn namespaces(&self) -> Result<NamespaceList, Error> {
         self.list_namespaces(Selection::Measured).await
     }
 
-    /// Like [`Client::namespaces`], but can select a single namespace or skip collecting the usage from all nodes.
+    /// Like [`Client::namespaces`], but can select a single namespace or skip collecting the usage
+    /// from all nodes.
     pub async fn list_namespaces(&self, selection: Selection) -> Result<NamespaceList, Error> {
         self.router().namespaces(&selection, self.call()).await.map_err(|error| self.failed(error))
     }
@@ -77,8 +88,9 @@ impl Client {
 
     /// Creates a pinned namespace unless it already exists, and returns a client for it.
     ///
-    /// A pinned namespace is an etcd-compatible namespace in a single partition. The returned client can read and watch it,
-    /// but only etcd clients can write to it (see `docs/etcd/migrate.md`).
+    /// A pinned namespace is an etcd-compatible namespace in a single partition. The returned
+    /// client can read and watch it, but only etcd clients can write to it (see
+    /// `docs/etcd/migrate.md`).
     #[doc(alias = "etcd")]
     pub async fn pin_namespace(&self, name: &str) -> Result<Self, Error> {
         if let Ok(known) = self.namespace(name).await
@@ -90,7 +102,8 @@ impl Client {
         self.namespace(name).await
     }
 
-    /// Returns whether the client's namespace is pinned (etcd-compatible). This is fixed when the namespace is created.
+    /// Returns whether the client's namespace is pinned (etcd-compatible). This is fixed when the
+    /// namespace is created.
     pub async fn is_pinned(&self) -> Result<bool, Error> {
         let start = KeyRange::namespace(self.namespace).start;
         Ok(self.refresh_map().await?.lookup(&start).is_some_and(Descriptor::is_pinned))
@@ -98,7 +111,11 @@ impl Client {
 
     /// Changes a namespace, and waits up to 5 s for all members to apply the change.
     pub async fn change_namespace(&self, change: NamespaceChange) -> Result<AccessChanged, Error> {
-        let version = self.router().change_namespace(&change, self.call()).await.map_err(|error| self.failed(error))?;
+        let version = self
+            .router()
+            .change_namespace(&change, self.call())
+            .await
+            .map_err(|error| self.failed(error))?;
         Ok(self.confirmed(version).await)
     }
 }

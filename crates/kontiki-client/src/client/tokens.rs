@@ -8,7 +8,8 @@ use super::Client;
 
 /// Read tokens.
 impl Client {
-    /// Returns the client's read token: the highest version that it has read or written in each partition.
+    /// Returns the client's read token: the highest version that it has read or written in each
+    /// partition.
     ///
     /// ```
     /// # use kontiki_client::*;
@@ -25,16 +26,19 @@ impl Client {
         Token { cluster: self.cluster(), ..self.shared.token.lock().clone() }
     }
 
-    /// Merges another client's read token into this client's. Afterwards, reads at `ReadLevel::AtLeast(client.token())` see
-    /// everything that the other token covers, and this client's writes get higher versions than any in that token. The guarantee
-    /// for writes does not hold for a version that is too far in the future for the cluster to adopt.
+    /// Merges another client's read token into this client's. Afterwards, reads at
+    /// `ReadLevel::AtLeast(client.token())` see everything that the other token covers, and this
+    /// client's writes get higher versions than any in that token. The guarantee for writes does
+    /// not hold for a version that is too far in the future for the cluster to adopt.
     ///
     /// Fails with `ErrorKind::HistoryChanged` if the token is from another cluster.
     pub fn merge_token(&self, other: &Token) -> Result<(), Error> {
         let mut token = self.shared.token.lock();
         token.cluster = self.cluster();
         token.merge(other)?;
-        self.shared.merged.fetch_max(other.seen.values().max().map_or(0, |version| version.0), Ordering::Relaxed);
+        self.shared
+            .merged
+            .fetch_max(other.seen.values().max().map_or(0, |version| version.0), Ordering::Relaxed);
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! The order-preserving encoding of typed keys, which is that of FoundationDB's tuple layer.
 //!
-//! A key is a flat sequence of elements. Each element starts with a type code below `0xff` and marks its own end.
+//! A key is a flat sequence of elements. Each element starts with a type code below `0xff` and
+//! marks its own end.
 //!
 //! **Invariant:** these bytes are stored, so the encoding of a value never changes.
 
@@ -14,16 +15,20 @@ use kontiki_types::{Error, ErrorKind};
 const NULL: u8 = 0x00;
 /// The empty byte string, which is the smallest element after [`NULL`].
 const EMPTY: &[u8] = b"\x01\x00";
-/// The byte that is inserted after each zero byte inside a string, to escape the zero. No element starts with this byte.
+/// The byte that is inserted after each zero byte inside a string, to escape the zero. No element
+/// starts with this byte.
 pub(super) const ESCAPE: u8 = 0xff;
 
-/// A value that can be part of a [`Key`](crate::Key). Encoded values of one type sort as the values do by `Ord`.
+/// A value that can be part of a [`Key`](crate::Key). Encoded values of one type sort as the values
+/// do by `Ord`.
 ///
-/// It is implemented for integers, `bool`, strings, byte strings, references, `Option`, and tuples of up to eight values.
-/// The feature `uuid` adds `uuid::Uuid`. The width of an integer does not affect its encoding, and nested tuples are flattened.
+/// It is implemented for integers, `bool`, strings, byte strings, references, `Option`, and tuples
+/// of up to eight values. The feature `uuid` adds `uuid::Uuid`. The width of an integer does not
+/// affect its encoding, and nested tuples are flattened.
 ///
-/// For your own type, encode its fields in the order in which they should sort. The encoded elements of one value must never be a
-/// prefix of those of another value, so end a list with a terminator, and start an enum with a tag.
+/// For your own type, encode its fields in the order in which they should sort. The encoded
+/// elements of one value must never be a prefix of those of another value, so end a list with a
+/// terminator, and start an enum with a tag.
 ///
 /// ```
 /// use kontiki_client::{DecodeKey, EncodeKey, Error, Key};
@@ -57,7 +62,8 @@ pub trait DecodeKey: Sized {
     fn decode_key(input: &mut &[u8]) -> Result<Self, Error>;
 }
 
-/// The first decoded element of an input, and the remaining bytes. By itself, the tuple library decodes only whole inputs.
+/// The first decoded element of an input, and the remaining bytes. By itself, the tuple library
+/// decodes only whole inputs.
 struct First<'a, T>(T, &'a [u8]);
 
 impl<'a, T: TupleUnpack<'a>> TupleUnpack<'a> for First<'a, T> {
@@ -68,14 +74,24 @@ impl<'a, T: TupleUnpack<'a>> TupleUnpack<'a> for First<'a, T> {
 }
 
 /// Decodes one element as the library's type `Packed`, and converts it to `T`.
-fn element<'a, Packed: TupleUnpack<'a> + TuplePack, T: TryFrom<Packed>>(input: &mut &'a [u8]) -> Result<T, Error> {
+fn element<'a, Packed: TupleUnpack<'a> + TuplePack, T: TryFrom<Packed>>(
+    input: &mut &'a [u8],
+) -> Result<T, Error> {
     let whole = *input;
     let mismatch = || {
-        let found = if whole.is_empty() { "the end".to_owned() } else { format!("`{}`", kontiki_types::key::display(whole)) };
-        Error::new(ErrorKind::Invalid, format!("expected a `{}`, but found {found}", type_name::<T>()))
+        let found = if whole.is_empty() {
+            "the end".to_owned()
+        } else {
+            format!("`{}`", kontiki_types::key::display(whole))
+        };
+        Error::new(
+            ErrorKind::Invalid,
+            format!("expected a `{}`, but found {found}", type_name::<T>()),
+        )
     };
     let First::<Packed>(packed, rest) = First::unpack_root(whole).map_err(|_| mismatch())?;
-    // Reject non-canonical encodings. The library accepts padded integers, so two different keys could decode to the same value.
+    // Reject non-canonical encodings. The library accepts padded integers, so two different keys
+    // could decode to the same value.
     if packed.pack_to_vec() != whole[..whole.len() - rest.len()] {
         return Err(mismatch());
     }
@@ -172,14 +188,15 @@ fn after_empty(encoded: &[u8]) -> Option<&[u8]> {
     encoded.strip_prefix(EMPTY).filter(|rest| rest.first() != Some(&ESCAPE))
 }
 
-/// Returns whether the content of a `Some` could be mistaken for `None`, or for content that has been escaped.
+/// Returns whether the content of a `Some` could be mistaken for `None`, or for content that has
+/// been escaped.
 fn needs_escape(content: &[u8]) -> bool {
     content.first().is_none_or(|code| *code == NULL) || after_empty(content).is_some()
 }
 
-/// `None` is encoded as the null element, and `Some(value)` as `value`. To keep `Some(None)` distinct from `None`, some values
-/// are escaped with a leading empty byte string: those that have no elements, and those that start with null or with an empty
-/// byte string.
+/// `None` is encoded as the null element, and `Some(value)` as `value`. To keep `Some(None)`
+/// distinct from `None`, some values are escaped with a leading empty byte string: those that have
+/// no elements, and those that start with null or with an empty byte string.
 impl<T: EncodeKey> EncodeKey for Option<T> {
     fn encode_key(&self, output: &mut Vec<u8>) {
         let Some(value) = self else { return output.push(NULL) };
@@ -202,7 +219,10 @@ impl<T: DecodeKey> DecodeKey for Option<T> {
         *input = content;
         let value = T::decode_key(input)?;
         if escaped.is_some() != needs_escape(&content[..content.len() - input.len()]) {
-            return Err(Error::new(ErrorKind::Invalid, format!("expected a `{}`", type_name::<Self>())));
+            return Err(Error::new(
+                ErrorKind::Invalid,
+                format!("expected a `{}`", type_name::<Self>()),
+            ));
         }
         Ok(Some(value))
     }

@@ -1,14 +1,18 @@
-//! Watches deliver each write to a range exactly once. `docs/develop/watch.md` describes the guarantees.
+//! Watches deliver each write to a range exactly once. `docs/develop/watch.md` describes the
+//! guarantees.
 //!
 //! ```text
 //!   options   what to watch
 //!   start     finds the version after which a watch of new writes starts
-//!   watcher   scans the initial snapshot, then runs one stream per partition and builds a resume token for all of them
-//!   sorter    buffers events until all partitions have reached their version, unless the watch is unordered
+//!   watcher   scans the initial snapshot, then runs one stream per partition and builds a resume
+//!             token for all of them
+//!   sorter    buffers events until all partitions have reached their version, unless the watch is
+//!             unordered
 //!   demand    decides when to advance the clock of a partition that holds events back
 //! ```
 //!
-//! A watch is driven by its caller's task. While it is not polled, it requests nothing but its start version.
+//! A watch is driven by its caller's task. While it is not polled, it requests nothing but its
+//! start version.
 
 mod demand;
 mod options;
@@ -39,22 +43,25 @@ const UPDATE_EVERY: Duration = Duration::from_millis(900);
 #[non_exhaustive]
 #[doc(alias = "WatchResponse")]
 pub struct Update {
-    /// The writes, in version order, and with all writes of a transaction together. May be empty. An initial snapshot is in key
-    /// order, and with `WatchOptions::unordered` only the events of the same key are in order.
+    /// The writes, in version order, and with all writes of a transaction together. May be empty.
+    /// An initial snapshot is in key order, and with `WatchOptions::unordered` only the events of
+    /// the same key are in order.
     pub events: Vec<Event>,
-    /// The resume token, which covers all events delivered so far. Store it together with the state that you derive from
-    /// the events, and pass it to `WatchOptions::after` to resume.
+    /// The resume token, which covers all events delivered so far. Store it together with the state
+    /// that you derive from the events, and pass it to `WatchOptions::after` to resume.
     #[doc(alias = "resume_token")]
     pub mark: Mark,
-    /// An upper bound on the lag of the watch: every write acknowledged longer ago than this has been delivered. The bound grows
-    /// while no replica is reachable, and is `None` until the watch has caught up.
+    /// An upper bound on the lag of the watch: every write acknowledged longer ago than this has
+    /// been delivered. The bound grows while no replica is reachable, and is `None` until the watch
+    /// has caught up.
     pub age: Option<Duration>,
-    /// Whether this update starts an initial snapshot, which happens only with `rows_first`. Discard all state derived from
-    /// earlier updates.
+    /// Whether this update starts an initial snapshot, which happens only with `rows_first`.
+    /// Discard all state derived from earlier updates.
     pub restarts: bool,
 }
 
-/// A stream that yields at least one update per second. It ends only after an error. Dropping it cancels the watch.
+/// A stream that yields at least one update per second. It ends only after an error. Dropping it
+/// cancels the watch.
 #[must_use = "a watch delivers nothing unless it is polled"]
 pub struct Watch {
     /// The mutex is never locked. It only makes the watch `Sync`.
@@ -84,12 +91,14 @@ impl Stream for Watch {
 
 /// Watches.
 impl Client {
-    /// Watches a key, prefix or range. Every write that this client or a clone sends after this call is delivered. So are those
-    /// of other clients once the watch has reached the cluster, which its first update confirms. That update arrives immediately.
-    /// The watch survives node failures, splits and merges.
+    /// Watches a key, prefix or range. Every write that this client or a clone sends after this
+    /// call is delivered. So are those of other clients once the watch has reached the cluster,
+    /// which its first update confirms. That update arrives immediately. The watch survives node
+    /// failures, splits and merges.
     ///
-    /// Each update has whole transactions, in version order, however the keys are partitioned. While one partition of the range
-    /// is unavailable, the events of the others therefore wait too. `WatchOptions::unordered` gives that up for the lowest delay.
+    /// Each update has whole transactions, in version order, however the keys are partitioned.
+    /// While one partition of the range is unavailable, the events of the others therefore wait
+    /// too. `WatchOptions::unordered` gives that up for the lowest delay.
     ///
     /// It ends with one of these errors:
     ///
@@ -128,27 +137,39 @@ impl Client {
             watcher.next().await.map(|raw| Some((raw, watcher)))
         });
 
-        // If the watcher produces nothing for `UPDATE_EVERY`, yield an empty update that repeats the last resume token.
-        let updates = stream::unfold((raw.boxed(), None::<(Mark, Option<Instant>)>), |(mut raw, mut last)| async {
-            let next = match &last {
-                None => raw.next().await?,
-                Some((resume_token, complete_at)) => match timeout(UPDATE_EVERY, raw.next()).await {
-                    Ok(next) => next?,
-                    Err(_) => Ok(RawUpdate {
-                        events: Vec::new(),
-                        resume_token: resume_token.clone(),
-                        complete_at: *complete_at,
-                        restarts: false,
-                    }),
-                },
-            };
+        // If the watcher produces nothing for `UPDATE_EVERY`, yield an empty update that repeats
+        // the last resume token.
+        let updates = stream::unfold(
+            (raw.boxed(), None::<(Mark, Option<Instant>)>),
+            |(mut raw, mut last)| async {
+                let next = match &last {
+                    None => raw.next().await?,
+                    Some((resume_token, complete_at)) => {
+                        match timeout(UPDATE_EVERY, raw.next()).await {
+                            Ok(next) => next?,
+                            Err(_) => Ok(RawUpdate {
+                                events: Vec::new(),
+                                resume_token: resume_token.clone(),
+                                complete_at: *complete_at,
+                                restarts: false,
+                            }),
+                        }
+                    }
+                };
 
-            let update = next.map(|RawUpdate { events, resume_token, complete_at, restarts }| {
-                last = Some((resume_token.clone(), complete_at));
-                Update { events, mark: resume_token, age: complete_at.map(|at| at.elapsed()), restarts }
-            });
-            Some((update, (raw, last)))
-        });
+                let update =
+                    next.map(|RawUpdate { events, resume_token, complete_at, restarts }| {
+                        last = Some((resume_token.clone(), complete_at));
+                        Update {
+                            events,
+                            mark: resume_token,
+                            age: complete_at.map(|at| at.elapsed()),
+                            restarts,
+                        }
+                    });
+                Some((update, (raw, last)))
+            },
+        );
         Watch { updates: Mutex::new(updates.fuse().boxed()) }
     }
 }

@@ -1,5 +1,5 @@
-//! The traffic state that a connection's keepalive monitor (`Monitored`) shares with the calls on that connection. Also provides
-//! a timeout that is extended while data is being transferred.
+//! The traffic state that a connection's keepalive monitor (`Monitored`) shares with the calls on
+//! that connection. Also provides a timeout that is extended while data is being transferred.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -23,15 +23,16 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Returns the time of the last bulk transfer in either direction. Pings and occasional small messages do not count. A
-    /// congested link may stall for seconds, so during congestion a grace period is added, and the returned instant can be in the
-    /// future.
+    /// Returns the time of the last bulk transfer in either direction. Pings and occasional small
+    /// messages do not count. A congested link may stall for seconds, so during congestion a grace
+    /// period is added, and the returned instant can be in the future.
     pub fn last_transfer(&self) -> Option<Instant> {
         *self.last_transfer.lock()
     }
 
-    /// Allows the monitor to send progress reports, which are custom HTTP/2 frames. Enable them only for peers that are known to
-    /// be Kontiki. Other gRPC libraries ignore unknown frames, but some log an error for each.
+    /// Allows the monitor to send progress reports, which are custom HTTP/2 frames. Enable them
+    /// only for peers that are known to be Kontiki. Other gRPC libraries ignore unknown frames, but
+    /// some log an error for each.
     pub fn enable_reports(&self) {
         self.sends_reports.store(true, Relaxed);
     }
@@ -51,7 +52,8 @@ impl Activity {
         self.reads.load(Relaxed)
     }
 
-    /// Asks the peer for a sign of life, and returns for how long such requests have gone without one. Any byte is an answer.
+    /// Asks the peer for a sign of life, and returns for how long such requests have gone without
+    /// one. Any byte is an answer.
     pub(crate) fn ask_for_sign_of_life(&self) -> Duration {
         self.asks.store(true, Relaxed);
         let reads = self.reads();
@@ -65,7 +67,8 @@ impl Activity {
     }
 
     pub(super) fn timeout(&self) -> Option<Duration> {
-        Some(Duration::from_millis(self.timeout_ms.load(Relaxed))).filter(|timeout| !timeout.is_zero())
+        Some(Duration::from_millis(self.timeout_ms.load(Relaxed)))
+            .filter(|timeout| !timeout.is_zero())
     }
 
     pub(super) fn note_read(&self) {
@@ -77,8 +80,8 @@ impl Activity {
     }
 }
 
-/// Awaits `work`, or returns `None` after `timeout`. Each data transfer restarts the timeout, but does not extend it beyond
-/// `deadline`.
+/// Awaits `work`, or returns `None` after `timeout`. Each data transfer restarts the timeout, but
+/// does not extend it beyond `deadline`.
 pub async fn unless_stalled<T>(
     timeout: Duration,
     deadline: Option<Instant>,
@@ -89,8 +92,12 @@ pub async fn unless_stalled<T>(
         let mut wait = timeout;
         loop {
             sleep(wait).await;
-            let left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
-            wait = last_transfer().map_or(Duration::ZERO, |last| timeout.saturating_sub(last.elapsed())).min(left);
+            let left = deadline.map_or(Duration::MAX, |deadline| {
+                deadline.saturating_duration_since(Instant::now())
+            });
+            wait = last_transfer()
+                .map_or(Duration::ZERO, |last| timeout.saturating_sub(last.elapsed()))
+                .min(left);
             if wait.is_zero() {
                 return;
             }

@@ -1,5 +1,5 @@
-//! Finds the boundaries of HTTP/2 frames in one direction of a connection (RFC 9113, section 4.1). It reads only the
-//! frame headers and validates nothing: the HTTP/2 library does that.
+//! Finds the boundaries of HTTP/2 frames in one direction of a connection (RFC 9113, section 4.1).
+//! It reads only the frame headers and validates nothing: the HTTP/2 library does that.
 
 /// The length of a frame header.
 pub(super) const HEADER_BYTES: usize = 9;
@@ -18,7 +18,8 @@ pub(super) struct Frames {
     header: [u8; HEADER_BYTES],
     /// The number of bytes of `header` that have been filled so far.
     filled: usize,
-    /// Whether HTTP/2 allows only one kind of frame next: the initial SETTINGS, or the continuation of a header block.
+    /// Whether HTTP/2 allows only one kind of frame next: the initial SETTINGS, or the continuation
+    /// of a header block.
     is_next_prescribed: bool,
 }
 
@@ -28,7 +29,8 @@ impl Frames {
         Self { skip: preface_bytes, header: [0; HEADER_BYTES], filled: 0, is_next_prescribed: true }
     }
 
-    /// Advances over `bytes`, and calls `found` with the type and the flags of each frame that begins.
+    /// Advances over `bytes`, and calls `found` with the type and the flags of each frame that
+    /// begins.
     pub(super) fn advance(&mut self, mut bytes: &[u8], mut found: impl FnMut(u8, u8)) {
         loop {
             let skipped = self.skip.min(bytes.len());
@@ -44,7 +46,8 @@ impl Frames {
             let [high, middle, low, kind, flags, ..] = self.header;
             self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
             self.filled = 0;
-            self.is_next_prescribed = HEADER_BLOCK_TYPES.contains(&kind) && flags & END_HEADERS == 0;
+            self.is_next_prescribed =
+                HEADER_BLOCK_TYPES.contains(&kind) && flags & END_HEADERS == 0;
             found(kind, flags);
         }
     }
@@ -62,9 +65,16 @@ mod tests {
     #[test]
     fn frames_are_found_however_the_bytes_are_divided() {
         let frame = |kind: u8, flags: u8, length: u16| {
-            [&[0][..], &length.to_be_bytes(), &[kind, flags, 0, 0, 0, 1], &vec![6; length.into()]].concat()
+            [&[0][..], &length.to_be_bytes(), &[kind, flags, 0, 0, 0, 1], &vec![6; length.into()]]
+                .concat()
         };
-        let parts = [PREFACE.to_vec(), frame(4, 0, 0), frame(1, 0, 5), frame(9, END_HEADERS, 2), frame(0, 1, 300)];
+        let parts = [
+            PREFACE.to_vec(),
+            frame(4, 0, 0),
+            frame(1, 0, 5),
+            frame(9, END_HEADERS, 2),
+            frame(0, 1, 300),
+        ];
         let end_of = |part: usize| parts[..=part].concat().len();
         for piece in [1, 2, 7, 9, 10, 1000] {
             let mut frames = Frames::after(PREFACE.len());
@@ -74,7 +84,11 @@ mod tests {
                 frames.advance(bytes, |kind, flags| found.push((kind, flags)));
                 position += bytes.len();
                 let is_allowed = [end_of(1), end_of(3), end_of(4)].contains(&position);
-                assert_eq!(frames.allows_insertion(), is_allowed, "after {position} bytes, in pieces of {piece}");
+                assert_eq!(
+                    frames.allows_insertion(),
+                    is_allowed,
+                    "after {position} bytes, in pieces of {piece}"
+                );
             }
             assert_eq!(found, [(4, 0), (1, 0), (9, END_HEADERS), (0, 1)]);
         }

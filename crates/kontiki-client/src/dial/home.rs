@@ -1,7 +1,8 @@
-//! The runtime that runs tasks on behalf of all callers, such as a connection or the reader of a shared stream.
+//! The runtime that runs tasks on behalf of all callers, such as a connection or the reader of a
+//! shared stream.
 //!
-//! **Invariant:** such a task does not run on the runtime of whichever caller needed it first. That runtime may be idle or blocked
-//! afterwards, and every other caller would wait for it.
+//! **Invariant:** such a task does not run on the runtime of whichever caller needed it first. That
+//! runtime may be idle or blocked afterwards, and every other caller would wait for it.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio_util::task::AbortOnDropHandle;
@@ -16,12 +17,17 @@ pub(crate) struct Home {
 impl Home {
     /// Returns the current runtime. Panics if there is none.
     pub(crate) fn here() -> Self {
-        Self { runtime: Handle::current(), sentinel: AbortOnDropHandle::new(tokio::spawn(std::future::pending())) }
+        Self {
+            runtime: Handle::current(),
+            sentinel: AbortOnDropHandle::new(tokio::spawn(std::future::pending())),
+        }
     }
 
-    /// Returns the current runtime if it has worker threads. Any other runtime runs its tasks only during a `block_on`.
+    /// Returns the current runtime if it has worker threads. Any other runtime runs its tasks only
+    /// during a `block_on`.
     pub(crate) fn if_threaded() -> Option<Self> {
-        let is_threaded = Handle::try_current().ok()?.runtime_flavor() == RuntimeFlavor::MultiThread;
+        let is_threaded =
+            Handle::try_current().ok()?.runtime_flavor() == RuntimeFlavor::MultiThread;
         is_threaded.then(Self::here)
     }
 

@@ -1,9 +1,13 @@
-//! Looks up host names with the system's resolver. Its call blocks for as long as the name servers are silent, and cannot be
-//! cancelled.
+//! Looks up host names with the system's resolver. Its call blocks for as long as the name servers
+//! are silent, and cannot be cancelled.
 //!
-//! **Invariant:** a name has at most one lookup in flight, on a thread of its own. In tokio's blocking pool, lookups would take the
-//! threads that the disk needs.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the network seam of the client")]
+//! **Invariant:** a name has at most one lookup in flight, on a thread of its own. In tokio's
+//! blocking pool, lookups would take the threads that the disk needs.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this is the network seam of the client"
+)]
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +19,8 @@ use futures::future::Shared;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// The number of names that are looked up at a time. It is several times the number of nodes that a cluster may have.
+/// The number of names that are looked up at a time. It is several times the number of nodes that a
+/// cluster may have.
 const IN_FLIGHT_MAX: usize = 256;
 
 type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
@@ -24,14 +29,18 @@ type Lookup = Shared<oneshot::Receiver<Found>>;
 /// The lookups of the whole process, by `host:port`.
 static IN_FLIGHT: Mutex<BTreeMap<String, Lookup>> = Mutex::new(BTreeMap::new());
 
-/// Returns the addresses of `addr` (`host:port`). It joins the lookup of that name that is in flight, if there is one.
+/// Returns the addresses of `addr` (`host:port`). It joins the lookup of that name that is in
+/// flight, if there is one.
 pub async fn look_up(addr: String) -> io::Result<Vec<SocketAddr>> {
     let lookup = join_or_start(addr, |addr| addr.to_socket_addrs().map(Vec::from_iter))?;
     let found = lookup.await.map_err(io::Error::other)?;
     found.map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 
-fn join_or_start(addr: String, resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static) -> io::Result<Lookup> {
+fn join_or_start(
+    addr: String,
+    resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> io::Result<Lookup> {
     let mut in_flight = IN_FLIGHT.lock();
     if let Some(lookup) = in_flight.get(&addr) {
         return Ok(lookup.clone());
@@ -66,7 +75,9 @@ mod tests {
         let (answer, silence) = std::sync::mpsc::channel();
         let hanging = move |_: &str| silence.recv().map_err(io::Error::other);
         drop(join_or_start("silent:1".to_owned(), hanging).unwrap());
-        let later: Vec<_> = (0..1000).map(|_| join_or_start("silent:1".to_owned(), move |_| Ok(address(2))).unwrap()).collect();
+        let later: Vec<_> = (0..1000)
+            .map(|_| join_or_start("silent:1".to_owned(), move |_| Ok(address(2))).unwrap())
+            .collect();
 
         assert_eq!(look_up("127.0.0.1:3".to_owned()).await.unwrap(), address(3));
         answer.send(address(1)).unwrap();

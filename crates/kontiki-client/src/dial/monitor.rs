@@ -1,27 +1,32 @@
-//! Distinguishes a slow HTTP/2 connection from a dead one. The monitor sits between the HTTP/2 library and the decrypted
-//! byte stream.
+//! Distinguishes a slow HTTP/2 connection from a dead one. The monitor sits between the HTTP/2
+//! library and the decrypted byte stream.
 //!
-//! The library still sends the keepalive pings, but must not apply a timeout to them: on a slow link, a ping waits in the socket
-//! buffers behind megabytes of data. The monitor fails a connection only if a ping is unanswered and no data arrives at all. The
-//! sender of a large message would normally receive nothing during the upload, so the receiver sends progress reports:
+//! The library still sends the keepalive pings, but must not apply a timeout to them: on a slow
+//! link, a ping waits in the socket buffers behind megabytes of data. The monitor fails a
+//! connection only if a ping is unanswered and no data arrives at all. The sender of a large
+//! message would normally receive nothing during the upload, so the receiver sends progress
+//! reports:
 //!
 //! ```text
 //!   sender ── DATA ── DATA ── DATA ── ... ── PING ──> receiver
 //!          <── RECEIVING ──── RECEIVING ── ... ─────  at each tick in which data has arrived
 //! ```
 //!
-//! If a ping stays unanswered while such reports arrive, the ping is waiting in a long queue, which means that the link is
-//! congested. TCP then needs seconds to recover from a lost packet, and delivers nothing in the meantime. The sender reports
-//! `CONGESTED`, and both ends tolerate longer silences for a while.
+//! If a ping stays unanswered while such reports arrive, the ping is waiting in a long queue, which
+//! means that the link is congested. TCP then needs seconds to recover from a lost packet, and
+//! delivers nothing in the meantime. The sender reports `CONGESTED`, and both ends tolerate longer
+//! silences for a while.
 //!
-//! A node uses a long timeout for clients, because a silent client may merely be paused. If the client is running but its packets
-//! do not reach the node, the node's `NOT_RECEIVING` reports tell it to reconnect.
+//! A node uses a long timeout for clients, because a silent client may merely be paused. If the
+//! client is running but its packets do not reach the node, the node's `NOT_RECEIVING` reports tell
+//! it to reconnect.
 //!
-//! A client whose call takes long reports `ASKING`, and the peer replies with `ALIVE` at once. That tells a silent node from a busy
-//! one sooner than pings do.
+//! A client whose call takes long reports `ASKING`, and the peer replies with `ALIVE` at once. That
+//! tells a silent node from a busy one sooner than pings do.
 //!
-//! Reports are empty HTTP/2 extension frames, which peers ignore if they do not support them (RFC 9113, section 5.5). Time is
-//! measured by counting this process's timer ticks, so a pause of this process is not mistaken for a silent peer.
+//! Reports are empty HTTP/2 extension frames, which peers ignore if they do not support them (RFC
+//! 9113, section 5.5). Time is measured by counting this process's timer ticks, so a pause of this
+//! process is not mistaken for a silent peer.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -38,12 +43,14 @@ use super::frames::{Frames, HEADER_BYTES, PREFACE};
 
 /// The maximum interval of the monitor's timer ticks.
 const TICK_MAX: Duration = Duration::from_millis(250);
-/// The number of bytes per tick that counts as a bulk transfer. Pings and watch heartbeats are far smaller.
+/// The number of bytes per tick that counts as a bulk transfer. Pings and watch heartbeats are far
+/// smaller.
 const TRANSFER_BYTES_MIN: usize = 1024;
 /// After this much silence with an unanswered ping, the peer is sent `NOT_RECEIVING`.
 const REPORT_SILENCE_AFTER: Duration = Duration::from_secs(1);
 
-/// The link counts as congested once the peer has reported progress in this many ticks without answering a ping.
+/// The link counts as congested once the peer has reported progress in this many ticks without
+/// answering a ping.
 const CONGESTED_AFTER_REPORTS: u32 = 3;
 /// The extra time for which a congested link may be silent.
 const CONGESTION_GRACE: Duration = Duration::from_secs(8);
@@ -53,7 +60,8 @@ const CONGESTED_FOR: Duration = Duration::from_secs(10);
 /// The frame type of pings, and the flag that marks their acknowledgements.
 const PING: u8 = 0x6;
 const ACK: u8 = 0x1;
-/// The custom frame type of the monitor's progress reports, followed by the flags that a report can carry.
+/// The custom frame type of the monitor's progress reports, followed by the flags that a report can
+/// carry.
 const REPORT: u8 = 0xf4;
 const RECEIVING: u8 = 0x1;
 const NOT_RECEIVING: u8 = 0x2;
@@ -87,8 +95,8 @@ pub struct Monitored {
     activity: Arc<Activity>,
     keep_alive: KeepAlive,
     ticks: Interval,
-    /// The part of the HTTP/2 connection preface that has not arrived yet. Until it arrives, the peer could be using another
-    /// protocol.
+    /// The part of the HTTP/2 connection preface that has not arrived yet. Until it arrives, the
+    /// peer could be using another protocol.
     awaited_preface: &'static [u8],
     is_other_protocol: bool,
     incoming: Frames,
@@ -98,7 +106,8 @@ pub struct Monitored {
     silent_for: Duration,
     /// The age of the unanswered ping, if there is one.
     pinged_for: Option<Duration>,
-    /// The number of ticks in which the peer has reported progress since the unanswered ping was sent.
+    /// The number of ticks in which the peer has reported progress since the unanswered ping was
+    /// sent.
     reports_since_ping: u32,
     /// How much longer the link counts as congested.
     congested_for: Duration,
@@ -108,8 +117,8 @@ pub struct Monitored {
     is_blocked: bool,
     /// The flags of a pending report, which is sent at the next frame boundary.
     due_flags: u8,
-    /// The last report frame. The next two fields say how many of its bytes are still to be written, and whether it still needs a
-    /// flush.
+    /// The last report frame. The next two fields say how many of its bytes are still to be
+    /// written, and whether it still needs a flush.
     report: [u8; HEADER_BYTES],
     report_unwritten: usize,
     is_report_unflushed: bool,
@@ -128,15 +137,20 @@ struct Tick {
 impl Monitored {
     /// Monitors the client side of a connection.
     pub fn client(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
-        Self { outgoing: Frames::after(PREFACE.len()), ..Self::new(io, activity, keep_alive, TICK_MAX) }
+        Self {
+            outgoing: Frames::after(PREFACE.len()),
+            ..Self::new(io, activity, keep_alive, TICK_MAX)
+        }
     }
 
-    /// Monitors the server side of a connection. Monitoring stops if the protocol turns out not to be HTTP/2.
+    /// Monitors the server side of a connection. Monitoring stops if the protocol turns out not to
+    /// be HTTP/2.
     pub fn server(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive) -> Self {
         Self::new(io, activity, keep_alive, TICK_MAX).accepting()
     }
 
-    /// Like [`Monitored::server`], but for clients that are never sent progress reports. Its timer fires far less often.
+    /// Like [`Monitored::server`], but for clients that are never sent progress reports. Its timer
+    /// fires far less often.
     pub fn server_without_reports(io: Box<dyn Io>, keep_alive: KeepAlive) -> Self {
         Self::new(io, Arc::default(), keep_alive, Duration::MAX).accepting()
     }
@@ -145,7 +159,12 @@ impl Monitored {
         Self { incoming: Frames::after(PREFACE.len()), awaited_preface: PREFACE, ..self }
     }
 
-    fn new(io: Box<dyn Io>, activity: Arc<Activity>, keep_alive: KeepAlive, tick_max: Duration) -> Self {
+    fn new(
+        io: Box<dyn Io>,
+        activity: Arc<Activity>,
+        keep_alive: KeepAlive,
+        tick_max: Duration,
+    ) -> Self {
         let period = (keep_alive.timeout / 4).clamp(Duration::from_millis(1), tick_max);
         let mut ticks = interval_at(Instant::now() + period, period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -178,7 +197,8 @@ impl Monitored {
             return;
         }
         if !self.awaited_preface.is_empty() {
-            let (expected, rest) = self.awaited_preface.split_at(self.awaited_preface.len().min(bytes.len()));
+            let (expected, rest) =
+                self.awaited_preface.split_at(self.awaited_preface.len().min(bytes.len()));
             self.is_other_protocol |= !bytes.starts_with(expected);
             self.awaited_preface = rest;
         }
@@ -192,7 +212,8 @@ impl Monitored {
                 }
             }
             PING => {
-                // A ping shows that the peer is receiving data: the peer sends a new ping only after its last ping was answered.
+                // A ping shows that the peer is receiving data: the peer sends a new ping only
+                // after its last ping was answered.
                 self.unheard_for = Duration::ZERO;
                 self.pinged_for = self.pinged_for.filter(|_| flags & ACK == 0);
             }
@@ -209,7 +230,8 @@ impl Monitored {
         });
     }
 
-    /// Updates the liveness and congestion state at the end of a timer tick, and decides which report to send to the peer.
+    /// Updates the liveness and congestion state at the end of a timer tick, and decides which
+    /// report to send to the peer.
     fn end_tick(&mut self) -> io::Result<()> {
         let tick = std::mem::take(&mut self.tick);
         let period = self.ticks.period();
@@ -237,7 +259,8 @@ impl Monitored {
             self.activity.note_transfer(grace);
         }
 
-        let is_silent = self.pinged_for.is_some_and(|age| age > period) && self.silent_for >= REPORT_SILENCE_AFTER;
+        let is_silent = self.pinged_for.is_some_and(|age| age > period)
+            && self.silent_for >= REPORT_SILENCE_AFTER;
         if self.activity.sends_reports() {
             let flag = |holds: bool, flag: u8| if holds { flag } else { 0 };
             self.due_flags = flag(is_receiving, RECEIVING)
@@ -250,13 +273,20 @@ impl Monitored {
     }
 
     fn check_alive(&self, grace: Duration) -> io::Result<()> {
-        let timeout = self.activity.timeout().unwrap_or(self.keep_alive.timeout).saturating_add(grace);
+        let timeout =
+            self.activity.timeout().unwrap_or(self.keep_alive.timeout).saturating_add(grace);
         let is_overdue = self.is_blocked || self.pinged_for.is_some_and(|age| age >= timeout);
         if is_overdue && self.silent_for >= self.keep_alive.interval.saturating_add(timeout) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("the peer has sent nothing for {:?}", self.silent_for)));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("the peer has sent nothing for {:?}", self.silent_for),
+            ));
         }
         if self.unheard_for >= timeout.max(REPORT_SILENCE_AFTER) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer reports that it receives nothing"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the peer reports that it receives nothing",
+            ));
         }
         Ok(())
     }
@@ -266,16 +296,16 @@ impl Monitored {
         while !self.is_other_protocol && self.ticks.poll_tick(cx).is_ready() {
             self.end_tick()?;
         }
-        // Ignore a write error here, because there may still be responses to read. The HTTP/2 library discovers it on its next
-        // write.
+        // Ignore a write error here, because there may still be responses to read. The HTTP/2
+        // library discovers it on its next write.
         if self.poll_write_report(cx).is_ready() && self.is_report_unflushed {
             self.is_report_unflushed = Pin::new(&mut self.io).poll_flush(cx).is_pending();
         }
         Poll::Pending
     }
 
-    /// Finishes a partly written report frame, or writes the pending report if the HTTP/2 library's output is at a frame
-    /// boundary.
+    /// Finishes a partly written report frame, or writes the pending report if the HTTP/2 library's
+    /// output is at a frame boundary.
     fn poll_write_report(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.due_flags != 0 && self.report_unwritten == 0 && self.outgoing.allows_insertion() {
             self.report = [0, 0, 0, REPORT, std::mem::take(&mut self.due_flags), 0, 0, 0, 0];
@@ -283,7 +313,10 @@ impl Monitored {
             self.is_report_unflushed = true;
         }
         while self.report_unwritten > 0 {
-            match ready!(Pin::new(&mut self.io).poll_write(cx, &self.report[HEADER_BYTES - self.report_unwritten..]))? {
+            match ready!(
+                Pin::new(&mut self.io)
+                    .poll_write(cx, &self.report[HEADER_BYTES - self.report_unwritten..])
+            )? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.report_unwritten -= written,
             }
@@ -291,13 +324,18 @@ impl Monitored {
         Poll::Ready(Ok(()))
     }
 
-    /// Runs a write or flush for the HTTP/2 library, after writing any report frame that must precede it.
+    /// Runs a write or flush for the HTTP/2 library, after writing any report frame that must
+    /// precede it.
     fn poll_output<T>(
         &mut self,
         cx: &mut Context<'_>,
         output: impl FnOnce(Pin<&mut Box<dyn Io>>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let result = if self.poll_write_report(cx)?.is_ready() { output(Pin::new(&mut self.io), cx) } else { Poll::Pending };
+        let result = if self.poll_write_report(cx)?.is_ready() {
+            output(Pin::new(&mut self.io), cx)
+        } else {
+            Poll::Pending
+        };
         self.tick.was_unblocked |= self.is_blocked && result.is_ready();
         self.is_blocked = result.is_pending();
         if self.is_blocked { self.poll_waiting(cx) } else { result }
@@ -305,7 +343,11 @@ impl Monitored {
 }
 
 impl AsyncRead for Monitored {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         if Pin::new(&mut self.io).poll_read(cx, buf)?.is_pending() {
             return self.poll_waiting(cx);
@@ -316,13 +358,21 @@ impl AsyncRead for Monitored {
 }
 
 impl AsyncWrite for Monitored {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = ready!(self.poll_output(cx, |io, cx| io.poll_write(cx, buf)))?;
         self.note_written(&buf[..written]);
         Poll::Ready(Ok(written))
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let written = ready!(self.poll_output(cx, |io, cx| io.poll_write_vectored(cx, bufs)))?;
         let mut left = written;
         for buf in bufs {

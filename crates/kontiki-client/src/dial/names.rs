@@ -1,5 +1,5 @@
-//! Connects to a host name, whose name server may be slow or fail, and some of whose addresses may be silent. The caller supplies the
-//! lookup and the sockets.
+//! Connects to a host name, whose name server may be slow or fail, and some of whose addresses may
+//! be silent. The caller supplies the lookup and the sockets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,20 +12,22 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-/// How long an address has to respond before the next one is tried as well (Happy Eyeballs, RFC 8305).
+/// How long an address has to respond before the next one is tried as well (Happy Eyeballs, RFC
+/// 8305).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 /// How long a name server has to respond before the name's previous addresses are tried.
 const PREVIOUS_AFTER: Duration = Duration::from_millis(250);
 /// The number of names whose addresses are remembered.
 const NAMES_MAX: usize = 1024;
 
-/// The last known addresses of names. A name keeps them until a lookup gives others, so a failed name server breaks no connection
-/// that worked before. Clones share them.
+/// The last known addresses of names. A name keeps them until a lookup gives others, so a failed
+/// name server breaks no connection that worked before. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Names(Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>);
 
 impl Names {
-    /// Connects to one of the addresses that `lookup` returns, beginning with the one at index `first`.
+    /// Connects to one of the addresses that `lookup` returns, beginning with the one at index
+    /// `first`.
     pub async fn connect<T, F: Future<Output = io::Result<T>>>(
         &self,
         name: String,
@@ -48,7 +50,12 @@ impl Names {
             Ok(found) => race(ordered(found, first), &open).await,
             Err(failure) if previous.is_empty() => Err(failure),
             Err(failure) => race(previous, &open).await.map_err(|error| {
-                io::Error::new(error.kind(), format!("{error} at the last known address, and the lookup has failed: {failure}"))
+                io::Error::new(
+                    error.kind(),
+                    format!(
+                        "{error} at the last known address, and the lookup has failed: {failure}"
+                    ),
+                )
             }),
         }
     }
@@ -71,7 +78,8 @@ impl Names {
         self.0.lock().get(name).cloned().unwrap_or_default()
     }
 
-    /// Runs a lookup, and remembers its addresses. It outlives a caller that gives up, so that the next caller has its result.
+    /// Runs a lookup, and remembers its addresses. It outlives a caller that gives up, so that the
+    /// next caller has its result.
     async fn look_up(
         &self,
         name: String,
@@ -99,7 +107,8 @@ fn no_address() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "the name has no address")
 }
 
-/// Alternates between IPv6 and IPv4, of which a network may drop one, and moves the address at index `first` to the front.
+/// Alternates between IPv6 and IPv4, of which a network may drop one, and moves the address at
+/// index `first` to the front.
 fn ordered(addrs: Vec<SocketAddr>, first: usize) -> Vec<SocketAddr> {
     let mut counts = [0_usize; 2];
     let mut ranked = Vec::new();
@@ -115,7 +124,10 @@ fn ordered(addrs: Vec<SocketAddr>, first: usize) -> Vec<SocketAddr> {
 }
 
 /// Returns the first connection that is established, or the last error.
-async fn race<T, F: Future<Output = io::Result<T>>>(addrs: Vec<SocketAddr>, open: &impl Fn(SocketAddr) -> F) -> io::Result<T> {
+async fn race<T, F: Future<Output = io::Result<T>>>(
+    addrs: Vec<SocketAddr>,
+    open: &impl Fn(SocketAddr) -> F,
+) -> io::Result<T> {
     let mut untried = addrs.into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut last = no_address();
@@ -146,8 +158,8 @@ mod tests {
     const WORKS: &str = "127.0.0.1:4";
     const WORKS_V6: &str = "[::1]:4";
 
-    /// Returns the address that was reached or the error, and the time taken in ms. It opens no socket. Without
-    /// `addrs`, the lookup fails.
+    /// Returns the address that was reached or the error, and the time taken in ms. It opens no
+    /// socket. Without `addrs`, the lookup fails.
     async fn reach(names: &Names, lookup_ms: u64, addrs: &[&str], first: usize) -> (String, u128) {
         let addrs: Vec<SocketAddr> = addrs.iter().map(|addr| addr.parse().unwrap()).collect();
         let lookup = async move {
@@ -180,7 +192,11 @@ mod tests {
             (vec![REFUSES, REFUSES], 0, "connection refused", 0),
             (vec![], 1, "no name server", 0),
         ] {
-            assert_eq!(reach(&Names::default(), 0, &addrs, first).await, (reached.to_owned(), ms), "{addrs:?}");
+            assert_eq!(
+                reach(&Names::default(), 0, &addrs, first).await,
+                (reached.to_owned(), ms),
+                "{addrs:?}"
+            );
         }
     }
 
@@ -206,6 +222,10 @@ mod tests {
 
         reach(&names, 0, &[REFUSES], 0).await;
         let (error, _) = reach(&names, 0, &[], 0).await;
-        assert_eq!(error, "connection refused at the last known address, and the lookup has failed: no name server");
+        assert_eq!(
+            error,
+            "connection refused at the last known address, and the lookup has failed: no name \
+             server"
+        );
     }
 }

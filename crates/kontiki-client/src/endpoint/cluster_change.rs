@@ -1,8 +1,10 @@
-//! Changes of a cluster's membership and replica placement. Each change is made by the leader of the responsible partition,
-//! and is idempotent.
+//! Changes of a cluster's membership and replica placement. Each change is made by the leader of
+//! the responsible partition, and is idempotent.
 
 use kontiki_proto::{convert, v1};
-use kontiki_types::{CallError, ClusterId, Level, NodeId, NodeInfo, PartitionId, Reject, ReplicaId, StoreId};
+use kontiki_types::{
+    CallError, ClusterId, Level, NodeId, NodeInfo, PartitionId, Reject, ReplicaId, StoreId,
+};
 
 /// A change of the cluster's membership or replica placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,7 +15,8 @@ pub enum ClusterChange {
     Replicas {
         /// The partition.
         partition: PartitionId,
-        /// The partition's membership epoch (`epoch.conf` in its descriptor) as the caller last saw it, or 0 to accept any epoch.
+        /// The partition's membership epoch (`epoch.conf` in its descriptor) as the caller last saw
+        /// it, or 0 to accept any epoch.
         conf: u64,
         /// The nodes on which to add a replica.
         add: Vec<NodeId>,
@@ -75,8 +78,9 @@ impl TryFrom<v1::JoinResponse> for Joined {
     type Error = CallError;
 
     fn try_from(wire: v1::JoinResponse) -> Result<Self, CallError> {
-        let cluster = convert::parse_uuid(&wire.cluster_id)
-            .ok_or_else(|| Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id)))?;
+        let cluster = convert::parse_uuid(&wire.cluster_id).ok_or_else(|| {
+            Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id))
+        })?;
         Ok(Self {
             cluster: ClusterId(cluster),
             cluster_name: wire.cluster_name,
@@ -109,7 +113,10 @@ mod tests {
             node: NodeId(4),
             nodes: vec![NodeInfo { id: NodeId(4), zone: "a".to_owned(), ..NodeInfo::default() }],
         };
-        assert_eq!(Joined::try_from(v1::JoinResponse::from(joined.clone())).expect("complete"), joined);
+        assert_eq!(
+            Joined::try_from(v1::JoinResponse::from(joined.clone())).expect("complete"),
+            joined
+        );
         assert!(Joined::try_from(v1::JoinResponse::default()).is_err());
     }
 }

@@ -12,7 +12,8 @@ pub struct Delivery {
     pub events: Arc<Vec<Event>>,
     /// The position of the watch after these events.
     pub reached: Frontier,
-    /// Every write acknowledged before this instant has been delivered. It is `None` until the watch has caught up.
+    /// Every write acknowledged before this instant has been delivered. It is `None` until the
+    /// watch has caught up.
     pub complete_at: Option<Instant>,
     /// When the delivery was received or created in this process.
     pub made_at: Instant,

@@ -1,5 +1,6 @@
-//! Lets the test kit stand between a client and its endpoints. A client consults its interceptor only when it connects and after
-//! an error, so a successful call of an ordinary client does no work for it.
+//! Lets the test kit stand between a client and its endpoints. A client consults its interceptor
+//! only when it connects and after an error, so a successful call of an ordinary client does no
+//! work for it.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! The requests and responses of [`Endpoint::handle`](super::Endpoint::handle). A new kind of call needs a variant in the request
-//! enum and in the response enum, and a match arm in `Remote` and in the server's `Local`. Neither enum is sent over the network:
-//! `Remote` maps each variant to a gRPC call.
+//! The requests and responses of [`Endpoint::handle`](super::Endpoint::handle). A new kind of call
+//! needs a variant in the request enum and in the response enum, and a match arm in `Remote` and in
+//! the server's `Local`. Neither enum is sent over the network: `Remote` maps each variant to a
+//! gRPC call.
 
 use kontiki_types::check::{CheckCall, CheckReply};
 use kontiki_types::logins::{LoginChange, Logins};
@@ -21,7 +22,8 @@ pub enum NodeRequest {
     Problems,
     /// Asks whether the node is ready. It needs no permission.
     Health,
-    /// Readmits the former member at this address. Only the system partition's leader serves this and the following requests.
+    /// Readmits the former member at this address. Only the system partition's leader serves this
+    /// and the following requests.
     Readmit(String),
     /// Asks for the readmitted addresses.
     Readmissions,
@@ -36,7 +38,8 @@ pub enum NodeRequest {
     },
     /// Asks for etcd's accounts and roles.
     Logins,
-    /// Changes etcd's accounts and roles, unless the same change was made after the given version of the access rules.
+    /// Changes etcd's accounts and roles, unless the same change was made after the given version
+    /// of the access rules.
     ChangeLogins(Box<LoginChange>, u64),
 }
 
@@ -73,8 +76,12 @@ impl NodeRequest {
             Self::Problems => "this node lists no problems",
             Self::Health => "this node does not report its health",
             Self::Readmit(_) | Self::Readmissions => "this node does not support readmission",
-            Self::Replication | Self::SetReplicas { .. } => "this node cannot change the number of replicas",
-            Self::Logins | Self::ChangeLogins(..) => "this node does not support etcd's users and roles",
+            Self::Replication | Self::SetReplicas { .. } => {
+                "this node cannot change the number of replicas"
+            }
+            Self::Logins | Self::ChangeLogins(..) => {
+                "this node does not support etcd's users and roles"
+            }
         })
     }
 }

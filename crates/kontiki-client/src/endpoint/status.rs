@@ -1,4 +1,5 @@
-//! The status of a node and its replicas, for operators: the response of the gRPC call `Cluster.Status` as plain Rust types.
+//! The status of a node and its replicas, for operators: the response of the gRPC call
+//! `Cluster.Status` as plain Rust types.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use kontiki_proto::convert;
 use kontiki_proto::v1;
 use kontiki_types::access::AccessStatus;
 use kontiki_types::{
-    CallError, ClusterId, Descriptor, Incarnation, Level, Lineage, NodeId, NodeInfo, PartitionId, Reject, ReplicaId, Version,
+    CallError, ClusterId, Descriptor, Incarnation, Level, Lineage, NodeId, NodeInfo, PartitionId,
+    Reject, ReplicaId, Version,
 };
 
 /// The status of one node.
@@ -22,8 +24,8 @@ pub struct NodeStatus {
     pub version: String,
     /// The time since the node started, in ms.
     pub uptime_ms: u64,
-    /// Whether the node is ready to serve: its replicas have caught up at least once since it started, and none of them has
-    /// a fault.
+    /// Whether the node is ready to serve: its replicas have caught up at least once since it
+    /// started, and none of them has a fault.
     pub ready: bool,
     /// Its replicas, ordered by partition id.
     pub partitions: Vec<PartitionStatus>,
@@ -33,7 +35,8 @@ pub struct NodeStatus {
     pub data_bytes: u64,
     /// The reason why the whole node has stopped working, if it has.
     pub fault: Option<String>,
-    /// The median duration of recent fsyncs of the Raft log, in microseconds, or 0 if there has been none.
+    /// The median duration of recent fsyncs of the Raft log, in microseconds, or 0 if there has
+    /// been none.
     pub fsync_us: u64,
     /// A moving average of the round-trip time to each other member, in microseconds.
     pub round_trips_us: BTreeMap<NodeId, u64>,
@@ -41,8 +44,8 @@ pub struct NodeStatus {
     pub known_level: Level,
     /// The current cluster level, as known to this node.
     pub cluster_level: Level,
-    /// The earlier starts (incarnations) of a node on this data directory, oldest first, from the last one that the cluster
-    /// had registered. Empty if the node's binary does not report them.
+    /// The earlier starts (incarnations) of a node on this data directory, oldest first, from the
+    /// last one that the cluster had registered. Empty if the node's binary does not report them.
     pub earlier_starts: Vec<Incarnation>,
     /// The cluster's replication factor, or 0 if the node does not know it.
     pub replicas: u32,
@@ -51,8 +54,8 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns whether the node is running on an outdated copy of its data directory. `known` is the latest start of the node
-    /// that the cluster has registered for that directory.
+    /// Returns whether the node is running on an outdated copy of its data directory. `known` is
+    /// the latest start of the node that the cluster has registered for that directory.
     pub fn is_older_copy_of(&self, known: Incarnation) -> bool {
         let starts = self.earlier_starts.iter().copied().chain([self.node.incarnation]).collect();
         Lineage::from_starts(starts).is_some_and(|lineage| lineage.is_older_copy_of(known))
@@ -82,10 +85,11 @@ pub struct PartitionStatus {
     pub keys_hint: Option<u64>,
     /// The reason why this replica has stopped, if it has.
     pub fault: Option<String>,
-    /// The partition's descriptor as the replica itself stores it. Present only if the replica believes that it is the leader.
+    /// The partition's descriptor as the replica itself stores it. Present only if the replica
+    /// believes that it is the leader.
     pub descriptor: Option<Descriptor>,
-    /// The current voters. Present only if a quorum has just confirmed that this replica is the leader. While replicas are being
-    /// moved, this list differs from the voters in the descriptor.
+    /// The current voters. Present only if a quorum has just confirmed that this replica is the
+    /// leader. While replicas are being moved, this list differs from the voters in the descriptor.
     pub voters: Vec<NodeId>,
 }
 
@@ -104,7 +108,9 @@ impl From<&NodeStatus> for v1::NodeStatus {
             data_bytes: status.data_bytes,
             fault: status.fault.clone(),
             fsync_us: status.fsync_us,
-            round_trips: trips.map(|(node, took_us)| v1::RoundTrip { node_id: node.0, took_us: *took_us }).collect(),
+            round_trips: trips
+                .map(|(node, took_us)| v1::RoundTrip { node_id: node.0, took_us: *took_us })
+                .collect(),
             known_level: status.known_level.into(),
             cluster_level: status.cluster_level.into(),
             earlier_starts: status
@@ -142,8 +148,9 @@ impl TryFrom<v1::NodeStatus> for NodeStatus {
 
     fn try_from(wire: v1::NodeStatus) -> Result<Self, CallError> {
         let node = wire.node.ok_or_else(|| Reject::invalid("the status has no node id"))?;
-        let cluster = convert::parse_uuid(&wire.cluster_id)
-            .ok_or_else(|| Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id)))?;
+        let cluster = convert::parse_uuid(&wire.cluster_id).ok_or_else(|| {
+            Reject::invalid(format!("cluster id `{}` is not a UUID", wire.cluster_id))
+        })?;
         Ok(Self {
             node: convert::node_info(node)?,
             cluster: ClusterId(cluster),
@@ -156,7 +163,11 @@ impl TryFrom<v1::NodeStatus> for NodeStatus {
             data_bytes: wire.data_bytes,
             fault: wire.fault,
             fsync_us: wire.fsync_us,
-            round_trips_us: wire.round_trips.into_iter().map(|trip| (NodeId(trip.node_id), trip.took_us)).collect(),
+            round_trips_us: wire
+                .round_trips
+                .into_iter()
+                .map(|trip| (NodeId(trip.node_id), trip.took_us))
+                .collect(),
             known_level: wire.known_level.into(),
             cluster_level: wire.cluster_level.into(),
             earlier_starts: wire
@@ -215,7 +226,11 @@ mod tests {
                 clock: Version(8),
                 keys_hint: Some(0),
                 fault: Some("disk".into()),
-                descriptor: Some(Descriptor::new(PartitionId(2), KeyRange::new("a", "b"), &[NodeId(3)])),
+                descriptor: Some(Descriptor::new(
+                    PartitionId(2),
+                    KeyRange::new("a", "b"),
+                    &[NodeId(3)],
+                )),
                 voters: vec![NodeId(3), NodeId(4)],
             }],
             log_bytes: 10,
@@ -225,9 +240,17 @@ mod tests {
             round_trips_us: [(NodeId(1), 13), (NodeId(2), 14)].into(),
             known_level: Level(3),
             cluster_level: Level(2),
-            earlier_starts: vec![Incarnation { starts: 5, nonce: 50 }, Incarnation { starts: 6, nonce: 60 }],
+            earlier_starts: vec![
+                Incarnation { starts: 5, nonce: 50 },
+                Incarnation { starts: 6, nonce: 60 },
+            ],
             replicas: 5,
-            access: AccessStatus { has_tls: true, rules_version: 7, rules_age_ms: Some(0), ..AccessStatus::default() },
+            access: AccessStatus {
+                has_tls: true,
+                rules_version: 7,
+                rules_age_ms: Some(0),
+                ..AccessStatus::default()
+            },
         };
         let back = NodeStatus::try_from(v1::NodeStatus::from(&status)).expect("complete");
         assert_eq!(back, status);

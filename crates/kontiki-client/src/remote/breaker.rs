@@ -1,5 +1,5 @@
-//! A circuit breaker for one node. After several consecutive failures, calls fail immediately, except for one probe at a
-//! time.
+//! A circuit breaker for one node. After several consecutive failures, calls fail immediately,
+//! except for one probe at a time.
 //!
 //! ```text
 //!            failures in a row                  open time over: one probe
@@ -9,8 +9,8 @@
 //!      +------------------------------- probe reached it --------------------+
 //! ```
 //!
-//! An error returned by the node itself (not leader, overloaded, ...) counts as a success here, because the node was
-//! reached. The caller passes in the current time.
+//! An error returned by the node itself (not leader, overloaded, ...) counts as a success here,
+//! because the node was reached. The caller passes in the current time.
 
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ pub(crate) struct Breaker {
 }
 
 impl Breaker {
-    /// Creates a closed breaker. After `failures_max` consecutive failures (at least 1), it opens for the duration `open`.
+    /// Creates a closed breaker. After `failures_max` consecutive failures (at least 1), it opens
+    /// for the duration `open`.
     pub(crate) fn new(failures_max: u32, open: Duration) -> Self {
         Self { state: State::Closed { failures: 0 }, failures_max: failures_max.max(1), open }
     }
@@ -58,13 +59,14 @@ impl Breaker {
         match self.state {
             State::Closed { .. } => true,
             State::Open { until } => now >= until,
-            // A probe whose task was dropped with its runtime never reports back, so another probe is admitted after a
-            // while.
+            // A probe whose task was dropped with its runtime never reports back, so another probe
+            // is admitted after a while.
             State::Probing { since } => now >= since + self.open * 4,
         }
     }
 
-    /// Returns whether an attempt may be made now. Unless the breaker is closed, an admitted attempt becomes the probe.
+    /// Returns whether an attempt may be made now. Unless the breaker is closed, an admitted
+    /// attempt becomes the probe.
     pub(crate) fn admit(&mut self, now: Instant) -> bool {
         let admitted = self.would_admit(now);
         if admitted && !matches!(self.state, State::Closed { .. }) {
@@ -78,8 +80,14 @@ impl Breaker {
         let open = State::Open { until: now + self.open };
         self.state = match (self.state, outcome) {
             (_, Outcome::Reached) => State::Closed { failures: 0 },
-            (State::Closed { failures }, Outcome::Unreached) if failures + 1 >= self.failures_max => open,
-            (State::Closed { failures }, Outcome::Unreached) => State::Closed { failures: failures + 1 },
+            (State::Closed { failures }, Outcome::Unreached)
+                if failures + 1 >= self.failures_max =>
+            {
+                open
+            }
+            (State::Closed { failures }, Outcome::Unreached) => {
+                State::Closed { failures: failures + 1 }
+            }
             (State::Probing { .. }, Outcome::Unreached | Outcome::Unknown) => open,
             // The attempt started before the breaker opened, so its outcome changes nothing.
             (state, Outcome::Unreached | Outcome::Unknown) => state,
@@ -101,7 +109,13 @@ mod tests {
     async fn it_opens_after_failures_in_a_row_and_closes_after_one_good_probe() {
         let now = Instant::now();
         let mut breaker = Breaker::new(3, OPEN);
-        for outcome in [Outcome::Unreached, Outcome::Unreached, Outcome::Reached, Outcome::Unreached, Outcome::Unreached] {
+        for outcome in [
+            Outcome::Unreached,
+            Outcome::Unreached,
+            Outcome::Reached,
+            Outcome::Unreached,
+            Outcome::Unreached,
+        ] {
             assert!(breaker.admit(now));
             breaker.report(outcome, now);
         }

@@ -17,18 +17,36 @@ impl Remote {
         Box::pin(async move {
             match call {
                 CheckCall::Span { route, from, discard_diverged } => {
-                    let wire = v1::CheckSpanRequest { route: Some(convert::route_to(route)), from, discard_diverged };
+                    let wire = v1::CheckSpanRequest {
+                        route: Some(convert::route_to(route)),
+                        from,
+                        discard_diverged,
+                    };
                     let request = this.request(wire, timeout);
-                    Ok(CheckReply::Span(this.call(timeout, false, node.check_span(request)).await?.into_inner().into()))
+                    Ok(CheckReply::Span(
+                        this.call(timeout, false, node.check_span(request))
+                            .await?
+                            .into_inner()
+                            .into(),
+                    ))
                 }
                 CheckCall::Page(page) => {
-                    let wire =
-                        v1::CheckPageRequest { page: encoding::encode(&page).into(), stops: page.stops, releases: page.releases };
+                    let wire = v1::CheckPageRequest {
+                        page: encoding::encode(&page).into(),
+                        stops: page.stops,
+                        releases: page.releases,
+                    };
                     let request = this.request(wire, timeout);
-                    let reply = encoding::decode(&this.call(timeout, false, node.check_page(request)).await?.into_inner().reply);
-                    reply
-                        .map(CheckReply::Page)
-                        .map_err(|error| CallError::unavailable(format!("the reply does not parse: {error}")))
+                    let reply = encoding::decode(
+                        &this
+                            .call(timeout, false, node.check_page(request))
+                            .await?
+                            .into_inner()
+                            .reply,
+                    );
+                    reply.map(CheckReply::Page).map_err(|error| {
+                        CallError::unavailable(format!("the reply does not parse: {error}"))
+                    })
                 }
             }
         })

@@ -22,9 +22,19 @@ pub(super) async fn send(
         ClusterChange::Join(Join { addr, store, zone, cluster_name, former, level }) => {
             let store_id = convert::store_id_text(Some(store));
             let former_node_id = former.map(|node| node.0);
-            let message =
-                v1::JoinRequest { addr, store_id, zone, cluster_name, former_node_id, local_only, known_level: level.into() };
-            cluster.join(asked.request(message, timeout)).await.map(|response| Some(response.into_inner()))
+            let message = v1::JoinRequest {
+                addr,
+                store_id,
+                zone,
+                cluster_name,
+                former_node_id,
+                local_only,
+                known_level: level.into(),
+            };
+            cluster
+                .join(asked.request(message, timeout))
+                .await
+                .map(|response| Some(response.into_inner()))
         }
         ClusterChange::Replicas { partition, conf, add, remove } => {
             let message = v1::ChangeReplicasRequest {

@@ -20,8 +20,8 @@ impl Remote {
         let request = self.request((), timeout);
         let check = async move {
             grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-            // An empty request asks about the whole node. The response's only field is a number, so it can be decoded as a plain
-            // number.
+            // An empty request asks about the whole node. The response's only field is a number, so
+            // it can be decoded as a plain number.
             let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
             grpc.unary(request, path, Codec::<(), u32>::default()).await
         };

@@ -1,7 +1,8 @@
 //! Keeps large responses off the shared stream, where all later responses would wait for them.
 //!
-//! Only the node knows the size of a get's response. It refuses to put a large one on the stream, and the get is repeated as a
-//! separate gRPC call, whose frames HTTP/2 interleaves with those of other calls.
+//! Only the node knows the size of a get's response. It refuses to put a large one on the stream,
+//! and the get is repeated as a separate gRPC call, whose frames HTTP/2 interleaves with those of
+//! other calls.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 use super::pipeline::SMALL_BYTES_MAX;
 use super::{Remote, time_left};
 
-/// After a large response, gets avoid the stream until this many in a row had small ones. So however large and small values are
-/// mixed, few gets are sent twice.
+/// After a large response, gets avoid the stream until this many in a row had small ones. So
+/// however large and small values are mixed, few gets are sent twice.
 const SEPARATE_AFTER_LARGE: u32 = 16;
 
 /// The number of small responses that must still arrive before gets use the stream to a node again.
@@ -33,7 +34,8 @@ impl LargeReads {
     }
 
     fn note_small(&self) {
-        // A response that loses a race is not counted, which only keeps one more get off the stream.
+        // A response that loses a race is not counted, which only keeps one more get off the
+        // stream.
         let left = self.0.load(Relaxed);
         if left > 0 {
             let _ = self.0.compare_exchange(left, left - 1, Relaxed, Relaxed);
@@ -43,7 +45,10 @@ impl LargeReads {
 
 /// Returns whether a node has refused to put a response on the stream because of its size.
 pub(super) fn is_too_large_for_stream(error: &CallError) -> bool {
-    matches!(error, CallError::Reject(Reject::TooLarge { what, .. }) if what == "bytes of the answer")
+    matches!(
+        error,
+        CallError::Reject(Reject::TooLarge { what, .. }) if what == "bytes of the answer"
+    )
 }
 
 impl Remote {
@@ -90,7 +95,8 @@ impl Remote {
 
         // Boxed, to keep the futures of the reads that wait for a place small.
         let timeout = time_left(timeout, until);
-        let answered = Box::pin(self.call(timeout, false, self.ask_unary(question()?, timeout))).await?;
+        let answered =
+            Box::pin(self.call(timeout, false, self.ask_unary(question()?, timeout))).await?;
         if answered.encoded_len() > SMALL_BYTES_MAX {
             large_reads.note_large();
         } else {

@@ -13,7 +13,13 @@ use super::{Remote, observe};
 use crate::endpoint::Answer;
 
 impl Remote {
-    pub(super) fn send_renew(&self, route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>> {
+    pub(super) fn send_renew(
+        &self,
+        route: Route,
+        leases: Vec<LeaseRef>,
+        only_look: bool,
+        timeout: Duration,
+    ) -> Answer<Vec<u64>> {
         let this = self.clone();
         let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
@@ -30,7 +36,10 @@ impl Remote {
                 namespace_id: space.field(),
             };
 
-            let ttls = observe::message(this.call(timeout, false, node.renew(this.request(message, timeout))).await?).ttl_ms;
+            let ttls = observe::message(
+                this.call(timeout, false, node.renew(this.request(message, timeout))).await?,
+            )
+            .ttl_ms;
             if ttls.len() != leases.len() {
                 return Err(CallError::unavailable(format!(
                     "the node has answered for {} of {} leases",
@@ -59,12 +68,20 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
-            let listed = this.call(timeout, false, node.list(this.request(message, timeout))).await?.into_inner();
+            let listed = this
+                .call(timeout, false, node.list(this.request(message, timeout)))
+                .await?
+                .into_inner();
             Ok(listed.leases.into_iter().map(Into::into).collect())
         })
     }
 
-    pub(super) fn send_ttl(&self, route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>> {
+    pub(super) fn send_ttl(
+        &self,
+        route: Route,
+        key: Bytes,
+        timeout: Duration,
+    ) -> Answer<Option<Ttl>> {
         let this = self.clone();
         let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
@@ -75,11 +92,20 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
-            Ok(observe::message(this.call(timeout, false, node.ttl(this.request(message, timeout))).await?).into())
+            Ok(observe::message(
+                this.call(timeout, false, node.ttl(this.request(message, timeout))).await?,
+            )
+            .into())
         })
     }
 
-    pub(super) fn send_lifetimes(&self, route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes> {
+    pub(super) fn send_lifetimes(
+        &self,
+        route: Route,
+        range: KeyRange,
+        at: Version,
+        timeout: Duration,
+    ) -> Answer<Lifetimes> {
         let this = self.clone();
         let mut node = LeasesClient::new(self.node.channel.clone());
         Box::pin(async move {
@@ -93,7 +119,10 @@ impl Remote {
                 namespace: String::new(),
                 namespace_id: space.field(),
             };
-            Ok(observe::message(this.call(timeout, false, node.lifetimes(this.request(message, timeout))).await?).into())
+            Ok(observe::message(
+                this.call(timeout, false, node.lifetimes(this.request(message, timeout))).await?,
+            )
+            .into())
         })
     }
 }

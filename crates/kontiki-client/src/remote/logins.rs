@@ -12,9 +12,13 @@ use crate::endpoint::request::NodeResponse;
 impl Remote {
     pub(super) async fn send_logins(self, timeout: Duration) -> Result<NodeResponse, CallError> {
         let mut access = self.node.access.clone();
-        let response = self.call(timeout, false, access.logins(self.request(v1::LoginsRequest {}, timeout))).await?.into_inner();
-        let logins: Logins = encoding::decode(&response.logins)
-            .map_err(|error| Reject::invalid(format!("the node's accounts and roles cannot be read: {error}")))?;
+        let response = self
+            .call(timeout, false, access.logins(self.request(v1::LoginsRequest {}, timeout)))
+            .await?
+            .into_inner();
+        let logins: Logins = encoding::decode(&response.logins).map_err(|error| {
+            Reject::invalid(format!("the node's accounts and roles cannot be read: {error}"))
+        })?;
         Ok(NodeResponse::Logins(Box::new(logins)))
     }
 
@@ -24,9 +28,15 @@ impl Remote {
         after: u64,
         timeout: Duration,
     ) -> Result<NodeResponse, CallError> {
-        let message = v1::ChangeLoginsRequest { change: encoding::encode(&change).into(), after_version: after };
+        let message = v1::ChangeLoginsRequest {
+            change: encoding::encode(&change).into(),
+            after_version: after,
+        };
         let mut access = self.node.access.clone();
-        let response = self.call(timeout, true, access.change_logins(self.request(message, timeout))).await?.into_inner();
+        let response = self
+            .call(timeout, true, access.change_logins(self.request(message, timeout)))
+            .await?
+            .into_inner();
         Ok(NodeResponse::ChangeLogins(response.version))
     }
 }

@@ -10,14 +10,25 @@ use super::Remote;
 use crate::endpoint::Answer;
 
 impl Remote {
-    pub(super) fn send_selection(&self, selection: Selection, timeout: Duration) -> Answer<NamespaceList> {
+    pub(super) fn send_selection(
+        &self,
+        selection: Selection,
+        timeout: Duration,
+    ) -> Answer<NamespaceList> {
         let this = self.clone();
         let mut node = NamespacesClient::new(self.node.channel.clone());
         let request = self.request(v1::ListNamespacesRequest::from(selection), timeout);
-        Box::pin(async move { Ok(this.call(timeout, false, node.list(request)).await?.into_inner().try_into()?) })
+        Box::pin(async move {
+            Ok(this.call(timeout, false, node.list(request)).await?.into_inner().try_into()?)
+        })
     }
 
-    pub(super) fn send_namespace_change(&self, change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64> {
+    pub(super) fn send_namespace_change(
+        &self,
+        change: NamespaceChange,
+        after: u64,
+        timeout: Duration,
+    ) -> Answer<u64> {
         let this = self.clone();
         let mut node = NamespacesClient::new(self.node.channel.clone());
         Box::pin(async move {
@@ -30,6 +41,8 @@ impl Remote {
         let this = self.clone();
         let mut node = NamespacesClient::new(self.node.channel.clone());
         let request = self.request(v1::UsageRequest::from(query), timeout);
-        Box::pin(async move { Ok(usages(this.call(timeout, false, node.usage(request)).await?.into_inner().usages)) })
+        Box::pin(async move {
+            Ok(usages(this.call(timeout, false, node.usage(request)).await?.into_inner().usages))
+        })
     }
 }

@@ -1,5 +1,5 @@
-//! Sends the current trace context to a node, asks the node to explain where a call spent its time, and fetches a node's slow
-//! calls and problems.
+//! Sends the current trace context to a node, asks the node to explain where a call spent its time,
+//! and fetches a node's slow calls and problems.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ pub(super) fn add_context(metadata: &mut MetadataMap) {
     }
 }
 
-/// Adds the timing reports in the metadata of a response or an error to the explanation of the current call.
+/// Adds the timing reports in the metadata of a response or an error to the explanation of the
+/// current call.
 #[inline]
 pub(super) fn collect(metadata: &MetadataMap) {
     if kontiki_observe::is_explaining() {
@@ -46,7 +47,10 @@ impl Remote {
             let mut node = DiagnosticsClient::new(this.node.channel.clone());
             let request = this.request(v1::SlowCallsRequest {}, timeout);
             let response = this.call(timeout, false, node.slow_calls(request)).await?.into_inner();
-            Ok(NodeResponse::SlowCalls(NodeId(response.node_id), response.calls.into_iter().map(Into::into).collect()))
+            Ok(NodeResponse::SlowCalls(
+                NodeId(response.node_id),
+                response.calls.into_iter().map(Into::into).collect(),
+            ))
         })
     }
 

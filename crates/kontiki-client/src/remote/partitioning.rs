@@ -16,10 +16,16 @@ use super::Remote;
 use crate::endpoint::Answer;
 
 impl Remote {
-    pub(super) fn send_reshape(&self, bound: Bound, at: &Bytes, timeout: Duration) -> Answer<Reshaped> {
+    pub(super) fn send_reshape(
+        &self,
+        bound: Bound,
+        at: &Bytes,
+        timeout: Duration,
+    ) -> Answer<Reshaped> {
         let key = at.slice(key::NAMESPACE_PREFIX_BYTES.min(at.len())..);
         let namespace_id = Space::of(at).field();
-        let message = v1::ReshapeRequest { key, local_only: true, namespace: String::new(), namespace_id };
+        let message =
+            v1::ReshapeRequest { key, local_only: true, namespace: String::new(), namespace_id };
         let answer = self.partitioning(message, timeout, move |mut node, request| async move {
             match bound {
                 Bound::Add => node.split(request).await,
@@ -29,21 +35,51 @@ impl Remote {
         answer.ok_into().boxed()
     }
 
-    pub(super) fn send_settings(&self, change: SettingsChange, timeout: Duration) -> Answer<PartitionSettings> {
-        let message = v1::PartitionSettingsRequest { change: Some(change.into()), local_only: true };
-        let answer = self.partitioning(message, timeout, |mut node, request| async move { node.settings(request).await });
+    pub(super) fn send_settings(
+        &self,
+        change: SettingsChange,
+        timeout: Duration,
+    ) -> Answer<PartitionSettings> {
+        let message =
+            v1::PartitionSettingsRequest { change: Some(change.into()), local_only: true };
+        let answer = self.partitioning(message, timeout, |mut node, request| async move {
+            node.settings(request).await
+        });
         Box::pin(async { Ok(answer.await?.try_into()?) })
     }
 
-    pub(super) fn send_report(&self, settings: Option<PartitionSettings>, timeout: Duration) -> Answer<Vec<ReplicaReport>> {
+    pub(super) fn send_report(
+        &self,
+        settings: Option<PartitionSettings>,
+        timeout: Duration,
+    ) -> Answer<Vec<ReplicaReport>> {
         let message = v1::ReportRequest { settings: settings.map(Into::into) };
-        let answer = self.partitioning(message, timeout, |mut node, request| async move { node.report(request).await });
-        Box::pin(async { Ok(answer.await?.replicas.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?) })
+        let answer = self.partitioning(message, timeout, |mut node, request| async move {
+            node.report(request).await
+        });
+        Box::pin(async {
+            Ok(answer
+                .await?
+                .replicas
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?)
+        })
     }
 
-    pub(super) fn send_step(&self, partition: PartitionId, step: &ReshapeStep, timeout: Duration) -> Answer<Reply> {
-        let message = v1::ReshapeStepRequest { partition_id: partition.0, step: encoding::encode(step).into() };
-        let answer = self.partitioning(message, timeout, |mut node, request| async move { node.step(request).await });
+    pub(super) fn send_step(
+        &self,
+        partition: PartitionId,
+        step: &ReshapeStep,
+        timeout: Duration,
+    ) -> Answer<Reply> {
+        let message = v1::ReshapeStepRequest {
+            partition_id: partition.0,
+            step: encoding::encode(step).into(),
+        };
+        let answer = self.partitioning(message, timeout, |mut node, request| async move {
+            node.step(request).await
+        });
         Box::pin(async {
             encoding::decode(&answer.await?.reply)
                 .map_err(|error| CallError::ambiguous(format!("the reply does not parse: {error}")))

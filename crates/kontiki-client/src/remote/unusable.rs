@@ -7,7 +7,8 @@ use bytes::Bytes;
 use kontiki_types::access::OnBehalf;
 use kontiki_types::command::Route;
 use kontiki_types::{
-    CallError, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId, Version, Write, WriteReply,
+    CallError, KeyRange, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, SessionId,
+    Version, Write, WriteReply,
 };
 
 use crate::endpoint::status::NodeStatus;

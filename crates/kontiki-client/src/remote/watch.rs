@@ -1,5 +1,5 @@
-//! Multiplexes all watches on one node over a single gRPC stream. The stream opens with the first watch, and closes when the last
-//! watch ends.
+//! Multiplexes all watches on one node over a single gRPC stream. The stream opens with the first
+//! watch, and closes when the last watch ends.
 //!
 //! ```text
 //!   watch ── create, credit, cancel ──> WatchStream ──> node
@@ -30,17 +30,18 @@ use crate::endpoint::{Answer, Answers};
 
 /// The flow-control credit: how many bytes a node may send to a watch that is not being read.
 const CREDIT: u64 = UPDATE_BYTES_MAX as u64;
-/// How often this process sends its current time to the node. The node uses that time to stamp each response with its send time
-/// on this process's clock.
+/// How often this process sends its current time to the node. The node uses that time to stamp each
+/// response with its send time on this process's clock.
 const STAMP_EVERY: Duration = Duration::from_secs(1);
 
-/// A batch of events with the flow-control credit that it consumes, or the gRPC status that ended the watch.
+/// A batch of events with the flow-control credit that it consumes, or the gRPC status that ended
+/// the watch.
 type Received = Result<(Delivery, u64), Status>;
 
 /// The gRPC stream that all watches on one node share.
 pub(super) struct WatchStream {
-    /// This channel needs no bound: a watch sends only one create request, one cancel request, and one message for each quarter
-    /// of its flow-control credit that it consumes.
+    /// This channel needs no bound: a watch sends only one create request, one cancel request, and
+    /// one message for each quarter of its flow-control credit that it consumes.
     requests: mpsc::UnboundedSender<(u64, Option<Asked>)>,
     /// The queue of responses for each watch, by watch id. `None` once the stream has ended.
     queues: Mutex<Option<BTreeMap<u64, mpsc::UnboundedSender<Received>>>>,
@@ -51,7 +52,8 @@ pub(super) struct WatchStream {
 
 impl WatchStream {
     fn send(&self, id: u64, request: Option<Asked>) {
-        // The error can be ignored, because the watch learns from its queue that the stream has ended.
+        // The error can be ignored, because the watch learns from its queue that the stream has
+        // ended.
         let _ = self.requests.send((id, request));
     }
 
@@ -59,31 +61,48 @@ impl WatchStream {
         let received = match response.failure {
             Some(failure) => Err(error::from_failure(failure)),
             None => {
-                let resume_token = Mark::from_bytes(&response.mark).map_err(|error| Status::unavailable(error.to_string()))?;
+                let resume_token = Mark::from_bytes(&response.mark)
+                    .map_err(|error| Status::unavailable(error.to_string()))?;
                 let events = Arc::new(response.events.into_iter().map(Into::into).collect());
                 let made_at = Instant::now();
-                // The response may have been delayed in transit, so count its age from `stamp_ms`: the node's estimate of the
-                // send time on this process's clock.
-                let sent_at = self.began.checked_add(Duration::from_millis(response.stamp_ms)).map(|at| at.min(made_at));
-                let complete_at = response.age_ms.and_then(|age_ms| sent_at?.checked_sub(Duration::from_millis(age_ms)));
-                Ok((Delivery { events, reached: resume_token.into_parts().1, complete_at, made_at }, response.cost))
+                // The response may have been delayed in transit, so count its age from `stamp_ms`:
+                // the node's estimate of the send time on this process's clock.
+                let sent_at = self
+                    .began
+                    .checked_add(Duration::from_millis(response.stamp_ms))
+                    .map(|at| at.min(made_at));
+                let complete_at = response
+                    .age_ms
+                    .and_then(|age_ms| sent_at?.checked_sub(Duration::from_millis(age_ms)));
+                Ok((
+                    Delivery { events, reached: resume_token.into_parts().1, complete_at, made_at },
+                    response.cost,
+                ))
             }
         };
         if let Some(queues) = &*self.queues.lock() {
-            response.ids.iter().filter_map(|id| queues.get(id)).for_each(|queue| drop(queue.send(received.clone())));
+            response
+                .ids
+                .iter()
+                .filter_map(|id| queues.get(id))
+                .for_each(|queue| drop(queue.send(received.clone())));
         }
         Ok(())
     }
 }
 
-/// The reading side of a stream. Dropping it ends the stream's watches, even when the drop is caused by a runtime shutdown.
+/// The reading side of a stream. Dropping it ends the stream's watches, even when the drop is
+/// caused by a runtime shutdown.
 struct Reader {
     shared: Weak<WatchStream>,
     why: Status,
 }
 
 impl Reader {
-    async fn run(mut self, opening: impl Future<Output = Result<tonic::Streaming<v1::WatchResponse>, Status>>) {
+    async fn run(
+        mut self,
+        opening: impl Future<Output = Result<tonic::Streaming<v1::WatchResponse>, Status>>,
+    ) {
         let responses = stream::once(opening).flat_map(|opened| match opened {
             Ok(responses) => responses.left_stream(),
             Err(status) => stream::iter([Err(status)]).right_stream(),
@@ -95,7 +114,9 @@ impl Reader {
             let response = tokio::select! {
                 biased;
                 _ = ticks.tick() => None,
-                response = responses.next() => Some(response.unwrap_or_else(|| Err(self.why.clone()))),
+                response = responses.next() => {
+                    Some(response.unwrap_or_else(|| Err(self.why.clone())))
+                }
             };
             let Some(shared) = self.shared.upgrade() else { return };
             match response.map(|response| shared.dispatch(response?)) {
@@ -110,7 +131,10 @@ impl Reader {
 impl Drop for Reader {
     fn drop(&mut self) {
         let queues = self.shared.upgrade().and_then(|shared| shared.queues.lock().take());
-        queues.iter().flat_map(BTreeMap::values).for_each(|queue| drop(queue.send(Err(self.why.clone()))));
+        queues
+            .iter()
+            .flat_map(BTreeMap::values)
+            .for_each(|queue| drop(queue.send(Err(self.why.clone()))));
     }
 }
 
@@ -168,21 +192,39 @@ impl Remote {
         }
         let (requests, mut waiting) = mpsc::unbounded_channel();
         let began = Instant::now();
-        let shared =
-            Arc::new(WatchStream { requests, queues: Mutex::new(Some(BTreeMap::new())), next_id: AtomicU64::new(1), began });
+        let shared = Arc::new(WatchStream {
+            requests,
+            queues: Mutex::new(Some(BTreeMap::new())),
+            next_id: AtomicU64::new(1),
+            began,
+        });
         *known = Arc::downgrade(&shared);
-        let stamped = move |(id, request)| v1::WatchRequest { id, request, stamp_ms: began.elapsed().as_millis() as u64 };
-        let request = self.addressed(stream::poll_fn(move |context| waiting.poll_recv(context).map(|next| next.map(stamped))));
+        let stamped = move |(id, request)| v1::WatchRequest {
+            id,
+            request,
+            stamp_ms: began.elapsed().as_millis() as u64,
+        };
+        let request = self.addressed(stream::poll_fn(move |context| {
+            waiting.poll_recv(context).map(|next| next.map(stamped))
+        }));
         let mut node = self.watch_client();
         let opening = async move { node.stream(request).await.map(tonic::Response::into_inner) };
         self.node.home.runtime.spawn(Reader { shared: known.clone(), why: ended() }.run(opening));
         shared
     }
 
-    pub(super) fn open_watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+    pub(super) fn open_watch(
+        &self,
+        route: Route,
+        asked: Subscription,
+        timeout: Duration,
+    ) -> Answer<Answers<Delivery>> {
         let this = self.clone();
         Box::pin(async move {
-            let cluster = this.known.get().ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
+            let cluster = this
+                .known
+                .get()
+                .ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
             let create = v1::CreateWatch {
                 credit: CREDIT,
                 caller: this.on_behalf.clone(),
@@ -194,8 +236,12 @@ impl Remote {
             };
             let (first, watched) = this.call(timeout, false, opening).await?;
             let addr = this.node.addr.clone();
-            let rest = stream::unfold(watched, |mut watched| async { Some((watched.next().await, watched)) });
-            let rest = rest.map(move |next| next.map_err(|status| with_addr(&addr, error::from_status(&status, false))));
+            let rest = stream::unfold(watched, |mut watched| async {
+                Some((watched.next().await, watched))
+            });
+            let rest = rest.map(move |next| {
+                next.map_err(|status| with_addr(&addr, error::from_status(&status, false)))
+            });
             Ok(stream::iter([Ok(first)]).chain(rest).boxed())
         })
     }
@@ -206,7 +252,13 @@ impl Remote {
             let mut node = this.watch_client();
             let request = this.addressed(v1::PartitionsRequest {});
             let maps = this.call(timeout, false, node.partitions(request)).await?.into_inner();
-            Ok(maps.map(|map| convert::partition_map(map.map_err(|status| error::from_status(&status, false))?)).boxed())
+            Ok(maps
+                .map(|map| {
+                    convert::partition_map(
+                        map.map_err(|status| error::from_status(&status, false))?,
+                    )
+                })
+                .boxed())
         })
     }
 }

@@ -36,7 +36,8 @@ impl Router {
     ) -> BoxFuture<'a, Result<Served, Failure>> {
         Box::pin(async move {
             let Some(_place) = self.burst.take(partition, call.deadline).await else {
-                let reason = format!("the client's earlier reads of {partition} have not ended yet");
+                let reason =
+                    format!("the client's earlier reads of {partition} have not ended yet");
                 call.note_error(CallError::unavailable(reason));
                 return Err(call.expired().into());
             };

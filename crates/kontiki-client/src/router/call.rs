@@ -1,4 +1,5 @@
-//! The state of one application call across all its attempts. Every setting that applies to a whole call is a field here.
+//! The state of one application call across all its attempts. Every setting that applies to a whole
+//! call is a field here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use super::confirmed::Confirmed;
 use super::turns::Turns;
 use crate::endpoint::Endpoint;
 
-/// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses a span's last exit as its end
-/// time.
+/// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses
+/// a span's last exit as its end time.
 pub(super) struct CallSpan(pub(super) Span);
 
 impl Drop for CallSpan {
@@ -22,7 +23,8 @@ impl Drop for CallSpan {
     }
 }
 
-/// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a limited range.
+/// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a
+/// limited range.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The deadline, settings and retry state of one call.
@@ -31,17 +33,18 @@ pub(crate) struct Call {
     pub(super) deadline: Instant,
     /// An upper bound on the timeout of one attempt, in addition to the client's attempt timeout.
     pub(super) attempt_max: Duration,
-    /// Whether an attempt may exceed the client's attempt timeout, because the request may cause an unbounded amount of work.
+    /// Whether an attempt may exceed the client's attempt timeout, because the request may cause an
+    /// unbounded amount of work.
     pub(super) is_patient: bool,
     /// Extra time for each attempt, so that a large write can be replicated over slow links.
     pub(super) allowance: Duration,
-    /// A write is sent only if at least this much time is left before the deadline. It is zero until the partition has shown
-    /// signs of congestion.
+    /// A write is sent only if at least this much time is left before the deadline. It is zero
+    /// until the partition has shown signs of congestion.
     reserve: Duration,
     /// The last node at which an attempt timed out, and the number of timeouts there.
     timed_out: Option<(NodeId, u32)>,
-    /// The callers on whose behalf the call is made, and whose permissions apply. With `None`, the client's own permissions
-    /// apply.
+    /// The callers on whose behalf the call is made, and whose permissions apply. With `None`, the
+    /// client's own permissions apply.
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Set for the reads of a transaction.
     pub(super) confirmed: Option<Arc<Confirmed>>,
@@ -49,7 +52,8 @@ pub(crate) struct Call {
     pub(super) trusts_followers: bool,
     /// Set for the reads of a transaction that may take turns on busy keys.
     pub(super) turns: Option<Arc<Turns>>,
-    /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has reached its version.
+    /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has
+    /// reached its version.
     pub(super) skips_lagging: bool,
     /// Whether a cluster that has not reached the floor serves the call.
     pub(super) works_below_floor: bool,
@@ -59,8 +63,8 @@ pub(crate) struct Call {
     pub(super) attempts: u32,
     pub(super) pauses: u32,
     pub(super) redirects: u32,
-    /// The number of attempts that found no node to serve the call. Unlike `turn`, it is not reset by a leader hint, because the
-    /// hint may point to an unreachable address again.
+    /// The number of attempts that found no node to serve the call. Unlike `turn`, it is not reset
+    /// by a leader hint, because the hint may point to an unreachable address again.
     pub(super) failures: u32,
     /// Incremented when the next attempt should go to another replica.
     pub(super) turn: usize,
@@ -72,7 +76,8 @@ pub(crate) struct Call {
     before_redirect: Option<Box<CallError>>,
     /// Whether an attempt so far may have been applied.
     pub(super) may_be_applied: bool,
-    /// The name of the operation, set only if the call reads or writes data. `span` is set if such a call is also traced.
+    /// The name of the operation, set only if the call reads or writes data. `span` is set if such
+    /// a call is also traced.
     pub(super) operation: Option<&'static str>,
     pub(super) span: Option<Box<CallSpan>>,
 }
@@ -114,7 +119,8 @@ impl Call {
         Self { on_behalf, ..self }
     }
 
-    /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has confirmed.
+    /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has
+    /// confirmed.
     pub(crate) fn trusting(self, confirmed: Arc<Confirmed>, trusts_followers: bool) -> Self {
         Self { confirmed: Some(confirmed), trusts_followers, ..self }
     }
@@ -134,21 +140,29 @@ impl Call {
         Self { attempt_max: attempt_max.min(self.attempt_max), ..self }
     }
 
-    /// Wraps an endpoint so that it uses this call's deadline and acts on behalf of this call's callers.
-    pub(super) fn through(&self, endpoint: Arc<dyn Endpoint>) -> Result<Arc<dyn Endpoint>, CallError> {
+    /// Wraps an endpoint so that it uses this call's deadline and acts on behalf of this call's
+    /// callers.
+    pub(super) fn through(
+        &self,
+        endpoint: Arc<dyn Endpoint>,
+    ) -> Result<Arc<dyn Endpoint>, CallError> {
         let endpoint = self.extensible(endpoint);
         let Some(callers) = &self.on_behalf else { return Ok(endpoint) };
-        endpoint.on_behalf(callers).ok_or_else(|| CallError::unavailable("the node does not accept calls on behalf of others"))
+        endpoint.on_behalf(callers).ok_or_else(|| {
+            CallError::unavailable("the node does not accept calls on behalf of others")
+        })
     }
 
-    /// Wraps an endpoint so that its attempts continue while data is being transferred, up to this call's deadline.
+    /// Wraps an endpoint so that its attempts continue while data is being transferred, up to this
+    /// call's deadline.
     pub(super) fn extensible(&self, endpoint: Arc<dyn Endpoint>) -> Arc<dyn Endpoint> {
         endpoint.extensible_until(self.deadline).unwrap_or(endpoint)
     }
 
-    /// Records that the partition is congested: it has kept this call waiting for `waited` without accepting the write. The next
-    /// attempt will probably need its whole timeout, and at least `waited`. That time is stored in `reserve`, capped at half of
-    /// the call's timeout so that the write can always be sent during the first half.
+    /// Records that the partition is congested: it has kept this call waiting for `waited` without
+    /// accepting the write. The next attempt will probably need its whole timeout, and at least
+    /// `waited`. That time is stored in `reserve`, capped at half of the call's timeout so that the
+    /// write can always be sent during the first half.
     pub(super) fn note_congestion(&mut self, waited: Duration, attempt_timeout: Duration) {
         let attempt = attempt_timeout.min(self.timeout / 4) + self.allowance;
         self.keep_in_reserve(attempt.max(waited));
@@ -159,23 +173,28 @@ impl Call {
         self.reserve = self.reserve.max(time).min(self.timeout / 2);
     }
 
-    /// Fails if too little time is left to send a write. A congested node might accept it and not finish in time, which would
-    /// turn a definite failure into an unknown outcome. If the outcome is already unknown, another attempt can only help.
+    /// Fails if too little time is left to send a write. A congested node might accept it and not
+    /// finish in time, which would turn a definite failure into an unknown outcome. If the outcome
+    /// is already unknown, another attempt can only help.
     pub(super) fn check_reserve(&mut self) -> Result<(), CallError> {
         if self.reserve.is_zero() || self.may_be_applied || self.left() >= self.reserve {
             return Ok(());
         }
-        // Report the error that preceded the latest redirects, because a redirect does not explain why the call ends here.
+        // Report the error that preceded the latest redirects, because a redirect does not explain
+        // why the call ends here.
         self.last_error = self.before_redirect.take().or(self.last_error.take());
         if self.last_error.is_none() {
-            self.note_error(CallError::unavailable("waiting for a session left too little time for the write"));
+            self.note_error(CallError::unavailable(
+                "waiting for a session left too little time for the write",
+            ));
         }
         Err(self.expired())
     }
 
     /// Records why the last attempt failed.
     pub(super) fn note_error(&mut self, error: CallError) {
-        let is_redirect = matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. }));
+        let is_redirect =
+            matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. }));
         let earlier = self.last_error.replace(Box::new(error));
         self.before_redirect = self.before_redirect.take().or(earlier).filter(|_| is_redirect);
     }
@@ -189,16 +208,18 @@ impl Call {
         self.timed_out.filter(|(last, _)| *last == node).map_or(0, |(_, count)| count)
     }
 
-    /// Returns the factor by which to multiply the attempt timeout at a node. It doubles with each timeout there, because a
-    /// leader with slow links to its followers may never finish within the normal timeout.
+    /// Returns the factor by which to multiply the attempt timeout at a node. It doubles with each
+    /// timeout there, because a leader with slow links to its followers may never finish within the
+    /// normal timeout.
     ///
-    /// A small request first gets one more attempt at the normal timeout: it is cheap to repeat, and its leader is more likely to
-    /// be failing than slow.
+    /// A small request first gets one more attempt at the normal timeout: it is cheap to repeat,
+    /// and its leader is more likely to be failing than slow.
     pub(super) fn escalation_at(&self, node: NodeId) -> u32 {
         1 << self.timeouts_at(node).saturating_sub(self.allowance.is_zero().into()).min(16)
     }
 
-    /// Creates a sub-call that inherits this call's deadline and `on_behalf`, with its own retry state.
+    /// Creates a sub-call that inherits this call's deadline and `on_behalf`, with its own retry
+    /// state.
     pub(crate) fn part(&self) -> Self {
         let part = Self::new(self.left()).on_behalf(self.on_behalf.clone());
         Self { is_admitted: self.is_admitted, ..part }
@@ -214,17 +235,28 @@ impl Call {
         self.timeout.saturating_sub(self.left())
     }
 
-    /// Returns the error for a passed deadline. It is ambiguous if any attempt may have been applied. Otherwise the request
-    /// was definitely not applied.
+    /// Returns the error for a passed deadline. It is ambiguous if any attempt may have been
+    /// applied. Otherwise the request was definitely not applied.
     pub(super) fn expired(&self) -> CallError {
-        // Round up to whole ms for the message, because a sub-call's timeout is its parent's remaining time, to the nanosecond.
-        let timeout = Duration::from_millis(self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX));
+        // Round up to whole ms for the message, because a sub-call's timeout is its parent's
+        // remaining time, to the nanosecond.
+        let timeout = Duration::from_millis(
+            self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX),
+        );
         let attempts = self.attempts;
-        let reason = format!("no answer within {timeout:?}, after {attempts} attempts; the last: {}", self.last());
+        let reason = format!(
+            "no answer within {timeout:?}, after {attempts} attempts; the last: {}",
+            self.last()
+        );
         match self.last_error.as_deref() {
             _ if self.may_be_applied => CallError::ambiguous(reason),
             Some(CallError::Retry(Retry::Overloaded { what, limit, retry_after_ms })) => {
-                Retry::Overloaded { what: what.clone(), limit: *limit, retry_after_ms: *retry_after_ms }.into()
+                Retry::Overloaded {
+                    what: what.clone(),
+                    limit: *limit,
+                    retry_after_ms: *retry_after_ms,
+                }
+                .into()
             }
             _ => CallError::unavailable(reason),
         }
@@ -232,7 +264,8 @@ impl Call {
 
     /// Returns the error for a call in which no later attempt can succeed.
     pub(super) fn given_up(&self) -> CallError {
-        let last = self.last_error.as_deref().cloned().filter(|last| matches!(last, CallError::Retry(_)));
+        let last =
+            self.last_error.as_deref().cloned().filter(|last| matches!(last, CallError::Retry(_)));
         self.final_error(last.unwrap_or_else(|| CallError::unavailable(self.last())))
     }
 
@@ -240,27 +273,34 @@ impl Call {
     fn last(&self) -> String {
         match self.last_error.as_deref() {
             None => "nothing answered".to_owned(),
-            // Use only the reason. The outer error that quotes this text is also `Ambiguous`, and already tells the user what to
-            // do.
-            Some(CallError::Ambiguous(ambiguous)) if self.may_be_applied => ambiguous.reason.clone(),
+            // Use only the reason. The outer error that quotes this text is also `Ambiguous`, and
+            // already tells the user what to do.
+            Some(CallError::Ambiguous(ambiguous)) if self.may_be_applied => {
+                ambiguous.reason.clone()
+            }
             Some(error) => error.to_string(),
         }
     }
 
-    /// Returns the error with which the call ends after `error`. If an earlier attempt may have been applied, a rejected retry
-    /// leaves the outcome ambiguous.
+    /// Returns the error with which the call ends after `error`. If an earlier attempt may have
+    /// been applied, a rejected retry leaves the outcome ambiguous.
     ///
-    /// The exception is a rejection from evaluating the request itself, such as a failed condition. The partition looks up a
-    /// retry in its session table first: if an earlier attempt had been applied, the partition would have returned that attempt's
-    /// reply. Such a rejection therefore proves that no attempt was applied, and is returned unchanged.
+    /// The exception is a rejection from evaluating the request itself, such as a failed condition.
+    /// The partition looks up a retry in its session table first: if an earlier attempt had been
+    /// applied, the partition would have returned that attempt's reply. Such a rejection therefore
+    /// proves that no attempt was applied, and is returned unchanged.
     pub(super) fn final_error(&self, error: CallError) -> CallError {
         let answers_all = match &error {
-            CallError::Reject(Reject::ConditionFailed { .. } | Reject::SessionConflict { .. }) => true,
+            CallError::Reject(Reject::ConditionFailed { .. } | Reject::SessionConflict { .. }) => {
+                true
+            }
             CallError::Reject(_) | CallError::Retry(_) | CallError::Denied(_) => false,
             CallError::Ambiguous(_) | CallError::Fault(_) => true,
         };
         if self.may_be_applied && !answers_all {
-            return CallError::ambiguous(format!("an attempt was sent and not answered, and a repeat was refused: {error}"));
+            return CallError::ambiguous(format!(
+                "an attempt was sent and not answered, and a repeat was refused: {error}"
+            ));
         }
         error
     }

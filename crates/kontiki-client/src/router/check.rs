@@ -13,9 +13,10 @@ use tokio::time::Instant;
 use super::{Aim, Call, Failure, Location, Router, Target};
 
 impl Router {
-    /// Checks one span of the partition that holds `key`, and returns that partition's descriptor with the result. The span
-    /// begins at the position in `resume` if the route in `resume` has the partition's id and current range epoch. Otherwise it
-    /// begins at the start of the partition.
+    /// Checks one span of the partition that holds `key`, and returns that partition's descriptor
+    /// with the result. The span begins at the position in `resume` if the route in `resume` has
+    /// the partition's id and current range epoch. Otherwise it begins at the start of the
+    /// partition.
     pub(crate) async fn check_span(
         &self,
         key: &[u8],
@@ -23,23 +24,35 @@ impl Router {
         discard_diverged: bool,
         mut call: Call,
     ) -> Result<(Descriptor, CheckedSpan), CallError> {
-        let place =
-            |map: &PartitionMap| map.index_of(key).map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()));
+        let place = |map: &PartitionMap| {
+            map.index_of(key)
+                .map_or(Location::Nowhere, |at| Location::At(at, map.partitions[at].clone()))
+        };
 
-        // If the call fails as unavailable, return the error of its longest attempt, which names the missing replica. The errors
-        // of the last attempts are less informative, because those attempts have little time or go to followers.
+        // If the call fails as unavailable, return the error of its longest attempt, which names
+        // the missing replica. The errors of the last attempts are less informative, because those
+        // attempts have little time or go to followers.
         let clearest: Arc<Mutex<Option<(Duration, CallError)>>> = Arc::default();
         let send = |target: &Target, descriptor: Descriptor, time| {
-            let is_same = |route: &Route| (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds);
-            let from = resume.filter(|(route, _)| is_same(route)).map(|(_, from)| from.clone()).unwrap_or_default();
-            let reply = target.endpoint.check(CheckCall::Span { route: target.route, from, discard_diverged }, time);
+            let is_same = |route: &Route| {
+                (route.partition, route.epoch.bounds) == (descriptor.id, descriptor.epoch.bounds)
+            };
+            let from = resume
+                .filter(|(route, _)| is_same(route))
+                .map(|(_, from)| from.clone())
+                .unwrap_or_default();
+            let reply = target
+                .endpoint
+                .check(CheckCall::Span { route: target.route, from, discard_diverged }, time);
 
             let clearest = clearest.clone();
             let since = Instant::now();
             let note = move |error: &CallError| {
                 let mut clearest = clearest.lock();
                 let took = since.elapsed();
-                if is_unavailable(error) && clearest.as_ref().is_none_or(|(longest, _)| took >= *longest) {
+                if is_unavailable(error)
+                    && clearest.as_ref().is_none_or(|(longest, _)| took >= *longest)
+                {
                     *clearest = Some((took, error.clone()));
                 }
             };
@@ -57,9 +70,23 @@ impl Router {
     }
 
     /// Asks one node for the digest of one page of its replica's data.
-    pub(crate) async fn check_page(&self, node: NodeId, page: PageRequest, call: Call) -> Result<PageReply, CallError> {
+    pub(crate) async fn check_page(
+        &self,
+        node: NodeId,
+        page: PageRequest,
+        call: Call,
+    ) -> Result<PageReply, CallError> {
         let map = self.map_with(node, &call).await;
-        match self.ask_node(&map, node, &call, |to, time| to.check(CheckCall::Page(page.clone()), time), |_| node).await? {
+        match self
+            .ask_node(
+                &map,
+                node,
+                &call,
+                |to, time| to.check(CheckCall::Page(page.clone()), time),
+                |_| node,
+            )
+            .await?
+        {
             CheckReply::Page(reply) => Ok(reply),
             other => Err(unexpected(&other)),
         }

@@ -14,18 +14,27 @@ use crate::endpoint::request::{NodeRequest, NodeResponse};
 use crate::endpoint::status::NodeStatus;
 use crate::endpoint::{Answer, Endpoint};
 
-/// A node, the endpoint through which it is reached, and whether another node relays that endpoint's calls.
+/// A node, the endpoint through which it is reached, and whether another node relays that
+/// endpoint's calls.
 type Way = (NodeId, Arc<dyn Endpoint>, bool);
 
 impl Router {
-    /// Chooses the node and endpoint for the next attempt. The first attempt goes to the node most likely to serve the call.
-    /// After a failure the other nodes are tried, and the node that just failed comes last.
-    pub(super) fn choose(&self, map: &PartitionMap, descriptor: &Descriptor, aim: Aim, call: &Call) -> Option<Way> {
+    /// Chooses the node and endpoint for the next attempt. The first attempt goes to the node most
+    /// likely to serve the call. After a failure the other nodes are tried, and the node that just
+    /// failed comes last.
+    pub(super) fn choose(
+        &self,
+        map: &PartitionMap,
+        descriptor: &Descriptor,
+        aim: Aim,
+        call: &Call,
+    ) -> Option<Way> {
         let replicas = &descriptor.replicas;
         let leader = self.map.leader(descriptor.id);
         // Fast path: nearly every call goes to a known leader that is responsive.
         if let Some(leader) = leader.filter(|_| aim == Aim::Leader && call.turn == 0)
-            && let Some(direct) = self.peers.node(map, leader).filter(|direct| self.peers.is_open(direct.as_ref()))
+            && let Some(direct) =
+                self.peers.node(map, leader).filter(|direct| self.peers.is_open(direct.as_ref()))
         {
             return Some((leader, direct, false));
         }
@@ -36,7 +45,9 @@ impl Router {
             Aim::LeaderFirst => Aim::Leader,
             Aim::Near if call.turn > 0 || local.is_none() => Aim::Leader,
             Aim::Any if call.turn >= replicas.len() => Aim::Leader,
-            Aim::Any if call.turn == 0 && local.is_none() && self.searches.prefers_leader() => Aim::Leader,
+            Aim::Any if call.turn == 0 && local.is_none() && self.searches.prefers_leader() => {
+                Aim::Leader
+            }
             aim => aim,
         };
 
@@ -44,7 +55,9 @@ impl Router {
             Aim::Leader | Aim::LeaderFirst | Aim::Near => {
                 nodes.extend(local.filter(|_| aim == Aim::Near));
                 nodes.extend(leader);
-                nodes.extend(replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node));
+                nodes.extend(
+                    replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node),
+                );
             }
             Aim::Any => {
                 nodes.extend(local);
@@ -61,15 +74,32 @@ impl Router {
             nodes.rotate_left(turn);
         }
 
-        // Move the node that has just failed to the end. The sort is stable, so the others keep their order.
-        nodes.sort_by_key(|node| call.turn > 0 && call.last_target.is_some_and(|(_, last)| last == *node));
-        self.way(map, descriptor, &nodes, leader.filter(|_| aim == Aim::Leader), call.failures as usize)
+        // Move the node that has just failed to the end. The sort is stable, so the others keep
+        // their order.
+        nodes.sort_by_key(|node| {
+            call.turn > 0 && call.last_target.is_some_and(|(_, last)| last == *node)
+        });
+        self.way(
+            map,
+            descriptor,
+            &nodes,
+            leader.filter(|_| aim == Aim::Leader),
+            call.failures as usize,
+        )
     }
 
-    /// Returns the first of `nodes` that is likely to respond. If `leader` does not respond at its own address, it is called
-    /// through another node as a proxy, because no other replica can serve the request. The other nodes are called through a
-    /// proxy only if none of them responds directly.
-    fn way(&self, map: &PartitionMap, of: &Descriptor, nodes: &[NodeId], leader: Option<NodeId>, turn: usize) -> Option<Way> {
+    /// Returns the first of `nodes` that is likely to respond. If `leader` does not respond at its
+    /// own address, it is called through another node as a proxy, because no other replica can
+    /// serve the request. The other nodes are called through a proxy only if none of them responds
+    /// directly.
+    fn way(
+        &self,
+        map: &PartitionMap,
+        of: &Descriptor,
+        nodes: &[NodeId],
+        leader: Option<NodeId>,
+        turn: usize,
+    ) -> Option<Way> {
         let detour = |node| Some((node, self.peers.detour(map, node, turn)?, true));
         let mut silent = Vec::new();
         let mut found = None;
@@ -94,7 +124,9 @@ impl Router {
 
         let Some(found) = found.or_else(|| nodes.iter().find_map(|node| detour(*node))) else {
             let worth_a_try = silent.iter().find(|(_, direct)| direct.is_reachable());
-            return worth_a_try.or(silent.first()).map(|(node, direct)| (*node, direct.clone(), false));
+            return worth_a_try
+                .or(silent.first())
+                .map(|(node, direct)| (*node, direct.clone(), false));
         };
 
         for (node, direct) in &silent {
@@ -104,18 +136,46 @@ impl Router {
     }
 
     /// The status of one node.
-    pub(crate) async fn status(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<NodeStatus, CallError> {
-        self.ask_node(map, node, &call, |endpoint, time| endpoint.status(time), |status| status.node.id).await
+    pub(crate) async fn status(
+        &self,
+        map: &PartitionMap,
+        node: NodeId,
+        call: Call,
+    ) -> Result<NodeStatus, CallError> {
+        self.ask_node(
+            map,
+            node,
+            &call,
+            |endpoint, time| endpoint.status(time),
+            |status| status.node.id,
+        )
+        .await
     }
 
     /// The slow calls of one node.
-    pub(crate) async fn slow_calls(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<Vec<CallReport>, CallError> {
-        let (answerer, calls) = self.ask_node(map, node, &call, |to, time| to.recent_slow_calls(time), |(id, _)| *id).await?;
-        if answerer == node { Ok(calls) } else { Err(CallError::unavailable(format!("{answerer} answers in place of {node}"))) }
+    pub(crate) async fn slow_calls(
+        &self,
+        map: &PartitionMap,
+        node: NodeId,
+        call: Call,
+    ) -> Result<Vec<CallReport>, CallError> {
+        let (answerer, calls) = self
+            .ask_node(map, node, &call, |to, time| to.recent_slow_calls(time), |(id, _)| *id)
+            .await?;
+        if answerer == node {
+            Ok(calls)
+        } else {
+            Err(CallError::unavailable(format!("{answerer} answers in place of {node}")))
+        }
     }
 
     /// The problems that one node has found itself.
-    pub(crate) async fn problems(&self, map: &PartitionMap, node: NodeId, call: Call) -> Result<NodeProblems, CallError> {
+    pub(crate) async fn problems(
+        &self,
+        map: &PartitionMap,
+        node: NodeId,
+        call: Call,
+    ) -> Result<NodeProblems, CallError> {
         let send = |to: &dyn Endpoint, time| -> Answer<NodeProblems> {
             let asked = to.handle(NodeRequest::Problems, time);
             Box::pin(async move {
@@ -128,8 +188,8 @@ impl Router {
         self.ask_node(map, node, &call, send, |answer| answer.node).await
     }
 
-    /// Sends a request to one specific node, without retries. `answerer` extracts the id of the responding node from a
-    /// response.
+    /// Sends a request to one specific node, without retries. `answerer` extracts the id of the
+    /// responding node from a response.
     pub(super) async fn ask_node<T>(
         &self,
         map: &PartitionMap,
@@ -146,11 +206,13 @@ impl Router {
         let ask = |endpoint: &Arc<dyn Endpoint>| {
             let endpoint = endpoint.clone();
             let left = deadline.saturating_duration_since(Instant::now());
-            let answer = call.through(endpoint.clone()).map(|endpoint| send(endpoint.as_ref(), left));
+            let answer =
+                call.through(endpoint.clone()).map(|endpoint| send(endpoint.as_ref(), left));
             async move { limited(call, endpoint.as_ref(), left, answer?, false).await }
         };
         if self.peers.local().is_some() {
-            // An embedded client treats a node as down if the client cannot reach that node directly, even if a third node can.
+            // An embedded client treats a node as down if the client cannot reach that node
+            // directly, even if a third node can.
             return ask(&direct).await;
         }
 
@@ -177,9 +239,9 @@ impl Router {
         match ask(&detour).await {
             Ok(answer) if answerer(&answer) == node => Ok(answer),
             // Another node has taken over the address.
-            Ok(answer) => {
-                Err(why.unwrap_or_else(|| CallError::unavailable(format!("{} answers in place of {node}", answerer(&answer)))))
-            }
+            Ok(answer) => Err(why.unwrap_or_else(|| {
+                CallError::unavailable(format!("{} answers in place of {node}", answerer(&answer)))
+            })),
             Err(error) => Err(why.unwrap_or(error)),
         }
     }

@@ -1,6 +1,6 @@
-//! Remembers which replicas have served linearizable reads to one run of a transaction. A leader applies each write before it is
-//! acknowledged, so it serves the run's further reads without a quorum. A follower may lack newer writes, so it confirms each
-//! read, unless the run accepts that.
+//! Remembers which replicas have served linearizable reads to one run of a transaction. A leader
+//! applies each write before it is acknowledged, so it serves the run's further reads without a
+//! quorum. A follower may lack newer writes, so it confirms each read, unless the run accepts that.
 //!
 //! A follower's linearizable read also vouches for the leader. At that read's version or later, any
 //! replica has every write that was acknowledged before the run began, which is all that a
@@ -47,11 +47,14 @@ impl Confirmed {
         self.replicas.lock().contains_key(&partition)
     }
 
-    /// Returns the level that replaces `Linearizable` at this replica, if it is confirmed. The confirmation is removed, so that
-    /// the next attempt asks a quorum if this one fails.
+    /// Returns the level that replaces `Linearizable` at this replica, if it is confirmed. The
+    /// confirmation is removed, so that the next attempt asks a quorum if this one fails.
     pub(super) fn take(&self, route: Route, node: NodeId) -> Option<ReadLevel> {
-        let replica =
-            self.replicas.lock().remove(&route.partition).filter(|replica| replica.route == route && replica.node == node)?;
+        let replica = self
+            .replicas
+            .lock()
+            .remove(&route.partition)
+            .filter(|replica| replica.route == route && replica.node == node)?;
         Some(replica.level())
     }
 
@@ -101,8 +104,13 @@ mod tests {
 
         let confirmed = witnessed();
         confirmed.forget_below(Version(7));
-        assert!(confirmed.take_follower(route, NodeId(3)).is_none(), "the follower itself is not trusted");
-        let Some(ReadLevel::AtLeast(token)) = confirmed.take_witness(route) else { panic!("it vouches") };
+        assert!(
+            confirmed.take_follower(route, NodeId(3)).is_none(),
+            "the follower itself is not trusted"
+        );
+        let Some(ReadLevel::AtLeast(token)) = confirmed.take_witness(route) else {
+            panic!("it vouches")
+        };
         assert_eq!(token.at(route.partition), Version(7));
         assert!(confirmed.take_witness(route).is_none(), "a second attempt asks a quorum");
 

@@ -1,12 +1,13 @@
-//! Moves calls from a leader that has fallen silent to its successor. A silent leader sends no redirect, so calls would otherwise
-//! wait for it until they time out.
+//! Moves calls from a leader that has fallen silent to its successor. A silent leader sends no
+//! redirect, so calls would otherwise wait for it until they time out.
 //!
 //! ```text
 //!   the embedded node's replica sees an election ─────────────────────────────────────────┐
 //!   an attempt is slow ──> its node gives no sign of life ──> another voter serves a read ─┴─> repeat the attempts there
 //! ```
 //!
-//! **Invariant:** while the leader's node gives signs of life, no call is repeated and no other node is asked, however slow it is.
+//! **Invariant:** while the leader's node gives signs of life, no call is repeated and no other
+//! node is asked, however slow it is.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,18 +26,23 @@ use super::map_cache::MapCache;
 use super::{Call, Router, Target, limited};
 use crate::endpoint::{Answer, Endpoint};
 
-/// An attempt pays attention to elections only after this time, so that most attempts pay nothing for it.
+/// An attempt pays attention to elections only after this time, so that most attempts pay nothing
+/// for it.
 const SLOW_AFTER: Duration = Duration::from_millis(100);
-/// How long a former leader may still answer. Its own answer is better, because it says whether a write was applied.
+/// How long a former leader may still answer. Its own answer is better, because it says whether a
+/// write was applied.
 const GRACE: Duration = Duration::from_millis(100);
 /// How long an election is remembered. Only the attempts that were in flight at the time need it.
 const KEPT_FOR: Duration = Duration::from_secs(2);
-/// A node is silent after this time without a sign of life. A connection asks for one every 250 ms, and an election takes longer.
+/// A node is silent after this time without a sign of life. A connection asks for one every 250 ms,
+/// and an election takes longer.
 const SILENT_AFTER: Duration = Duration::from_millis(450);
-/// How often a search looks at the leader's connection, and asks each other voter while that is silent.
+/// How often a search looks at the leader's connection, and asks each other voter while that is
+/// silent.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A search ends after this time, because its attempts may belong to callers that have stopped polling.
+/// A search ends after this time, because its attempts may belong to callers that have stopped
+/// polling.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The search for a leader's successor. It runs for as long as a slow attempt holds it.
@@ -71,8 +77,8 @@ impl Router {
         self.elections.note(&self.map, partition, leader);
     }
 
-    /// Awaits the answer to an attempt that began at `since`, like [`limited`]. The outer error is a redirect, with which the
-    /// attempt was abandoned because another node has been elected.
+    /// Awaits the answer to an attempt that began at `since`, like [`limited`]. The outer error is
+    /// a redirect, with which the attempt was abandoned because another node has been elected.
     pub(super) async fn await_leader<T>(
         &self,
         call: &Call,
@@ -88,10 +94,16 @@ impl Router {
 
         let _search = self.search_successor(target);
         let rest = time.saturating_sub(SLOW_AFTER);
-        Box::pin(self.unless_deposed(target, since, limited(call, target.endpoint.as_ref(), rest, answer, applies))).await
+        Box::pin(self.unless_deposed(
+            target,
+            since,
+            limited(call, target.endpoint.as_ref(), rest, answer, applies),
+        ))
+        .await
     }
 
-    /// Awaits an attempt at a leader. If another node is elected after `since`, abandons it and returns a redirect.
+    /// Awaits an attempt at a leader. If another node is elected after `since`, abandons it and
+    /// returns a redirect.
     pub(super) async fn unless_deposed<T>(
         &self,
         target: &Target,
@@ -99,10 +111,13 @@ impl Router {
         attempt: impl Future<Output = T>,
     ) -> Result<T, CallError> {
         let deposed = async {
-            let is_successor = |(leader, at): &(NodeId, Instant)| *leader != target.node && *at >= since;
+            let is_successor =
+                |(leader, at): &(NodeId, Instant)| *leader != target.node && *at >= since;
             let mut elected = self.elections.winners.subscribe();
             // The router holds the sender, so this cannot fail.
-            let _ = elected.wait_for(|elected| elected.get(&target.partition).is_some_and(is_successor)).await;
+            let _ = elected
+                .wait_for(|elected| elected.get(&target.partition).is_some_and(is_successor))
+                .await;
             let elected_at = elected.borrow().get(&target.partition).map_or(since, |(_, at)| *at);
             sleep_until(elected_at + GRACE).await;
             elected.borrow().get(&target.partition).map(|(leader, _)| *leader)
@@ -111,11 +126,14 @@ impl Router {
         tokio::select! {
             biased;
             result = attempt => Ok(result),
-            leader = deposed => Err(Retry::NotLeader { partition: target.partition, leader }.into()),
+            leader = deposed => {
+                Err(Retry::NotLeader { partition: target.partition, leader }.into())
+            }
         }
     }
 
-    /// Starts or joins the search for the target's successor, unless the embedded node would see the election itself.
+    /// Starts or joins the search for the target's successor, unless the embedded node would see
+    /// the election itself.
     fn search_successor(&self, target: &Target) -> Option<Arc<Search>> {
         let map = &target.view.map;
         let descriptor = &map.partitions[target.at];
@@ -125,14 +143,21 @@ impl Router {
 
         let key = (target.partition, target.node);
         let mut searches = self.elections.searches.lock();
-        if let Some(search) = searches.get(&key).and_then(Weak::upgrade).filter(|search| !search.is_finished()) {
+        if let Some(search) =
+            searches.get(&key).and_then(Weak::upgrade).filter(|search| !search.is_finished())
+        {
             return Some(search);
         }
 
         let leader = self.peers.node(map, target.node)?;
-        let others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != target.node);
-        let others = others.filter_map(|replica| Some((replica.node, self.peers.node(map, replica.node)?)));
-        let others: Vec<_> = others.filter(|(_, endpoint)| self.peers.is_open(endpoint.as_ref())).collect();
+        let others = descriptor
+            .replicas
+            .iter()
+            .filter(|replica| replica.votes() && replica.node != target.node);
+        let others =
+            others.filter_map(|replica| Some((replica.node, self.peers.node(map, replica.node)?)));
+        let others: Vec<_> =
+            others.filter(|(_, endpoint)| self.peers.is_open(endpoint.as_ref())).collect();
         if others.is_empty() {
             return None;
         }
@@ -142,7 +167,9 @@ impl Router {
         let cache = self.map.clone();
         let route = target.route;
         let task = runtime.spawn(async move {
-            if let Ok(Some(successor)) = timeout(SEARCH_TIMEOUT, successor(leader, others, route)).await {
+            if let Ok(Some(successor)) =
+                timeout(SEARCH_TIMEOUT, successor(leader, others, route)).await
+            {
                 elections.note(&cache, route.partition, successor);
             }
         });
@@ -154,8 +181,13 @@ impl Router {
     }
 }
 
-/// Returns the first of the other voters that leads the partition while the presumed leader is silent.
-async fn successor(leader: Arc<dyn Endpoint>, others: Vec<(NodeId, Arc<dyn Endpoint>)>, route: Route) -> Option<NodeId> {
+/// Returns the first of the other voters that leads the partition while the presumed leader is
+/// silent.
+async fn successor(
+    leader: Arc<dyn Endpoint>,
+    others: Vec<(NodeId, Arc<dyn Endpoint>)>,
+    route: Route,
+) -> Option<NodeId> {
     let mut probes = FuturesUnordered::new();
     for (node, voter) in others {
         probes.push(until_elected(leader.clone(), node, voter, route));
@@ -168,9 +200,14 @@ async fn successor(leader: Arc<dyn Endpoint>, others: Vec<(NodeId, Arc<dyn Endpo
     None
 }
 
-/// Returns `node` once it serves a linearizable read, or `None` if it never will. A voter that knows of no leader holds the read
-/// back for a while, and so answers as soon as it has won.
-async fn until_elected(leader: Arc<dyn Endpoint>, node: NodeId, voter: Arc<dyn Endpoint>, route: Route) -> Option<NodeId> {
+/// Returns `node` once it serves a linearizable read, or `None` if it never will. A voter that
+/// knows of no leader holds the read back for a while, and so answers as soon as it has won.
+async fn until_elected(
+    leader: Arc<dyn Endpoint>,
+    node: NodeId,
+    voter: Arc<dyn Endpoint>,
+    route: Route,
+) -> Option<NodeId> {
     loop {
         if leader.ask_for_sign_of_life() >= SILENT_AFTER {
             match voter.read(route, ReadLevel::Linearizable, Read::Clock, PROBE_TIMEOUT).await {

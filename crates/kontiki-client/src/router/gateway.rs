@@ -1,16 +1,17 @@
-//! Leaves a failed node behind a load balancer or a DNS name. A client that cannot reach the map's addresses sends every call
-//! through a gateway: whichever node its connection to a seed address has reached.
+//! Leaves a failed node behind a load balancer or a DNS name. A client that cannot reach the map's
+//! addresses sends every call through a gateway: whichever node its connection to a seed address
+//! has reached.
 //!
-//! A failed attempt does not show whether the gateway or the node behind it is at fault, so the client searches for a
-//! connection through which the partition's leader answers:
+//! A failed attempt does not show whether the gateway or the node behind it is at fault, so the
+//! client searches for a connection through which the partition's leader answers:
 //!
 //! ```text
 //!   an attempt fails, is slow or is cancelled ──> probe the voters through the gateway            ──> the first connection
 //!                                            └──> a little later, through new connections as well ──> that succeeds is kept
 //! ```
 //!
-//! **Invariant:** a search ends no attempt. A replaced connection stays open for its calls, so leaving a node that is merely
-//! slow cannot make the outcome of a write unknown.
+//! **Invariant:** a search ends no attempt. A replaced connection stays open for its calls, so
+//! leaving a node that is merely slow cannot make the outcome of a write unknown.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -31,7 +32,8 @@ use super::retry::{Action, decide};
 use super::{Call, Router, Target};
 use crate::endpoint::Contact;
 
-/// An attempt is slow after this time. The gateway then has as long again before new connections compete with it.
+/// An attempt is slow after this time. The gateway then has as long again before new connections
+/// compete with it.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(500);
 /// The gateway's head start after an attempt has failed.
 pub(super) const HEAD_START: Duration = Duration::from_millis(100);
@@ -39,9 +41,11 @@ pub(super) const HEAD_START: Duration = Duration::from_millis(100);
 const CANCELLED_AFTER_MIN: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a failed attempt waits for the search. There may be no leader, and a stale read needs none.
+/// How long a failed attempt waits for the search. There may be no leader, and a stale read needs
+/// none.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long after a failure all reads go to the leader first, because another replica may be the node that has failed.
+/// How long after a failure all reads go to the leader first, because another replica may be the
+/// node that has failed.
 const PREFER_LEADER_FOR: Duration = Duration::from_secs(30);
 
 /// The searches of one client, at most one for each partition. Dropping it stops them.
@@ -63,7 +67,8 @@ impl Searches {
     }
 }
 
-/// Starts a search if an attempt is cancelled. A caller with a short timeout of its own never lets an attempt fail.
+/// Starts a search if an attempt is cancelled. A caller with a short timeout of its own never lets
+/// an attempt fail.
 struct Pending<'a> {
     router: &'a Router,
     target: &'a Target,
@@ -81,7 +86,11 @@ impl Drop for Pending<'_> {
 
 impl Router {
     /// Awaits an attempt, and starts a search if it is slow or is cancelled.
-    pub(super) async fn supervised<T>(&self, target: &Target, attempt: impl Future<Output = T>) -> T {
+    pub(super) async fn supervised<T>(
+        &self,
+        target: &Target,
+        attempt: impl Future<Output = T>,
+    ) -> T {
         if !target.is_relayed {
             return attempt.await;
         }
@@ -103,51 +112,73 @@ impl Router {
     /// Searches after a failed attempt. Returns the node to call next, if one is found soon.
     pub(super) async fn await_search(&self, call: &Call, target: &Target) -> Option<NodeId> {
         let mut found = self.search(target, HEAD_START)?;
-        let leader = *timeout(WAIT_MAX.min(call.left() / 2), found.wait_for(Option::is_some)).await.ok()?.ok()?;
+        let leader = *timeout(WAIT_MAX.min(call.left() / 2), found.wait_for(Option::is_some))
+            .await
+            .ok()?
+            .ok()?;
         *self.searches.recovered_at.lock() = Some(Instant::now());
         leader
     }
 
-    /// Starts or joins the search for the target's partition, if the client depends on a gateway and there could be another.
-    fn search(&self, target: &Target, head_start: Duration) -> Option<watch::Receiver<Option<NodeId>>> {
+    /// Starts or joins the search for the target's partition, if the client depends on a gateway
+    /// and there could be another.
+    fn search(
+        &self,
+        target: &Target,
+        head_start: Duration,
+    ) -> Option<watch::Receiver<Option<NodeId>>> {
         if !target.is_relayed || target.view.map.nodes.len() < 2 || !self.peers.needs_gateway() {
             return None;
         }
 
         let runtime = self.peers.home().cloned().or_else(|| Handle::try_current().ok())?;
         let mut running = self.searches.running.lock();
-        if let Some(search) = running.get(&target.partition).filter(|search| !search.task.is_finished()) {
+        if let Some(search) =
+            running.get(&target.partition).filter(|search| !search.task.is_finished())
+        {
             return Some(search.leader.clone());
         }
 
         running.retain(|_, search| !search.task.is_finished());
         let replicas = &target.view.map.partitions[target.at].replicas;
-        let voters: Vec<_> = replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
+        let voters: Vec<_> =
+            replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node).collect();
 
         let peers = self.peers.clone();
         let map = self.map.clone();
         let route = target.route;
         let (found, leader) = watch::channel(None);
         let task = runtime.spawn(async move {
-            if let Ok((gateway, node)) = timeout(SEARCH_TIMEOUT, race(&peers, route, &voters, head_start)).await {
+            if let Ok((gateway, node)) =
+                timeout(SEARCH_TIMEOUT, race(&peers, route, &voters, head_start)).await
+            {
                 peers.adopt(gateway);
                 map.set_leader(route.partition, node);
                 found.send_replace(Some(node));
             }
         });
-        running.insert(target.partition, Search { leader: leader.clone(), task: AbortOnDropHandle::new(task) });
+        running.insert(
+            target.partition,
+            Search { leader: leader.clone(), task: AbortOnDropHandle::new(task) },
+        );
         Some(leader)
     }
 }
 
 /// Probes in rounds until one probe succeeds. Each round but the first adds a new connection.
-async fn race(peers: &Peers, route: Route, voters: &[NodeId], head_start: Duration) -> (Gateway, NodeId) {
+async fn race(
+    peers: &Peers,
+    route: Route,
+    voters: &[NodeId],
+    head_start: Duration,
+) -> (Gateway, NodeId) {
     let since = Instant::now();
     let mut probes = FuturesUnordered::new();
     let mut spare = None::<Gateway>;
     let mut round_ends = since + head_start;
     loop {
-        // The spare is kept for the whole round, so that the searches for other partitions can share it.
+        // The spare is kept for the whole round, so that the searches for other partitions can
+        // share it.
         for gateway in peers.gateways().into_iter().chain(spare.clone()) {
             probes.push(probe(gateway, route, voters).boxed());
         }
@@ -177,7 +208,12 @@ async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gat
 
     let mut answers = FuturesUnordered::new();
     for &node in voters {
-        let answer = gateway.endpoint.toward(node)?.read(route, ReadLevel::Linearizable, Read::Clock, PROBE_TIMEOUT);
+        let answer = gateway.endpoint.toward(node)?.read(
+            route,
+            ReadLevel::Linearizable,
+            Read::Clock,
+            PROBE_TIMEOUT,
+        );
         answers.push(async move { (node, answer.await) });
     }
 
@@ -191,7 +227,8 @@ async fn probe(gateway: Gateway, route: Route, voters: &[NodeId]) -> Option<(Gat
             Err(_) => refusing = Some(node),
         }
         reached += 1;
-        // No other gateway cures an overload, a missing right or a stale route. It is enough that this one is not cut off.
+        // No other gateway cures an overload, a missing right or a stale route. It is enough that
+        // this one is not cut off.
         if let Some(node) = refusing.filter(|_| reached > voters.len() / 2) {
             return Some((gateway, node));
         }

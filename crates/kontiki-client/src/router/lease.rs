@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl, page_of};
-use kontiki_types::{Bytes, CallError, KeyRange, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits};
+use kontiki_types::{
+    Bytes, CallError, KeyRange, PartitionId, PartitionMap, ReadLevel, Reject, Version, key, limits,
+};
 use tokio::time::Instant;
 
 use super::read::shape;
@@ -15,19 +17,26 @@ use super::{Aim, Call, Failure, Location, Router, Target};
 impl Router {
     /// Generates a random id for a new lease.
     pub(crate) fn new_lease_id(&self) -> u64 {
-        // Clients with the same seed generate the same random numbers. Mix in the newest version that this client has seen, which
-        // is rarely the same for two clients.
-        (self.pace.pick(u32::MAX as usize) as u64) << 32 ^ self.pace.pick(u32::MAX as usize) as u64 ^ self.newest().0
+        // Clients with the same seed generate the same random numbers. Mix in the newest version
+        // that this client has seen, which is rarely the same for two clients.
+        (self.pace.pick(u32::MAX as usize) as u64) << 32
+            ^ self.pace.pick(u32::MAX as usize) as u64
+            ^ self.newest().0
     }
 
     /// Groups leases into renewal requests. Each request covers one partition and one namespace.
-    pub(crate) fn group_leases<T>(&self, leases: Vec<T>, named: impl Fn(&T) -> &LeaseRef) -> Vec<Vec<T>> {
+    pub(crate) fn group_leases<T>(
+        &self,
+        leases: Vec<T>,
+        named: impl Fn(&T) -> &LeaseRef,
+    ) -> Vec<Vec<T>> {
         let view = self.map.view();
         let mut calls = Vec::new();
         let mut open = BTreeMap::new();
         for lease in leases {
             let at = &named(&lease).at;
-            let (call, bytes): &mut (Vec<T>, usize) = open.entry((view.map.index_of(at), key::namespace_of(at))).or_default();
+            let (call, bytes): &mut (Vec<T>, usize) =
+                open.entry((view.map.index_of(at), key::namespace_of(at))).or_default();
             *bytes += at.len();
             call.push(lease);
             if call.len() >= limits::LEASE_CALL_MAX || *bytes >= limits::ENTRY_BYTES_MAX {
@@ -39,8 +48,9 @@ impl Router {
         calls
     }
 
-    /// Renews the leases of one partition, or with `only_look` just queries them. Returns the time at which the successful
-    /// attempt was sent, and the TTLs. Fails with `Failure::Across` if the leases are in several partitions.
+    /// Renews the leases of one partition, or with `only_look` just queries them. Returns the time
+    /// at which the successful attempt was sent, and the TTLs. Fails with `Failure::Across` if the
+    /// leases are in several partitions.
     pub(crate) async fn renew_together(
         &self,
         leases: &[LeaseRef],
@@ -48,32 +58,55 @@ impl Router {
         mut call: Call,
     ) -> Result<(Instant, Vec<u64>), Failure> {
         let place = |map: &PartitionMap| {
-            let Some(places) = leases.iter().map(|lease| map.index_of(&lease.at)).collect::<Option<Vec<_>>>() else {
+            let Some(places) =
+                leases.iter().map(|lease| map.index_of(&lease.at)).collect::<Option<Vec<_>>>()
+            else {
                 return Location::Nowhere;
             };
             match places.first() {
                 None => Location::Nowhere,
                 Some(at) if places.iter().all(|other| other == at) => Location::At(*at, ()),
-                Some(at) => Location::Across(Reject::StaleEpoch { partition: map.partitions[*at].id, descriptors: vec![] }),
+                Some(at) => Location::Across(Reject::StaleEpoch {
+                    partition: map.partitions[*at].id,
+                    descriptors: vec![],
+                }),
             }
         };
         let send = |target: &Target, (), time| {
             let sent = Instant::now();
-            target.endpoint.renew(target.route, leases.to_vec(), only_look, time).map_ok(move |ttls| (sent, ttls)).boxed()
+            target
+                .endpoint
+                .renew(target.route, leases.to_vec(), only_look, time)
+                .map_ok(move |ttls| (sent, ttls))
+                .boxed()
         };
         Ok(self.perform(&mut call, Aim::Leader, place, send).await?.1)
     }
 
     /// Like [`Router::renew_together`], but for leases in any partitions.
-    pub(crate) async fn renew_all(&self, leases: &[LeaseRef], only_look: bool, mut call: Call) -> Result<Vec<u64>, CallError> {
+    pub(crate) async fn renew_all(
+        &self,
+        leases: &[LeaseRef],
+        only_look: bool,
+        mut call: Call,
+    ) -> Result<Vec<u64>, CallError> {
         self.await_floor(&mut call).await?;
         loop {
-            let groups = self.group_leases(leases.iter().cloned().enumerate().collect(), |(_, lease)| lease);
-            let (places, groups): (Vec<Vec<_>>, Vec<Vec<_>>) = groups.into_iter().map(|group| group.into_iter().unzip()).unzip();
-            match try_join_all(groups.iter().map(|group| self.renew_together(group, only_look, call.part()))).await {
+            let groups =
+                self.group_leases(leases.iter().cloned().enumerate().collect(), |(_, lease)| lease);
+            let (places, groups): (Vec<Vec<_>>, Vec<Vec<_>>) =
+                groups.into_iter().map(|group| group.into_iter().unzip()).unzip();
+            match try_join_all(
+                groups.iter().map(|group| self.renew_together(group, only_look, call.part())),
+            )
+            .await
+            {
                 Ok(answers) => {
-                    let by_place: BTreeMap<usize, u64> =
-                        places.into_iter().flatten().zip(answers.into_iter().flat_map(|(_, ttls)| ttls)).collect();
+                    let by_place: BTreeMap<usize, u64> = places
+                        .into_iter()
+                        .flatten()
+                        .zip(answers.into_iter().flat_map(|(_, ttls)| ttls))
+                        .collect();
                     return Ok(by_place.into_values().collect());
                 }
                 Err(Failure::Across(reject)) => self.regrouped(&mut call, reject).await?,
@@ -82,34 +115,63 @@ impl Router {
         }
     }
 
-    /// Returns one page of the leases whose home key is in `range`, each with its keys from all partitions.
-    pub(crate) async fn leases(&self, range: &KeyRange, listing: Listing, mut call: Call) -> Result<Vec<LeaseStatus>, CallError> {
+    /// Returns one page of the leases whose home key is in `range`, each with its keys from all
+    /// partitions.
+    pub(crate) async fn leases(
+        &self,
+        range: &KeyRange,
+        listing: Listing,
+        mut call: Call,
+    ) -> Result<Vec<LeaseStatus>, CallError> {
         self.await_floor(&mut call).await?;
         loop {
             let view = self.map.view();
             let touched = shape(&view.map, range);
             let ask = async |(partition, _): &(PartitionId, u64), mut call: Call| {
                 let send = |target: &Target, (), time| {
-                    target.endpoint.leases_in(target.route, key::namespace_of(&range.start), listing, time)
+                    target.endpoint.leases_in(
+                        target.route,
+                        key::namespace_of(&range.start),
+                        listing,
+                        time,
+                    )
                 };
-                self.perform(&mut call, Aim::Leader, |map| locate_partition(map, *partition), send).await.map(|(_, page)| page)
+                self.perform(&mut call, Aim::Leader, |map| locate_partition(map, *partition), send)
+                    .await
+                    .map(|(_, page)| page)
             };
             match try_join_all(touched.iter().map(|partition| ask(partition, call.part()))).await {
-                Ok(pages) if !touched.is_empty() && shape(&self.map.view().map, range) == touched => return Ok(joined(pages)),
+                Ok(pages)
+                    if !touched.is_empty() && shape(&self.map.view().map, range) == touched =>
+                {
+                    return Ok(joined(pages));
+                }
                 Err(Failure::Call(error)) => return Err(error),
-                _ => self.refresh_and_pause(&mut call, view.generation, "the partitions have changed meanwhile").await?,
+                _ => {
+                    self.refresh_and_pause(
+                        &mut call,
+                        view.generation,
+                        "the partitions have changed meanwhile",
+                    )
+                    .await?
+                }
             }
         }
     }
 
     /// Returns when a key expires, or `None` if it does not exist.
     pub(crate) async fn ttl(&self, key: &Bytes, mut call: Call) -> Result<Option<Ttl>, CallError> {
-        let send = |target: &Target, (), time| target.endpoint.key_ttl(target.route, key.clone(), time);
-        Ok(self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), send).await.map_err(Failure::into_call)?.1)
+        let send =
+            |target: &Target, (), time| target.endpoint.key_ttl(target.route, key.clone(), time);
+        Ok(self
+            .perform(&mut call, Aim::Leader, |map| locate_key(map, key), send)
+            .await
+            .map_err(Failure::into_call)?
+            .1)
     }
 
-    /// Returns the first page of the keys in a range that have a TTL or a lease. Also returns the part of the range that is in
-    /// the responding partition.
+    /// Returns the first page of the keys in a range that have a TTL or a lease. Also returns the
+    /// part of the range that is in the responding partition.
     pub(crate) async fn lifetimes(
         &self,
         range: &KeyRange,
@@ -121,30 +183,55 @@ impl Router {
             None => Location::Nowhere,
         };
         let send = |target: &Target, subrange: KeyRange, time| {
-            target.endpoint.lifetimes(target.route, subrange.clone(), at, time).map_ok(|page| (page, subrange)).boxed()
+            target
+                .endpoint
+                .lifetimes(target.route, subrange.clone(), at, time)
+                .map_ok(|page| (page, subrange))
+                .boxed()
         };
-        match self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call) {
-            // An idle partition may not have reached version `at`. A snapshot read at that version advances its clock.
+        match self
+            .perform(&mut call, Aim::LeaderFirst, place, send)
+            .await
+            .map_err(Failure::into_call)
+        {
+            // An idle partition may not have reached version `at`. A snapshot read at that version
+            // advances its clock.
             Err(CallError::Reject(Reject::VersionInFuture { .. })) => {
                 self.clock_at(&range.start, &ReadLevel::Snapshot(at), call.part()).await?;
-                Ok(self.perform(&mut call, Aim::LeaderFirst, place, send).await.map_err(Failure::into_call)?.1)
+                Ok(self
+                    .perform(&mut call, Aim::LeaderFirst, place, send)
+                    .await
+                    .map_err(Failure::into_call)?
+                    .1)
             }
             answer => Ok(answer?.1),
         }
     }
 }
 
-/// Merges one page of leases from each partition. The result stops at the highest lease id that all those pages cover.
+/// Merges one page of leases from each partition. The result stops at the highest lease id that all
+/// those pages cover.
 fn joined(pages: Vec<Vec<LeaseStatus>>) -> Vec<LeaseStatus> {
     let pages: Vec<_> = pages.into_iter().map(page_of).collect();
-    let last = pages.iter().filter(|(_, is_full)| *is_full).filter_map(|(page, _)| Some(page.last()?.id)).min();
+    let last = pages
+        .iter()
+        .filter(|(_, is_full)| *is_full)
+        .filter_map(|(page, _)| Some(page.last()?.id))
+        .min();
     let mut all = BTreeMap::new();
-    for part in pages.into_iter().flat_map(|(page, _)| page).filter(|part| last.is_none_or(|last| part.id <= last)) {
-        let whole = all.entry((part.id, part.at.clone())).or_insert_with(|| LeaseStatus::new(part.id, part.at.clone()));
+    for part in pages
+        .into_iter()
+        .flat_map(|(page, _)| page)
+        .filter(|part| last.is_none_or(|last| part.id <= last))
+    {
+        let whole = all
+            .entry((part.id, part.at.clone()))
+            .or_insert_with(|| LeaseStatus::new(part.id, part.at.clone()));
         whole.ttl_ms = whole.ttl_ms.max(part.ttl_ms);
         whole.left_ms = whole.left_ms.max(part.left_ms);
         whole.key_count += part.key_count;
-        let room = (limits::SCAN_PAGE_BYTES_MAX as usize).saturating_sub(whole.keys.iter().map(|key| key.len()).sum());
+        let room = (limits::SCAN_PAGE_BYTES_MAX as usize)
+            .saturating_sub(whole.keys.iter().map(|key| key.len()).sum());
         whole.keys.extend(part.keys.into_iter().scan(room, |room, key| {
             *room = room.checked_sub(key.len())?;
             Some(key)

@@ -1,5 +1,6 @@
-//! Follows the cluster level (cluster version), and waits for the cluster to reach the floor, or the level that a feature needs.
-//! Older nodes do not support the calls that a level introduces, and would ignore its fields.
+//! Follows the cluster level (cluster version), and waits for the cluster to reach the floor, or
+//! the level that a feature needs. Older nodes do not support the calls that a level introduces,
+//! and would ignore its fields.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +14,9 @@ use super::{Call, Router};
 const LEVEL_RISES_WITHIN: Duration = Duration::from_secs(3);
 
 impl Router {
-    /// Returns the cached map, with a cluster level that is no lower than the embedded node's. An embedded client refreshes its
-    /// map only after errors, so without this adjustment it would never use the optional features of a level that the cluster
-    /// reaches later.
+    /// Returns the cached map, with a cluster level that is no lower than the embedded node's. An
+    /// embedded client refreshes its map only after errors, so without this adjustment it would
+    /// never use the optional features of a level that the cluster reaches later.
     #[inline]
     pub(crate) fn view(&self) -> Arc<View> {
         let view = self.map.view_of_thread();
@@ -42,8 +43,14 @@ impl Router {
         }
     }
 
-    /// Waits briefly until the cluster is at `level`. `what` names the feature for the error message, in the plural.
-    pub(crate) async fn await_level(&self, level: Level, what: &str, call: &mut Call) -> Result<(), CallError> {
+    /// Waits briefly until the cluster is at `level`. `what` names the feature for the error
+    /// message, in the plural.
+    pub(crate) async fn await_level(
+        &self,
+        level: Level,
+        what: &str,
+        call: &mut Call,
+    ) -> Result<(), CallError> {
         self.await_floor(call).await?;
         loop {
             let view = self.map.view();
@@ -51,7 +58,8 @@ impl Router {
                 return Ok(());
             }
             let why = format!(
-                "{what} need cluster level {level}, and the cluster is at {}: a node runs an older program, or is down; `kontiki status` shows which",
+                "{what} need cluster level {level}, and the cluster is at {}: a node runs an older \
+                 program, or is down; `kontiki status` shows which",
                 view.map.level
             );
             if call.elapsed() >= LEVEL_RISES_WITHIN.min(call.left()) && call.pauses > 0 {

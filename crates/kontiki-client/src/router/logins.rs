@@ -14,16 +14,27 @@ impl Router {
     /// Returns the current accounts and roles.
     pub(crate) async fn logins(&self, mut call: Call) -> Result<Logins, CallError> {
         let send = |target: &Target, (), time| target.endpoint.handle(NodeRequest::Logins, time);
-        match self.perform(&mut call, Aim::Leader, system, send).await.map_err(Failure::into_call)?.1 {
+        match self
+            .perform(&mut call, Aim::Leader, system, send)
+            .await
+            .map_err(Failure::into_call)?
+            .1
+        {
             NodeResponse::Logins(logins) => Ok(*logins),
             other => Err(other.unexpected()),
         }
     }
 
-    /// Changes the accounts and roles exactly once, and returns the new version of the access rules.
-    pub(crate) async fn change_logins(&self, change: &LoginChange, call: Call) -> Result<u64, CallError> {
+    /// Changes the accounts and roles exactly once, and returns the new version of the access
+    /// rules.
+    pub(crate) async fn change_logins(
+        &self,
+        change: &LoginChange,
+        call: Call,
+    ) -> Result<u64, CallError> {
         let send = |endpoint: &dyn Endpoint, after: u64, time: Duration| -> Answer<u64> {
-            let response = endpoint.handle(NodeRequest::ChangeLogins(Box::new(change.clone()), after), time);
+            let response =
+                endpoint.handle(NodeRequest::ChangeLogins(Box::new(change.clone()), after), time);
             Box::pin(async move {
                 match response.await? {
                     NodeResponse::ChangeLogins(version) => Ok(version),

@@ -1,5 +1,6 @@
-//! The client's cache of the partition map and of each partition's leader. Both are only hints. If an entry is stale, a
-//! node responds with `StaleEpoch` or `NotLeader`, and the cache is updated from that error.
+//! The client's cache of the partition map and of each partition's leader. Both are only hints. If
+//! an entry is stale, a node responds with `StaleEpoch` or `NotLeader`, and the cache is updated
+//! from that error.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,11 +19,11 @@ use super::recent::Recent;
 pub(crate) struct View {
     /// The map.
     pub(crate) map: Arc<PartitionMap>,
-    /// Incremented by every change and every refresh, so that a caller can detect that the map is newer than the one it
-    /// used.
+    /// Incremented by every change and every refresh, so that a caller can detect that the map is
+    /// newer than the one it used.
     pub(crate) generation: u64,
-    /// The partitions that a merge has removed: they were in an earlier map, but are missing from a later map that covers the
-    /// whole key space.
+    /// The partitions that a merge has removed: they were in an earlier map, but are missing from a
+    /// later map that covers the whole key space.
     pub(crate) gone: Arc<BTreeSet<PartitionId>>,
 }
 
@@ -34,8 +35,8 @@ pub(crate) struct MapCache {
     replacements: AtomicU64,
     /// Each thread's copy of `view`, with the value of `replacements` before it was copied.
     copies: ThreadLocal<RefCell<(u64, Arc<View>)>>,
-    /// Held while `view` is being changed. Contains the ids of all partitions seen since the last map that covered the whole key
-    /// space.
+    /// Held while `view` is being changed. Contains the ids of all partitions seen since the last
+    /// map that covered the whole key space.
     change: Mutex<BTreeSet<PartitionId>>,
     /// Held during a refresh, so that concurrent callers share one refresh.
     pub(crate) refreshing: super::takeover::TakeoverLock,
@@ -97,9 +98,10 @@ impl MapCache {
         self.replace(View { map: Arc::new(map), generation: before.generation + 1, gone });
     }
 
-    /// Installs a map fetched from a node. Cached descriptors that came from replies and are newer than the fetched ones are
-    /// kept. So are a higher cluster level and the latest nodes to join, which a lagging node may not know yet: the level never
-    /// falls, and a node's entry is never deleted.
+    /// Installs a map fetched from a node. Cached descriptors that came from replies and are newer
+    /// than the fetched ones are kept. So are a higher cluster level and the latest nodes to join,
+    /// which a lagging node may not know yet: the level never falls, and a node's entry is never
+    /// deleted.
     pub(crate) fn install(&self, mut fetched: PartitionMap) {
         let mut ids = self.change.lock();
         let ours = self.view.load_full();
@@ -110,13 +112,14 @@ impl MapCache {
         self.set(fetched, &mut ids);
     }
 
-    /// Raises the cached cluster level. The map's generation is not incremented, because the descriptors are no newer than
-    /// before.
+    /// Raises the cached cluster level. The map's generation is not incremented, because the
+    /// descriptors are no newer than before.
     #[cold]
     pub(crate) fn raise_level(&self, level: Level) {
         let _changing = self.change.lock();
         let View { map, generation, gone } = &*self.view();
-        let map = Arc::new(PartitionMap { level: level.max(map.level), ..PartitionMap::clone(map) });
+        let map =
+            Arc::new(PartitionMap { level: level.max(map.level), ..PartitionMap::clone(map) });
         self.replace(View { map, generation: *generation, gone: gone.clone() });
     }
 
@@ -136,7 +139,10 @@ impl MapCache {
     }
 
     pub(crate) fn leader(&self, partition: PartitionId) -> Option<NodeId> {
-        self.recent_leaders.get(partition).map(NodeId).or_else(|| self.leaders.read().get(&partition).copied())
+        self.recent_leaders
+            .get(partition)
+            .map(NodeId)
+            .or_else(|| self.leaders.read().get(&partition).copied())
     }
 
     pub(crate) fn set_leader(&self, partition: PartitionId, node: NodeId) {
@@ -177,7 +183,8 @@ mod tests {
         let mut left = parent.clone();
         left.range.end = middle.clone();
         left.epoch.bounds += 1;
-        let mut right = Descriptor::new(PartitionId(3), KeyRange::new(middle, Bytes::new()), &NODES);
+        let mut right =
+            Descriptor::new(PartitionId(3), KeyRange::new(middle, Bytes::new()), &NODES);
         right.epoch.bounds = left.epoch.bounds;
         [left, right]
     }
@@ -196,7 +203,10 @@ mod tests {
         let before = cache.view().generation;
         cache.install(whole());
         assert_eq!(ids(&cache), [1, 2, 3]);
-        assert!(cache.view().generation > before, "a refresh counts, even if it brings nothing new");
+        assert!(
+            cache.view().generation > before,
+            "a refresh counts, even if it brings nothing new"
+        );
     }
 
     #[test]

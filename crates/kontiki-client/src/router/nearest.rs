@@ -5,7 +5,8 @@
 //!   a follower has answered probes clearly sooner than the leader ─> that ──┴─ any error ─> the leader, at once
 //! ```
 //!
-//! **Invariant:** a call tries a follower at most once, and leaves at least half of its time for the leader.
+//! **Invariant:** a call tries a follower at most once, and leaves at least half of its time for
+//! the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,23 +22,25 @@ use tracing::debug;
 use super::{Aim, Call, Router, Target, limited};
 use crate::endpoint::{Answer, Endpoint};
 
-/// After a follower fails a read, the partition's reads go to the leader for this many times as long as the failed attempt took.
-/// A follower that keeps failing therefore wastes only a small part of the callers' time.
+/// After a follower fails a read, the partition's reads go to the leader for this many times as
+/// long as the failed attempt took. A follower that keeps failing therefore wastes only a small
+/// part of the callers' time.
 const PAUSE_FACTOR: u32 = 50;
 /// The maximum time for which reads avoid followers after a follower has failed a read.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The number of gets between two measurements of the latency to a partition's replicas. A client that reads little never
-/// measures, and so opens no extra connections.
+/// The number of gets between two measurements of the latency to a partition's replicas. A client
+/// that reads little never measures, and so opens no extra connections.
 const MEASURE_AFTER_GETS: u32 = 256;
 /// The minimum interval between two latency measurements of a partition's replicas.
 const MEASURE_EVERY: Duration = Duration::from_secs(10);
-/// The number of probe reads per replica in one measurement. Only the fastest probe counts, because the others may include
-/// connection setup or queueing.
+/// The number of probe reads per replica in one measurement. Only the fastest probe counts, because
+/// the others may include connection setup or queueing.
 const PROBES: usize = 5;
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A follower is chosen only if its latency is at least this much below three quarters of the leader's.
+/// A follower is chosen only if its latency is at least this much below three quarters of the
+/// leader's.
 const GAIN_MIN: Duration = Duration::from_millis(1);
 
 /// A node, and an endpoint through which it serves reads as a follower.
@@ -73,7 +76,8 @@ impl Choice {
     /// Counts a get, and returns whether it is time to measure the replicas' latencies.
     fn count_get(&mut self) -> bool {
         self.gets = (self.gets + 1) % MEASURE_AFTER_GETS;
-        let is_due = self.gets == 0 && self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY);
+        let is_due =
+            self.gets == 0 && self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY);
         if is_due {
             self.measured_at = Some(Instant::now());
         }
@@ -82,9 +86,14 @@ impl Choice {
 }
 
 impl Router {
-    /// Returns the follower to try before `target`, the presumed leader. A remote follower serves only gets, so it is considered
-    /// only if `read` is a get.
-    pub(super) fn follower_for(&self, call: &Call, target: &Target, read: Option<&Read>) -> Option<Way> {
+    /// Returns the follower to try before `target`, the presumed leader. A remote follower serves
+    /// only gets, so it is considered only if `read` is a get.
+    pub(super) fn follower_for(
+        &self,
+        call: &Call,
+        target: &Target,
+        read: Option<&Read>,
+    ) -> Option<Way> {
         let map = &target.view.map;
         let local = self.peers.local();
         if local == Some(target.node) {
@@ -114,15 +123,19 @@ impl Router {
         if is_paused { None } else { self.way_to_follower(call, target, node) }
     }
 
-    /// Returns the way to the target if it is the embedded node's replica, and has not failed recently. A read that is not
-    /// linearizable fails there instead of waiting.
+    /// Returns the way to the target if it is the embedded node's replica, and has not failed
+    /// recently. A read that is not linearizable fails there instead of waiting.
     pub(super) fn own_replica(&self, call: &Call, target: &Target) -> Option<Way> {
-        let is_usable = self.peers.local() == Some(target.node) && !self.nearest.of(target.partition).is_paused();
+        let is_usable = self.peers.local() == Some(target.node)
+            && !self.nearest.of(target.partition).is_paused();
         if is_usable { self.way_to_follower(call, target, target.node) } else { None }
     }
 
     fn way_to_follower(&self, call: &Call, target: &Target, node: NodeId) -> Option<Way> {
-        let direct = self.peers.node(&target.view.map, node).filter(|direct| self.peers.is_open(direct.as_ref()))?;
+        let direct = self
+            .peers
+            .node(&target.view.map, node)
+            .filter(|direct| self.peers.is_open(direct.as_ref()))?;
         Some((node, call.through(direct.as_follower()?).ok()?))
     }
 
@@ -146,7 +159,8 @@ impl Router {
         };
         debug!(partition = %target.partition, %node, %error, "a follower did not serve a read");
 
-        // An isolated follower may name a former leader, so its hint replaces a cached leader only if the follower names itself.
+        // An isolated follower may name a former leader, so its hint replaces a cached leader only
+        // if the follower names itself.
         if let CallError::Retry(Retry::NotLeader { leader: Some(leader), .. }) = error
             && (leader == node || self.map.leader(target.partition).is_none())
         {
@@ -159,10 +173,15 @@ impl Router {
         None
     }
 
-    /// Repeats a get on all replicas in the background, and chooses a follower if one is clearly quicker than the leader.
+    /// Repeats a get on all replicas in the background, and chooses a follower if one is clearly
+    /// quicker than the leader.
     fn measure(&self, call: &Call, target: &Target, descriptor: &Descriptor, get: &Read) {
-        let others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != target.node);
-        let followers: Vec<_> = others.filter_map(|replica| self.way_to_follower(call, target, replica.node)).collect();
+        let others = descriptor
+            .replicas
+            .iter()
+            .filter(|replica| replica.votes() && replica.node != target.node);
+        let followers: Vec<_> =
+            others.filter_map(|replica| self.way_to_follower(call, target, replica.node)).collect();
         let nearest = self.nearest.clone();
         let leader = target.endpoint.clone();
         let route = target.route;
@@ -172,13 +191,21 @@ impl Router {
             return;
         }
         tokio::spawn(async move {
-            let endpoints = std::iter::once(&leader).chain(followers.iter().map(|(_, endpoint)| endpoint));
-            let probes: Vec<_> = endpoints.map(|endpoint| latency(endpoint.clone(), route, get.clone())).collect();
+            let endpoints =
+                std::iter::once(&leader).chain(followers.iter().map(|(_, endpoint)| endpoint));
+            let probes: Vec<_> =
+                endpoints.map(|endpoint| latency(endpoint.clone(), route, get.clone())).collect();
             let mut latencies = join_all(probes).await.into_iter();
             let of_leader = latencies.next().flatten();
-            let quickest = latencies.zip(&followers).filter_map(|(latency, (node, _))| Some((latency?, *node))).min();
-            let is_worth_it = |latency: Duration| of_leader.is_some_and(|of_leader| latency + GAIN_MIN <= of_leader * 3 / 4);
-            nearest.of(route.partition).quickest = quickest.filter(|(latency, _)| is_worth_it(*latency)).map(|(_, node)| node);
+            let quickest = latencies
+                .zip(&followers)
+                .filter_map(|(latency, (node, _))| Some((latency?, *node)))
+                .min();
+            let is_worth_it = |latency: Duration| {
+                of_leader.is_some_and(|of_leader| latency + GAIN_MIN <= of_leader * 3 / 4)
+            };
+            nearest.of(route.partition).quickest =
+                quickest.filter(|(latency, _)| is_worth_it(*latency)).map(|(_, node)| node);
         });
     }
 }

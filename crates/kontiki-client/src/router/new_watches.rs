@@ -1,7 +1,8 @@
 //! Keeps a client's writes from overtaking the watches that it has created before them.
 //!
-//! A watch needs a round trip to find the version at which it starts, and a write that is sent meanwhile may get a lower one.
-//! Such a write reports its version, and the watch starts below it. No write waits for a watch.
+//! A watch needs a round trip to find the version at which it starts, and a write that is sent
+//! meanwhile may get a lower one. Such a write reports its version, and the watch starts below it.
+//! No write waits for a watch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ impl NewWatches {
         EarlyWrites { watches: Arc::clone(self), number, lowest }
     }
 
-    /// Returns the watches to which a write must report. They wait for it until the result is dropped.
+    /// Returns the watches to which a write must report. They wait for it until the result is
+    /// dropped.
     #[inline]
     pub(super) fn affected_by(&self, txn: &Txn) -> Affected {
         if self.has_any.load(Ordering::Relaxed) { self.look_up(txn) } else { Affected(Vec::new()) }
@@ -42,10 +44,17 @@ impl NewWatches {
 
     fn look_up(&self, txn: &Txn) -> Affected {
         // The keys of a lease may be anywhere in its namespace.
-        let span = |op: &Op<Bytes>| if matches!(op, Op::End { .. }) { KeyRange::namespace(txn.namespace()) } else { op.span() };
+        let span = |op: &Op<Bytes>| {
+            if matches!(op, Op::End { .. }) {
+                KeyRange::namespace(txn.namespace())
+            } else {
+                op.span()
+            }
+        };
         let spans: Vec<KeyRange> = txn.ops().map(span).collect();
         let by_number = self.by_number.lock();
-        let affected = by_number.values().filter(|(range, _)| spans.iter().any(|span| span.overlaps(range)));
+        let affected =
+            by_number.values().filter(|(range, _)| spans.iter().any(|span| span.overlaps(range)));
         Affected(affected.map(|(_, lowest)| lowest.clone()).collect())
     }
 }
@@ -77,7 +86,8 @@ impl EarlyWrites {
         self.watches.has_any.store(!by_number.is_empty(), Ordering::Relaxed);
     }
 
-    /// Closes, waits for the writes in flight, and returns the highest version that is below all that have succeeded.
+    /// Closes, waits for the writes in flight, and returns the highest version that is below all
+    /// that have succeeded.
     pub(crate) async fn preceding_version(&self) -> Version {
         self.close();
         let mut lowest = self.lowest.clone();

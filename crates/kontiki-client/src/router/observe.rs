@@ -1,4 +1,5 @@
-//! Creates the tracing spans of a call and of its attempts, and reports the time that a call has spent on failed attempts.
+//! Creates the tracing spans of a call and of its attempts, and reports the time that a call has
+//! spent on failed attempts.
 
 use futures::FutureExt as _;
 use kontiki_observe::{TRACE_TARGET, may_trace};
@@ -47,11 +48,28 @@ impl Call {
 }
 
 #[cold]
-fn in_attempt<T: 'static>(call: &Span, router: &Router, partition: PartitionId, node: NodeId, answer: Answer<T>) -> Answer<T> {
-    // Tracing back ends expect a server span below each client span, and a call within the process has none.
+fn in_attempt<T: 'static>(
+    call: &Span,
+    router: &Router,
+    partition: PartitionId,
+    node: NodeId,
+    answer: Answer<T>,
+) -> Answer<T> {
+    // Tracing back ends expect a server span below each client span, and a call within the process
+    // has none.
     let kind = if router.peers.local() == Some(node) { "internal" } else { "client" };
-    // Create the span inside the call's span, because a subscriber bases its sampling decision on the current span.
-    let span = call.in_scope(|| debug_span!(target: TRACE_TARGET, "attempt", otel.kind = kind, %partition, %node, error = Empty));
+    // Create the span inside the call's span, because a subscriber bases its sampling decision on
+    // the current span.
+    let span = call.in_scope(|| {
+        debug_span!(
+            target: TRACE_TARGET,
+            "attempt",
+            otel.kind = kind,
+            %partition,
+            %node,
+            error = Empty
+        )
+    });
     let failed = span.clone();
     let note_error = move |result: &Result<T, CallError>| {
         if let Err(error) = result {
@@ -61,27 +79,37 @@ fn in_attempt<T: 'static>(call: &Span, router: &Router, partition: PartitionId, 
     answer.inspect(note_error).instrument(span).boxed()
 }
 
-/// Returns the name of an error's kind. Spans and reports use it instead of the error's message, which may contain keys.
+/// Returns the name of an error's kind. Spans and reports use it instead of the error's message,
+/// which may contain keys.
 fn kind_of(error: &CallError) -> &'static str {
     Error::from(error.clone()).kind().name()
 }
 
 impl Router {
-    /// Reports the time that a call spent before its last attempt, which began at `since`. The node that served the last attempt
-    /// reports the stages of that attempt separately.
+    /// Reports the time that a call spent before its last attempt, which began at `since`. The node
+    /// that served the last attempt reports the stages of that attempt separately.
     #[cold]
     pub(super) fn report_retries(&self, call: &Call, target: &Target, since: Instant) {
-        let (Some(operation), Some(error), Some((_, node))) = (call.operation, call.last_error.as_deref(), call.last_target)
+        let (Some(operation), Some(error), Some((_, node))) =
+            (call.operation, call.last_error.as_deref(), call.last_target)
         else {
             return;
         };
-        let refusal = if let CallError::Retry(retry) = error { retry.to_string() } else { kind_of(error).to_owned() };
+        let refusal = if let CallError::Retry(retry) = error {
+            retry.to_string()
+        } else {
+            kind_of(error).to_owned()
+        };
         let cause = format!("the last failed attempt was at {node}: {refusal}");
         let mut report = CallReport::new(operation, call.elapsed());
         let last = since.elapsed();
         report.partition = Some(target.partition);
         report.add(StageTime::new(Stage::Routing, report.took.saturating_sub(last), cause));
-        report.add(StageTime::new(Stage::Other, last, format!("the last attempt, at {}", target.node)));
+        report.add(StageTime::new(
+            Stage::Other,
+            last,
+            format!("the last attempt, at {}", target.node),
+        ));
         match self.peers.local_endpoint() {
             Some(local) => local.report_retries(report),
             None => kontiki_observe::collect(report),

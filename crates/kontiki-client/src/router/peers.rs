@@ -1,5 +1,5 @@
-//! The nodes that this client can call: the local node through function calls, and the others by address. Connections are
-//! opened on first use.
+//! The nodes that this client can call: the local node through function calls, and the others by
+//! address. Connections are opened on first use.
 //!
 //! A node that does not respond at its own address is called through another node:
 //!
@@ -8,7 +8,8 @@
 //!          ───> a reachable address ──> n2       the node there forwards the call
 //! ```
 //!
-//! A background task checks whether the direct connection works again. No call waits for that check.
+//! A background task checks whether the direct connection works again. No call waits for that
+//! check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,12 +57,13 @@ struct Spare {
 /// The endpoints of one client.
 pub(crate) struct Peers {
     local: Option<(NodeId, Arc<dyn Endpoint>)>,
-    /// The addresses that the application supplied. They are used while no other address is known or reachable.
+    /// The addresses that the application supplied. They are used while no other address is known
+    /// or reachable.
     seeds: Vec<String>,
     connect: Connect,
     by_addr: Mutex<BTreeMap<String, Arc<dyn Endpoint>>>,
-    /// Whether the map contains none of the seed addresses. The map's addresses may then all be unreachable, for example
-    /// behind a tunnel.
+    /// Whether the map contains none of the seed addresses. The map's addresses may then all be
+    /// unreachable, for example behind a tunnel.
     is_outside: AtomicBool,
     /// When each node's own address was last checked.
     checked: Mutex<BTreeMap<NodeId, Instant>>,
@@ -75,7 +77,11 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(crate) fn new(local: Option<(NodeId, Arc<dyn Endpoint>)>, seeds: Vec<String>, connect: Connect) -> Self {
+    pub(crate) fn new(
+        local: Option<(NodeId, Arc<dyn Endpoint>)>,
+        seeds: Vec<String>,
+        connect: Connect,
+    ) -> Self {
         let by_addr = Mutex::default();
         let is_outside = AtomicBool::new(false);
         let checked = Mutex::default();
@@ -101,7 +107,10 @@ impl Peers {
         let wrap = move |endpoint| Arc::clone(&wrapper).wrap(endpoint);
         let local = self.local.clone().map(|(node, endpoint)| (node, wrap(endpoint)));
         let seeds = self.seeds.clone();
-        Self { interceptor: Some(interceptor), ..Self::new(local, seeds, Box::new(move |addr| wrap(self.at(addr)))) }
+        Self {
+            interceptor: Some(interceptor),
+            ..Self::new(local, seeds, Box::new(move |addr| wrap(self.at(addr))))
+        }
     }
 
     /// Allows further connections to the seed addresses.
@@ -109,7 +118,8 @@ impl Peers {
         Self { reconnect: Some(reconnect), ..self }
     }
 
-    /// Returns the runtime for connections and other tasks that all callers share. With `None`, they run on the caller's runtime.
+    /// Returns the runtime for connections and other tasks that all callers share. With `None`,
+    /// they run on the caller's runtime.
     pub(crate) fn home(&self) -> Option<&Handle> {
         self.home.as_ref().filter(|home| !home.is_gone()).map(|home| &home.runtime)
     }
@@ -118,19 +128,23 @@ impl Peers {
     pub(super) fn needs_gateway(&self) -> bool {
         let addrs = self.gateway_addrs.lock();
         !addrs.is_empty()
-            && self.by_addr.lock().iter().all(|(addr, endpoint)| addrs.contains(addr) || endpoint.contact() != Contact::Answers)
+            && self.by_addr.lock().iter().all(|(addr, endpoint)| {
+                addrs.contains(addr) || endpoint.contact() != Contact::Answers
+            })
     }
 
     /// Returns the gateways that are in use.
     pub(super) fn gateways(&self) -> Vec<Gateway> {
         let addrs = self.gateway_addrs.lock();
         let by_addr = self.by_addr.lock();
-        let known = addrs.iter().filter_map(|addr| Some(Gateway { addr: addr.clone(), endpoint: by_addr.get(addr)?.clone() }));
+        let known = addrs.iter().filter_map(|addr| {
+            Some(Gateway { addr: addr.clone(), endpoint: by_addr.get(addr)?.clone() })
+        });
         known.filter(|gateway| gateway.endpoint.contact() == Contact::Answers).collect()
     }
 
-    /// Returns a connection that may reach another node: it takes the seeds in turn, and then each name's next address. Callers
-    /// within [`SPARE_EVERY`] share one.
+    /// Returns a connection that may reach another node: it takes the seeds in turn, and then each
+    /// name's next address. Callers within [`SPARE_EVERY`] share one.
     pub(super) fn spare(&self) -> Option<Gateway> {
         let addrs = self.gateway_addrs.lock();
         let mut spare = self.spare.lock();
@@ -141,15 +155,23 @@ impl Peers {
         let addr = addrs[number.checked_rem(addrs.len())?].clone();
         let _home = self.home().map(Handle::enter);
         let endpoint = self.reconnect.as_ref()?(&addr, number / addrs.len());
-        *spare = Some(Spare { number, opened_at: Instant::now(), addr: addr.clone(), endpoint: Arc::downgrade(&endpoint) });
+        *spare = Some(Spare {
+            number,
+            opened_at: Instant::now(),
+            addr: addr.clone(),
+            endpoint: Arc::downgrade(&endpoint),
+        });
         Some(Gateway { addr, endpoint })
     }
 
-    /// Makes this the only gateway in use. The connections of the others close when their last calls end.
+    /// Makes this the only gateway in use. The connections of the others close when their last
+    /// calls end.
     pub(super) fn adopt(&self, gateway: Gateway) {
         let addrs = self.gateway_addrs.lock();
         let mut by_addr = self.by_addr.lock();
-        by_addr.retain(|addr, endpoint| !addrs.contains(addr) || endpoint.contact() != Contact::Answers);
+        by_addr.retain(|addr, endpoint| {
+            !addrs.contains(addr) || endpoint.contact() != Contact::Answers
+        });
         by_addr.insert(gateway.addr, gateway.endpoint);
     }
 
@@ -190,19 +212,31 @@ impl Peers {
         }
     }
 
-    /// Returns whether any node responds at an address that came from the partition map rather than from the application.
+    /// Returns whether any node responds at an address that came from the partition map rather than
+    /// from the application.
     fn has_entered(&self) -> bool {
         let by_addr = self.by_addr.lock();
-        by_addr.iter().any(|(addr, endpoint)| !self.seeds.contains(addr) && endpoint.contact() == Contact::Answers)
+        by_addr.iter().any(|(addr, endpoint)| {
+            !self.seeds.contains(addr) && endpoint.contact() == Contact::Answers
+        })
     }
 
-    /// Returns an endpoint that reaches `node` through a responsive node as a proxy. If there are several possible proxies,
-    /// `turn` selects one in round-robin order.
-    pub(crate) fn detour(&self, map: &PartitionMap, node: NodeId, turn: usize) -> Option<Arc<dyn Endpoint>> {
+    /// Returns an endpoint that reaches `node` through a responsive node as a proxy. If there are
+    /// several possible proxies, `turn` selects one in round-robin order.
+    pub(crate) fn detour(
+        &self,
+        map: &PartitionMap,
+        node: NodeId,
+        turn: usize,
+    ) -> Option<Arc<dyn Endpoint>> {
         let own = map.node(node).map(|info| info.addr.as_str());
         let by_addr = self.by_addr.lock();
-        let others = by_addr.iter().filter(|(addr, _)| Some(addr.as_str()) != own).map(|(_, endpoint)| endpoint);
-        let answering: Vec<_> = others.filter(|endpoint| endpoint.contact() == Contact::Answers).collect();
+        let others = by_addr
+            .iter()
+            .filter(|(addr, _)| Some(addr.as_str()) != own)
+            .map(|(_, endpoint)| endpoint);
+        let answering: Vec<_> =
+            others.filter(|endpoint| endpoint.contact() == Contact::Answers).collect();
         let (before, first) = answering.split_at(turn.checked_rem(answering.len())?);
         first.iter().chain(before).find_map(|endpoint| endpoint.toward(node))
     }
@@ -211,12 +245,19 @@ impl Peers {
     pub(crate) fn check(&self, node: NodeId, direct: &Arc<dyn Endpoint>, route: Route) {
         let now = Instant::now();
         let mut checked = self.checked.lock();
-        if checked.get(&node).is_some_and(|last| now < *last + CHECK_EVERY) || !direct.is_reachable() {
+        if checked.get(&node).is_some_and(|last| now < *last + CHECK_EVERY)
+            || !direct.is_reachable()
+        {
             return;
         }
         checked.insert(node, now);
         // Any response is enough, even an error from the node.
-        let answer = direct.read(route, ReadLevel::BoundedStale { age_ms_max: u64::MAX }, Read::Clock, CHECK_TIMEOUT);
+        let answer = direct.read(
+            route,
+            ReadLevel::BoundedStale { age_ms_max: u64::MAX },
+            Read::Clock,
+            CHECK_TIMEOUT,
+        );
         tokio::spawn(answer);
     }
 
@@ -230,7 +271,9 @@ impl Peers {
 
     fn at(&self, addr: &str) -> Arc<dyn Endpoint> {
         let mut by_addr = self.by_addr.lock();
-        if let Some(endpoint) = by_addr.get(addr).filter(|endpoint| endpoint.contact() != Contact::Over) {
+        if let Some(endpoint) =
+            by_addr.get(addr).filter(|endpoint| endpoint.contact() != Contact::Over)
+        {
             return Arc::clone(endpoint);
         }
         let _home = self.home().map(Handle::enter);
@@ -239,29 +282,47 @@ impl Peers {
         endpoint
     }
 
-    /// Returns all endpoints that may have the map: the local node, the nodes in the current map that are not `Gone`, and
-    /// the seed addresses.
+    /// Returns all endpoints that may have the map: the local node, the nodes in the current map
+    /// that are not `Gone`, and the seed addresses.
     pub(crate) fn everyone(&self, map: &PartitionMap) -> Vec<Arc<dyn Endpoint>> {
         let local = self.local.iter().map(|(_, endpoint)| Arc::clone(endpoint));
         let local_addr = self.local().and_then(|node| map.node(node)).map(|info| &info.addr);
         let mut seen = BTreeSet::new();
-        let addrs = map.nodes.iter().filter(|info| info.state != NodeState::Gone).map(|info| &info.addr).chain(&self.seeds);
-        let remote = addrs.filter(|addr| Some(*addr) != local_addr && seen.insert(*addr)).map(|addr| self.at(addr));
+        let addrs = map
+            .nodes
+            .iter()
+            .filter(|info| info.state != NodeState::Gone)
+            .map(|info| &info.addr)
+            .chain(&self.seeds);
+        let remote = addrs
+            .filter(|addr| Some(*addr) != local_addr && seen.insert(*addr))
+            .map(|addr| self.at(addr));
         local.chain(remote).collect()
     }
 
     /// Returns the endpoints of the other nodes that are not `Gone`, and hold no replicas.
     pub(crate) fn without_replicas(&self, map: &PartitionMap) -> Vec<Arc<dyn Endpoint>> {
-        let holders: BTreeSet<_> = map.partitions.iter().flat_map(|one| &one.replicas).map(|replica| replica.node).collect();
-        let others = map.nodes.iter().filter(|info| info.state != NodeState::Gone && Some(info.id) != self.local());
+        let holders: BTreeSet<_> = map
+            .partitions
+            .iter()
+            .flat_map(|one| &one.replicas)
+            .map(|replica| replica.node)
+            .collect();
+        let others = map
+            .nodes
+            .iter()
+            .filter(|info| info.state != NodeState::Gone && Some(info.id) != self.local());
         others.filter(|info| !holders.contains(&info.id)).map(|info| self.at(&info.addr)).collect()
     }
 
-    /// Adapts to a new map by closing the connections to addresses that no longer belong to any node.
+    /// Adapts to a new map by closing the connections to addresses that no longer belong to any
+    /// node.
     pub(crate) fn keep_only(&self, map: &PartitionMap) {
         let is_on_map = |addr: &String| map.nodes.iter().any(|node| node.addr == *addr);
-        self.is_outside.store(!self.seeds.is_empty() && !self.seeds.iter().any(is_on_map), Ordering::Relaxed);
-        *self.gateway_addrs.lock() = self.seeds.iter().filter(|addr| !is_on_map(addr)).cloned().collect();
+        self.is_outside
+            .store(!self.seeds.is_empty() && !self.seeds.iter().any(is_on_map), Ordering::Relaxed);
+        *self.gateway_addrs.lock() =
+            self.seeds.iter().filter(|addr| !is_on_map(addr)).cloned().collect();
         self.by_addr.lock().retain(|addr, _| self.seeds.contains(addr) || is_on_map(addr));
         self.checked.lock().retain(|node, _| map.node(*node).is_some());
     }

@@ -1,21 +1,26 @@
-//! Routes reads and advances partition clocks. To read several partitions at one version, their clocks must first be
-//! advanced to that version.
+//! Routes reads and advances partition clocks. To read several partitions at one version, their
+//! clocks must first be advanced to that version.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, ReadData, Scan};
-use kontiki_types::{CallError, KeyRange, Level, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token, Version};
+use kontiki_types::{
+    CallError, KeyRange, Level, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject,
+    Token, Version,
+};
 
 use super::token::{level_for, suffices};
 use super::write::{locate_key, locate_partition};
 use super::{Aim, Call, Failure, Location, Router, Target};
 use crate::endpoint::{Answer, Endpoint};
 
-/// How many times one read may advance a partition's clock. Once is enough unless the leader changes.
+/// How many times one read may advance a partition's clock. Once is enough unless the leader
+/// changes.
 const CLOCK_MOVES_MAX: u32 = 4;
-/// A page of up to this many rows is usually as small as the reply to a get, and is sent in the same way.
+/// A page of up to this many rows is usually as small as the reply to a get, and is sent in the
+/// same way.
 const SHORT_PAGE_ROWS_MAX: u32 = 128;
 
 /// A reply, and the partition that sent it.
@@ -26,8 +31,8 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    /// Returns the version that the caller observed through this reply. A snapshot read observes nothing newer than the
-    /// snapshot.
+    /// Returns the version that the caller observed through this reply. A snapshot read observes
+    /// nothing newer than the snapshot.
     pub(crate) fn seen(&self, level: &ReadLevel) -> Version {
         match level {
             ReadLevel::Snapshot(version) => self.reply.clock.min(*version),
@@ -58,7 +63,10 @@ fn level_at(call: &Call, level: &ReadLevel, target: &Target, needs_turn: bool) -
 
 fn send_read(target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
     match read {
-        Read::Scan(scan) if scan.rows_max <= SHORT_PAGE_ROWS_MAX && target.view.map.level >= Level::STREAMED_SCANS => {
+        Read::Scan(scan)
+            if scan.rows_max <= SHORT_PAGE_ROWS_MAX
+                && target.view.map.level >= Level::STREAMED_SCANS =>
+        {
             target.endpoint.read_short_page(target.route, level, scan, time)
         }
         read => target.endpoint.read(target.route, level, read, time),
@@ -67,7 +75,12 @@ fn send_read(target: &Target, level: ReadLevel, read: Read, time: Duration) -> A
 
 impl Router {
     /// Reads keys of one partition. Fails with `Failure::Across` if they are in several.
-    pub(crate) async fn get(&self, keys: &[Bytes], level: &ReadLevel, mut call: Call) -> Result<Served, Failure> {
+    pub(crate) async fn get(
+        &self,
+        keys: &[Bytes],
+        level: &ReadLevel,
+        mut call: Call,
+    ) -> Result<Served, Failure> {
         self.read(level, &mut call, |map| {
             let Some((first, rest)) = keys.split_first() else { return Location::Nowhere };
             let Some(at) = map.index_of(first) else { return Location::Nowhere };
@@ -85,8 +98,9 @@ impl Router {
         .await
     }
 
-    /// Returns the version of a row in the embedded node's replica, however stale that is. Returns `None` if the replica cannot
-    /// tell at once, or if the call's transaction can read the row itself without a quorum.
+    /// Returns the version of a row in the embedded node's replica, however stale that is. Returns
+    /// `None` if the replica cannot tell at once, or if the call's transaction can read the row
+    /// itself without a quorum.
     pub(crate) async fn peek(&self, key: &Bytes, mut call: Call) -> Option<Version> {
         let view = self.map.view();
         let home = view.map.lookup(key)?;
@@ -95,21 +109,38 @@ impl Router {
             return None;
         }
 
-        let (target, ()) = self.target(&mut call, Aim::Near, |map| locate_key(map, key)).await.ok()?;
+        let (target, ()) =
+            self.target(&mut call, Aim::Near, |map| locate_key(map, key)).await.ok()?;
         let get = Read::Get { keys: vec![key.clone()] };
-        match self.ask_own_replica(&call, &target, ReadLevel::AtLeast(Token::default()), get).await?.data {
+        match self
+            .ask_own_replica(&call, &target, ReadLevel::AtLeast(Token::default()), get)
+            .await?
+            .data
+        {
             ReadData::Values(mut rows) => Some(rows.pop()??.version),
             _ => None,
         }
     }
 
-    async fn ask_own_replica(&self, call: &Call, target: &Target, level: ReadLevel, read: Read) -> Option<ReadReply> {
+    async fn ask_own_replica(
+        &self,
+        call: &Call,
+        target: &Target,
+        level: ReadLevel,
+        read: Read,
+    ) -> Option<ReadReply> {
         let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, level, read, time);
         self.ask_follower(call, target, self.own_replica(call, target)?, send).await
     }
 
-    /// Reads the next page of `scan.range` in scan direction, from the partition that currently holds those keys.
-    pub(crate) async fn page(&self, scan: &Scan, level: &ReadLevel, mut call: Call) -> Result<(Served, KeyRange), Failure> {
+    /// Reads the next page of `scan.range` in scan direction, from the partition that currently
+    /// holds those keys.
+    pub(crate) async fn page(
+        &self,
+        scan: &Scan,
+        level: &ReadLevel,
+        mut call: Call,
+    ) -> Result<(Served, KeyRange), Failure> {
         let subrange = parking_lot::Mutex::new(KeyRange::default());
         let served = self
             .read(level, &mut call, |map| {
@@ -122,8 +153,8 @@ impl Router {
         Ok((served, subrange.into_inner()))
     }
 
-    /// Reads the first page of changes in `changes.range` at a version, from the partition that currently holds the start
-    /// of the range.
+    /// Reads the first page of changes in `changes.range` at a version, from the partition that
+    /// currently holds the start of the range.
     pub(crate) async fn changes_page(
         &self,
         changes: &Changes,
@@ -133,7 +164,9 @@ impl Router {
         let subrange = parking_lot::Mutex::new(KeyRange::default());
         let served = self
             .read(&ReadLevel::Snapshot(at), &mut call, |map| {
-                let Some(home) = map.index_of(&changes.range.start) else { return Location::Nowhere };
+                let Some(home) = map.index_of(&changes.range.start) else {
+                    return Location::Nowhere;
+                };
                 let range = changes.range.intersect(&map.partitions[home].range);
                 *subrange.lock() = range.clone();
                 Location::At(home, Read::Changes(Changes { range, ..changes.clone() }))
@@ -143,13 +176,23 @@ impl Router {
     }
 
     /// The clock of the partition that holds `key`.
-    pub(crate) async fn clock_at(&self, key: &[u8], level: &ReadLevel, mut call: Call) -> Result<Served, CallError> {
+    pub(crate) async fn clock_at(
+        &self,
+        key: &[u8],
+        level: &ReadLevel,
+        mut call: Call,
+    ) -> Result<Served, CallError> {
         let place = |map: &PartitionMap| locate_key(map, key).with(Read::Clock);
         self.read(level, &mut call, place).await.map_err(Failure::into_call)
     }
 
     /// The clock of one partition.
-    async fn clock(&self, partition: PartitionId, level: &ReadLevel, mut call: Call) -> Result<Served, Failure> {
+    async fn clock(
+        &self,
+        partition: PartitionId,
+        level: &ReadLevel,
+        mut call: Call,
+    ) -> Result<Served, Failure> {
         self.read(level, &mut call, |map| locate_partition(map, partition).with(Read::Clock)).await
     }
 
@@ -158,29 +201,48 @@ impl Router {
         shape(&self.map.view().map, range).len() == 1
     }
 
-    /// Returns a common version for all partitions that overlap `range`, which is the highest of their clocks. The lower clocks
-    /// are advanced to that version, so that no later write can change the snapshot.
-    pub(crate) async fn common_version(&self, range: &KeyRange, level: &ReadLevel, mut call: Call) -> Result<Version, CallError> {
+    /// Returns a common version for all partitions that overlap `range`, which is the highest of
+    /// their clocks. The lower clocks are advanced to that version, so that no later write can
+    /// change the snapshot.
+    pub(crate) async fn common_version(
+        &self,
+        range: &KeyRange,
+        level: &ReadLevel,
+        mut call: Call,
+    ) -> Result<Version, CallError> {
         loop {
             let view = self.map.view();
             let touched = shape(&view.map, range);
             if touched.is_empty() {
-                self.refresh_and_pause(&mut call, view.generation, "the map has no partition for the range yet").await?;
+                self.refresh_and_pause(
+                    &mut call,
+                    view.generation,
+                    "the map has no partition for the range yet",
+                )
+                .await?;
                 continue;
             }
 
-            let clocks = try_join_all(touched.iter().map(|(partition, _)| self.clock(*partition, level, call.part()))).await;
+            let clocks = try_join_all(
+                touched.iter().map(|(partition, _)| self.clock(*partition, level, call.part())),
+            )
+            .await;
             let clocks = match clocks {
                 Ok(clocks) => clocks,
                 Err(Failure::Across(_)) => {
-                    self.refresh_and_pause(&mut call, view.generation, "a partition of the range is gone").await?;
+                    self.refresh_and_pause(
+                        &mut call,
+                        view.generation,
+                        "a partition of the range is gone",
+                    )
+                    .await?;
                     continue;
                 }
                 Err(Failure::Call(error)) => return Err(error),
             };
 
-            // If a partition has split in the meantime, the new partition's clock was not read, and it does not advance with its
-            // parent's clock.
+            // If a partition has split in the meantime, the new partition's clock was not read, and
+            // it does not advance with its parent's clock.
             let has_changed = || shape(&self.map.view().map, range) != touched;
             let moved = || Reject::StaleEpoch { partition: touched[0].0, descriptors: vec![] };
             if has_changed() {
@@ -189,21 +251,43 @@ impl Router {
             }
 
             let version = clocks.iter().map(|served| served.reply.clock).max().unwrap_or_default();
-            let behind = clocks.iter().filter(|served| served.reply.clock < version).map(|served| served.partition);
-            match try_join_all(behind.map(|partition| self.advance(partition, version, call.part()))).await {
+            let behind = clocks
+                .iter()
+                .filter(|served| served.reply.clock < version)
+                .map(|served| served.partition);
+            match try_join_all(
+                behind.map(|partition| self.advance(partition, version, call.part())),
+            )
+            .await
+            {
                 Ok(_) if has_changed() => self.regrouped(&mut call, moved()).await?,
                 Ok(_) => return Ok(version),
                 Err(Failure::Across(_)) => {
-                    self.refresh_and_pause(&mut call, view.generation, "a partition of the range is gone").await?;
+                    self.refresh_and_pause(
+                        &mut call,
+                        view.generation,
+                        "a partition of the range is gone",
+                    )
+                    .await?;
                 }
                 Err(Failure::Call(error)) => return Err(error),
             }
         }
     }
 
-    /// Advances the clocks of several partitions. A snapshot read itself advances those that a split or merge has created since.
-    pub(crate) async fn advance_all(&self, partitions: Vec<PartitionId>, to: Version, call: Call) -> Result<(), CallError> {
-        for advanced in join_all(partitions.into_iter().map(|partition| self.advance(partition, to, call.part()))).await {
+    /// Advances the clocks of several partitions. A snapshot read itself advances those that a
+    /// split or merge has created since.
+    pub(crate) async fn advance_all(
+        &self,
+        partitions: Vec<PartitionId>,
+        to: Version,
+        call: Call,
+    ) -> Result<(), CallError> {
+        for advanced in join_all(
+            partitions.into_iter().map(|partition| self.advance(partition, to, call.part())),
+        )
+        .await
+        {
             if let Err(Failure::Call(error)) = advanced {
                 return Err(error);
             }
@@ -212,12 +296,22 @@ impl Router {
     }
 
     /// Advances one partition's clock to at least `to`.
-    pub(crate) async fn advance(&self, partition: PartitionId, to: Version, call: Call) -> Result<Version, Failure> {
+    pub(crate) async fn advance(
+        &self,
+        partition: PartitionId,
+        to: Version,
+        call: Call,
+    ) -> Result<Version, Failure> {
         Ok(self.advance_where(|map| locate_partition(map, partition), to, call).await?.1)
     }
 
     /// Like [`Router::advance`], but for the partition that holds a key.
-    pub(crate) async fn advance_at(&self, key: &[u8], to: Version, call: Call) -> Result<(PartitionId, Version), CallError> {
+    pub(crate) async fn advance_at(
+        &self,
+        key: &[u8],
+        to: Version,
+        call: Call,
+    ) -> Result<(PartitionId, Version), CallError> {
         self.advance_where(|map| locate_key(map, key), to, call).await.map_err(Failure::into_call)
     }
 
@@ -227,7 +321,8 @@ impl Router {
         to: Version,
         mut call: Call,
     ) -> Result<(PartitionId, Version), Failure> {
-        let advance = |target: &Target, (), time| target.endpoint.advance_clock(target.route, to, time);
+        let advance =
+            |target: &Target, (), time| target.endpoint.advance_clock(target.route, to, time);
         self.perform(&mut call, Aim::Leader, place, advance).await
     }
 
@@ -259,7 +354,8 @@ impl Router {
                 }
             }
 
-            // A nearby follower gets one chance to serve a linearizable read. If it fails, the leader is asked.
+            // A nearby follower gets one chance to serve a linearizable read. If it fails, the
+            // leader is asked.
             if aim == Aim::Leader
                 && !has_tried_follower
                 && let Some(follower) = self.follower_for(call, &target, Some(&read))
@@ -267,12 +363,17 @@ impl Router {
                 has_tried_follower = true;
                 let node = follower.0;
                 let confirmed = call.confirmed.as_ref().filter(|_| call.trusts_followers);
-                let asked = confirmed.and_then(|confirmed| confirmed.take_follower(target.route, node));
+                let asked =
+                    confirmed.and_then(|confirmed| confirmed.take_follower(target.route, node));
                 let is_linearizable = asked.is_none();
                 let asked = asked.unwrap_or(ReadLevel::Linearizable);
 
-                let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
-                let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await else { continue };
+                let send =
+                    |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
+                let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await
+                else {
+                    continue;
+                };
                 if let Some(confirmed) = confirmed {
                     confirmed.insert(target.route, node, reply.clock);
                 }
@@ -284,11 +385,16 @@ impl Router {
 
             if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
                 aim = Aim::LeaderFirst;
-                let Some(reply) = Box::pin(self.ask_own_replica(call, &target, level.clone(), read)).await else { continue };
+                let Some(reply) =
+                    Box::pin(self.ask_own_replica(call, &target, level.clone(), read)).await
+                else {
+                    continue;
+                };
                 return Ok(self.served(&target, reply));
             }
 
-            // After a split or merge, the token may say nothing about this partition. A linearizable read satisfies any token.
+            // After a split or merge, the token may say nothing about this partition. A
+            // linearizable read satisfies any token.
             if let ReadLevel::AtLeast(token) = level
                 && !suffices(token, &target.view, target.partition)
             {
@@ -307,8 +413,8 @@ impl Router {
             };
             let error = match self.attempt(call, &target, aim, false, send).await {
                 Ok(Ok(reply)) => {
-                    // Outside of the follower's path above, a leader has answered, or a replica that
-                    // has reached the version of a linearizable read.
+                    // Outside of the follower's path above, a leader has answered, or a replica
+                    // that has reached the version of a linearizable read.
                     if let (Some(confirmed), ReadLevel::Linearizable) = (&call.confirmed, level) {
                         confirmed.insert(target.route, target.node, reply.clock);
                     }
@@ -318,8 +424,9 @@ impl Router {
                 Err(error) => Failure::Call(error),
             };
 
-            // Only a snapshot read that is ahead of the replica can still succeed. The local replica may merely lag, so ask the
-            // leader first. If the partition itself is behind, advance its clock.
+            // Only a snapshot read that is ahead of the replica can still succeed. The local
+            // replica may merely lag, so ask the leader first. If the partition itself is behind,
+            // advance its clock.
             let (
                 ReadLevel::Snapshot(version),
                 Failure::Call(CallError::Reject(Reject::VersionInFuture { .. })),
@@ -340,7 +447,8 @@ impl Router {
     }
 
     fn is_own_follower(&self, target: &Target) -> bool {
-        self.peers.local() == Some(target.node) && self.map.leader(target.partition).is_some_and(|leader| leader != target.node)
+        self.peers.local() == Some(target.node)
+            && self.map.leader(target.partition).is_some_and(|leader| leader != target.node)
     }
 
     fn served(&self, target: &Target, reply: ReadReply) -> Served {
@@ -348,48 +456,71 @@ impl Router {
         Served { partition: target.partition, reply }
     }
 
-    /// Advances a partition's clock to `version`, provided that another partition has reached that version. A version identifies
-    /// a snapshot of all partitions, so each partition must be readable at it. A version that no partition has reached is
-    /// rejected.
-    async fn reach(&self, version: Version, partition: PartitionId, call: &Call) -> Result<(), Failure> {
+    /// Advances a partition's clock to `version`, provided that another partition has reached that
+    /// version. A version identifies a snapshot of all partitions, so each partition must be
+    /// readable at it. A version that no partition has reached is rejected.
+    async fn reach(
+        &self,
+        version: Version,
+        partition: PartitionId,
+        call: &Call,
+    ) -> Result<(), Failure> {
         if !self.has_seen(version) {
             let users = || {
                 let view = self.map.view();
-                shape(&view.map, &KeyRange::all()).into_iter().filter(|(id, _)| *id != PartitionId::SYSTEM).collect::<Vec<_>>()
+                shape(&view.map, &KeyRange::all())
+                    .into_iter()
+                    .filter(|(id, _)| *id != PartitionId::SYSTEM)
+                    .collect::<Vec<_>>()
             };
 
             let generation = self.map.view().generation;
             let asked = users();
-            let clocks = join_all(asked.iter().map(|(partition, _)| self.clock_boxed(*partition, call.part()))).await;
-            let newest = clocks.iter().filter_map(|clock| clock.as_ref().ok().copied()).max().unwrap_or_default();
+            let clocks = join_all(
+                asked.iter().map(|(partition, _)| self.clock_boxed(*partition, call.part())),
+            )
+            .await;
+            let newest = clocks
+                .iter()
+                .filter_map(|clock| clock.as_ref().ok().copied())
+                .max()
+                .unwrap_or_default();
             if newest < version {
                 if asked.is_empty() || users() != asked {
-                    // A partition missing from the map may have reached the version. Refresh the map; the retried read then
-                    // repeats this check.
+                    // A partition missing from the map may have reached the version. Refresh the
+                    // map; the retried read then repeats this check.
                     return Ok(self.refresh(call, generation).await?);
                 }
-                // A partition that did not respond may also have reached the version, so return its error.
+                // A partition that did not respond may also have reached the version, so return its
+                // error.
                 clocks.into_iter().collect::<Result<Vec<_>, _>>()?;
                 return Err(CallError::from(Reject::VersionInFuture { version, newest }).into());
             }
         }
 
         match self.advance(partition, version, call.part()).await {
-            // If a merge has removed the partition, the retried read finds the partition that now holds its keys.
+            // If a merge has removed the partition, the retried read finds the partition that now
+            // holds its keys.
             Ok(_) | Err(Failure::Across(_)) => Ok(()),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Reads a partition's clock. The future is boxed because of recursion: a read may need to fetch clocks, which is itself a
-    /// read.
-    fn clock_boxed(&self, partition: PartitionId, call: Call) -> BoxFuture<'_, Result<Version, Failure>> {
-        Box::pin(async move { Ok(self.clock(partition, &ReadLevel::Linearizable, call).await?.reply.clock) })
+    /// Reads a partition's clock. The future is boxed because of recursion: a read may need to
+    /// fetch clocks, which is itself a read.
+    fn clock_boxed(
+        &self,
+        partition: PartitionId,
+        call: Call,
+    ) -> BoxFuture<'_, Result<Version, Failure>> {
+        Box::pin(async move {
+            Ok(self.clock(partition, &ReadLevel::Linearizable, call).await?.reply.clock)
+        })
     }
 }
 
-/// Returns the partitions that overlap a range, with their range epochs. The result is empty if the map does not cover the whole
-/// range.
+/// Returns the partitions that overlap a range, with their range epochs. The result is empty if the
+/// map does not cover the whole range.
 pub(super) fn shape(map: &PartitionMap, range: &KeyRange) -> Vec<(PartitionId, u64)> {
     let touched = map.cut(range).unwrap_or_default().into_iter().map(|(at, _)| &map.partitions[at]);
     touched.map(|descriptor| (descriptor.id, descriptor.epoch.bounds)).collect()
@@ -406,7 +537,8 @@ fn near_end(map: &PartitionMap, scan: &Scan) -> Option<usize> {
         false => map.partitions.partition_point(|descriptor| descriptor.range.start < *end),
     };
     let at = at.checked_sub(1)?;
-    // After a split, the cached map may lack the partition at the end of the range. The scan must not skip its keys.
+    // After a split, the cached map may lack the partition at the end of the range. The scan must
+    // not skip its keys.
     let own = &map.partitions[at].range;
     (own.overlaps(&scan.range) && own.intersect(&scan.range).end == *end).then_some(at)
 }

@@ -1,6 +1,8 @@
-//! A copy of the numbers that were last stored for some partitions, which threads read without writing to shared memory.
+//! A copy of the numbers that were last stored for some partitions, which threads read without
+//! writing to shared memory.
 //!
-//! Even a read lock writes to its cache line, and so makes all threads take turns. Each slot here is a sequence lock instead.
+//! Even a read lock writes to its cache line, and so makes all threads take turns. Each slot here
+//! is a sequence lock instead.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -10,7 +12,8 @@ use kontiki_types::PartitionId;
 /// Partitions whose ids differ by a multiple of this displace each other.
 const SLOTS: usize = 128;
 
-/// A cache in front of a locked map from partitions to numbers. Change it only while that lock is held exclusively.
+/// A cache in front of a locked map from partitions to numbers. Change it only while that lock is
+/// held exclusively.
 #[derive(Debug)]
 pub(crate) struct Recent(Box<[Slot]>);
 

@@ -1,5 +1,5 @@
-//! Detects that another cluster has replaced this one. A restored or recovered cluster responds at the addresses of the old
-//! one.
+//! Detects that another cluster has replaced this one. A restored or recovered cluster responds at
+//! the addresses of the old one.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// If only nodes of another cluster respond for this long, this cluster counts as replaced. A node of this cluster that is merely
-/// restarting responds again within this time.
+/// If only nodes of another cluster respond for this long, this cluster counts as replaced. A node
+/// of this cluster that is merely restarting responds again within this time.
 const REPLACED_AFTER: Duration = Duration::from_secs(1);
 
-/// Responses from another cluster that are older than this no longer count. The client has been idle since then, and nodes of
-/// this cluster may have been available in the meantime.
+/// Responses from another cluster that are older than this no longer count. The client has been
+/// idle since then, and nodes of this cluster may have been available in the meantime.
 const REPLACED_FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tracks for how long only nodes of another cluster have responded.
 pub(super) struct Replaced {
     began: Instant,
-    /// The first time that only another cluster responded, as 1 plus the ms since `began`. It is 0 if that has not happened since
-    /// this cluster last responded.
+    /// The first time that only another cluster responded, as 1 plus the ms since `began`. It is 0
+    /// if that has not happened since this cluster last responded.
     since_ms: AtomicU64,
     /// The latest time that only another cluster responded, in the same form.
     last_ms: AtomicU64,

@@ -1,7 +1,8 @@
-//! The retry policy: how the router handles each error, and how long it waits before the next attempt.
+//! The retry policy: how the router handles each error, and how long it waits before the next
+//! attempt.
 //!
-//! Every request is safe to retry. Reads change nothing, the session table deduplicates writes, and operator calls are
-//! idempotent.
+//! Every request is safe to retry. Reads change nothing, the session table deduplicates writes, and
+//! operator calls are idempotent.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,7 +18,8 @@ use rand::{Rng, SeedableRng};
 pub(crate) enum Action {
     /// Return the error to the caller.
     GiveUp,
-    /// The map is out of date: take the descriptors from the error, or refresh the map, and find the partition again.
+    /// The map is out of date: take the descriptors from the error, or refresh the map, and find
+    /// the partition again.
     Relocate,
     /// Another node leads the partition: send the request there, if that node is known.
     Follow(Option<NodeId>),
@@ -27,8 +29,8 @@ pub(crate) enum Action {
     Wait(Duration),
     /// Open a new session, if the request was certainly not applied under the old one.
     NewSession,
-    /// A node of another cluster responds at the address: refresh the map. Return the error if no node of this cluster is
-    /// found.
+    /// A node of another cluster responds at the address: refresh the map. Return the error if no
+    /// node of this cluster is found.
     Replaced,
 }
 
@@ -42,8 +44,12 @@ pub(super) fn decide(error: &CallError) -> Action {
         CallError::Reject(_) | CallError::Denied(_) => Action::GiveUp,
         CallError::Retry(Retry::UnknownPartition { .. }) => Action::Relocate,
         CallError::Retry(Retry::NotLeader { leader, .. }) => Action::Follow(*leader),
-        CallError::Retry(Retry::Unavailable { .. }) | CallError::Ambiguous(_) | CallError::Fault(_) => Action::Elsewhere,
-        CallError::Retry(Retry::Overloaded { retry_after_ms, .. }) => Action::Wait(Duration::from_millis(*retry_after_ms)),
+        CallError::Retry(Retry::Unavailable { .. })
+        | CallError::Ambiguous(_)
+        | CallError::Fault(_) => Action::Elsewhere,
+        CallError::Retry(Retry::Overloaded { retry_after_ms, .. }) => {
+            Action::Wait(Duration::from_millis(*retry_after_ms))
+        }
     }
 }
 
@@ -55,12 +61,14 @@ pub(crate) fn may_be_applied(error: &CallError) -> bool {
 /// The number of successful calls that restore one retry to the budget.
 const SUCCESSES_PER_REPEAT: u32 = 5;
 
-/// Returns the delay of an exponential backoff: `min`, doubled `retry` times (at most 16), and capped at `max`. It adds no jitter.
+/// Returns the delay of an exponential backoff: `min`, doubled `retry` times (at most 16), and
+/// capped at `max`. It adds no jitter.
 pub fn backoff(min: Duration, max: Duration, retry: u32) -> Duration {
     min.saturating_mul(1 << retry.min(16)).min(max)
 }
 
-/// The delays between attempts: exponential backoff with jitter, and a retry budget for the whole client.
+/// The delays between attempts: exponential backoff with jitter, and a retry budget for the whole
+/// client.
 pub(crate) struct Pace {
     min: Duration,
     max: Duration,
@@ -86,11 +94,12 @@ impl Pace {
         }
     }
 
-    /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that retries spread out. It is 50%
-    /// to 100% of the exponential backoff, so that no retry is immediate. If the retry budget is exhausted, the maximum backoff
-    /// is used.
+    /// Returns the delay before retry number `repeat`, counted from 0. The delay is random, so that
+    /// retries spread out. It is 50% to 100% of the exponential backoff, so that no retry is
+    /// immediate. If the retry budget is exhausted, the maximum backoff is used.
     pub(crate) fn pause(&self, repeat: u32) -> Duration {
-        // Only the holder of this lock spends the budget, so it cannot shrink between the check and the subtraction.
+        // Only the holder of this lock spends the budget, so it cannot shrink between the check and
+        // the subtraction.
         let mut rng = self.rng.lock();
         let step = if self.budget.load(Relaxed) >= SUCCESSES_PER_REPEAT {
             self.budget.fetch_sub(SUCCESSES_PER_REPEAT, Relaxed);
@@ -101,7 +110,8 @@ impl Pace {
         step.mul_f64(rng.random_range(0.5..1.0))
     }
 
-    /// Returns a random number below `bound`, which is treated as at least 1. Used to choose among equivalent options.
+    /// Returns a random number below `bound`, which is treated as at least 1. Used to choose among
+    /// equivalent options.
     pub(crate) fn pick(&self, bound: usize) -> usize {
         self.rng.lock().random_range(0..bound.max(1))
     }
@@ -115,7 +125,8 @@ mod tests {
 
     #[test]
     fn the_backoff_doubles_up_to_its_maximum() {
-        let seconds = |retry| backoff(Duration::from_secs(4), Duration::from_secs(20), retry).as_secs();
+        let seconds =
+            |retry| backoff(Duration::from_secs(4), Duration::from_secs(20), retry).as_secs();
         assert_eq!([0, 1, 2, 3, u32::MAX].map(seconds), [4, 8, 16, 20, 20]);
     }
 
@@ -127,12 +138,24 @@ mod tests {
             (Reject::StaleEpoch { partition, descriptors: vec![] }.into(), Action::Relocate),
             (Retry::UnknownPartition { partition }.into(), Action::Relocate),
             (Reject::SessionExpired { session, sequence: 1 }.into(), Action::NewSession),
-            (Reject::OtherCluster { asked: ClusterId([1; 16]), here: ClusterId([2; 16]) }.into(), Action::Replaced),
+            (
+                Reject::OtherCluster { asked: ClusterId([1; 16]), here: ClusterId([2; 16]) }.into(),
+                Action::Replaced,
+            ),
             (Reject::SessionConflict { session, sequence: 1 }.into(), Action::GiveUp),
-            (Reject::ConditionFailed { index: 0, key: "k".into(), version: None }.into(), Action::GiveUp),
+            (
+                Reject::ConditionFailed { index: 0, key: "k".into(), version: None }.into(),
+                Action::GiveUp,
+            ),
             (Reject::invalid("x").into(), Action::GiveUp),
-            (Reject::VersionInFuture { version: Version(2), newest: Version(1) }.into(), Action::GiveUp),
-            (Retry::NotLeader { partition, leader: Some(NodeId(3)) }.into(), Action::Follow(Some(NodeId(3)))),
+            (
+                Reject::VersionInFuture { version: Version(2), newest: Version(1) }.into(),
+                Action::GiveUp,
+            ),
+            (
+                Retry::NotLeader { partition, leader: Some(NodeId(3)) }.into(),
+                Action::Follow(Some(NodeId(3))),
+            ),
             (Retry::NotLeader { partition, leader: None }.into(), Action::Follow(None)),
             (CallError::unavailable("x"), Action::Elsewhere),
             (
@@ -170,7 +193,8 @@ mod tests {
             for _ in 0..50 {
                 let pause = pace.pause(repeat);
                 assert!(
-                    pause >= Duration::from_millis(step_ms / 2) && pause <= Duration::from_millis(step_ms),
+                    pause >= Duration::from_millis(step_ms / 2)
+                        && pause <= Duration::from_millis(step_ms),
                     "{repeat}: {pause:?}"
                 );
             }

@@ -1,5 +1,5 @@
-//! The client's sessions with the partitions. Each write has a sequence number in a session, so that the partition applies
-//! a retried write only once.
+//! The client's sessions with the partitions. Each write has a sequence number in a session, so
+//! that the partition applies a retried write only once.
 //!
 //! ```text
 //!   Sessions ──> Slot { session, wait queue }    one per partition and namespace, shared by all callers
@@ -10,16 +10,19 @@
 //!
 //! **Invariant:** each sequence number is assigned once, and always identifies the same write.
 //!
-//! **Invariant:** the span from the oldest outstanding sequence number to the newest is at most `limits::SESSION_REPLIES_MAX`, and
-//! its replies take at most `limits::SESSION_BYTES_MAX`. A session at either limit is full. A partition caches that much for each
-//! session, so it never evicts a reply that a caller is still waiting for.
+//! **Invariant:** the span from the oldest outstanding sequence number to the newest is at most
+//! `limits::SESSION_REPLIES_MAX`, and its replies take at most `limits::SESSION_BYTES_MAX`. A
+//! session at either limit is full. A partition caches that much for each session, so it never
+//! evicts a reply that a caller is still waiting for.
 //!
-//! Each namespace has a separate session with a partition. A write that is throttled by its namespace's quota keeps its sequence
-//! number, so in a shared session it would block the writes of other namespaces.
+//! Each namespace has a separate session with a partition. A write that is throttled by its
+//! namespace's quota keeps its sequence number, so in a shared session it would block the writes of
+//! other namespaces.
 //!
-//! A caller that drops its future releases its sequence number. If the write arrives later, the partition rejects it as too old.
-//! A caller that only stops polling keeps its number, and the session fills up. The client then opens another session for new
-//! writes, and the paused write can still finish in the old one.
+//! A caller that drops its future releases its sequence number. If the write arrives later, the
+//! partition rejects it as too old. A caller that only stops polling keeps its number, and the
+//! session fills up. The client then opens another session for new writes, and the paused write can
+//! still finish in the old one.
 
 mod reply_size;
 mod wait_queue;
@@ -40,8 +43,9 @@ pub(super) use self::reply_size::{REPLY_BYTES_MIN, reply_bytes};
 use self::wait_queue::{Place, RESERVED_FOR, WaitQueue};
 use super::takeover::TAKE_OVER_AFTER;
 
-/// A session that has had no free sequence number for this long is replaced, even if most of its writes are still in progress.
-/// Before that, a full session blocks new writes, which is the intended backpressure while its partition is slow.
+/// A session that has had no free sequence number for this long is replaced, even if most of its
+/// writes are still in progress. Before that, a full session blocks new writes, which is the
+/// intended backpressure while its partition is slow.
 const FULL_FOR_MAX: Duration = Duration::from_secs(5);
 
 /// The sequence numbers of one session.
@@ -61,17 +65,27 @@ struct Sequences {
 
 impl Sequences {
     fn new(span_max: u64) -> Self {
-        Self { next: 1, outstanding: BTreeMap::new(), span_max, total_bytes: 0, last_bytes: REPLY_BYTES_MIN, full_since: None }
+        Self {
+            next: 1,
+            outstanding: BTreeMap::new(),
+            span_max,
+            total_bytes: 0,
+            last_bytes: REPLY_BYTES_MIN,
+            full_since: None,
+        }
     }
 
-    /// Returns the lowest sequence number whose write has not finished, or the next number if all have.
+    /// Returns the lowest sequence number whose write has not finished, or the next number if all
+    /// have.
     fn floor(&self) -> u64 {
         self.outstanding.first_key_value().map_or(self.next, |(sequence, _)| *sequence)
     }
 
-    /// Returns about how many writes may begin. If that is not zero, one may, whatever the size of its reply.
+    /// Returns about how many writes may begin. If that is not zero, one may, whatever the size of
+    /// its reply.
     fn free(&self) -> u64 {
-        let (floor, bytes_before) = self.outstanding.first_key_value().unwrap_or((&self.next, &self.total_bytes));
+        let (floor, bytes_before) =
+            self.outstanding.first_key_value().unwrap_or((&self.next, &self.total_bytes));
         let free_bytes = WINDOW_BYTES.saturating_sub(self.total_bytes - bytes_before);
         (self.span_max - (self.next - floor)).min(free_bytes.div_ceil(self.last_bytes))
     }
@@ -97,7 +111,8 @@ impl Sequences {
         Some(sequence)
     }
 
-    /// Returns whether the session appears to be blocked by writes whose callers have stopped polling.
+    /// Returns whether the session appears to be blocked by writes whose callers have stopped
+    /// polling.
     fn is_blocked(&self) -> bool {
         let is_mostly_finished = self.outstanding.len() as u64 <= (self.next - self.floor()) / 2;
         let wait_max = if is_mostly_finished { TAKE_OVER_AFTER } else { FULL_FOR_MAX };
@@ -119,8 +134,8 @@ struct Session {
     sequences: Sequences,
 }
 
-/// The sequence number of one write. Dropping it marks the number as finished, because no caller waits for the reply any
-/// more.
+/// The sequence number of one write. Dropping it marks the number as finished, because no caller
+/// waits for the reply any more.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     slot: Arc<Slot>,
@@ -131,7 +146,8 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// Returns the request id for the next attempt: the same sequence number, with the current `acknowledged_below`.
+    /// Returns the request id for the next attempt: the same sequence number, with the current
+    /// `acknowledged_below`.
     pub(crate) fn request_id(&self) -> RequestId {
         let mut state = self.slot.0.lock();
         state.attempts += 1;
@@ -186,12 +202,14 @@ impl Slot {
 }
 
 impl State {
-    /// Returns how many callers can proceed. Without a session, one caller may open it. Another takes over if that one is slow,
-    /// because it may never be polled again.
+    /// Returns how many callers can proceed. Without a session, one caller may open it. Another
+    /// takes over if that one is slow, because it may never be polled again.
     fn free(&self) -> usize {
         match &self.current {
             Some(session) => session.sequences.free() as usize,
-            None => self.opening_since.is_none_or(|since| since.elapsed() >= TAKE_OVER_AFTER).into(),
+            None => {
+                self.opening_since.is_none_or(|since| since.elapsed() >= TAKE_OVER_AFTER).into()
+            }
         }
     }
 
@@ -202,7 +220,8 @@ impl State {
     }
 
     fn sequences_of(&mut self, id: SessionId) -> &mut Sequences {
-        let session = self.current.iter_mut().chain(&mut self.retired).find(|session| session.id == id);
+        let session =
+            self.current.iter_mut().chain(&mut self.retired).find(|session| session.id == id);
         &mut session.expect("invariant: a session is kept while it has tickets").sequences
     }
 
@@ -242,7 +261,8 @@ impl Waiter {
                 state.opening_since = self.opening_since;
                 return Poll::Ready(None);
             };
-            let spans = (state.attempts - self.attempts_before) / state.sequences_of(ticket.session).capacity();
+            let spans = (state.attempts - self.attempts_before)
+                / state.sequences_of(ticket.session).capacity();
             ticket.spans_waited = spans.try_into().unwrap_or(u32::MAX);
             Poll::Ready(Some(ticket))
         })
@@ -252,8 +272,11 @@ impl Waiter {
     fn install(&self, id: SessionId) -> Ticket {
         self.slot.change(|state| {
             state.retire_if(|_| true);
-            state.current = Some(Session { id, sequences: Sequences::new(SESSION_REPLIES_MAX as u64) });
-            state.begin(&self.slot, self.reply_bytes).expect("invariant: a new session has free numbers")
+            state.current =
+                Some(Session { id, sequences: Sequences::new(SESSION_REPLIES_MAX as u64) });
+            state
+                .begin(&self.slot, self.reply_bytes)
+                .expect("invariant: a new session has free numbers")
         })
     }
 }
@@ -284,20 +307,29 @@ impl Sessions {
         let slots = self.slots.lock();
         let slot = slots.get(&place)?;
         let mut state = slot.0.lock();
-        if state.queue.admits_newcomer(state.free()) { state.begin(slot, reply_bytes) } else { None }
+        if state.queue.admits_newcomer(state.free()) {
+            state.begin(slot, reply_bytes)
+        } else {
+            None
+        }
     }
 
-    /// Assigns a sequence number in the client's session for `place`, to callers in the order of their arrival. Opens the session
-    /// with `open` if there is none, and waits while the session has no free number. This has no deadline, and fails only if
-    /// `open` fails.
-    pub(crate) async fn begin<O>(&self, place: SessionKey, reply_bytes: u64, open: O) -> Result<Ticket, CallError>
+    /// Assigns a sequence number in the client's session for `place`, to callers in the order of
+    /// their arrival. Opens the session with `open` if there is none, and waits while the session
+    /// has no free number. This has no deadline, and fails only if `open` fails.
+    pub(crate) async fn begin<O>(
+        &self,
+        place: SessionKey,
+        reply_bytes: u64,
+        open: O,
+    ) -> Result<Ticket, CallError>
     where
         O: AsyncFnOnce() -> Result<SessionId, CallError>,
     {
         let slot = Arc::clone(self.slots.lock().entry(place).or_default());
 
-        // Nothing reports that the callers ahead are no longer polled, so look again from time to time, and soon if they have
-        // left numbers unused.
+        // Nothing reports that the callers ahead are no longer polled, so look again from time to
+        // time, and soon if they have left numbers unused.
         let has_unused = slot.0.lock().free() > 0;
         let mut look_after = if has_unused { RESERVED_FOR } else { TAKE_OVER_AFTER };
         let mut waiter = Waiter::join(slot, reply_bytes);
@@ -313,8 +345,8 @@ impl Sessions {
         Ok(waiter.install(opened))
     }
 
-    /// Stops using a session that the partition no longer knows. Its writes in progress run to completion, and the next write
-    /// opens a new session.
+    /// Stops using a session that the partition no longer knows. Its writes in progress run to
+    /// completion, and the next write opens a new session.
     pub(crate) fn retire(&self, place: SessionKey, session: SessionId) {
         let Some(slot) = self.slots.lock().get(&place).cloned() else { return };
         slot.change(|state| state.retire_if(|current| current.id == session));

@@ -1,5 +1,6 @@
-//! A lock that lets concurrent calls share one piece of work, such as refreshing the map. Its holder is an application's
-//! future, which may never be polled again, so a waiter takes the lock over after a while. The work may then be done twice.
+//! A lock that lets concurrent calls share one piece of work, such as refreshing the map. Its
+//! holder is an application's future, which may never be polled again, so a waiter takes the lock
+//! over after a while. The work may then be done twice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ pub(super) const TAKE_OVER_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct TakeoverLock(parking_lot::Mutex<Arc<Mutex<()>>>);
 
 impl TakeoverLock {
-    /// Acquires the lock. If several waiters time out, one of them takes the lock over, and the others wait for the new
-    /// holder.
+    /// Acquires the lock. If several waiters time out, one of them takes the lock over, and the
+    /// others wait for the new holder.
     pub(crate) async fn lock(&self) -> OwnedMutexGuard<()> {
         loop {
             let awaited = Arc::clone(&self.0.lock());

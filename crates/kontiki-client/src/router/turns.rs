@@ -1,7 +1,9 @@
-//! The client's side of turns. A read that goes to a leader asks for the turns on its busy keys. A follower cannot grant any, so the
-//! client remembers which keys were busy, and reads those at the leader.
+//! The client's side of turns. A read that goes to a leader asks for the turns on its busy keys. A
+//! follower cannot grant any, so the client remembers which keys were busy, and reads those at the
+//! leader.
 //!
-//! **Invariant:** a lost or late request about a turn only makes another transaction wait, or conflict.
+//! **Invariant:** a lost or late request about a turn only makes another transaction wait, or
+//! conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +26,8 @@ const KEYS_MAX: usize = 2048;
 /// The timeout of a request that ends turns. They are overdue by then.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The keys on which this client's transactions have recently had turns, each with the time of the last.
+/// The keys on which this client's transactions have recently had turns, each with the time of the
+/// last.
 #[derive(Default)]
 pub(super) struct BusyKeys(Mutex<BTreeMap<Bytes, Instant>>);
 
@@ -54,9 +57,11 @@ impl BusyKeys {
 pub(crate) struct Contender {
     id: u64,
     began: Instant,
-    /// From this time on, a read no longer waits for a turn, so that the transaction has a chance without one.
+    /// From this time on, a read no longer waits for a turn, so that the transaction has a chance
+    /// without one.
     waits_until: Instant,
-    /// The internal keys on which its runs have had conflicts. The start of a range stands for that range.
+    /// The internal keys on which its runs have had conflicts. The start of a range stands for that
+    /// range.
     contended: BTreeSet<Bytes>,
     busy: Arc<BusyKeys>,
 }
@@ -114,7 +119,13 @@ impl Router {
     pub(crate) fn contender(&self, timeout: Duration) -> Contender {
         let began = Instant::now();
         let id = self.pace.pick(usize::MAX) as u64;
-        Contender { id, began, waits_until: began + timeout * 3 / 4, contended: BTreeSet::new(), busy: Arc::clone(&self.busy) }
+        Contender {
+            id,
+            began,
+            waits_until: began + timeout * 3 / 4,
+            contended: BTreeSet::new(),
+            busy: Arc::clone(&self.busy),
+        }
     }
 
     /// Returns whether a transaction of this client has recently had a turn on an internal key.
@@ -130,13 +141,15 @@ impl Turns {
 
     /// Returns whether a read goes to the leader, because it is known to need a turn.
     pub(super) fn needs_leader(&self, read: &Read) -> bool {
-        self.expects(turn_keys(read)) || (self.taking == Taking::Always && !self.contended_in(read).is_empty())
+        self.expects(turn_keys(read))
+            || (self.taking == Taking::Always && !self.contended_in(read).is_empty())
     }
 
     /// Returns whether the run will wait for a turn if it reads these keys.
     pub(crate) fn expects(&self, keys: &[Bytes]) -> bool {
         let Contender { contended, busy, .. } = &self.contender;
-        self.taking == Taking::Always && keys.iter().any(|key| contended.contains(key) || busy.contains(key))
+        self.taking == Taking::Always
+            && keys.iter().any(|key| contended.contains(key) || busy.contains(key))
     }
 
     /// Returns the positions of those keys of a read on which an earlier run has had a conflict.
@@ -144,9 +157,12 @@ impl Turns {
         let contended = &self.contender.contended;
         match read {
             Read::Scan(scan) if contended.iter().any(|key| scan.range.contains(key)) => vec![0],
-            read => {
-                (0..).zip(turn_keys(read)).filter(|(_, key)| contended.contains(*key)).map(|(at, _)| at).take(TURNS_MAX).collect()
-            }
+            read => (0..)
+                .zip(turn_keys(read))
+                .filter(|(_, key)| contended.contains(*key))
+                .map(|(at, _)| at)
+                .take(TURNS_MAX)
+                .collect(),
         }
     }
 
@@ -161,14 +177,28 @@ impl Turns {
     }
 
     fn request(&self) -> TurnRequest {
-        TurnRequest { transaction: self.contender.id, run: self.run, age: self.contender.began.elapsed(), ..Default::default() }
+        TurnRequest {
+            transaction: self.contender.id,
+            run: self.run,
+            age: self.contender.began.elapsed(),
+            ..Default::default()
+        }
     }
 
     /// Sends one attempt of a read.
-    pub(super) fn read(self: Arc<Self>, target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
+    pub(super) fn read(
+        self: Arc<Self>,
+        target: &Target,
+        level: ReadLevel,
+        read: Read,
+        time: Duration,
+    ) -> Answer<ReadReply> {
         let since = Instant::now();
         let route = target.route;
-        if self.taking == Taking::Never || since >= self.contender.waits_until || !can_take_turns(&read) {
+        if self.taking == Taking::Never
+            || since >= self.contender.waits_until
+            || !can_take_turns(&read)
+        {
             return target.endpoint.read(route, level, read, time);
         }
 
@@ -215,11 +245,20 @@ impl Turns {
     /// Ends the run's turns in the background.
     pub(crate) fn end(&self) {
         let held = std::mem::take(&mut self.state.lock().held);
-        for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty()) {
+        for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty())
+        {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
             let turn = TurnRequest { ends: true, ..self.request() };
             runtime.spawn(async move {
-                endpoint.read_in_turn(route, ReadLevel::Linearizable, Read::Get { keys }, turn, END_TIMEOUT).await
+                endpoint
+                    .read_in_turn(
+                        route,
+                        ReadLevel::Linearizable,
+                        Read::Get { keys },
+                        turn,
+                        END_TIMEOUT,
+                    )
+                    .await
             });
         }
     }

@@ -1,5 +1,5 @@
-//! Routes writes. Each atomic write has one request id, and is retried for as long as the deadline allows. Operator calls
-//! are here too, because they also go to leaders.
+//! Routes writes. Each atomic write has one request id, and is retried for as long as the deadline
+//! allows. Operator calls are here too, because they also go to leaders.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    CallError, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Reject, RequestId, SessionId, Version, WriteReply, limits,
+    CallError, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Reject, RequestId, SessionId,
+    Version, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -17,9 +18,9 @@ use super::{Aim, Call, Failure, Location, Next, Router, Target};
 use crate::endpoint::Answer;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
 
-/// A multi-partition write gets this multiple of the usual extra time for replication (`limits::replication_allowance`). Such a
-/// write's data is transferred twice, to the partitions' leaders and on to their followers, and the coordinator reserves some of
-/// the time for the commit.
+/// A multi-partition write gets this multiple of the usual extra time for replication
+/// (`limits::replication_allowance`). Such a write's data is transferred twice, to the partitions'
+/// leaders and on to their followers, and the coordinator reserves some of the time for the commit.
 const COORDINATED_ALLOWANCES: u32 = 4;
 
 /// How many partitions a write may span.
@@ -42,10 +43,17 @@ pub(crate) struct Written {
 }
 
 impl Router {
-    /// Applies one atomic write exactly once. If its outcome is unknown, the error says so. Unless the caller supplied a request
-    /// id, the write gets a sequence number in the client's session with the coordinating partition. `seen` is the highest
-    /// version that the client has observed. The large arguments are borrowed, so that the future does not store them twice.
-    pub(crate) async fn write(&self, txn: &mut Txn, seen: Version, extent: Extent, call: &mut Call) -> Result<Written, Failure> {
+    /// Applies one atomic write exactly once. If its outcome is unknown, the error says so. Unless
+    /// the caller supplied a request id, the write gets a sequence number in the client's session
+    /// with the coordinating partition. `seen` is the highest version that the client has observed.
+    /// The large arguments are borrowed, so that the future does not store them twice.
+    pub(crate) async fn write(
+        &self,
+        txn: &mut Txn,
+        seen: Version,
+        extent: Extent,
+        call: &mut Call,
+    ) -> Result<Written, Failure> {
         limits::check_txn(txn).map_err(CallError::from)?;
         call.name("write");
         let allowance = limits::replication_allowance(txn.size_bytes());
@@ -64,22 +72,28 @@ impl Router {
         let namespace = txn.namespace();
         let new_watches = self.new_watches.affected_by(txn);
         loop {
-            // Locate the leader anew for each attempt, because a failed one may have corrected the map.
-            let (target, others) = match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
-                Ok(found) => found,
-                Err(Failure::Across(reject)) if call.may_be_applied => return Err(call.final_error(reject.into()).into()),
-                Err(failure) => return Err(failure),
-            };
-            call.allowance = if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
+            // Locate the leader anew for each attempt, because a failed one may have corrected the
+            // map.
+            let (target, others) =
+                match self.target(call, Aim::Leader, |map| place(map, txn, extent)).await {
+                    Ok(found) => found,
+                    Err(Failure::Across(reject)) if call.may_be_applied => {
+                        return Err(call.final_error(reject.into()).into());
+                    }
+                    Err(failure) => return Err(failure),
+                };
+            call.allowance =
+                if others.is_empty() { allowance } else { allowance * COORDINATED_ALLOWANCES };
 
-            // Take a sequence number, and keep it across attempts, so that the partition recognises a retry. Usually a session is
-            // open and has room, and there is no need to wait.
+            // Take a sequence number, and keep it across attempts, so that the partition recognises
+            // a retry. Usually a session is open and has room, and there is no need to wait.
             if request.is_none() && ticket.is_none() {
                 ticket = self.sessions.try_begin((target.partition, namespace), reply_bytes(txn));
             }
             if request.is_none() && ticket.is_none() {
                 let time = self.attempt_time(call)?;
-                match Box::pin(self.ticket(call, &target, namespace, reply_bytes(txn), time)).await {
+                match Box::pin(self.ticket(call, &target, namespace, reply_bytes(txn), time)).await
+                {
                     Ok(given) => ticket = Some(given),
                     Err(error) => {
                         // Only opening the session failed. The write itself was not sent.
@@ -98,11 +112,14 @@ impl Router {
             txn.write.request = request.or_else(|| ticket.as_ref().map(Ticket::request_id));
             let send = |time| match others.is_empty() {
                 true => target.endpoint.commit(target.route, txn.clone(), time),
-                false => target.endpoint.commit_among(target.route, txn.clone(), others.clone(), time),
+                false => {
+                    target.endpoint.commit_among(target.route, txn.clone(), others.clone(), time)
+                }
             };
             let attempted = self.attempt(call, &target, Aim::Leader, true, send).await;
 
-            // The inner error says how to retry. After an outer error, the same request is not sent again.
+            // The inner error says how to retry. After an outer error, the same request is not sent
+            // again.
             match attempted {
                 Ok(Ok((branch, reply))) => {
                     self.note_version(reply.version);
@@ -113,14 +130,25 @@ impl Router {
                     return Ok(Written { partition: target.partition, others, branch, reply });
                 }
                 Ok(Err(Next::Again)) => {}
-                Ok(Err(Next::NewSession(session))) => {
-                    self.renew(call, (target.partition, namespace), session, request, ticket.take())?
+                Ok(Err(Next::NewSession(session))) => self.renew(
+                    call,
+                    (target.partition, namespace),
+                    session,
+                    request,
+                    ticket.take(),
+                )?,
+                // Retry without requiring the write's version to be above `seen`. A clock that is
+                // far ahead in one partition, or a bad read token, must not block the client's
+                // writes to all other partitions.
+                Err(CallError::Reject(Reject::VersionInFuture { .. })) if txn.after > demanded => {
+                    txn.after = demanded
                 }
-                // Retry without requiring the write's version to be above `seen`. A clock that is far ahead in one partition, or
-                // a bad read token, must not block the client's writes to all other partitions.
-                Err(CallError::Reject(Reject::VersionInFuture { .. })) if txn.after > demanded => txn.after = demanded,
                 Err(error) => {
-                    if let CallError::Reject(Reject::ConditionFailed { version: Some(version), .. }) = &error {
+                    if let CallError::Reject(Reject::ConditionFailed {
+                        version: Some(version),
+                        ..
+                    }) = &error
+                    {
                         self.note_version(*version);
                     }
                     return Err(error.into());
@@ -144,15 +172,20 @@ impl Router {
 
         let since = Instant::now();
         let open = async || {
-            // Callers take turns to open a session. Each would otherwise spend an attempt on a gateway that has been replaced.
+            // Callers take turns to open a session. Each would otherwise spend an attempt on a
+            // gateway that has been replaced.
             if target.is_relayed && since.elapsed() >= HEAD_START {
-                return Err(CallError::unavailable(format!("no session could be opened at {}", target.node)));
+                return Err(CallError::unavailable(format!(
+                    "no session could be opened at {}",
+                    target.node
+                )));
             }
             let opened = target.endpoint.open_session(target.route, time);
             self.await_leader(call, target, Instant::now(), time, opened, false).await.flatten()
         };
 
-        // Memory is most of what a waiting caller costs, and a future that is passed by value takes its room twice or more.
+        // Memory is most of what a waiting caller costs, and a future that is passed by value takes
+        // its room twice or more.
         let begun = {
             let begin = pin!(self.sessions.begin((target.partition, namespace), reply_bytes, open));
             let begin = pin!(self.unless_deposed(target, since, begin));
@@ -160,18 +193,23 @@ impl Router {
         };
         match begun.map(Result::flatten) {
             Ok(ticket) => {
-                // A long queue says nothing about the partition, so count only the time in which one span of numbers was used.
+                // A long queue says nothing about the partition, so count only the time in which
+                // one span of numbers was used.
                 let spans = ticket.as_ref().map_or(0, |ticket| ticket.spans_waited);
                 let waited = since.elapsed();
                 let write_time = waited / spans.max(1);
 
-                // A session that is slow to open indicates congestion: opening takes one commit, so the write would take as long
-                // again. If opening was slow and failed, the leader may simply have died, so a slow failure counts as congestion
-                // only for a large write.
-                if write_time >= self.attempt_timeout / 2 && (ticket.is_ok() || !call.allowance.is_zero()) {
+                // A session that is slow to open indicates congestion: opening takes one commit, so
+                // the write would take as long again. If opening was slow and failed, the leader
+                // may simply have died, so a slow failure counts as congestion only for a large
+                // write.
+                if write_time >= self.attempt_timeout / 2
+                    && (ticket.is_ok() || !call.allowance.is_zero())
+                {
                     call.note_congestion(write_time, self.attempt_timeout);
                 } else if spans > 0 {
-                    // Under overload, each caller's turn comes just before its deadline. If all were sent, none would finish.
+                    // Under overload, each caller's turn comes just before its deadline. If all
+                    // were sent, none would finish.
                     call.keep_in_reserve((2 * write_time).min(waited / 4));
                 }
                 ticket
@@ -183,8 +221,9 @@ impl Router {
         }
     }
 
-    /// Handles a session that the partition no longer knows. A write that was definitely not applied continues in a new
-    /// session. Any other write fails here, because a new session could apply it a second time.
+    /// Handles a session that the partition no longer knows. A write that was definitely not
+    /// applied continues in a new session. Any other write fails here, because a new session could
+    /// apply it a second time.
     pub(super) fn renew(
         &self,
         call: &Call,
@@ -193,11 +232,15 @@ impl Router {
         request: Option<RequestId>,
         ticket: Option<Ticket>,
     ) -> Result<(), CallError> {
-        let expired = Reject::SessionExpired { session, sequence: request.map_or(0, |request| request.sequence) };
+        let expired = Reject::SessionExpired {
+            session,
+            sequence: request.map_or(0, |request| request.sequence),
+        };
         let Some(ticket) = ticket.filter(|_| request.is_none()) else {
             return Err(call.final_error(expired.into()));
         };
-        // If another partition opened the session before a split, the session is still valid in that partition, so keep it.
+        // If another partition opened the session before a split, the session is still valid in
+        // that partition, so keep it.
         if ticket.session().partition == place.0 {
             self.sessions.retire(place, ticket.session());
         }
@@ -208,8 +251,13 @@ impl Router {
         Ok(())
     }
 
-    /// Opens a session in the partition that holds `key`, for a caller that generates its own request ids.
-    pub(crate) async fn open_session(&self, key: &[u8], mut call: Call) -> Result<(PartitionId, SessionId), CallError> {
+    /// Opens a session in the partition that holds `key`, for a caller that generates its own
+    /// request ids.
+    pub(crate) async fn open_session(
+        &self,
+        key: &[u8],
+        mut call: Call,
+    ) -> Result<(PartitionId, SessionId), CallError> {
         let open = |target: &Target, (), time| target.endpoint.open_session(target.route, time);
         let opened = self.perform(&mut call, Aim::Leader, |map| locate_key(map, key), open).await;
         let (partition, session) = opened.map_err(Failure::into_call)?;
@@ -217,24 +265,39 @@ impl Router {
         Ok((partition, session))
     }
 
-    /// Transfers the leadership of a partition for an operator. A leader that is asked to transfer to itself reports that it was
-    /// requested, so the call is repeated at the new leader.
-    pub(crate) async fn transfer_leader(&self, partition: PartitionId, to: NodeId, mut call: Call) -> Result<(), CallError> {
-        let transfer = |target: &Target, (), time| target.endpoint.transfer_leader(partition, to, time);
-        let moved = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer).await;
+    /// Transfers the leadership of a partition for an operator. A leader that is asked to transfer
+    /// to itself reports that it was requested, so the call is repeated at the new leader.
+    pub(crate) async fn transfer_leader(
+        &self,
+        partition: PartitionId,
+        to: NodeId,
+        mut call: Call,
+    ) -> Result<(), CallError> {
+        let transfer =
+            |target: &Target, (), time| target.endpoint.transfer_leader(partition, to, time);
+        let moved = self
+            .perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer)
+            .await;
         moved.map_err(Failure::into_call)?;
         self.map.set_leader(partition, to);
 
         // The transfer has succeeded even if the new leader fails right afterwards.
-        let kept = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer).await;
+        let kept = self
+            .perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), transfer)
+            .await;
         if let Err(error) = kept.map_err(Failure::into_call) {
-            tracing::warn!(%partition, %to, %error, "the new leader did not confirm the transfer, so placement may undo it");
+            tracing::warn!(
+                %partition,
+                %to,
+                %error,
+                "the new leader did not confirm the transfer, so placement may undo it"
+            );
         }
         Ok(())
     }
 
-    /// Transfers the leadership of a partition for the placement driver. It never asks `to`, which would take that for a request
-    /// of an operator.
+    /// Transfers the leadership of a partition for the placement driver. It never asks `to`, which
+    /// would take that for a request of an operator.
     pub(crate) async fn place_leader(
         &self,
         partition: PartitionId,
@@ -243,27 +306,44 @@ impl Router {
         call: Call,
     ) -> Result<(), CallError> {
         let map = self.map_with(from, &call).await;
-        self.ask_node(&map, from, &call, |endpoint, time| endpoint.transfer_leader(partition, to, time), |()| from).await?;
+        self.ask_node(
+            &map,
+            from,
+            &call,
+            |endpoint, time| endpoint.transfer_leader(partition, to, time),
+            |()| from,
+        )
+        .await?;
         self.map.set_leader(partition, to);
         Ok(())
     }
 
     /// Changes the nodes of the cluster, or the replicas of a partition.
-    pub(crate) async fn change_cluster(&self, change: ClusterChange, mut call: Call) -> Result<Option<Joined>, CallError> {
+    pub(crate) async fn change_cluster(
+        &self,
+        change: ClusterChange,
+        mut call: Call,
+    ) -> Result<Option<Joined>, CallError> {
         // A cluster rises to the floor only once its dead members are removed.
         call.works_below_floor = true;
         let partition = change.partition();
-        let send = |target: &Target, (), time| final_refusal(target.endpoint.change_cluster(change.clone(), time));
-        let answer = self.perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), send).await;
+        let send = |target: &Target, (), time| {
+            final_refusal(target.endpoint.change_cluster(change.clone(), time))
+        };
+        let answer = self
+            .perform(&mut call, Aim::Leader, |map| locate_partition(map, partition), send)
+            .await;
         Ok(answer.map_err(Failure::into_call)?.1?)
     }
 }
 
-/// Turns a rejection into a final result, even a rejection that the router would retry for a write. The caller based its request
-/// on an earlier state of the cluster, and has to decide again.
+/// Turns a rejection into a final result, even a rejection that the router would retry for a write.
+/// The caller based its request on an earlier state of the cluster, and has to decide again.
 pub(super) fn final_refusal<T: 'static>(answer: Answer<T>) -> Answer<Result<T, Reject>> {
     let settled = answer.map(|answer| match answer {
-        Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => Ok(Err(reject)),
+        Err(CallError::Reject(reject)) if !matches!(reject, Reject::OtherCluster { .. }) => {
+            Ok(Err(reject))
+        }
         answer => answer.map(Ok),
     });
     settled.boxed()
@@ -286,8 +366,8 @@ pub(super) fn locate_partition(map: &PartitionMap, partition: PartitionId) -> Lo
     }
 }
 
-/// Locates the partition that coordinates a write (the one that holds `Txn::anchor`), and lists the other partitions that the
-/// write touches.
+/// Locates the partition that coordinates a write (the one that holds `Txn::anchor`), and lists the
+/// other partitions that the write touches.
 fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Location<Vec<PartitionId>> {
     let Some(at) = map.index_of(txn.anchor()) else { return Location::Nowhere };
     let home = &map.partitions[at];
@@ -295,8 +375,18 @@ fn place(map: &PartitionMap, txn: &Txn, extent: Extent) -> Location<Vec<Partitio
         return Location::At(at, Vec::new());
     }
     if extent == Extent::Partition {
-        return Location::Across(Reject::StaleEpoch { partition: home.id, descriptors: vec![home.clone()] });
+        return Location::Across(Reject::StaleEpoch {
+            partition: home.id,
+            descriptors: vec![home.clone()],
+        });
     }
     let Some(parts) = txn.cut(map) else { return Location::Nowhere };
-    Location::At(at, parts.into_keys().filter(|other| *other != at).map(|other| map.partitions[other].id).collect())
+    Location::At(
+        at,
+        parts
+            .into_keys()
+            .filter(|other| *other != at)
+            .map(|other| map.partitions[other].id)
+            .collect(),
+    )
 }

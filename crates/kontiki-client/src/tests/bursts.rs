@@ -70,7 +70,8 @@ async fn a_read_that_has_waited_for_a_place_gets_only_the_rest_of_its_timeout() 
     let (route, _) = the_write();
     let page = |timeout| {
         let range = KeyRange::namespace(NamespaceId::DEFAULT);
-        let scan = Scan { range, reverse: false, keys_only: false, rows_max: 1000, bytes_max: 1000 };
+        let scan =
+            Scan { range, reverse: false, keys_only: false, rows_max: 1000, bytes_max: 1000 };
         remote.read(route, ReadLevel::Linearizable, Read::Scan(scan), timeout)
     };
     let _ahead: Vec<_> = (0..128).map(|_| tokio::spawn(page(TIME))).collect();
@@ -82,6 +83,10 @@ async fn a_read_that_has_waited_for_a_place_gets_only_the_rest_of_its_timeout() 
         let since = Instant::now();
         let error = page(timeout).await.expect_err("the node is too slow");
         assert!(error.to_string().contains(reason), "{error}");
-        assert!((timeout * 9 / 10..timeout * 11 / 10).contains(&since.elapsed()), "{:?}", since.elapsed());
+        assert!(
+            (timeout * 9 / 10..timeout * 11 / 10).contains(&since.elapsed()),
+            "{:?}",
+            since.elapsed()
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! Many callers share one client under seeded random faults. Every acknowledged increment must be applied exactly once, no
-//! write may be applied twice, and every unknown outcome must be reported as ambiguous.
+//! Many callers share one client under seeded random faults. Every acknowledged increment must be
+//! applied exactly once, no write may be applied twice, and every unknown outcome must be reported
+//! as ambiguous.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,13 +34,17 @@ async fn increment(client: Client, seed: u64) -> Outcome {
         let at = rng.random_range(0..COUNTERS.len());
         let key = COUNTERS[at];
         let Ok(row) = client.get(key).await else { continue };
-        let (count, version) = row.map_or((0, Version::ZERO), |row| (number(&row.value), row.version));
+        let (count, version) =
+            row.map_or((0, Version::ZERO), |row| (number(&row.value), row.version));
         let batch = WriteBatch::new().if_version(key, version).put(key, (count + 1).to_string());
         match client.write(batch).await {
             Ok(_) => outcome.acknowledged[at] += 1,
             Err(error) if error.kind() == ErrorKind::Ambiguous => outcome.in_doubt[at] += 1,
             Err(error) => {
-                let proven = matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::Unavailable | ErrorKind::Overloaded);
+                let proven = matches!(
+                    error.kind(),
+                    ErrorKind::ConditionFailed | ErrorKind::Unavailable | ErrorKind::Overloaded
+                );
                 assert!(proven, "{error}");
                 outcome.refused += 1;
             }
@@ -66,9 +71,13 @@ async fn break_things(cluster: Cluster, pipes: Option<Arc<Pipes>>, seed: u64) {
             4 => cluster.state().faults.push_back(Fault::LoseReply),
             5 => cluster.state().faults.push_back(Fault::LoseRequest),
             6 => cluster.state().faults.push_back(Fault::Hang),
-            7 => cluster.state().faults.push_back(Fault::Late(Duration::from_millis(rng.random_range(1..3000)))),
+            7 => cluster
+                .state()
+                .faults
+                .push_back(Fault::Late(Duration::from_millis(rng.random_range(1..3000)))),
             8 => {
-                let full = Retry::Overloaded { what: "proposals".into(), limit: 1, retry_after_ms: 20 };
+                let full =
+                    Retry::Overloaded { what: "proposals".into(), limit: 1, retry_after_ms: 20 };
                 cluster.state().faults.push_back(Fault::Fail(full.into()));
             }
             9 => cluster.state().faults.push_back(Fault::Fail(CallError::unavailable("no quorum"))),
@@ -81,7 +90,8 @@ async fn break_things(cluster: Cluster, pipes: Option<Arc<Pipes>>, seed: u64) {
             }
             _ if rng.random_bool(0.1) => {
                 if let Some((at, id)) = splits.next() {
-                    let parent = cluster.map().lookup(&super::fake::internal(at)).expect("tiled").id.0;
+                    let parent =
+                        cluster.map().lookup(&super::fake::internal(at)).expect("tiled").id.0;
                     cluster.split(parent, at, id);
                 }
             }
@@ -107,16 +117,21 @@ async fn run(seed: u64, over_grpc: bool) -> (u64, u64, Vec<String>) {
 
     let pipes = over_grpc.then(|| Pipes::new(&cluster));
     let client = match &pipes {
-        Some(pipes) => Client::connect_by(pipes.dial(), NODES.map(addr), options).await.expect("connects"),
+        Some(pipes) => {
+            Client::connect_by(pipes.dial(), NODES.map(addr), options).await.expect("connects")
+        }
         None => cluster.client(options),
     };
 
     let breaking = tokio::spawn(break_things(cluster.clone(), pipes.clone(), seed));
-    let callers = join_all((0..6).map(|caller| tokio::spawn(increment(client.clone(), seed * 100 + caller)))).await;
+    let callers =
+        join_all((0..6).map(|caller| tokio::spawn(increment(client.clone(), seed * 100 + caller))))
+            .await;
     breaking.await.expect("no panic");
     cluster.until(|cluster| cluster.state().late == 0).await;
 
-    let outcomes: Vec<Outcome> = callers.into_iter().map(|caller| caller.expect("no panic")).collect();
+    let outcomes: Vec<Outcome> =
+        callers.into_iter().map(|caller| caller.expect("no panic")).collect();
     let mut totals = (0, 0, Vec::new());
     for (at, key) in COUNTERS.into_iter().enumerate() {
         let acknowledged: u64 = outcomes.iter().map(|outcome| outcome.acknowledged[at]).sum();
@@ -130,10 +145,16 @@ async fn run(seed: u64, over_grpc: bool) -> (u64, u64, Vec<String>) {
         totals.1 += in_doubt;
         totals.2.push(format!("{key}={found}"));
     }
-    assert!(cluster.state().executed.values().all(|times| *times == 1), "seed {seed}: executed twice");
+    assert!(
+        cluster.state().executed.values().all(|times| *times == 1),
+        "seed {seed}: executed twice"
+    );
 
     if let Some(pipes) = pipes {
-        assert!(pipes.streams.calls.load(Ordering::SeqCst) > 50, "seed {seed}: hardly any call was made in company");
+        assert!(
+            pipes.streams.calls.load(Ordering::SeqCst) > 50,
+            "seed {seed}: hardly any call was made in company"
+        );
     }
     totals
 }

@@ -1,5 +1,6 @@
-//! An in-memory cluster behind the `Endpoint` trait. It gives the same guarantees as a real one: one leader per partition,
-//! epoch checks, session deduplication, increasing versions, and history for snapshots. Tests can inject network faults.
+//! An in-memory cluster behind the `Endpoint` trait. It gives the same guarantees as a real one:
+//! one leader per partition, epoch checks, session deduplication, increasing versions, and history
+//! for snapshots. Tests can inject network faults.
 
 mod node;
 
@@ -12,8 +13,9 @@ use kontiki_types::command::Route;
 use kontiki_types::partition::initial_partitions;
 use kontiki_types::read::{Change, Changes, ReadData, Scan};
 use kontiki_types::{
-    CallError, ClusterId, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, NodeInfo, Op, OpResult, PartitionId,
-    PartitionMap, Read, ReadLevel, ReadReply, Reject, RequestId, Retry, Row, SessionId, Version, Write, WriteReply, key,
+    CallError, ClusterId, Condition, Descriptor, KeyRange, Level, NamespaceId, NodeId, NodeInfo,
+    Op, OpResult, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, RequestId, Retry,
+    Row, SessionId, Version, Write, WriteReply, key,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -31,7 +33,8 @@ pub(super) enum Fault {
     LoseRequest,
     /// The write is applied, and no response ever arrives.
     Hang,
-    /// The write is applied only after this delay, when its sender has given up. The response is lost.
+    /// The write is applied only after this delay, when its sender has given up. The response is
+    /// lost.
     Late(Duration),
     /// The write is rejected, and definitely not applied.
     Fail(CallError),
@@ -84,7 +87,8 @@ pub(super) struct State {
     pub(super) sessions_opened: u32,
     /// How often each request was executed.
     pub(super) executed: BTreeMap<(SessionId, u64), u32>,
-    /// The content of each write, without the request id and epoch, which may differ between attempts.
+    /// The content of each write, without the request id and epoch, which may differ between
+    /// attempts.
     contents: BTreeMap<(SessionId, u64), Write<Bytes>>,
     /// The number of writes that are still in transit, and arrive after their sender has given up.
     pub(super) late: u32,
@@ -121,10 +125,11 @@ pub(super) fn node_at(addr: &str) -> NodeId {
 }
 
 impl Cluster {
-    /// Creates a cluster with these split keys. Partition 2 holds the keys below the first split key, partition 3 those below the
-    /// next, and so on. Node 1 leads all partitions.
+    /// Creates a cluster with these split keys. Partition 2 holds the keys below the first split
+    /// key, partition 3 those below the next, and so on. Node 1 leads all partitions.
     pub(super) fn new(boundaries: &[&'static str]) -> Self {
-        let boundaries: Vec<Bytes> = boundaries.iter().map(|boundary| Bytes::from_static(boundary.as_bytes())).collect();
+        let boundaries: Vec<Bytes> =
+            boundaries.iter().map(|boundary| Bytes::from_static(boundary.as_bytes())).collect();
         let cluster = Self::default();
         cluster.state().level = Level::NEWEST;
         for descriptor in initial_partitions(&boundaries, &NODES) {
@@ -144,8 +149,8 @@ impl Cluster {
         self.0.lock()
     }
 
-    /// Waits until `wanted` holds, checking after every request that a node handles. Fails after ten minutes on the test's
-    /// clock.
+    /// Waits until `wanted` holds, checking after every request that a node handles. Fails after
+    /// ten minutes on the test's clock.
     pub(super) async fn until(&self, wanted: impl FnMut(&Self) -> bool) {
         let wait = Duration::from_secs(600);
         tokio::time::timeout(wait, self.becomes(wanted)).await.expect("what is waited for happens");
@@ -164,7 +169,8 @@ impl Cluster {
 
     pub(super) fn client(&self, options: ClientOptions) -> Client {
         let cluster = self.clone();
-        let connect = move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(cluster.node(node_at(addr))) };
+        let connect =
+            move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(cluster.node(node_at(addr))) };
         Client::new(None, NODES.map(addr).into(), Box::new(connect), &options)
     }
 
@@ -174,14 +180,16 @@ impl Cluster {
 
     pub(super) fn embedded(&self, node: u64, options: ClientOptions) -> Client {
         let cluster = self.clone();
-        let connect = move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(cluster.node(node_at(addr))) };
+        let connect =
+            move |addr: &str| -> Arc<dyn Endpoint> { Arc::new(cluster.node(node_at(addr))) };
         let local = Arc::new(self.node(NodeId(node)));
         Client::new(Some((NodeId(node), local)), vec![], Box::new(connect), &options)
     }
 
     /// Makes `node` the leader of a partition.
     pub(super) fn lead(&self, partition: u64, node: Option<u64>) {
-        self.state().partitions.get_mut(&PartitionId(partition)).expect("exists").leader = node.map(NodeId);
+        self.state().partitions.get_mut(&PartitionId(partition)).expect("exists").leader =
+            node.map(NodeId);
     }
 
     /// Splits a partition at a key; the upper part gets the new id.
@@ -196,10 +204,16 @@ impl Cluster {
         parent.descriptor.epoch.bounds += 1;
         child.epoch.bounds = parent.descriptor.epoch.bounds;
         let history = parent.history.split_off(&at);
-        let sessions =
-            parent.sessions.iter().map(|(id, kept)| (*id, Remembered { floor: kept.floor, replies: kept.replies.clone() }));
-        let child =
-            Partition { leader: parent.leader, clock: parent.clock, history, sessions: sessions.collect(), descriptor: child };
+        let sessions = parent.sessions.iter().map(|(id, kept)| {
+            (*id, Remembered { floor: kept.floor, replies: kept.replies.clone() })
+        });
+        let child = Partition {
+            leader: parent.leader,
+            clock: parent.clock,
+            history,
+            sessions: sessions.collect(),
+            descriptor: child,
+        };
         state.partitions.insert(PartitionId(new), child);
     }
 
@@ -220,14 +234,19 @@ impl Cluster {
     pub(super) fn at(&self, user: &str, version: u64) -> Option<Bytes> {
         let key = internal(user);
         let state = self.state();
-        let home = state.partitions.values().find(|partition| partition.descriptor.range.contains(&key))?;
+        let home = state
+            .partitions
+            .values()
+            .find(|partition| partition.descriptor.range.contains(&key))?;
         home.get(&key, version).map(|row| row.value)
     }
 
     pub(super) fn writes_asked(&self) -> Vec<(NodeId, RequestId)> {
         let state = self.state();
         let writes = state.asked.iter().filter_map(|asked| match asked {
-            Asked::Write { node, request, .. } => Some((*node, request.expect("every write has an id"))),
+            Asked::Write { node, request, .. } => {
+                Some((*node, request.expect("every write has an id")))
+            }
             _ => None,
         });
         writes.collect()
@@ -256,11 +275,16 @@ impl Cluster {
 impl Partition {
     fn get(&self, key: &[u8], at: u64) -> Option<Row> {
         let (version, value) = self.history.get(key)?.range(..=at).next_back()?;
-        Some(Row { key: Bytes::copy_from_slice(key), value: value.clone()?, version: Version(*version) })
+        Some(Row {
+            key: Bytes::copy_from_slice(key),
+            value: value.clone()?,
+            version: Version(*version),
+        })
     }
 
     fn page(&self, scan: &Scan, at: u64) -> ReadData {
-        let mut keys: Vec<&Bytes> = self.history.keys().filter(|key| scan.range.contains(key)).collect();
+        let mut keys: Vec<&Bytes> =
+            self.history.keys().filter(|key| scan.range.contains(key)).collect();
         if scan.reverse {
             keys.reverse();
         }
@@ -275,7 +299,9 @@ impl Partition {
             bytes += row.key.len() + row.value.len();
             rows.push(row);
             if rows.len() == scan.rows_max as usize || bytes >= scan.bytes_max as usize {
-                let resume = keys.peek().map(|next| if scan.reverse { key.clone() } else { (*next).clone() });
+                let resume = keys
+                    .peek()
+                    .map(|next| if scan.reverse { key.clone() } else { (*next).clone() });
                 return ReadData::Page { rows, resume };
             }
         }
@@ -285,7 +311,8 @@ impl Partition {
     fn changes(&self, asked: &Changes, at: u64) -> ReadData {
         let newest = |key: &Bytes| {
             let (version, value) = self.history[key].range(..=at).next_back()?;
-            let change = Change { key: key.clone(), value: value.clone(), version: Version(*version) };
+            let change =
+                Change { key: key.clone(), value: value.clone(), version: Version(*version) };
             (*version > asked.after.0).then_some(change)
         };
         let mut changes: Vec<Change> = self
@@ -295,7 +322,11 @@ impl Partition {
             .filter_map(newest)
             .take(asked.rows_max as usize + 1)
             .collect();
-        let resume = if changes.len() > asked.rows_max as usize { changes.pop().map(|change| change.key) } else { None };
+        let resume = if changes.len() > asked.rows_max as usize {
+            changes.pop().map(|change| change.key)
+        } else {
+            None
+        };
         ReadData::Changes { changes, resume }
     }
 
@@ -303,17 +334,27 @@ impl Partition {
         for (index, condition) in (0..).zip(&write.conditions) {
             let found = self.get(condition.key(), u64::MAX);
             let holds = match condition {
-                Condition::VersionAbove { .. } | Condition::VersionBelow { .. } | Condition::Unchanged { .. } => {
+                Condition::VersionAbove { .. }
+                | Condition::VersionBelow { .. }
+                | Condition::Unchanged { .. } => {
                     unreachable!("no test sends these")
                 }
                 Condition::Exists { .. } => found.is_some(),
                 Condition::Absent { .. } => found.is_none(),
-                Condition::VersionIs { version, .. } => found.as_ref().map_or(Version::ZERO, |row| row.version) == *version,
-                Condition::ValueIs { value, .. } => found.as_ref().is_some_and(|row| row.value == value),
+                Condition::VersionIs { version, .. } => {
+                    found.as_ref().map_or(Version::ZERO, |row| row.version) == *version
+                }
+                Condition::ValueIs { value, .. } => {
+                    found.as_ref().is_some_and(|row| row.value == value)
+                }
             };
             if !holds {
                 let key = Bytes::copy_from_slice(condition.key());
-                return Err(Reject::ConditionFailed { index, key, version: found.map(|row| row.version) });
+                return Err(Reject::ConditionFailed {
+                    index,
+                    key,
+                    version: found.map(|row| row.version),
+                });
             }
         }
         self.clock += 1;
@@ -335,7 +376,10 @@ impl Partition {
             }
             Op::DeleteRange { start, end } => {
                 let range = KeyRange::new(start.clone(), end.clone());
-                let keys = self.history.keys().filter(|key| range.contains(key) && self.get(key, u64::MAX).is_some());
+                let keys = self
+                    .history
+                    .keys()
+                    .filter(|key| range.contains(key) && self.get(key, u64::MAX).is_some());
                 // Delete at most three keys at a time, so that tests see several pages.
                 let mut keys: Vec<Bytes> = keys.take(4).cloned().collect();
                 let resume = if keys.len() == 4 { keys.pop() } else { None };
@@ -352,7 +396,8 @@ impl Partition {
 impl State {
     fn map(&self) -> PartitionMap {
         let nodes = NODES.map(|id| NodeInfo { id, addr: addr(id), ..NodeInfo::default() });
-        let partitions = self.partitions.values().map(|partition| partition.descriptor.clone()).collect();
+        let partitions =
+            self.partitions.values().map(|partition| partition.descriptor.clone()).collect();
         PartitionMap { level: self.level, ..PartitionMap::new(partitions, nodes.into()) }
     }
 
@@ -365,19 +410,32 @@ impl State {
             return Err(CallError::unavailable("connection refused"));
         }
         if self.replaced.contains(&node) {
-            return Err(Reject::OtherCluster { asked: ClusterId([1; 16]), here: ClusterId([2; 16]) }.into());
+            return Err(Reject::OtherCluster {
+                asked: ClusterId([1; 16]),
+                here: ClusterId([2; 16]),
+            }
+            .into());
         }
         Ok(())
     }
 
-    /// Returns the partition if the request's epoch is current and, with `leader_only`, the node is its leader.
-    fn enter(&mut self, node: NodeId, route: Route, leader_only: bool) -> Result<&mut Partition, CallError> {
+    /// Returns the partition if the request's epoch is current and, with `leader_only`, the node is
+    /// its leader.
+    fn enter(
+        &mut self,
+        node: NodeId,
+        route: Route,
+        leader_only: bool,
+    ) -> Result<&mut Partition, CallError> {
         self.reach(node)?;
         let hint = self.hints.get(&(node, route.partition)).copied();
-        if !self.partitions.contains_key(&route.partition) || self.strangers.contains(&(node, route.partition)) {
+        if !self.partitions.contains_key(&route.partition)
+            || self.strangers.contains(&(node, route.partition))
+        {
             return Err(Retry::UnknownPartition { partition: route.partition }.into());
         }
-        let all: Vec<Descriptor> = self.partitions.values().map(|partition| partition.descriptor.clone()).collect();
+        let all: Vec<Descriptor> =
+            self.partitions.values().map(|partition| partition.descriptor.clone()).collect();
         let partition = self.partitions.get_mut(&route.partition).expect("checked above");
         if leader_only && partition.leader != Some(node) {
             let leader = hint.unwrap_or(partition.leader);
@@ -385,16 +443,25 @@ impl State {
         }
         if route.epoch.bounds != partition.descriptor.epoch.bounds {
             let bounds = partition.descriptor.epoch.bounds;
-            let descriptors = all.into_iter().filter(|other| other.epoch.bounds == bounds).collect();
+            let descriptors =
+                all.into_iter().filter(|other| other.epoch.bounds == bounds).collect();
             return Err(Reject::StaleEpoch { partition: route.partition, descriptors }.into());
         }
         Ok(partition)
     }
 
-    fn write(&mut self, node: NodeId, route: Route, write: &Write<Bytes>) -> Result<WriteReply, CallError> {
+    fn write(
+        &mut self,
+        node: NodeId,
+        route: Route,
+        write: &Write<Bytes>,
+    ) -> Result<WriteReply, CallError> {
         let partition = self.enter(node, route, true)?;
         for op in &write.ops {
-            assert!(partition.descriptor.range.contains(op.key()), "the router sends only what belongs here");
+            assert!(
+                partition.descriptor.range.contains(op.key()),
+                "the router sends only what belongs here"
+            );
         }
 
         let request = write.request.expect("every write has an id");
@@ -402,12 +469,17 @@ impl State {
         let session = request.session;
         let sequence = request.sequence;
         let expired = Reject::SessionExpired { session, sequence };
-        let Some(remembered) = partition.sessions.get_mut(&session) else { return Err(expired.into()) };
+        let Some(remembered) = partition.sessions.get_mut(&session) else {
+            return Err(expired.into());
+        };
         remembered.floor = remembered.floor.max(request.acknowledged_below);
 
         let floor = remembered.floor;
         remembered.replies.retain(|known, _| *known >= floor);
-        assert!(remembered.replies.len() <= kontiki_types::limits::SESSION_REPLIES_MAX, "the client keeps to the window");
+        assert!(
+            remembered.replies.len() <= kontiki_types::limits::SESSION_REPLIES_MAX,
+            "the client keeps to the window"
+        );
 
         if sequence < floor {
             return Err(expired.into());
@@ -425,13 +497,23 @@ impl State {
         Ok(reply?)
     }
 
-    fn read(&mut self, node: NodeId, route: Route, level: &ReadLevel, read: &Read) -> Result<ReadReply, CallError> {
+    fn read(
+        &mut self,
+        node: NodeId,
+        route: Route,
+        level: &ReadLevel,
+        read: &Read,
+    ) -> Result<ReadReply, CallError> {
         let behind = self.follower_clock.get(&(node, route.partition)).copied();
         let age = self.follower_age_ms;
         let leader_only = *level == ReadLevel::Linearizable;
         let partition = self.enter(node, route, leader_only)?;
         let leads = partition.leader == Some(node);
-        let clock = if leads { partition.clock } else { behind.unwrap_or(partition.clock).min(partition.clock) };
+        let clock = if leads {
+            partition.clock
+        } else {
+            behind.unwrap_or(partition.clock).min(partition.clock)
+        };
         let age_ms = if leads { 0 } else { age };
         let (at, age_ms) = match level {
             ReadLevel::Linearizable => (clock, 0),
@@ -443,7 +525,9 @@ impl State {
             }
             ReadLevel::AtLeast(_) | ReadLevel::BoundedStale { .. } => (clock, age_ms),
             ReadLevel::Snapshot(version) if version.0 > clock => {
-                return Err(Reject::VersionInFuture { version: *version, newest: Version(clock) }.into());
+                return Err(
+                    Reject::VersionInFuture { version: *version, newest: Version(clock) }.into()
+                );
             }
             ReadLevel::Snapshot(version) => (version.0, 0),
         };
@@ -458,11 +542,17 @@ impl State {
                 ReadData::Values(keys.iter().map(|key| partition.get(key, at)).collect())
             }
             Read::Scan(scan) => {
-                assert!(partition.descriptor.range.contains_range(&scan.range), "the router cuts ranges");
+                assert!(
+                    partition.descriptor.range.contains_range(&scan.range),
+                    "the router cuts ranges"
+                );
                 partition.page(scan, at)
             }
             Read::Changes(asked) => {
-                assert!(partition.descriptor.range.contains_range(&asked.range), "the router cuts ranges");
+                assert!(
+                    partition.descriptor.range.contains_range(&asked.range),
+                    "the router cuts ranges"
+                );
                 partition.changes(asked, at)
             }
         };

@@ -38,13 +38,20 @@ impl Dial for Name {
             return std::future::pending().boxed();
         }
         let turn = self.dialled.fetch_add(1, SeqCst);
-        self.pipes.dial().dial(addr(self.nodes[if self.is_balancer { turn } else { first } % self.nodes.len()]))
+        self.pipes
+            .dial()
+            .dial(addr(self.nodes[if self.is_balancer { turn } else { first } % self.nodes.len()]))
     }
 }
 
 impl Name {
     fn new(cluster: &Cluster, nodes: &[NodeId], is_balancer: bool) -> Arc<Self> {
-        Arc::new(Self { pipes: Pipes::new(cluster), nodes: nodes.to_vec(), is_balancer, dialled: AtomicUsize::new(0) })
+        Arc::new(Self {
+            pipes: Pipes::new(cluster),
+            nodes: nodes.to_vec(),
+            is_balancer,
+            dialled: AtomicUsize::new(0),
+        })
     }
 
     async fn connect(self: &Arc<Self>) -> Client {
@@ -57,10 +64,14 @@ impl Name {
 #[tokio::test(start_paused = true)]
 async fn a_failed_gateway_is_left_whichever_node_led() {
     for (is_balancer, is_silent) in [(false, false), (false, true), (true, false), (true, true)] {
-        for (failing, leader) in (0..3).flat_map(|failing| (1..=3).map(move |leader| (failing, leader))) {
+        for (failing, leader) in
+            (0..3).flat_map(|failing| (1..=3).map(move |leader| (failing, leader)))
+        {
             let healthy = NODES[(failing + 2) % 3];
             let failing = NODES[failing];
-            let case = format!("{failing} fails, n{leader} led, balancer {is_balancer}, silent {is_silent}");
+            let case = format!(
+                "{failing} fails, n{leader} led, balancer {is_balancer}, silent {is_silent}"
+            );
             let cluster = Cluster::new(&[]);
             cluster.lead(2, Some(leader));
 
@@ -80,7 +91,10 @@ async fn a_failed_gateway_is_left_whichever_node_led() {
             let calls = async {
                 client.put("k", "1").await.expect(&case);
                 for _ in 0..20 {
-                    client.get_with("k", ReadLevel::BoundedStale { age_ms_max: 1000 }).await.expect(&case);
+                    client
+                        .get_with("k", ReadLevel::BoundedStale { age_ms_max: 1000 })
+                        .await
+                        .expect(&case);
                 }
             };
             timeout(LEFT_WITHIN, calls).await.expect(&case);
@@ -97,7 +111,9 @@ async fn callers_that_cancel_every_call_leave_too_and_share_the_new_connection()
     *name.pipes.cut_off.lock() = Some(NodeId(1));
     (2..=4).for_each(|partition| cluster.lead(partition, Some(3)));
     let put = async |key: &'static str| {
-        while !matches!(timeout(Duration::from_millis(200), client.put(key, "1")).await, Ok(Ok(_))) {}
+        while !matches!(timeout(Duration::from_millis(200), client.put(key, "1")).await, Ok(Ok(_)))
+        {
+        }
     };
     timeout(LEFT_WITHIN, join_all([put("a"), put("k"), put("z")])).await.expect("all are written");
     assert_eq!(name.dialled.load(SeqCst), 2);
@@ -109,7 +125,9 @@ async fn writers_that_wait_for_one_session_leave_together() {
     let name = Name::new(&cluster, &[NodeId(2), NodeId(3)], false);
     let client = name.connect().await;
     *name.pipes.cut_off.lock() = Some(NodeId(2));
-    let written = timeout(LEFT_WITHIN, join_all((0..10).map(|_| client.put("z", "1")))).await.expect("all end");
+    let written = timeout(LEFT_WITHIN, join_all((0..10).map(|_| client.put("z", "1"))))
+        .await
+        .expect("all end");
     assert!(written.iter().all(Result::is_ok));
 }
 
@@ -147,7 +165,10 @@ async fn a_write_in_flight_is_answered_on_the_connection_that_was_replaced() {
     });
     written.expect("written");
     assert_eq!((cluster.writes_asked().len() - before, name.dialled.load(SeqCst)), (1, 2));
-    timeout(Duration::from_millis(100), client.get("k")).await.expect("the new connection serves").expect("read");
+    timeout(Duration::from_millis(100), client.get("k"))
+        .await
+        .expect("the new connection serves")
+        .expect("read");
 }
 
 #[tokio::test(start_paused = true)]
@@ -157,7 +178,9 @@ async fn an_outage_opens_few_connections_and_a_dropped_client_none() {
     let client = name.connect().await;
     (2..=4).for_each(|partition| cluster.lead(partition, None));
     let since = Instant::now();
-    for result in join_all(["a", "k", "z"].repeat(5).into_iter().map(|key| client.put(key, "1"))).await {
+    for result in
+        join_all(["a", "k", "z"].repeat(5).into_iter().map(|key| client.put(key, "1"))).await
+    {
         assert_eq!(result.expect_err("there is no leader").kind(), crate::ErrorKind::Unavailable);
     }
     drop(client);

@@ -1,4 +1,5 @@
-//! Tests the client against `fake`, an in-memory cluster that implements the guarantees of real nodes.
+//! Tests the client against `fake`, an in-memory cluster that implements the guarantees of real
+//! nodes.
 
 mod bursts;
 mod chaos;

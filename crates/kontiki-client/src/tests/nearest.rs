@@ -39,7 +39,11 @@ async fn a_follower_that_redirects_is_left_alone_for_a_while() {
     cluster.state().redirecting.insert(NodeId(2));
     let since = Instant::now();
     assert_eq!(asked(&cluster, &client).await, [2, 1]);
-    assert_eq!(since.elapsed(), Duration::from_millis(2), "two requests, and no backoff between them");
+    assert_eq!(
+        since.elapsed(),
+        Duration::from_millis(2),
+        "two requests, and no backoff between them"
+    );
     cluster.state().redirecting.clear();
     assert_eq!(asked(&cluster, &client).await, [1]);
     sleep(Duration::from_millis(50)).await;
@@ -51,7 +55,8 @@ async fn a_remote_client_keeps_the_leader_unless_a_follower_is_clearly_quicker()
     let cluster = cluster().await;
     let client = cluster.client(options());
     let after_measuring = async |latencies_ms: [u64; 3]| {
-        cluster.state().read_latencies = (1..).map(NodeId).zip(latencies_ms.map(Duration::from_millis)).collect();
+        cluster.state().read_latencies =
+            (1..).map(NodeId).zip(latencies_ms.map(Duration::from_millis)).collect();
         sleep(Duration::from_secs(10)).await;
         for _ in 0..256 {
             client.get("k").await.expect("read");

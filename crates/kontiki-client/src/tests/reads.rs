@@ -1,4 +1,5 @@
-//! Tests reads and scans: consistency levels, the choice of replica, and reading all partitions at one version.
+//! Tests reads and scans: consistency levels, the choice of replica, and reading all partitions at
+//! one version.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -71,9 +72,16 @@ async fn a_batch_keeps_its_order_over_partitions_and_a_split() {
     let asked: Vec<Bytes> = ["i", "a", "none", "g", "f", "a"].map(Bytes::from).into();
     let rows = client.batch_get(asked, ReadLevel::Linearizable).await.expect("read");
     let values: Vec<_> = rows.iter().map(|row| row.as_ref().map(|row| row.value.clone())).collect();
-    assert_eq!(values, [Some("i"), Some("a"), None, Some("g"), Some("f"), Some("a")].map(|value| value.map(Bytes::from)));
+    assert_eq!(
+        values,
+        [Some("i"), Some("a"), None, Some("g"), Some("f"), Some("a")]
+            .map(|value| value.map(Bytes::from))
+    );
     let error = client.batch_get([""; 0], ReadLevel::Linearizable).await.expect_err("no key");
-    assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Invalid && error.to_string().contains("has no keys"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,7 +93,8 @@ async fn at_least_reads_prefer_the_local_replica_and_fall_back_when_it_lags() {
     let seen = read().await.expect("read");
     assert_eq!(seen.value.expect("there").value, "a");
     assert_eq!(cluster.reads_asked(), [(NodeId(3), PartitionId(2))]);
-    // The local replica has not applied the write that the read token covers, so another replica responds.
+    // The local replica has not applied the write that the read token covers, so another replica
+    // responds.
     cluster.state().follower_clock.insert((NodeId(3), PartitionId(2)), 1);
     client.put("a", "new").await.expect("written");
     assert_eq!(read().await.expect("read").value.expect("there").value, "new");
@@ -100,13 +109,22 @@ async fn stale_reads_spread_over_replicas_and_state_their_age() {
     cluster.state().follower_age_ms = 40;
     let mut ages = BTreeSet::new();
     for _ in 0..40 {
-        ages.insert(client.get_with("a", ReadLevel::BoundedStale { age_ms_max: 50 }).await.expect("read").age_ms);
+        ages.insert(
+            client
+                .get_with("a", ReadLevel::BoundedStale { age_ms_max: 50 })
+                .await
+                .expect("read")
+                .age_ms,
+        );
     }
     assert_eq!(ages, BTreeSet::from([0, 40]));
     let nodes: BTreeSet<_> = cluster.reads_asked().iter().map(|(node, _)| node.0).collect();
     assert_eq!(nodes, BTreeSet::from([1, 2, 3]));
     for _ in 0..10 {
-        let fresh = client.get_with("a", ReadLevel::BoundedStale { age_ms_max: 10 }).await.expect("the leader is young enough");
+        let fresh = client
+            .get_with("a", ReadLevel::BoundedStale { age_ms_max: 10 })
+            .await
+            .expect("the leader is young enough");
         assert_eq!(fresh.age_ms, 0);
     }
 }
@@ -117,15 +135,23 @@ async fn a_snapshot_version_of_one_partition_names_all_and_an_invented_one_is_re
     let client = cluster.client(options());
     let version = client.put("z", "1").await.expect("written");
     let other = cluster.client(options());
-    // Partition 2's clock is far behind, and the read comes from another client that has seen no version.
+    // Partition 2's clock is far behind, and the read comes from another client that has seen no
+    // version.
     let row = other.get_with("a", ReadLevel::Snapshot(version)).await.expect("read");
     assert_eq!(row.value, None);
     assert_eq!(cluster.state().partitions[&PartitionId(2)].clock, version.0);
-    let error = other.get_with("a", ReadLevel::Snapshot(Version::MAX)).await.expect_err("nobody named it");
+    let error =
+        other.get_with("a", ReadLevel::Snapshot(Version::MAX)).await.expect_err("nobody named it");
     assert_eq!(error.kind(), ErrorKind::Version, "{error}");
-    let newest = matches!(error.reject(), Some(Reject::VersionInFuture { newest, .. }) if *newest == version);
+    let newest = matches!(
+        error.reject(),
+        Some(Reject::VersionInFuture { newest, .. }) if *newest == version
+    );
     assert!(newest, "{error}");
-    assert!(cluster.state().partitions.values().all(|partition| partition.clock <= version.0), "no clock was spent");
+    assert!(
+        cluster.state().partitions.values().all(|partition| partition.clock <= version.0),
+        "no clock was spent"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,13 +169,22 @@ async fn scans_cross_partitions_in_both_directions() {
         assert_eq!(keys(&client, paged.reverse()).await, backwards, "pages of {page}");
     }
     assert_eq!(keys(&client, ScanOptions::range("b", "g").limit(3)).await, ["b", "c", "d"]);
-    assert_eq!(keys(&client, ScanOptions::range("b", "g").reverse().limit(3)).await, ["f", "e", "d"]);
+    assert_eq!(
+        keys(&client, ScanOptions::range("b", "g").reverse().limit(3)).await,
+        ["f", "e", "d"]
+    );
     assert_eq!(keys(&client, ScanOptions::prefix("e")).await, ["e"]);
     assert!(keys(&client, ScanOptions::all().limit(0)).await.is_empty());
     assert!(keys(&client, ScanOptions::range("x", "x")).await.is_empty());
-    let only: Vec<_> = client.scan(ScanOptions::all().keys_only()).try_collect::<Vec<_>>().await.expect("scans");
+    let only: Vec<_> =
+        client.scan(ScanOptions::all().keys_only()).try_collect::<Vec<_>>().await.expect("scans");
     assert!(only.len() == 9 && only.iter().all(|row| row.value.is_empty()));
-    let error = client.scan(ScanOptions::range("b", "a")).next().await.expect("an item").expect_err("reversed");
+    let error = client
+        .scan(ScanOptions::range("b", "a"))
+        .next()
+        .await
+        .expect("an item")
+        .expect_err("reversed");
     assert_eq!(error.kind(), ErrorKind::Invalid);
 }
 
@@ -198,8 +233,9 @@ async fn a_scan_reads_one_version_while_writes_splits_and_elections_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn a_scan_by_a_map_that_hides_a_split_sees_every_acknowledged_write() {
-    // If the outdated map has one partition, that partition's clock would become the scan's version. If it has several, the
-    // highest of their clocks would be used, which ignores the partition that was split off.
+    // If the outdated map has one partition, that partition's clock would become the scan's
+    // version. If it has several, the highest of their clocks would be used, which ignores the
+    // partition that was split off.
     for boundaries in [&[] as &[&'static str], &["c"]] {
         let cluster = Cluster::new(boundaries);
         let scanner = cluster.client(options());
@@ -234,12 +270,20 @@ async fn clocks_are_moved_to_the_scans_version_before_it_reads() {
     let cluster = Cluster::new(&["d", "g"]);
     let client = cluster.client(options());
     fill(&client, &KEYS).await;
-    let highest = cluster.state().partitions.values().map(|partition| partition.clock).max().expect("some");
+    let highest =
+        cluster.state().partitions.values().map(|partition| partition.clock).max().expect("some");
     assert_eq!(keys(&client, ScanOptions::all()).await, KEYS);
     let state = cluster.state();
-    let moved = state.asked.iter().filter(|asked| matches!(asked, Asked::Advance { to, .. } if to.0 == highest)).count();
+    let moved = state
+        .asked
+        .iter()
+        .filter(|asked| matches!(asked, Asked::Advance { to, .. } if to.0 == highest))
+        .count();
     assert_eq!(moved, 2, "the two that were behind");
-    let users = state.partitions.values().filter(|partition| partition.descriptor.id != PartitionId::SYSTEM);
+    let users = state
+        .partitions
+        .values()
+        .filter(|partition| partition.descriptor.id != PartitionId::SYSTEM);
     assert!(users.into_iter().all(|partition| partition.clock == highest));
 }
 
@@ -248,7 +292,11 @@ async fn pages_say_where_to_resume() {
     let cluster = Cluster::new(&["d"]);
     let client = cluster.client(options());
     fill(&client, &KEYS).await;
-    let first = client.scan_pages(ScanOptions::all().limit(5)).try_collect::<Vec<_>>().await.expect("scans");
+    let first = client
+        .scan_pages(ScanOptions::all().limit(5))
+        .try_collect::<Vec<_>>()
+        .await
+        .expect("scans");
     let last = first.last().expect("pages");
     let resume = last.resume.clone().expect("there is more");
     let rest = ScanOptions::range(resume, "").level(ReadLevel::Snapshot(last.version));
@@ -265,7 +313,8 @@ async fn a_bounded_stale_scan_works_without_any_leader() {
     cluster.lead(2, None);
     cluster.lead(3, None);
     cluster.state().down.extend([NodeId(1), NodeId(3)]);
-    let stale = ScanOptions::all().page(2, u32::MAX).level(ReadLevel::BoundedStale { age_ms_max: 1000 });
+    let stale =
+        ScanOptions::all().page(2, u32::MAX).level(ReadLevel::BoundedStale { age_ms_max: 1000 });
     assert_eq!(keys(&client, stale).await, KEYS);
 }
 
@@ -276,7 +325,10 @@ async fn the_token_gathers_what_was_read_and_written() {
     let version = client.put("a", "1").await.expect("written");
     assert_eq!(client.token().at(PartitionId(2)), version);
     client.get("z").await.expect("read");
-    assert_eq!(client.token().at(PartitionId(3)).0, cluster.state().partitions[&PartitionId(3)].clock);
+    assert_eq!(
+        client.token().at(PartitionId(3)).0,
+        cluster.state().partitions[&PartitionId(3)].clock
+    );
     let other = cluster.client(options());
     other.merge_token(&client.token()).expect("of one cluster");
     assert_eq!(other.token(), client.token());
@@ -300,7 +352,8 @@ async fn a_leadership_is_moved_by_its_leader() {
     cluster.lead(2, Some(3));
     client.transfer_leader(PartitionId(2), NodeId(2)).await.expect("moved");
     assert_eq!(cluster.state().partitions[&PartitionId(2)].leader, Some(NodeId(2)));
-    let error = client.transfer_leader(PartitionId(77), NodeId(2)).await.expect_err("no such partition");
+    let error =
+        client.transfer_leader(PartitionId(77), NodeId(2)).await.expect_err("no such partition");
     assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
 }
 
@@ -327,16 +380,22 @@ async fn a_batch_get_is_bounded_over_all_its_partitions() {
     }
     let error = client.batch_get(&keys, ReadLevel::Linearizable).await.expect_err("5 MiB");
     let Some(Reject::TooLarge { what, limit, .. }) = error.reject() else { panic!("{error}") };
-    assert_eq!((what.as_str(), *limit), ("bytes in the response to one batch get", 4 * 1024 * 1024));
+    assert_eq!(
+        (what.as_str(), *limit),
+        ("bytes in the response to one batch get", 4 * 1024 * 1024)
+    );
     let rows = client.batch_get(&keys[1..4], ReadLevel::Linearizable).await.expect("3 MiB");
     assert!(rows.iter().all(Option::is_some));
 }
 
-/// Reads all pages of changes. Returns each change as `key=value` or `key removed`, and the version that was read.
+/// Reads all pages of changes. Returns each change as `key=value` or `key removed`, and the version
+/// that was read.
 async fn changes(client: &Client, options: ChangesOptions) -> (Vec<String>, Version) {
     let pages: Vec<_> = client.changes(options).try_collect().await.expect("reads");
     let told = |change: &Change| match &change.value {
-        Some(value) => format!("{}={}", String::from_utf8_lossy(&change.key), String::from_utf8_lossy(value)),
+        Some(value) => {
+            format!("{}={}", String::from_utf8_lossy(&change.key), String::from_utf8_lossy(value))
+        }
         None => format!("{} removed", String::from_utf8_lossy(&change.key)),
     };
     let version = pages.first().expect("a page").version;
@@ -364,7 +423,11 @@ async fn changes_are_of_one_version_over_all_partitions_and_go_on_over_a_split()
     assert_eq!(first.changes.len(), 1);
     cluster.split(4, "h", 9);
     let rest: Vec<_> = pages.try_collect().await.expect("reads");
-    assert_eq!(rest.iter().map(|page| page.changes.len()).sum::<usize>(), 3, "nothing twice, nothing left out, nothing newer");
+    assert_eq!(
+        rest.iter().map(|page| page.changes.len()).sum::<usize>(),
+        3,
+        "nothing twice, nothing left out, nothing newer"
+    );
     let part = ChangesOptions::after(before).range("d", "i");
     assert_eq!(changes(&client, part).await.0, ["d=new", "g removed"]);
 }
@@ -390,8 +453,8 @@ async fn a_leader_whose_replica_was_moved_away_is_forgotten() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     client.put("k", "v").await.expect("written");
-    // The client has n1 cached as the leader. Its next choice is n2, whose address now belongs to a node that never held
-    // the partition.
+    // The client has n1 cached as the leader. Its next choice is n2, whose address now belongs to a
+    // node that never held the partition.
     cluster.state().strangers.extend([(NodeId(1), PartitionId(2)), (NodeId(2), PartitionId(2))]);
     cluster.lead(2, Some(3));
     assert_eq!(client.get("k").await.expect("read").expect("there").value, "v");
@@ -403,8 +466,8 @@ async fn an_address_that_another_cluster_has_now_is_a_dead_one_unless_nobody_els
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     client.put("k", "v").await.expect("written");
-    // Right after a restore, the map from the seed addresses may still list the port that a node had while it was restored.
-    // Another cluster now responds there.
+    // Right after a restore, the map from the seed addresses may still list the port that a node
+    // had while it was restored. Another cluster now responds there.
     let maps = cluster.state().maps_given;
     cluster.state().replaced.insert(NodeId(1));
     let reading = tokio::spawn({
@@ -421,8 +484,8 @@ async fn an_address_that_another_cluster_has_now_is_a_dead_one_unless_nobody_els
     assert_eq!(client.get("k").await.expect_err("replaced").kind(), ErrorKind::HistoryChanged);
     assert_eq!(client.put("k", "x").await.expect_err("replaced").kind(), ErrorKind::HistoryChanged);
 
-    // A caller whose timeout is too short to confirm the replacement still learns from a later call that the cluster was
-    // replaced.
+    // A caller whose timeout is too short to confirm the replacement still learns from a later call
+    // that the cluster was replaced.
     let hasty = cluster.client(options()).with_timeout(Duration::from_millis(400));
     cluster.state().replaced.clear();
     hasty.get("k").await.expect("its cluster is back");

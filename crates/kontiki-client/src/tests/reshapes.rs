@@ -1,4 +1,5 @@
-//! Tests reads and scans with a partition map that predates a split or a merge, or does not cover all keys.
+//! Tests reads and scans with a partition map that predates a split or a merge, or does not cover
+//! all keys.
 
 use futures::{StreamExt, TryStreamExt};
 use kontiki_types::{NodeId, PartitionId, ReadLevel, Row, Token, Version};
@@ -20,7 +21,9 @@ impl Cluster {
 }
 
 fn last_level(cluster: &Cluster) -> ReadLevel {
-    let level = |asked: &Asked| if let Asked::Read { level, .. } = asked { Some(level.clone()) } else { None };
+    let level = |asked: &Asked| {
+        if let Asked::Read { level, .. } = asked { Some(level.clone()) } else { None }
+    };
     cluster.state().asked.iter().rev().find_map(level).expect("something was read")
 }
 
@@ -49,7 +52,9 @@ async fn a_bounded_stale_scan_reads_absorbed_keys_at_a_version_of_their_own() {
     for key in ["a", "b", "c", "d", "z"] {
         client.put(key, "").await.expect("written");
     }
-    let mut scan = client.scan(ScanOptions::all().page(1, u32::MAX).level(ReadLevel::BoundedStale { age_ms_max: 1000 }));
+    let mut scan = client.scan(
+        ScanOptions::all().page(1, u32::MAX).level(ReadLevel::BoundedStale { age_ms_max: 1000 }),
+    );
     let mut rows = vec![scan.next().await.expect("a row").expect("reads")];
     cluster.merge(2, 3);
     rows.extend(scan.try_collect::<Vec<_>>().await.expect("goes on"));
@@ -57,16 +62,21 @@ async fn a_bounded_stale_scan_reads_absorbed_keys_at_a_version_of_their_own() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_token_with_an_unknown_partition_asks_the_leader_unless_the_partition_that_is_read_is_further() {
+async fn a_token_with_an_unknown_partition_asks_the_leader_unless_the_partition_that_is_read_is_further()
+ {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     let written = client.put("z", "").await.expect("written");
-    let token = |own: Version| Token { seen: [(PartitionId(2), own), (PartitionId(77), written)].into(), cluster: None };
+    let token = |own: Version| Token {
+        seen: [(PartitionId(2), own), (PartitionId(77), written)].into(),
+        cluster: None,
+    };
     client.get_with("z", ReadLevel::AtLeast(token(Version(1)))).await.expect("reads");
     assert_eq!(last_level(&cluster), ReadLevel::Linearizable);
     client.get_with("z", ReadLevel::AtLeast(token(written))).await.expect("reads");
     assert!(matches!(last_level(&cluster), ReadLevel::AtLeast(_)));
-    // The read token has no version for the partition that is split off, and the client discovers the split only during the call.
+    // The read token has no version for the partition that is split off, and the client discovers
+    // the split only during the call.
     cluster.split(2, "m", 3);
     client.get_with("z", ReadLevel::AtLeast(token(written))).await.expect("reads");
     assert_eq!(last_level(&cluster), ReadLevel::Linearizable);

@@ -37,7 +37,11 @@ async fn errors(client: &Client) -> Vec<ErrorKind> {
         client.get(key()).await.map(drop),
         client.batch_get([key(), "z".into()], ReadLevel::Linearizable).await.map(drop),
         client.scan(ScanOptions::all()).try_collect::<Vec<_>>().await.map(drop),
-        client.changes(ChangesOptions::after(kontiki_types::Version::ZERO)).try_collect::<Vec<_>>().await.map(drop),
+        client
+            .changes(ChangesOptions::after(kontiki_types::Version::ZERO))
+            .try_collect::<Vec<_>>()
+            .await
+            .map(drop),
         client.delete_all().await.map(drop),
         client.open_session(key()).await.map(drop),
         client.transfer_leader(PartitionId(2), NodeId(2)).await,

@@ -1,4 +1,5 @@
-//! Calls share a stream, and callers see no difference: each call gets its own error, just as a unary call would.
+//! Calls share a stream, and callers see no difference: each call gets its own error, just as a
+//! unary call would.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +28,9 @@ async fn put_together(client: &Client, callers: u32, round: u32) {
 async fn calls_in_company_are_packed_and_a_lone_one_uses_the_stream_too() {
     let pipes = Pipes::new(&Cluster::new(&["h", "p"]));
     let client = connect(&pipes).await;
-    let seen = || (pipes.streams.calls.load(Ordering::SeqCst), pipes.streams.messages.load(Ordering::SeqCst));
+    let seen = || {
+        (pipes.streams.calls.load(Ordering::SeqCst), pipes.streams.messages.load(Ordering::SeqCst))
+    };
     client.put("lone", "1").await.expect("written");
     put_together(&client, 60, 1).await;
     for round in 2..10 {
@@ -39,10 +42,14 @@ async fn calls_in_company_are_packed_and_a_lone_one_uses_the_stream_too() {
     client.get("lone").await.expect("read");
     assert_eq!(seen(), (calls + 1, messages + 1));
     // Errors are the same as without the stream.
-    let batches = (0..8).map(|_| client.write(WriteBatch::new().if_absent("lone").put("lone", "2")));
+    let batches =
+        (0..8).map(|_| client.write(WriteBatch::new().if_absent("lone").put("lone", "2")));
     for error in join_all(batches).await {
         let error = error.expect_err("it is there");
-        assert!(matches!(error.reject(), Some(Reject::ConditionFailed { key, .. }) if key == "lone"), "{error}");
+        assert!(
+            matches!(error.reject(), Some(Reject::ConditionFailed { key, .. }) if key == "lone"),
+            "{error}"
+        );
     }
     assert!(seen().0 > calls + 1);
 }
@@ -69,8 +76,8 @@ async fn a_broken_stream_leaves_writes_in_doubt_and_reads_not() {
     let (route, write) = the_write();
     cluster.state().faults.extend([Fault::Hang, Fault::Hang]);
 
-    // The first write may be sent as a unary call instead of on the stream. Either way, the write fails when the connection
-    // breaks.
+    // The first write may be sent as a unary call instead of on the stream. Either way, the write
+    // fails when the connection breaks.
     let writing = [0; 2].map(|_| tokio::spawn(remote.write(route, write.clone(), TIME)));
     cluster.until(|cluster| cluster.writes_asked().len() == 2).await;
     let streamed = pipes.streams.calls.load(Ordering::SeqCst);

@@ -1,5 +1,5 @@
-//! Tests a client that cannot reach nodes at their addresses in the map, because of a tunnel or a partial network
-//! partition.
+//! Tests a client that cannot reach nodes at their addresses in the map, because of a tunnel or a
+//! partial network partition.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,16 +27,26 @@ async fn use_all(client: &Client, cluster: &Cluster) {
     assert_eq!(client.get("m").await.expect("read").expect("there").value, "m");
     let rows = client.batch_get(["z", "x", "a"], ReadLevel::Linearizable).await.expect("read");
     assert_eq!(rows.iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true]);
-    let keys: Vec<_> = client.scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scans");
+    let keys: Vec<_> =
+        client.scan(ScanOptions::all()).map_ok(|row| row.key).try_collect().await.expect("scans");
     assert_eq!(keys, ["a", "b", "m", "z"]);
     client.write(WriteBatch::new().if_absent("c").put("c", "1").delete("b")).await.expect("holds");
-    let stale = client.get_with("a", ReadLevel::BoundedStale { age_ms_max: 1000 }).await.expect("read");
+    let stale =
+        client.get_with("a", ReadLevel::BoundedStale { age_ms_max: 1000 }).await.expect("read");
     assert!(stale.value.is_some());
     let status = client.status().await.expect("told");
-    assert!(status.iter().all(|(node, status)| status.as_ref().is_ok_and(|status| status.node.id == node.id)), "{status:?}");
+    assert!(
+        status
+            .iter()
+            .all(|(node, status)| status.as_ref().is_ok_and(|status| status.node.id == node.id)),
+        "{status:?}"
+    );
     client.transfer_leader(PartitionId(3), NodeId(2)).await.expect("moved");
     assert_eq!(client.delete_all().await.expect("removed"), 4);
-    assert!(cluster.state().executed.values().all(|times| *times == 1), "something was applied twice");
+    assert!(
+        cluster.state().executed.values().all(|times| *times == 1),
+        "something was applied twice"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,13 +130,18 @@ async fn where_the_advertised_addresses_work_nothing_is_passed_on() {
     let client = connect(&pipes).await;
     use_all(&client, &cluster).await;
     assert_eq!(pipes.passed_on.load(Ordering::SeqCst), 0);
-    assert!(pipes.dialed.load(Ordering::SeqCst) <= NODES.len() as u32, "one connection for each node");
+    assert!(
+        pipes.dialed.load(Ordering::SeqCst) <= NODES.len() as u32,
+        "one connection for each node"
+    );
 
-    // A client that connects through an address that is not in the map uses that address only until it knows that the map's
-    // addresses work.
+    // A client that connects through an address that is not in the map uses that address only until
+    // it knows that the map's addresses work.
     pipes.tunnels.lock().insert(TUNNEL.into(), NodeId(1));
     let client =
-        Client::connect_by(pipes.dial(), [TUNNEL], ClientOptions { seed: Some(9), ..options() }).await.expect("connects");
+        Client::connect_by(pipes.dial(), [TUNNEL], ClientOptions { seed: Some(9), ..options() })
+            .await
+            .expect("connects");
     client.put("k", "0").await.expect("written");
     sleep(Duration::from_secs(1)).await;
     let before = pipes.passed_on.load(Ordering::SeqCst);
@@ -134,8 +149,8 @@ async fn where_the_advertised_addresses_work_nothing_is_passed_on() {
     assert_eq!(pipes.passed_on.load(Ordering::SeqCst), before);
 }
 
-/// Returns a client that was given the addresses of all nodes. From now on, its connections to the node that leads every
-/// partition are accepted but never answered.
+/// Returns a client that was given the addresses of all nodes. From now on, its connections to the
+/// node that leads every partition are accepted but never answered.
 async fn cut_by_silence(cluster: &Cluster) -> (Arc<Pipes>, Client) {
     let pipes = Pipes::new(cluster);
     let client = connect(&pipes).await;
@@ -155,7 +170,11 @@ async fn a_leader_that_accepts_connections_and_never_answers_costs_one_attempt()
     assert!(pipes.passed_on.load(Ordering::SeqCst) > 0);
     let since = Instant::now();
     client.put("z", "1").await.expect("written through another node");
-    assert!(since.elapsed() < Duration::from_millis(100), "the next call knows the way: {:?}", since.elapsed());
+    assert!(
+        since.elapsed() < Duration::from_millis(100),
+        "the next call knows the way: {:?}",
+        since.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,7 +214,8 @@ async fn redirects_to_a_leader_whose_address_is_silent_refresh_the_map() {
 
     // The breakers of the old addresses open, and from then on only the client's own node is asked.
     let options = ClientOptions { breaker_open: Duration::from_secs(3600), ..options() };
-    let client = Client::embedded(NodeId(1), Arc::new(cluster.node(NodeId(1))), pipes.dial(), options);
+    let client =
+        Client::embedded(NodeId(1), Arc::new(cluster.node(NodeId(1))), pipes.dial(), options);
     client.put("key", "value").await.expect_err("no address of the leader is known");
 
     cluster.state().old_maps.clear();

@@ -1,5 +1,6 @@
-//! The fake cluster behind real gRPC, using tonic over in-memory pipes. Everything that works through function calls must
-//! work over the wire, and transport failures must be classified correctly.
+//! The fake cluster behind real gRPC, using tonic over in-memory pipes. Everything that works
+//! through function calls must work over the wire, and transport failures must be classified
+//! correctly.
 
 mod access;
 
@@ -24,8 +25,8 @@ use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_proto::{CLUSTER_METADATA, NODE_METADATA, v1};
 use kontiki_types::command::Route;
 use kontiki_types::{
-    CallError, ClusterId, Epoch, ErrorKind, NodeId, Op, PartitionId, Read, ReadLevel, ReadReply, Reject, RequestId, Retry,
-    SessionId, Version, Write,
+    CallError, ClusterId, Epoch, ErrorKind, NodeId, Op, PartitionId, Read, ReadLevel, ReadReply,
+    Reject, RequestId, Retry, SessionId, Version, Write,
 };
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
@@ -40,7 +41,8 @@ use super::options;
 use crate::endpoint::Endpoint;
 use crate::{Client, ClientOptions, Dial, Io, Remote, ScanOptions, WriteBatch};
 
-/// One node's gRPC services. They handle only calls that name their partition, because a client sends no others.
+/// One node's gRPC services. They handle only calls that name their partition, because a client
+/// sends no others.
 #[derive(Clone)]
 struct Service {
     id: NodeId,
@@ -76,11 +78,15 @@ impl Service {
         Answerer { node: self.id, partition: route.partition }
     }
 
-    async fn read(&self, asked: Result<Asked<(ReadLevel, Read)>, Reject>) -> Result<(Answerer, ReadReply), Status> {
+    async fn read(
+        &self,
+        asked: Result<Asked<(ReadLevel, Read)>, Reject>,
+    ) -> Result<(Answerer, ReadReply), Status> {
         let asked = asked.map_err(refused)?;
         let route = asked.route.expect("routed");
         let (level, read) = asked.body;
-        let reply = self.node.read(route, level, read, TIME).await.map_err(|error| to_status(&error))?;
+        let reply =
+            self.node.read(route, level, read, TIME).await.map_err(|error| to_status(&error))?;
         Ok((self.from(route), reply))
     }
 }
@@ -98,17 +104,31 @@ impl Service {
         }
 
         let result = match call.request.expect("a known kind") {
-            Question::Step(_) | Question::Pinned(_) | Question::Scan(_) => unreachable!("no part of these tests"),
-            Question::Validate(message) => {
-                self.validate(Request::new(message)).await.map(|answer| Answer::Validate(answer.into_inner()))
+            Question::Step(_) | Question::Pinned(_) | Question::Scan(_) => {
+                unreachable!("no part of these tests")
             }
-            Question::Get(message) => self.get(Request::new(message)).await.map(|answer| Answer::Get(answer.into_inner())),
-            Question::BatchGet(message) => {
-                self.batch_get(Request::new(message)).await.map(|answer| Answer::BatchGet(answer.into_inner()))
+            Question::Validate(message) => self
+                .validate(Request::new(message))
+                .await
+                .map(|answer| Answer::Validate(answer.into_inner())),
+            Question::Get(message) => {
+                self.get(Request::new(message)).await.map(|answer| Answer::Get(answer.into_inner()))
             }
-            Question::Write(message) => self.write(Request::new(message)).await.map(|answer| Answer::Write(answer.into_inner())),
-            Question::Clock(message) => self.clock(Request::new(message)).await.map(|answer| Answer::Clock(answer.into_inner())),
-            Question::Put(_) | Question::Delete(_) => Err(Status::unimplemented("the client sends Write")),
+            Question::BatchGet(message) => self
+                .batch_get(Request::new(message))
+                .await
+                .map(|answer| Answer::BatchGet(answer.into_inner())),
+            Question::Write(message) => self
+                .write(Request::new(message))
+                .await
+                .map(|answer| Answer::Write(answer.into_inner())),
+            Question::Clock(message) => self
+                .clock(Request::new(message))
+                .await
+                .map(|answer| Answer::Clock(answer.into_inner())),
+            Question::Put(_) | Question::Delete(_) => {
+                Err(Status::unimplemented("the client sends Write"))
+            }
         };
         let response = result.unwrap_or_else(|status| Answer::Failure(to_failure(&status)));
         v1::StreamAnswer { id: call.id, response: Some(response) }
@@ -117,99 +137,168 @@ impl Service {
 
 #[tonic::async_trait]
 impl Kv for Service {
-    async fn validate(&self, _: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
-        Ok(Response::new(v1::ValidateResponse { header: Some(Default::default()), unchanged: false }))
+    async fn validate(
+        &self,
+        _: Request<v1::ValidateRequest>,
+    ) -> Result<Response<v1::ValidateResponse>, Status> {
+        Ok(Response::new(v1::ValidateResponse {
+            header: Some(Default::default()),
+            unchanged: false,
+        }))
     }
 
-    async fn step(&self, _: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
+    async fn step(
+        &self,
+        _: Request<v1::StepRequest>,
+    ) -> Result<Response<v1::StepResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn transactions(&self, _: Request<v1::TransactionsRequest>) -> Result<Response<v1::TransactionsResponse>, Status> {
+    async fn transactions(
+        &self,
+        _: Request<v1::TransactionsRequest>,
+    ) -> Result<Response<v1::TransactionsResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+    async fn get(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetResponse>, Status> {
         let (from, reply) = self.read(convert::read_of_get(request.into_inner())).await?;
         convert::get_response(from, reply).map(Response::new).map_err(refused)
     }
-    async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+    async fn batch_get(
+        &self,
+        request: Request<v1::BatchGetRequest>,
+    ) -> Result<Response<v1::BatchGetResponse>, Status> {
         let (from, reply) = self.read(convert::read_of_batch_get(request.into_inner())).await?;
         convert::batch_get_response(from, reply).map(Response::new).map_err(refused)
     }
     async fn put(&self, _: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
         Err(Status::unimplemented("the client sends Write"))
     }
-    async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
+    async fn delete(
+        &self,
+        _: Request<v1::DeleteRequest>,
+    ) -> Result<Response<v1::DeleteResponse>, Status> {
         Err(Status::unimplemented("the client sends Write"))
     }
-    async fn delete_range(&self, _: Request<v1::DeleteRangeRequest>) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
         Err(Status::unimplemented("the client sends Write"))
     }
-    async fn delete_prefix(&self, _: Request<v1::DeletePrefixRequest>) -> Result<Response<v1::DeletePrefixResponse>, Status> {
+    async fn delete_prefix(
+        &self,
+        _: Request<v1::DeletePrefixRequest>,
+    ) -> Result<Response<v1::DeletePrefixResponse>, Status> {
         Err(Status::unimplemented("the client sends Write"))
     }
     type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+    async fn scan(
+        &self,
+        request: Request<v1::ScanRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
         let (from, reply) = self.read(convert::read_of_scan(request.into_inner())).await?;
         let page = convert::scan_response(from, reply).map_err(refused);
         Ok(Response::new(stream::once(async { page }).boxed()))
     }
     type ChangesStream = BoxStream<'static, Result<v1::ChangesResponse, Status>>;
-    async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
+    async fn changes(
+        &self,
+        request: Request<v1::ChangesRequest>,
+    ) -> Result<Response<Self::ChangesStream>, Status> {
         let asked = convert::read_of_changes(request.into_inner()).map_err(refused)?;
         let (at, changes) = asked.body;
-        let asked = convert::Asked { route: asked.route, body: (ReadLevel::Snapshot(at), Read::Changes(changes)) };
+        let asked = convert::Asked {
+            route: asked.route,
+            body: (ReadLevel::Snapshot(at), Read::Changes(changes)),
+        };
         let (from, reply) = self.read(Ok(asked)).await?;
         let page = convert::changes_response(from, reply).map_err(refused);
         Ok(Response::new(stream::once(async { page }).boxed()))
     }
-    async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+    async fn write(
+        &self,
+        request: Request<v1::WriteRequest>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
         let asked = convert::write_of(request.into_inner()).map_err(refused)?;
         let route = asked.route.expect("routed");
-        let reply = self.node.write(route, asked.body, TIME).await.map_err(|error| to_status(&error))?;
+        let reply =
+            self.node.write(route, asked.body, TIME).await.map_err(|error| to_status(&error))?;
         convert::write_response(self.from(route), &reply).map(Response::new).map_err(refused)
     }
-    async fn open_session(&self, request: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionResponse>, Status> {
+    async fn open_session(
+        &self,
+        request: Request<v1::OpenSessionRequest>,
+    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
         let route = convert::route_from(request.into_inner().route.expect("routed"));
-        let session = self.node.open_session(route, TIME).await.map_err(|error| to_status(&error))?;
+        let session =
+            self.node.open_session(route, TIME).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(convert::open_session_response(self.from(route), session)))
     }
-    async fn clock(&self, request: Request<v1::ClockRequest>) -> Result<Response<v1::ClockResponse>, Status> {
+    async fn clock(
+        &self,
+        request: Request<v1::ClockRequest>,
+    ) -> Result<Response<v1::ClockResponse>, Status> {
         let request = request.into_inner();
         if request.advance_to == 0 {
             let (from, reply) = self.read(convert::read_of_clock(&request)).await?;
             return Ok(Response::new(convert::clock_response(from, reply.clock, reply.age_ms)));
         }
         let route = convert::route_from(request.route.expect("routed"));
-        let clock = self.node.advance_clock(route, Version(request.advance_to), TIME).await.map_err(|error| to_status(&error))?;
+        let clock = self
+            .node
+            .advance_clock(route, Version(request.advance_to), TIME)
+            .await
+            .map_err(|error| to_status(&error))?;
         Ok(Response::new(convert::clock_response(self.from(route), clock, 0)))
     }
     type StreamStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
-    async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
+    async fn stream(
+        &self,
+        request: Request<Streaming<v1::StreamRequest>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
         let service = self.clone();
         let streams = self.streams.clone();
-        let calls = request.into_inner().take_while(|message| std::future::ready(message.is_ok())).flat_map(move |message| {
-            let calls = message.expect("taken while it is fine").calls;
-            streams.messages.fetch_add(1, Ordering::SeqCst);
-            streams.calls.fetch_add(calls.len() as u32, Ordering::SeqCst);
-            stream::iter(calls)
-        });
-        let answers = calls.map(move |call| service.clone().answer(call)).buffer_unordered(1024).ready_chunks(64);
+        let calls = request
+            .into_inner()
+            .take_while(|message| std::future::ready(message.is_ok()))
+            .flat_map(move |message| {
+                let calls = message.expect("taken while it is fine").calls;
+                streams.messages.fetch_add(1, Ordering::SeqCst);
+                streams.calls.fetch_add(calls.len() as u32, Ordering::SeqCst);
+                stream::iter(calls)
+            });
+        let answers = calls
+            .map(move |call| service.clone().answer(call))
+            .buffer_unordered(1024)
+            .ready_chunks(64);
         Ok(Response::new(answers.map(|answers| Ok(v1::StreamResponse { answers })).boxed()))
     }
 }
 
 #[tonic::async_trait]
 impl ClusterApi for Service {
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+    async fn status(
+        &self,
+        _: Request<v1::StatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
         let status = self.node.status(TIME).await.map_err(|error| to_status(&error))?;
         Ok(Response::new(v1::StatusResponse { status: Some((&status).into()) }))
     }
-    async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
+    async fn nodes(
+        &self,
+        _: Request<v1::NodesRequest>,
+    ) -> Result<Response<v1::NodesResponse>, Status> {
         Err(Status::unimplemented("the client asks for Partitions"))
     }
-    async fn partitions(&self, _: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
+    async fn partitions(
+        &self,
+        _: Request<v1::PartitionsRequest>,
+    ) -> Result<Response<v1::PartitionsResponse>, Status> {
         let map = self.node.map(TIME).await.map_err(|error| to_status(&error))?;
         let mut response = Response::new(convert::partitions_response(&map, &BTreeMap::new()));
         let cluster = ClusterId::default().to_string().parse().expect("a UUID is text");
@@ -221,11 +310,17 @@ impl ClusterApi for Service {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let v1::TransferLeaderRequest { partition_id, to_node_id, .. } = request.into_inner();
-        let moved = self.node.transfer_leader(PartitionId(partition_id), NodeId(to_node_id), TIME).await;
-        moved.map(|()| Response::new(v1::TransferLeaderResponse {})).map_err(|error| to_status(&error))
+        let moved =
+            self.node.transfer_leader(PartitionId(partition_id), NodeId(to_node_id), TIME).await;
+        moved
+            .map(|()| Response::new(v1::TransferLeaderResponse {}))
+            .map_err(|error| to_status(&error))
     }
 
-    async fn join(&self, _: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
+    async fn join(
+        &self,
+        _: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
@@ -236,27 +331,45 @@ impl ClusterApi for Service {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn decommission(&self, _: Request<v1::DecommissionRequest>) -> Result<Response<v1::DecommissionResponse>, Status> {
+    async fn decommission(
+        &self,
+        _: Request<v1::DecommissionRequest>,
+    ) -> Result<Response<v1::DecommissionResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn remove_node(&self, _: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+    async fn remove_node(
+        &self,
+        _: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn readmit(&self, _: Request<v1::ReadmitRequest>) -> Result<Response<v1::ReadmitResponse>, Status> {
+    async fn readmit(
+        &self,
+        _: Request<v1::ReadmitRequest>,
+    ) -> Result<Response<v1::ReadmitResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn readmissions(&self, _: Request<v1::ReadmissionsRequest>) -> Result<Response<v1::ReadmissionsResponse>, Status> {
+    async fn readmissions(
+        &self,
+        _: Request<v1::ReadmissionsRequest>,
+    ) -> Result<Response<v1::ReadmissionsResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn replication(&self, _: Request<v1::ReplicationRequest>) -> Result<Response<v1::ReplicationResponse>, Status> {
+    async fn replication(
+        &self,
+        _: Request<v1::ReplicationRequest>,
+    ) -> Result<Response<v1::ReplicationResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 
-    async fn set_replicas(&self, _: Request<v1::SetReplicasRequest>) -> Result<Response<v1::SetReplicasResponse>, Status> {
+    async fn set_replicas(
+        &self,
+        _: Request<v1::SetReplicasRequest>,
+    ) -> Result<Response<v1::SetReplicasResponse>, Status> {
         Err(Status::unimplemented("no part of these tests"))
     }
 }
@@ -282,7 +395,8 @@ pub(super) struct Pipes {
     pub(super) tunnels: Mutex<BTreeMap<String, NodeId>>,
     /// The number of calls that a node has forwarded to another node.
     pub(super) passed_on: Arc<AtomicU32>,
-    /// A node that is cut off from the others. New calls that are forwarded from or to it are never answered.
+    /// A node that is cut off from the others. New calls that are forwarded from or to it are never
+    /// answered.
     pub(super) cut_off: Arc<Mutex<Option<NodeId>>>,
     pub(super) streams: Arc<Streams>,
     pub(super) dialed: AtomicU32,
@@ -290,7 +404,8 @@ pub(super) struct Pipes {
     dialing: tokio::sync::Notify,
     /// The server ends of connections that never respond. They are stored here to keep them open.
     silent: Mutex<Vec<DuplexStream>>,
-    /// The tasks that copy bytes between the ends of each connection. Aborting one breaks its connection.
+    /// The tasks that copy bytes between the ends of each connection. Aborting one breaks its
+    /// connection.
     carrying: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
@@ -342,7 +457,10 @@ impl<S: tower::Service<http::Request<Body>>> tower::Service<http::Request<Body>>
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let meant = request.headers().get(NODE_METADATA).map(|node| node.to_str().expect("text").parse().expect("a number"));
+        let meant = request
+            .headers()
+            .get(NODE_METADATA)
+            .map(|node| node.to_str().expect("text").parse().expect("a number"));
         let to = meant.map_or(self.entry.own, NodeId);
         self.passed_on.fetch_add(u32::from(to != self.entry.own), Ordering::SeqCst);
         let at = NODES.iter().position(|node| *node == to).expect("a node of this cluster");
@@ -376,13 +494,19 @@ impl Dial for Dialer {
 
             let mut middle = far;
             let (mut other, end) = tokio::io::duplex(64 * 1024);
-            let carrying = tokio::spawn(async move { drop(tokio::io::copy_bidirectional(&mut middle, &mut other).await) });
+            let carrying = tokio::spawn(async move {
+                drop(tokio::io::copy_bidirectional(&mut middle, &mut other).await)
+            });
             pipes.carrying.lock().push(carrying);
 
             let own = pipes.tunnels.lock().get(&addr).copied().unwrap_or_else(|| node_at(&addr));
             let entry = Entry { own, cut_off: pipes.cut_off.clone() };
-            let service =
-                |id| Service { id, node: Arc::new(pipes.cluster.node(id)), streams: pipes.streams.clone(), entry: entry.clone() };
+            let service = |id| Service {
+                id,
+                node: Arc::new(pipes.cluster.node(id)),
+                streams: pipes.streams.clone(),
+                entry: entry.clone(),
+            };
             let kv = |id| {
                 KvServer::new(service(id))
                     .max_decoding_message_size(kontiki_types::limits::MESSAGE_BYTES_MAX)
@@ -394,11 +518,22 @@ impl Dial for Dialer {
             let accesses = NODES.map(|_| AccessServer::new(access::Open));
             let passed_on = &pipes.passed_on;
             let server = tonic::transport::Server::builder()
-                .add_service(PassingOn { entry: entry.clone(), nodes: kvs, passed_on: passed_on.clone() })
-                .add_service(PassingOn { entry: entry.clone(), nodes: accesses, passed_on: passed_on.clone() })
+                .add_service(PassingOn {
+                    entry: entry.clone(),
+                    nodes: kvs,
+                    passed_on: passed_on.clone(),
+                })
+                .add_service(PassingOn {
+                    entry: entry.clone(),
+                    nodes: accesses,
+                    passed_on: passed_on.clone(),
+                })
                 .add_service(PassingOn { entry, nodes: clusters, passed_on: passed_on.clone() });
-            let incoming = stream::once(async move { Ok::<_, io::Error>(end) }).chain(stream::pending());
-            tokio::spawn(async move { server.serve_with_incoming(incoming).await.expect("serves") });
+            let incoming =
+                stream::once(async move { Ok::<_, io::Error>(end) }).chain(stream::pending());
+            tokio::spawn(
+                async move { server.serve_with_incoming(incoming).await.expect("serves") },
+            );
             Ok(Box::new(near) as Box<dyn Io>)
         })
     }
@@ -433,8 +568,14 @@ async fn the_api_works_over_grpc() {
 
     let version = client.get("a").await.expect("read").expect("there").version;
     client.write(WriteBatch::new().if_version("a", version).put("a", "2")).await.expect("holds");
-    let error = client.write(WriteBatch::new().if_version("a", version).put("a", "3")).await.expect_err("does not");
-    assert!(matches!(error.reject(), Some(Reject::ConditionFailed { key, .. }) if key == "a"), "{error}");
+    let error = client
+        .write(WriteBatch::new().if_version("a", version).put("a", "3"))
+        .await
+        .expect_err("does not");
+    assert!(
+        matches!(error.reject(), Some(Reject::ConditionFailed { key, .. }) if key == "a"),
+        "{error}"
+    );
 
     let large = Bytes::from(vec![7u8; 1024 * 1024]);
     client.put("large", large.clone()).await.expect("1 MiB");
@@ -465,7 +606,10 @@ async fn what_was_never_sent_is_not_in_doubt_and_the_breaker_saves_the_dials() {
         let error = remote.write(route, write.clone(), TIME).await.expect_err("refused");
         assert!(matches!(error, CallError::Retry(Retry::Unavailable { .. })), "{round}: {error}");
         assert!(error.to_string().contains("node-1:7601"), "{error}");
-        assert!(error.to_string().to_lowercase().contains("connection refused"), "{round}: {error}");
+        assert!(
+            error.to_string().to_lowercase().contains("connection refused"),
+            "{round}: {error}"
+        );
     }
     assert_eq!(pipes.dialed.load(Ordering::SeqCst), 3, "then its breaker is open");
     assert!(!remote.is_reachable());
@@ -483,13 +627,18 @@ async fn silence_and_broken_connections_leave_a_write_in_doubt_and_a_read_not() 
     let remote = Remote::new("node-1:7601", pipes.dial(), &options()).expect("an address");
     let (route, write) = the_write();
     let start = Instant::now();
-    let error = remote.write(route, write.clone(), Duration::from_millis(400)).await.expect_err("silence");
+    let error =
+        remote.write(route, write.clone(), Duration::from_millis(400)).await.expect_err("silence");
     assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
     assert!(start.elapsed() <= Duration::from_millis(500), "{:?}", start.elapsed());
-    let error = remote.read(route, ReadLevel::Linearizable, Read::Clock, Duration::from_millis(400)).await.expect_err("silence");
+    let error = remote
+        .read(route, ReadLevel::Linearizable, Read::Clock, Duration::from_millis(400))
+        .await
+        .expect_err("silence");
     assert!(matches!(error, CallError::Retry(Retry::Unavailable { .. })), "{error}");
     // Pings go unanswered, so the connection is closed long before the call's timeout.
-    let error = remote.write(route, write.clone(), Duration::from_secs(60)).await.expect_err("dead");
+    let error =
+        remote.write(route, write.clone(), Duration::from_secs(60)).await.expect_err("dead");
     assert!(matches!(error, CallError::Ambiguous(_)), "{error}");
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
 
@@ -512,8 +661,14 @@ async fn a_key_too_large_for_the_error_is_filled_in_again() {
     let client = connect(&Pipes::new(&cluster)).await;
     let key = Bytes::from(vec![b'k'; 16 * 1024]);
     client.put(key.clone(), "1").await.expect("written");
-    let error = client.write(WriteBatch::new().if_absent(key.clone()).put("k", "2")).await.expect_err("it is there");
-    assert!(matches!(error.reject(), Some(Reject::ConditionFailed { key: told, .. }) if *told == key), "{error}");
+    let error = client
+        .write(WriteBatch::new().if_absent(key.clone()).put("k", "2"))
+        .await
+        .expect_err("it is there");
+    assert!(
+        matches!(error.reject(), Some(Reject::ConditionFailed { key: told, .. }) if *told == key),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -533,7 +688,9 @@ async fn connecting_waits_for_a_cluster_that_comes_up_and_gives_up_in_time() {
     let pipes = Pipes::new(&cluster);
     *pipes.line.lock() = LinkState::Refused;
     let start = Instant::now();
-    let error = Client::connect_by(pipes.dial(), NODES.map(addr), options()).await.expect_err("nobody there");
+    let error = Client::connect_by(pipes.dial(), NODES.map(addr), options())
+        .await
+        .expect_err("nobody there");
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(start.elapsed() <= options().timeout);
     let connecting = tokio::spawn({
@@ -556,7 +713,8 @@ async fn a_client_of_one_node_hears_of_those_that_come_later() {
     alone.nodes.retain(|node| node.id == NodeId(1));
     cluster.state().old_maps.insert(NodeId(1), alone);
     let pipes = Pipes::new(&cluster);
-    let client = Client::connect_by(pipes.dial(), [addr(NodeId(1))], options()).await.expect("connects");
+    let client =
+        Client::connect_by(pipes.dial(), [addr(NodeId(1))], options()).await.expect("connects");
     assert_eq!(client.map().nodes.len(), 1);
     cluster.state().old_maps.clear();
     let informed = async {

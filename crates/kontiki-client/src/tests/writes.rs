@@ -1,4 +1,5 @@
-//! Writes are applied exactly once whichever messages are lost, and an unknown outcome is reported as ambiguous.
+//! Writes are applied exactly once whichever messages are lost, and an unknown outcome is reported
+//! as ambiguous.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ async fn a_put_goes_to_the_leader_and_follows_hints() {
     client.put("a", "1").await.expect("written");
     assert_eq!(cluster.value("a").expect("there"), "1");
     client.put("a", "2").await.expect("written");
-    // The client followed the leader hint while opening the session, so both writes went straight to the leader.
+    // The client followed the leader hint while opening the session, so both writes went straight
+    // to the leader.
     assert_eq!(cluster.writes_asked().iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [3, 3]);
     assert_eq!(cluster.state().sessions_opened, 1);
 }
@@ -27,12 +29,19 @@ async fn a_lost_reply_is_asked_for_again_under_the_same_id() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     client.put("n", "0").await.expect("written");
-    cluster.state().faults.extend([Fault::LoseReply, Fault::LoseReply, Fault::LoseRequest, Fault::Hang]);
+    cluster.state().faults.extend([
+        Fault::LoseReply,
+        Fault::LoseReply,
+        Fault::LoseRequest,
+        Fault::Hang,
+    ]);
     let batch = WriteBatch::new().if_value("n", "0").put("n", "1");
-    let reply = client.write(batch).await.expect("the first execution's answer, not a failed condition");
+    let reply =
+        client.write(batch).await.expect("the first execution's answer, not a failed condition");
     assert_eq!(cluster.value("n").expect("there"), "1");
     let asked = cluster.writes_asked();
-    let ids: std::collections::BTreeSet<_> = asked[1..].iter().map(|(_, id)| (id.session, id.sequence)).collect();
+    let ids: std::collections::BTreeSet<_> =
+        asked[1..].iter().map(|(_, id)| (id.session, id.sequence)).collect();
     assert_eq!(ids.len(), 1, "one id for all attempts: {asked:?}");
     let id = *ids.first().expect("one");
     assert_eq!(cluster.state().executed[&id], 1);
@@ -50,7 +59,10 @@ async fn a_slow_leader_gets_more_time_even_if_the_redirects_between_its_attempts
         Asked::Write { node: NodeId(1), timeout, .. } => Some(timeout.as_secs()),
         _ => None,
     };
-    assert_eq!(cluster.state().asked.iter().filter_map(at_leader).collect::<Vec<_>>(), [2, 2, 4, 8]);
+    assert_eq!(
+        cluster.state().asked.iter().filter_map(at_leader).collect::<Vec<_>>(),
+        [2, 2, 4, 8]
+    );
     assert!(cluster.writes_asked().len() > 4, "followers were asked in between");
 }
 
@@ -101,7 +113,11 @@ async fn overload_is_waited_out_and_named_if_it_lasts() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     client.put("k", "0").await.expect("written");
-    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 300 });
+    let full = CallError::from(Retry::Overloaded {
+        what: "proposals".into(),
+        limit: 8,
+        retry_after_ms: 300,
+    });
     cluster.state().faults.push_back(Fault::Fail(full.clone()));
     let start = Instant::now();
     client.put("k", "1").await.expect("written after the wait");
@@ -111,29 +127,44 @@ async fn overload_is_waited_out_and_named_if_it_lasts() {
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
 }
 
-/// Makes the cluster hold every write for the duration `queued`, and then reject it as overloaded. Returns the timeout of each
-/// attempt of one put.
+/// Makes the cluster hold every write for the duration `queued`, and then reject it as overloaded.
+/// Returns the timeout of each attempt of one put.
 async fn attempts_of_an_overloaded_put(queued: Duration, value_bytes: usize) -> Vec<Duration> {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
-    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
+    let full = CallError::from(Retry::Overloaded {
+        what: "proposals".into(),
+        limit: 8,
+        retry_after_ms: 200,
+    });
     cluster.state().faults.extend(vec![Fault::Fail(full); 100]);
     cluster.state().upload = queued;
-    assert_eq!(client.put("k", vec![7; value_bytes]).await.expect_err("always full").kind(), ErrorKind::Overloaded);
-    let timeout = |asked: &Asked| if let Asked::Write { timeout, .. } = asked { Some(*timeout) } else { None };
+    assert_eq!(
+        client.put("k", vec![7; value_bytes]).await.expect_err("always full").kind(),
+        ErrorKind::Overloaded
+    );
+    let timeout = |asked: &Asked| {
+        if let Asked::Write { timeout, .. } = asked { Some(*timeout) } else { None }
+    };
     cluster.state().asked.iter().filter_map(timeout).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_write_is_not_sent_again_with_too_little_time_to_finish() {
     let timeouts = attempts_of_an_overloaded_put(Duration::ZERO, 1).await;
-    assert!(timeouts.len() > 10 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(2)), "{timeouts:?}");
+    assert!(
+        timeouts.len() > 10 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(2)),
+        "{timeouts:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_large_refused_write_needs_more_time_to_be_sent_again() {
     let timeouts = attempts_of_an_overloaded_put(Duration::ZERO, 1_000_000).await;
-    assert!(timeouts.len() > 5 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(5)), "{timeouts:?}");
+    assert!(
+        timeouts.len() > 5 && timeouts.iter().all(|timeout| *timeout == Duration::from_secs(5)),
+        "{timeouts:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,7 +189,10 @@ async fn only_a_large_write_is_held_back_after_its_session_has_timed_out() {
             cluster.state().session_delay = Duration::ZERO;
         };
         let (written, ()) = tokio::join!(client.put("k", vec![7; value_bytes]), recover);
-        assert_eq!(written.map(drop).map_err(|error| error.kind()), if is_sent { Ok(()) } else { Err(ErrorKind::Unavailable) });
+        assert_eq!(
+            written.map(drop).map_err(|error| error.kind()),
+            if is_sent { Ok(()) } else { Err(ErrorKind::Unavailable) }
+        );
     }
 }
 
@@ -167,10 +201,21 @@ async fn a_redirect_does_not_hide_the_overload_that_ends_a_write() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
     let leader = Some(NodeId(1));
-    let partition = client.put("k", "v").await.map(|_| client.map().partitions.last().expect("a partition").id).expect("put");
-    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
+    let partition = client
+        .put("k", "v")
+        .await
+        .map(|_| client.map().partitions.last().expect("a partition").id)
+        .expect("put");
+    let full = CallError::from(Retry::Overloaded {
+        what: "proposals".into(),
+        limit: 8,
+        retry_after_ms: 200,
+    });
     cluster.state().faults.push_back(Fault::Fail(full));
-    cluster.state().faults.extend(vec![Fault::Fail(Retry::NotLeader { partition, leader }.into()); 1000]);
+    cluster
+        .state()
+        .faults
+        .extend(vec![Fault::Fail(Retry::NotLeader { partition, leader }.into()); 1000]);
     let error = client.put("k", "v").await.expect_err("never accepted");
     assert_eq!(error.kind(), ErrorKind::Overloaded, "{error}");
 }
@@ -179,8 +224,15 @@ async fn a_redirect_does_not_hide_the_overload_that_ends_a_write() {
 async fn a_write_in_doubt_is_retried_until_its_deadline_despite_overload() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options()).with_timeout(Duration::from_secs(10));
-    let full = CallError::from(Retry::Overloaded { what: "proposals".into(), limit: 8, retry_after_ms: 200 });
-    cluster.state().faults.extend([Fault::LoseReply].into_iter().chain(vec![Fault::Fail(full); 100]));
+    let full = CallError::from(Retry::Overloaded {
+        what: "proposals".into(),
+        limit: 8,
+        retry_after_ms: 200,
+    });
+    cluster
+        .state()
+        .faults
+        .extend([Fault::LoseReply].into_iter().chain(vec![Fault::Fail(full); 100]));
     let start = Instant::now();
     assert_eq!(client.put("k", "v").await.expect_err("always full").kind(), ErrorKind::Ambiguous);
     assert!(start.elapsed() > Duration::from_secs(9), "{:?}", start.elapsed());
@@ -201,7 +253,8 @@ async fn a_forgotten_session_is_renewed_only_for_what_was_never_applied() {
     client.put("k", "1").await.expect("under a new session");
     assert_eq!(cluster.state().sessions_opened, 2);
 
-    // The outcome is ambiguous, and then the session expires. A new session could apply the write a second time.
+    // The outcome is ambiguous, and then the session expires. A new session could apply the write a
+    // second time.
     cluster.state().faults.push_back(Fault::LoseReply);
     let write = tokio::spawn({
         let client = client.clone();
@@ -221,9 +274,14 @@ async fn a_failed_condition_names_the_users_key_and_its_version() {
     let cluster = Cluster::new(&[]);
     let client = cluster.client(options());
     let version = client.put("k", "0").await.expect("written");
-    let error = client.write(WriteBatch::new().if_absent("k").put("k", "1")).await.expect_err("it is there");
+    let error = client
+        .write(WriteBatch::new().if_absent("k").put("k", "1"))
+        .await
+        .expect_err("it is there");
     assert_eq!(error.kind(), ErrorKind::ConditionFailed);
-    let Some(Reject::ConditionFailed { index: 0, key, version: found }) = error.reject() else { panic!("{error:?}") };
+    let Some(Reject::ConditionFailed { index: 0, key, version: found }) = error.reject() else {
+        panic!("{error:?}")
+    };
     assert_eq!((key.as_ref(), *found), (b"k".as_slice(), Some(version)));
     assert!(error.to_string().contains("`k`"), "{error}");
 }
@@ -233,8 +291,13 @@ async fn nothing_is_sent_to_a_cluster_below_the_floor() {
     let cluster = Cluster::new(&[]);
     cluster.state().level = kontiki_types::Level::FIRST;
     let client = cluster.client(options());
-    let error = client.put("k", "1").await.expect_err("its nodes could ignore a part of the request");
-    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("run this version on all members"), "{error}");
+    let error =
+        client.put("k", "1").await.expect_err("its nodes could ignore a part of the request");
+    assert!(
+        error.kind() == ErrorKind::Unavailable
+            && error.to_string().contains("run this version on all members"),
+        "{error}"
+    );
     assert!(cluster.state().asked.is_empty() && cluster.state().sessions_opened == 0);
 
     cluster.state().level = kontiki_types::Level::OLDEST;
@@ -261,9 +324,15 @@ async fn all_writes_that_a_split_rejects_go_straight_to_their_leaders() {
     let client = cluster.client(options());
     client.put("z", "0").await.expect("written");
     cluster.split(2, "m", 9);
-    futures::future::try_join_all(["a", "b", "y", "z"].map(|key| client.put(key, "1"))).await.expect("written");
+    futures::future::try_join_all(["a", "b", "y", "z"].map(|key| client.put(key, "1")))
+        .await
+        .expect("written");
     let asked: Vec<_> = cluster.writes_asked().into_iter().map(|(node, _)| node).collect();
-    assert_eq!(asked, [NodeId(1); 9], "one write before the split, and two attempts for each of the others");
+    assert_eq!(
+        asked,
+        [NodeId(1); 9],
+        "one write before the split, and two attempts for each of the others"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -359,11 +428,25 @@ async fn a_callers_own_request_id_is_used_and_its_conflict_told() {
     let client = cluster.client(options());
     let session = client.open_session("k").await.expect("opened").value;
     let request = kontiki_types::RequestId { session, sequence: 1, acknowledged_below: 1 };
-    let first = client.write_with(WriteBatch::new().put("k", "1"), Some(request)).await.expect("written").value;
-    let again = client.write_with(WriteBatch::new().put("k", "1"), Some(request)).await.expect("the same answer").value;
+    let first = client
+        .write_with(WriteBatch::new().put("k", "1"), Some(request))
+        .await
+        .expect("written")
+        .value;
+    let again = client
+        .write_with(WriteBatch::new().put("k", "1"), Some(request))
+        .await
+        .expect("the same answer")
+        .value;
     assert_eq!(first, again);
     assert_eq!(cluster.state().executed[&(session, 1)], 1);
-    let gone = kontiki_types::RequestId { session: kontiki_types::SessionId { opened: Version(1), ..session }, ..request };
-    let error = client.write_with(WriteBatch::new().put("k", "2"), Some(gone)).await.expect_err("unknown session");
+    let gone = kontiki_types::RequestId {
+        session: kontiki_types::SessionId { opened: Version(1), ..session },
+        ..request
+    };
+    let error = client
+        .write_with(WriteBatch::new().put("k", "2"), Some(gone))
+        .await
+        .expect_err("unknown session");
     assert_eq!(error.kind(), ErrorKind::Session, "{error}");
 }

@@ -12,11 +12,15 @@ use crate::{layout, text};
 const ROWS_MAX: usize = 50;
 
 pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error> {
-    // The audit log can only be read forward, so showing the newest page means reading the whole log, at most `AUDIT_ROWS_MAX`
-    // rows. One extra row is kept, to show whether there is an older page.
-    let mut stream = client.audit(query.before.map_or(0, |before| before.saturating_sub(ROWS_MAX as u64 + 2)), false);
+    // The audit log can only be read forward, so showing the newest page means reading the whole
+    // log, at most `AUDIT_ROWS_MAX` rows. One extra row is kept, to show whether there is an older
+    // page.
+    let mut stream = client
+        .audit(query.before.map_or(0, |before| before.saturating_sub(ROWS_MAX as u64 + 2)), false);
     let mut rows = VecDeque::new();
-    while let Some(row) = stream.try_next().await?.filter(|row| query.before.is_none_or(|before| row.number < before)) {
+    while let Some(row) =
+        stream.try_next().await?.filter(|row| query.before.is_none_or(|before| row.number < before))
+    {
         if rows.len() > ROWS_MAX {
             rows.pop_back();
         }
@@ -42,7 +46,10 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error
             (layout::table(&[">Row", "Time", "User", "Change"], cells))
         }
         @if let Some(older) = rows.get(ROWS_MAX) {
-            (layout::more(&query.link("audit").with("before", (older.number + 1).to_string().as_bytes()), "Older rows"))
+            (layout::more(
+                &query.link("audit").with("before", (older.number + 1).to_string().as_bytes()),
+                "Older rows",
+            ))
         }
     })
 }

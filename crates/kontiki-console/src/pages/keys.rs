@@ -21,12 +21,15 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
         client.refresh_map().await?;
     }
 
-    let read = |level: ReadLevel| async move { Listing::read(client, &query.key, &query.from, &level).await };
+    let read = |level: ReadLevel| async move {
+        Listing::read(client, &query.key, &query.from, &level).await
+    };
     let (listing, is_stale) = match history::read_as_of(client, query.at, read).await {
-        // Replace the node's error message. That message names the range of one internal scan, whose bounds the caller may not
-        // know.
+        // Replace the node's error message. That message names the range of one internal scan,
+        // whose bounds the caller may not know.
         Err(error) if error.kind() == ErrorKind::Denied => {
-            let why = "listing needs valid credentials, and the right to read every key with this prefix";
+            let why =
+                "listing needs valid credentials, and the right to read every key with this prefix";
             return Err(Error::new(ErrorKind::Denied, why));
         }
         listing => listing?,
@@ -34,14 +37,19 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
 
     // A deleted key is in no listing, but its name can be entered as the prefix.
     let is_listed = listing.entries.first().is_some_and(|entry| entry.key == query.key);
-    let may_be_deleted = !query.key.is_empty() && !is_listed && (listing.entries.is_empty() || !query.key.ends_with(b"/"));
+    let may_be_deleted = !query.key.is_empty()
+        && !is_listed
+        && (listing.entries.is_empty() || !query.key.ends_with(b"/"));
     let content = html! {
         h1 { "Keys" }
         (form(query))
         @if is_stale { (stale_notice(listing.age_ms)) }
         (path(query))
         @if !listing.entries.is_empty() {
-            (layout::table(&["Key", "Written", ">Version"], html! { @for entry in &listing.entries { (row(query, entry)) } }))
+            (layout::table(
+                &["Key", "Written", ">Version"],
+                html! { @for entry in &listing.entries { (row(query, entry)) } },
+            ))
         } @else if listing.next.is_some() {
             (layout::empty("The search has found no key so far. It continues on the next page."))
         } @else if query.from.is_empty() {
@@ -50,20 +58,33 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
             (layout::empty("There are no more keys."))
         }
         @if let Some(next) = &listing.next {
-            (layout::more(&query.link_to_key("keys", &query.key).with("from", &next[query.key.len()..]), "Next page"))
+            (layout::more(
+                &query.link_to_key("keys", &query.key).with("from", &next[query.key.len()..]),
+                "Next page",
+            ))
         }
         @if may_be_deleted && query.from.is_empty() {
-            p.actions { a.button href=(query.link_to_key("value", &query.key)) { "Look for a deleted key of this name" } }
+            p.actions {
+                a.button href=(query.link_to_key("value", &query.key)) {
+                    "Look for a deleted key of this name"
+                }
+            }
         }
     };
     Ok(PageContent::refreshing_if(is_stale, content))
 }
 
 fn row(query: &Query, entry: &Entry) -> Markup {
-    // Show each key relative to the listed folder. A key that equals the folder's prefix is shown in full.
-    let folder_bytes = query.key[..text::path_bytes(&query.key)].iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
-    let name = if entry.key.len() == folder_bytes { &entry.key[..] } else { &entry.key[folder_bytes..] };
-    let tuple = TableKey::parse(&entry.key).map(|parsed| parsed.tuple).filter(|tuple| !tuple.is_empty());
+    // Show each key relative to the listed folder. A key that equals the folder's prefix is shown
+    // in full.
+    let folder_bytes = query.key[..text::path_bytes(&query.key)]
+        .iter()
+        .rposition(|byte| *byte == b'/')
+        .map_or(0, |at| at + 1);
+    let name =
+        if entry.key.len() == folder_bytes { &entry.key[..] } else { &entry.key[folder_bytes..] };
+    let tuple =
+        TableKey::parse(&entry.key).map(|parsed| parsed.tuple).filter(|tuple| !tuple.is_empty());
     let name = tuple.map_or_else(|| layout::key(name), |tuple| layout::tuple(&format_tuple(tuple)));
     html! {
         tr {
@@ -72,7 +93,9 @@ fn row(query: &Query, entry: &Entry) -> Markup {
                 td.muted { (text::time_of(version)) }
                 td.number.muted { (version) }
             } @else {
-                td.wide colspan="3" { a.folder href=(query.link_to_key("keys", &entry.key)) { (name) } }
+                td.wide colspan="3" {
+                    a.folder href=(query.link_to_key("keys", &entry.key)) { (name) }
+                }
             }
         }
     }
@@ -84,10 +107,17 @@ pub(super) fn form(query: &Query) -> Markup {
             input type="hidden" name="page" value="keys";
             label.wide {
                 "Prefix"
-                input name="typed" value=(key::escape(&query.key)) placeholder="user/ or \\x00\\xff" spellcheck="false";
+                input name="typed" value=(key::escape(&query.key)) placeholder="user/ or \\x00\\xff"
+                    spellcheck="false";
             }
-            label { "Namespace" input name="namespace" value=[query.namespace.as_ref()] spellcheck="false"; }
-            label { "As of" input name="at" value=[query.at] placeholder="version or time" spellcheck="false"; }
+            label {
+                "Namespace" input name="namespace" value=[
+                    query.namespace.as_ref()
+                ] spellcheck="false";
+            }
+            label {
+                "As of" input name="at" value=[query.at] placeholder="version or time" spellcheck="false";
+            }
             button { "Show" }
         }
     }
@@ -97,29 +127,40 @@ pub(super) fn form(query: &Query) -> Markup {
 pub(super) fn path(query: &Query) -> Markup {
     let key = &query.key[..];
     let mut offsets = vec![0];
-    offsets.extend((1..key.len().min(text::path_bytes(key) + 1)).filter(|end| key[end - 1] == b'/').take(CRUMBS_MAX));
+    offsets.extend(
+        (1..key.len().min(text::path_bytes(key) + 1))
+            .filter(|end| key[end - 1] == b'/')
+            .take(CRUMBS_MAX),
+    );
     html! {
         p.path {
             a href=(query.link_to_key("keys", b"")) { "All keys" }
             @for pair in offsets.windows(2) {
-                a href=(query.link_to_key("keys", &key[..pair[1]])) { (layout::key(&key[pair[0]..pair[1]])) }
+                a href=(query.link_to_key("keys", &key[..pair[1]])) {
+                    (layout::key(&key[pair[0]..pair[1]]))
+                }
             }
             @if !key.is_empty() { span { (layout::key(&key[offsets[offsets.len() - 1]..])) } }
         }
     }
 }
 
-/// Lists the prefixes that the caller may read, as a hint for a user who was denied a listing. Returns `None` if there is
-/// none, or after an error.
+/// Lists the prefixes that the caller may read, as a hint for a user who was denied a listing.
+/// Returns `None` if there is none, or after an error.
 pub(super) async fn readable(client: &Client) -> Option<Markup> {
     let users = client.users().await.ok()?;
     let list = client.list_namespaces(Selection::All).await.ok()?;
     let grants = users.users.values().flat_map(|user| &user.grants);
     let mut places = BTreeSet::new();
     for grant in grants.filter(|grant| matches!(grant.right(), Right::Read | Right::Admin)) {
-        let granted = list.namespaces.iter().filter(|namespace| grant.namespace().is_none_or(|id| id == namespace.id));
+        let granted = list
+            .namespaces
+            .iter()
+            .filter(|namespace| grant.namespace().is_none_or(|id| id == namespace.id));
         let in_use = granted.filter(|namespace| namespace.gone_at_ms.is_none());
-        places.extend(in_use.map(|namespace| (&namespace.name, grant.prefix().cloned().unwrap_or_default())));
+        places.extend(
+            in_use.map(|namespace| (&namespace.name, grant.prefix().cloned().unwrap_or_default())),
+        );
     }
 
     let rows = html! {
@@ -127,15 +168,30 @@ pub(super) async fn readable(client: &Client) -> Option<Markup> {
             tr {
                 td { (name) }
                 td.wide {
-                    a.folder href=(Link::to("keys").with("namespace", name.as_bytes()).with("key", prefix)) {
+                    a.folder href=(
+                        Link::to("keys").with("namespace", name.as_bytes()).with("key", prefix)
+                    ) {
                         @if prefix.is_empty() { "All keys" } @else { (layout::key(prefix)) }
                     }
                 }
-                @for (page, title) in [("tables", "Tables"), ("queues", "Queues"), ("locks", "Locks")] {
-                    td { a href=(Link::to(page).with("namespace", name.as_bytes()).with("key", prefix)) { (title) } }
+                @for (page, title) in [
+                    ("tables", "Tables"), ("queues", "Queues"), ("locks", "Locks")
+                ] {
+                    td {
+                        a
+                            href=(
+                                Link::to(page)
+                                    .with("namespace", name.as_bytes())
+                                    .with("key", prefix)
+                            ) { (title) }
+                    }
                 }
             }
         }
     };
-    (!places.is_empty()).then(|| html! { h2 { "What you may read" } (layout::table(&["Namespace", "Prefix", "", "", ""], rows)) })
+    (!places.is_empty()).then(|| {
+        html! {
+            h2 { "What you may read" } (layout::table(&["Namespace", "Prefix", "", "", ""], rows))
+        }
+    })
 }

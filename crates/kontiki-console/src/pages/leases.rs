@@ -22,7 +22,11 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
     let rows = html! {
         @for lease in leases.iter().take(ROWS_MAX) {
             tr {
-                td { a href=(query.link("lease").with("lease", lease.id.to_string().as_bytes())) { code { (lease.id) } } }
+                td {
+                    a href=(query.link("lease").with("lease", lease.id.to_string().as_bytes())) {
+                        code { (lease.id) }
+                    }
+                }
                 td.wide { (layout::key(&lease.at)) }
                 td.number { (lease.key_count) }
                 td.number { (text::duration(lease.ttl_ms)) }
@@ -38,7 +42,10 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
             (layout::table(&["Lease", "Home key", ">Keys", ">TTL", ">Time left"], rows))
         }
         @if let Some(next) = next {
-            (layout::more(&query.link("leases").with("lease", format!("{next:x}").as_bytes()), "Next page"))
+            (layout::more(
+                &query.link("leases").with("lease", format!("{next:x}").as_bytes()),
+                "Next page",
+            ))
         }
     })
 }
@@ -46,13 +53,19 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
 pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
     let head = html! { h1 { "Lease " (query.lease) } };
     let Some(lease) = client.lease_status(query.lease).await? else {
-        return Ok(PageContent::Missing(
-            html! { (head) (layout::notice(Tone::Note, "The lease has ended, or never existed", "")) },
-        ));
+        return Ok(PageContent::Missing(html! {
+            (head) (layout::notice(Tone::Note, "The lease has ended, or never existed", ""))
+        }));
     };
     let shown = &lease.keys[..lease.keys.len().min(ROWS_MAX)];
     let rows = html! {
-        @for key in shown { tr { td.wide { a.file href=(query.link("value").with("key", key)) { (layout::key(key)) } } } }
+        @for key in shown {
+            tr {
+                td.wide {
+                    a.file href=(query.link("value").with("key", key)) { (layout::key(key)) }
+                }
+            }
+        }
     };
     Ok(PageContent::Page(html! {
         (head)
@@ -63,6 +76,8 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
             (layout::tile("Time left", &text::duration(lease.left_ms)))
         }
         @if !shown.is_empty() { (layout::table(&["Key"], rows)) }
-        @if (shown.len() as u64) < lease.key_count { p.muted { "These are its first " (shown.len()) " keys." } }
+        @if (shown.len() as u64) < lease.key_count {
+            p.muted { "These are its first " (shown.len()) " keys." }
+        }
     }))
 }

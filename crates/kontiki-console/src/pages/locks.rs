@@ -19,7 +19,11 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
     let rows = html! {
         @for lock in &page.locks {
             tr {
-                td { a href=(query.link("lock").with("key", &lock.name)) { (layout::key(&lock.name)) } }
+                td {
+                    a href=(query.link("lock").with("key", &lock.name)) {
+                        (layout::key(&lock.name))
+                    }
+                }
                 (cells(&lock.holder))
                 td.number { (lock.waiters) }
             }
@@ -42,7 +46,9 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     let entries: Vec<LockEntry> = entries.try_collect().await?;
     let heading = names::heading(query, "Lock");
     if entries.is_empty() {
-        return Ok(PageContent::Missing(html! { (heading) (layout::notice(Tone::Note, "Nobody holds this lock", "")) }));
+        return Ok(PageContent::Missing(
+            html! { (heading) (layout::notice(Tone::Note, "Nobody holds this lock", "")) },
+        ));
     }
 
     let rows = html! {
@@ -50,7 +56,9 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
             tr {
                 td {
                     a href=(query.link("value").with("key", &entry.key)) {
-                        @if place == 0 { (layout::pill(Tone::Good, "holder")) } @else { "waiter " (place) }
+                        @if place == 0 {
+                            (layout::pill(Tone::Good, "holder"))
+                        } @else { "waiter " (place) }
                     }
                 }
                 (cells(entry))
@@ -69,8 +77,14 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
 
 fn cells(entry: &LockEntry) -> Markup {
     html! {
-        td.wide { @if entry.label.is_empty() { span.muted { "no label" } } @else { (layout::preview(&entry.label, 240)) } }
-        td.number title=(text::time_of(entry.version)) { (text::duration(clock::now_ms().saturating_sub(entry.version.ms()))) }
+        td.wide {
+            @if entry.label.is_empty() { span.muted { "no label" } } @else {
+                (layout::preview(&entry.label, 240))
+            }
+        }
+        td.number title=(text::time_of(entry.version)) {
+            (text::duration(clock::now_ms().saturating_sub(entry.version.ms())))
+        }
         td.number.muted { (entry.version) }
     }
 }

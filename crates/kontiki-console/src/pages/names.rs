@@ -24,7 +24,8 @@ impl Names {
     pub(super) async fn find(client: &Client, query: &Query, kind: Kind) -> Result<Self, Error> {
         let mut search = Search::new(client, &query.key);
         let found = search.next_within(SEARCH_BUDGET).await?;
-        let wanted = found.into_iter().filter(|found| found.kind == kind && found.name > query.from);
+        let wanted =
+            found.into_iter().filter(|found| found.kind == kind && found.name > query.from);
 
         let mut names: Vec<_> = wanted.map(|found| found.name).take(NAMES_MAX + 1).collect();
         let has_more = names.len() > NAMES_MAX;
@@ -34,12 +35,18 @@ impl Names {
 
     /// Renders the list of a page, which has one of `rows` for each name.
     pub(super) fn render(&self, query: &Query, headings: &[&str], rows: Markup) -> Markup {
-        let detail = "The namespace has too many other keys to read them all now. Enter the start of a name to search fewer.";
+        let detail = "The namespace has too many other keys to read them all now. Enter the start \
+                      of a name to search fewer.";
         html! {
             (form(query))
-            @if !self.is_complete { (layout::notice(Tone::Note, "The list may be incomplete", detail)) }
+            @if !self.is_complete {
+                (layout::notice(Tone::Note, "The list may be incomplete", detail))
+            }
             @if self.names.is_empty() {
-                (layout::empty(&format!("No {} were found among the keys that you may read.", query.page)))
+                (layout::empty(&format!(
+                    "No {} were found among the keys that you may read.",
+                    query.page
+                )))
             } @else {
                 (layout::table(headings, rows))
             }
@@ -52,8 +59,16 @@ pub(super) fn form(query: &Query) -> Markup {
     html! {
         form {
             input type="hidden" name="page" value=(query.page);
-            label.wide { "Name starts with" input name="typed" value=(key::escape(&query.key)) spellcheck="false"; }
-            label { "Namespace" input name="namespace" value=[query.namespace.as_ref()] spellcheck="false"; }
+            label.wide {
+                "Name starts with" input name="typed" value=(
+                    key::escape(&query.key)
+                ) spellcheck="false";
+            }
+            label {
+                "Namespace" input name="namespace" value=[
+                    query.namespace.as_ref()
+                ] spellcheck="false";
+            }
             button { "Show" }
         }
     }
@@ -63,7 +78,10 @@ pub(super) fn form(query: &Query) -> Markup {
 pub(super) fn next_page(query: &Query, last: Option<&Bytes>) -> Markup {
     html! {
         @if let Some(last) = last {
-            (layout::more(&query.link(&query.page).with("key", &query.key).with("from", last), "Next page"))
+            (layout::more(
+                &query.link(&query.page).with("key", &query.key).with("from", last),
+                "Next page",
+            ))
         }
     }
 }

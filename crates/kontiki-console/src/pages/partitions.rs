@@ -10,14 +10,18 @@ use crate::problems::Problems;
 use crate::text;
 
 pub(super) fn page(health: &Health, shows_keys: bool) -> Markup {
-    let mut headings = vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Checked", "Boundary"];
+    let mut headings =
+        vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Checked", "Boundary"];
     headings.extend(shows_keys.then_some("First key"));
     html! {
         h1 { "Partitions" }
         (Problems::of(health).render())
         @if !health.partitions.is_empty() {
             (picture::draw(health))
-            (layout::table(&headings, html! { @for partition in &health.partitions { (row(partition, shows_keys)) } }))
+            (layout::table(
+                &headings,
+                html! { @for partition in &health.partitions { (row(partition, shows_keys)) } },
+            ))
         }
     }
 }
@@ -29,10 +33,18 @@ fn row(partition: &Partition, shows_keys: bool) -> Markup {
         tr id=(id) {
             th { (id) @if id == PartitionId::SYSTEM { " " span.muted { "system" } } }
             td { (layout::pill(tone, word)) }
-            td { @for (node, state) in &partition.replicas { span class={ "chip " (state.word()) } title=(state.word()) { (node) } } }
+            td {
+                @for (node, state) in &partition.replicas {
+                    span class={ "chip " (state.word()) } title=(state.word()) { (node) }
+                }
+            }
             @if let Some(figures) = &partition.figures {
-                td.number { @if figures.is_size_unverified { "~" } (text::size(figures.size_bytes)) }
-                td.number { @if let Some(bytes) = figures.stored_bytes { (text::size(bytes)) } @else { "–" } }
+                td.number {
+                    @if figures.is_size_unverified { "~" } (text::size(figures.size_bytes))
+                }
+                td.number {
+                    @if let Some(bytes) = figures.stored_bytes { (text::size(bytes)) } @else { "–" }
+                }
                 td.number { (text::load(figures.load_us)) }
             } @else {
                 @for _ in 0..3 { td.number.muted { "–" } }
@@ -44,8 +56,12 @@ fn row(partition: &Partition, shows_keys: bool) -> Markup {
             td.muted { (partition.boundary.map_or("–", BoundaryReason::name)) }
             @if shows_keys {
                 td.wide {
-                    @if id != PartitionId::SYSTEM { (internal_key(&partition.descriptor.range.start)) }
-                    @if let Some(key) = partition.hot_key() { div { span.muted { "hot key " } (internal_key(key)) } }
+                    @if id != PartitionId::SYSTEM {
+                        (internal_key(&partition.descriptor.range.start))
+                    }
+                    @if let Some(key) = partition.hot_key() {
+                        div { span.muted { "hot key " } (internal_key(key)) }
+                    }
                 }
             }
         }

@@ -1,6 +1,7 @@
-//! The SVG diagram of where the partitions are stored. It has a row for each node, a column for each partition in key order, and
-//! below each column a bar for the partition's size. With many partitions, the columns wrap into several horizontal bands, so
-//! that a cell never becomes too small to read.
+//! The SVG diagram of where the partitions are stored. It has a row for each node, a column for
+//! each partition in key order, and below each column a bar for the partition's size. With many
+//! partitions, the columns wrap into several horizontal bands, so that a cell never becomes too
+//! small to read.
 
 use maud::{Markup, html};
 
@@ -21,8 +22,8 @@ const COLUMNS_MAX: usize = 52;
 const COLUMN_WIDTH_MAX: usize = 130;
 /// The width that a column label needs.
 const LABEL: usize = 36;
-/// The partition size that fills a whole bar, unless some partition is larger. This minimum keeps an empty cluster from looking
-/// full.
+/// The partition size that fills a whole bar, unless some partition is larger. This minimum keeps
+/// an empty cluster from looking full.
 const FULL_BYTES_MIN: u64 = 1024 * 1024;
 
 const LEGEND: [ReplicaState; 8] = [
@@ -39,13 +40,25 @@ const LEGEND: [ReplicaState; 8] = [
 pub(super) fn draw(health: &Health) -> Markup {
     let count = health.partitions.len().max(1);
     let columns = count.div_ceil(count.div_ceil(COLUMNS_MAX));
-    let full_bytes = health.partitions.iter().map(Partition::size_bytes).fold(FULL_BYTES_MIN, u64::max);
-    let occurs = |state| health.partitions.iter().flat_map(|partition| &partition.replicas).any(|(_, other)| *other == state);
+    let full_bytes =
+        health.partitions.iter().map(Partition::size_bytes).fold(FULL_BYTES_MIN, u64::max);
+    let occurs = |state| {
+        health
+            .partitions
+            .iter()
+            .flat_map(|partition| &partition.replicas)
+            .any(|(_, other)| *other == state)
+    };
     html! {
         figure.card {
             div.scroll {
                 @for partitions in health.partitions.chunks(columns) {
-                    (band(health, partitions, ((WIDTH - LEFT) / columns).min(COLUMN_WIDTH_MAX), full_bytes))
+                    (band(
+                        health,
+                        partitions,
+                        ((WIDTH - LEFT) / columns).min(COLUMN_WIDTH_MAX),
+                        full_bytes,
+                    ))
                 }
             }
             figcaption {
@@ -69,15 +82,20 @@ fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64)
             text x="0" y=(bottom - 2) { "size" }
             @for (column, partition) in partitions.iter().enumerate() {
                 @let (x, id) = (LEFT + column * step, partition.descriptor.id);
-                @let bar = ((partition.size_bytes() as f64 / full_bytes as f64 * BAR as f64) as usize).max(1);
+                @let bar = (
+                    (partition.size_bytes() as f64 / full_bytes as f64 * BAR as f64) as usize
+                ).max(1);
                 a href={ (Link::to("partitions")) "#" (id) } {
                     title { (summary(partition)) }
                     @if column % LABEL.div_ceil(step) == 0 {
                         text x=(x + width / 2) y=(TOP - 6) text-anchor="middle" { (id) }
                     }
                     @for (node, state) in &partition.replicas {
-                        @if let Some(row) = health.nodes.iter().position(|member| member.info.id == *node) {
-                            rect class=(state.word()) x=(x) y=(TOP + row * ROW) width=(width) height=(ROW - GAP) rx="3" {}
+                        @if let Some(row) = health.nodes.iter().position(
+                            |member| member.info.id == *node
+                        ) {
+                            rect class=(state.word()) x=(x) y=(TOP + row * ROW) width=(width)
+                                height=(ROW - GAP) rx="3" {}
                         }
                     }
                     rect.bar x=(x) y=(bottom - bar) width=(width) height=(bar) rx="1" {}
@@ -88,7 +106,17 @@ fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64)
 }
 
 fn summary(partition: &Partition) -> String {
-    let size = partition.figures.as_ref().map(|figures| format!(", {}", text::size(figures.size_bytes))).unwrap_or_default();
-    let replicas: Vec<_> = partition.replicas.iter().map(|(node, state)| format!("{node} {}", state.word())).collect();
-    format!("{}: {}{size}\n{}", partition.descriptor.id, crate::health::of_partition(partition).1, replicas.join(", "))
+    let size = partition
+        .figures
+        .as_ref()
+        .map(|figures| format!(", {}", text::size(figures.size_bytes)))
+        .unwrap_or_default();
+    let replicas: Vec<_> =
+        partition.replicas.iter().map(|(node, state)| format!("{node} {}", state.word())).collect();
+    format!(
+        "{}: {}{size}\n{}",
+        partition.descriptor.id,
+        crate::health::of_partition(partition).1,
+        replicas.join(", ")
+    )
 }

@@ -31,10 +31,34 @@ struct Tab {
 }
 
 static TABS: [Tab; 4] = [
-    Tab { state: JobState::Due, name: "due", title: "Due", time: "Due since", count: |stats| stats.due },
-    Tab { state: JobState::Delayed, name: "delayed", title: "Delayed", time: "Due at", count: |stats| stats.delayed },
-    Tab { state: JobState::Running, name: "running", title: "Running", time: "Started", count: |stats| stats.running },
-    Tab { state: JobState::Dead, name: "dead", title: "Dead", time: "Pushed", count: |stats| stats.dead },
+    Tab {
+        state: JobState::Due,
+        name: "due",
+        title: "Due",
+        time: "Due since",
+        count: |stats| stats.due,
+    },
+    Tab {
+        state: JobState::Delayed,
+        name: "delayed",
+        title: "Delayed",
+        time: "Due at",
+        count: |stats| stats.delayed,
+    },
+    Tab {
+        state: JobState::Running,
+        name: "running",
+        title: "Running",
+        time: "Started",
+        count: |stats| stats.running,
+    },
+    Tab {
+        state: JobState::Dead,
+        name: "dead",
+        title: "Dead",
+        time: "Pushed",
+        count: |stats| stats.dead,
+    },
 ];
 
 impl Tab {
@@ -52,7 +76,9 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
     let reads: Vec<_> = found.names.iter().map(|name| summary(client, query, name)).collect();
     let rows = join_all(reads).await;
     let headings = ["Queue", ">Due", ">Delayed", ">Running", ">Dead", ">Oldest due"];
-    Ok(html! { h1 { "Queues" } (found.render(query, &headings, html! { @for row in &rows { (row) } })) })
+    Ok(html! {
+        h1 { "Queues" } (found.render(query, &headings, html! { @for row in &rows { (row) } }))
+    })
 }
 
 /// A queue whose jobs cannot be counted is still listed.
@@ -63,7 +89,9 @@ async fn summary(client: &Client, query: &Query, name: &[u8]) -> Markup {
         tr {
             td.wide {
                 a href=(query.link("queue").with("key", name)) { (layout::key(name)) }
-                @if stats.as_ref().is_some_and(|stats| stats.is_paused) { " " (layout::pill(Tone::Warning, "paused")) }
+                @if stats.as_ref().is_some_and(|stats| stats.is_paused) {
+                    " " (layout::pill(Tone::Warning, "paused"))
+                }
             }
             @if let Some(stats) = &stats {
                 @for tab in &TABS { td.number { (tab.figure(stats)) } }
@@ -78,7 +106,9 @@ async fn summary(client: &Client, query: &Query, name: &[u8]) -> Markup {
 pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
     let heading = names::heading(query, "Queue");
     if !queue_exists(client, &query.key).await? {
-        return Ok(PageContent::Missing(html! { (heading) (layout::notice(Tone::Note, "There is no such queue", "")) }));
+        return Ok(PageContent::Missing(
+            html! { (heading) (layout::notice(Tone::Note, "There is no such queue", "")) },
+        ));
     }
 
     let queue = Queue::new(client, &query.key);
@@ -87,16 +117,25 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
 
     let after = Some(&query.from[..]).filter(|from| !from.is_empty());
     let is_empty = (tab.count)(&stats) == 0 && !stats.is_partial;
-    let mut jobs = if is_empty { Vec::new() } else { queue.jobs(tab.state, after, JOBS_MAX as u64 + 1).await? };
+    let mut jobs = if is_empty {
+        Vec::new()
+    } else {
+        queue.jobs(tab.state, after, JOBS_MAX as u64 + 1).await?
+    };
     let has_more = jobs.len() > JOBS_MAX;
     jobs.truncate(JOBS_MAX);
 
-    let link = |tab: &Tab| query.link("queue").with("key", &query.key).with("state", tab.name.as_bytes());
+    let link =
+        |tab: &Tab| query.link("queue").with("key", &query.key).with("state", tab.name.as_bytes());
     let headings = ["Job", "Order key", tab.time, ">Failures", "Body, and last error"];
     Ok(PageContent::Page(html! {
         (heading)
         @if stats.is_paused {
-            (layout::notice(Tone::Warning, "The queue is paused", "No job starts until `kontiki queue resume`."))
+            (layout::notice(
+                Tone::Warning,
+                "The queue is paused",
+                "No job starts until `kontiki queue resume`.",
+            ))
         }
         dl.tiles.compact {
             @for other in &TABS {
@@ -113,10 +152,15 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
         } @else {
             (layout::table(&headings, html! { @for job in &jobs { (row(job)) } }))
             @if tab.state == JobState::Dead {
-                p.muted { code { "kontiki queue retry" } " runs a dead job again, and " code { "kontiki queue cancel" } " removes it." }
+                p.muted {
+                    code { "kontiki queue retry" }
+                    " runs a dead job again, and " code { "kontiki queue cancel" } " removes it."
+                }
             }
         }
-        @if let Some(last) = jobs.last().filter(|_| has_more) { (layout::more(&link(tab).with("from", &last.key), "Next page")) }
+        @if let Some(last) = jobs.last().filter(|_| has_more) {
+            (layout::more(&link(tab).with("from", &last.key), "Next page"))
+        }
     }))
 }
 
@@ -126,8 +170,15 @@ fn chosen_tab(query: &Query, stats: &QueueStats) -> Result<&'static Tab, Error> 
         let dead_first = TABS.iter().filter(|tab| tab.state == JobState::Dead);
         return Ok(dead_first.chain(&TABS).find(|tab| (tab.count)(stats) > 0).unwrap_or(&TABS[0]));
     };
-    let why = || format!("`{}` is not a state of jobs; give due, delayed, running or dead", text::short(name.as_bytes(), 64));
-    TABS.iter().find(|tab| tab.name == name.as_str()).ok_or_else(|| Error::new(ErrorKind::Invalid, why()))
+    let why = || {
+        format!(
+            "`{}` is not a state of jobs; give due, delayed, running or dead",
+            text::short(name.as_bytes(), 64)
+        )
+    };
+    TABS.iter()
+        .find(|tab| tab.name == name.as_str())
+        .ok_or_else(|| Error::new(ErrorKind::Invalid, why()))
 }
 
 fn row(listed: &ListedJob) -> Markup {
@@ -140,7 +191,9 @@ fn row(listed: &ListedJob) -> Markup {
             td.number { (job.failures) }
             td.wide {
                 (layout::preview(&job.body, 1024))
-                @if !listed.error.is_empty() { div.error { (layout::preview(listed.error.as_bytes(), 1024)) } }
+                @if !listed.error.is_empty() {
+                    div.error { (layout::preview(listed.error.as_bytes(), 1024)) }
+                }
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The slow calls of all nodes, newest first, each with a bar that divides its duration among its stages.
+//! The slow calls of all nodes, newest first, each with a bar that divides its duration among its
+//! stages.
 
 use std::cmp::Reverse;
 
@@ -14,8 +15,9 @@ const ROWS_MAX: usize = 200;
 const WIDTH: f64 = 120.0;
 const HEIGHT: f64 = 10.0;
 
-const NOTHING: &str = "No slow call has been recorded. A call that takes longer than its node's threshold, 250 ms by default, \
-                       appears here with the disk, peer or lock that it waited for.";
+const NOTHING: &str = "No slow call has been recorded. A call that takes longer than its node's \
+                       threshold, 250 ms by default, appears here with the disk, peer or lock that \
+                       it waited for.";
 
 pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
     let answers = client.slow_calls().await?;
@@ -26,7 +28,8 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         match answer {
             Ok(calls) => all.extend(calls.into_iter().rev().map(|call| (node.id, call))),
             Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
-            Err(error) => missing.push((format!("The slow calls of {} are missing", node.id), error.to_string())),
+            Err(error) => missing
+                .push((format!("The slow calls of {} are missing", node.id), error.to_string())),
         }
     }
 
@@ -36,11 +39,17 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         @for (node, call) in all.iter().take(ROWS_MAX) {
             tr {
                 th { (node) }
-                td.number title=(text::time(call.ended_ms)) { (text::duration(now_ms.saturating_sub(call.ended_ms))) }
+                td.number title=(text::time(call.ended_ms)) {
+                    (text::duration(now_ms.saturating_sub(call.ended_ms)))
+                }
                 td { (call.operation) }
                 td { @if let Some(partition) = call.partition { (partition) } @else { "–" } }
                 td.number { (Millis::from(call.took)) }
-                td { @if let Some(kind) = &call.error { (layout::pill(Tone::Critical, kind)) } @else { "–" } }
+                td {
+                    @if let Some(kind) = &call.error {
+                        (layout::pill(Tone::Critical, kind))
+                    } @else { "–" }
+                }
                 td { (bar(call)) }
                 td.wide { @for time in notable(call) { (described(time)) } }
             }
@@ -53,9 +62,23 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         @if all.is_empty() {
             (layout::empty(NOTHING))
         } @else {
-            (layout::table(&["Node", ">Age", "Operation", "Partition", ">Duration", "Error", "Shares", "Stages"], rows))
+            (layout::table(
+                &[
+                    "Node",
+                    ">Age",
+                    "Operation",
+                    "Partition",
+                    ">Duration",
+                    "Error",
+                    "Shares",
+                    "Stages",
+                ],
+                rows,
+            ))
         }
-        @if all.len() > ROWS_MAX { p.muted { "These are the newest " (ROWS_MAX) " of " (all.len()) " calls." } }
+        @if all.len() > ROWS_MAX {
+            p.muted { "These are the newest " (ROWS_MAX) " of " (all.len()) " calls." }
+        }
     })
 }
 
@@ -108,6 +131,9 @@ mod tests {
         }
         let bar = bar(&call).into_string();
         assert!(bar.contains(r#"class="stage commit" x="0.0" width="90.0""#), "{bar}");
-        assert!(bar.contains(r#"class="stage queue" x="90.0" width="30.0""#) && !bar.contains("apply"), "{bar}");
+        assert!(
+            bar.contains(r#"class="stage queue" x="90.0" width="30.0""#) && !bar.contains("apply"),
+            "{bar}"
+        );
     }
 }

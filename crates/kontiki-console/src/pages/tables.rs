@@ -3,7 +3,9 @@
 use futures::TryStreamExt as _;
 use futures::future::{join_all, try_join3};
 use kontiki_client::{Client, Error, ErrorKind, key};
-use kontiki_recipes::inspect::{IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple, parse_tuple};
+use kontiki_recipes::inspect::{
+    IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple, parse_tuple,
+};
 use maud::{Markup, html};
 
 use super::PageContent;
@@ -18,7 +20,12 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 const COUNTED_ROWS_MAX: u64 = 10_000;
 
 fn view(client: &Client, name: &[u8]) -> Result<TableView, Error> {
-    let invalid = |_| Error::new(ErrorKind::Invalid, format!("`{}` is not UTF-8, so no table has this name", key::display(name)));
+    let invalid = |_| {
+        Error::new(
+            ErrorKind::Invalid,
+            format!("`{}` is not UTF-8, so no table has this name", key::display(name)),
+        )
+    };
     TableView::new(client, str::from_utf8(name).map_err(invalid)?)
 }
 
@@ -28,7 +35,11 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
     let rows = join_all(reads).await;
     Ok(html! {
         h1 { "Tables" }
-        (found.render(query, &["Table", ">Version", "Indexes"], html! { @for row in &rows { (row) } }))
+        (found.render(
+            query,
+            &["Table", ">Version", "Indexes"],
+            html! { @for row in &rows { (row) } },
+        ))
     })
 }
 
@@ -68,7 +79,9 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
         try_join3(table.schema(), table.is_upgrading(), table.count(COUNTED_ROWS_MAX + 1)).await?;
     let heading = names::heading(query, "Table");
     if schema.is_none() && count == 0 {
-        return Ok(PageContent::Missing(html! { (heading) (layout::notice(Tone::Note, "There is no such table", "")) }));
+        return Ok(PageContent::Missing(
+            html! { (heading) (layout::notice(Tone::Note, "There is no such table", "")) },
+        ));
     }
 
     // A mistake in the form is shown below it, where it can be corrected.
@@ -80,12 +93,20 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     };
     Ok(PageContent::Page(html! {
         (heading)
-        @if is_upgrading { (layout::notice(Tone::Note, "An upgrade is running, or was interrupted", "")) }
+        @if is_upgrading {
+            (layout::notice(Tone::Note, "An upgrade is running, or was interrupted", ""))
+        }
         dl.tiles.compact {
-            (layout::tile("Rows", &text::count(count.min(COUNTED_ROWS_MAX), count > COUNTED_ROWS_MAX)))
+            (layout::tile(
+                "Rows",
+                &text::count(count.min(COUNTED_ROWS_MAX), count > COUNTED_ROWS_MAX),
+            ))
             @if let Some(schema) = &schema {
                 (layout::tile("Version", &schema.version.to_string()))
-                (layout::tile("Oldest version that may write", &schema.min_version.max(1).to_string()))
+                (layout::tile(
+                    "Oldest version that may write",
+                    &schema.min_version.max(1).to_string(),
+                ))
                 div.card { dt { "Indexes" } dd { (indexes(&schema.indexes)) } }
             } @else {
                 (layout::tile("Version", "plain"))
@@ -97,24 +118,31 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
 }
 
 fn form(query: &Query, schema: Option<&TableSchema>) -> Markup {
-    let finished = schema.into_iter().flat_map(|schema| &schema.indexes).filter(|index| index.is_finished);
+    let finished =
+        schema.into_iter().flat_map(|schema| &schema.indexes).filter(|index| index.is_finished);
     html! {
         form {
             input type="hidden" name="page" value="table";
             input type="hidden" name="typed" value=(key::escape(&query.key));
-            @if let Some(name) = &query.namespace { input type="hidden" name="namespace" value=(name); }
+            @if let Some(name) = &query.namespace {
+                input type="hidden" name="namespace" value=(name);
+            }
             label {
                 "Find by"
                 select name="index" {
                     option value="" { "key" }
                     @for index in finished {
-                        option value=(index.name) selected[query.index.as_ref() == Some(&index.name)] { "index " (index.name) }
+                        option value=(index.name)
+                            selected[query.index.as_ref() == Some(&index.name)] {
+                                "index " (index.name)
+                            }
                     }
                 }
             }
             label.wide {
                 "Value, or its first elements"
-                input name="find" value=[query.find.as_ref()] placeholder=r#"7 or anna or ["anna", 7]"# spellcheck="false";
+                input name="find" value=[query.find.as_ref()]
+                    placeholder=r#"7 or anna or ["anna", 7]"# spellcheck="false";
             }
             label {
                 "Order"
@@ -151,13 +179,22 @@ async fn rows(table: &TableView, query: &Query) -> Result<Markup, Error> {
         rows.push(row);
     }
 
-    let headings: &[&str] =
-        if query.index.is_some() { &["Indexed", "Key", "Value", "Written"] } else { &["Key", "Value", "Written"] };
+    let headings: &[&str] = if query.index.is_some() {
+        &["Indexed", "Key", "Value", "Written"]
+    } else {
+        &["Key", "Value", "Written"]
+    };
     Ok(html! {
         @if rows.is_empty() {
-            (layout::empty(r#"No row matches. A string that looks like a number needs quotes, as in "7"."#))
+            (layout::empty(
+                r#"No row matches. A string that looks like a number needs quotes, as in "7"."#,
+            ))
             @if let Some(key) = wanted_key.filter(|_| query.find.is_some()) {
-                p.actions { a.button href=(query.link("value").with("key", &key)) { "Look for a deleted row" } }
+                p.actions {
+                    a.button href=(query.link("value").with("key", &key)) {
+                        "Look for a deleted row"
+                    }
+                }
             }
         } @else {
             (layout::table(headings, html! { @for found in &rows { (row(query, found)) } }))
@@ -172,7 +209,11 @@ fn row(query: &Query, row: &TableRow) -> Markup {
     html! {
         tr {
             @if let Some(indexed) = &row.indexed { td { (layout::tuple(&format_tuple(indexed))) } }
-            td { a href=(query.link("value").with("key", &row.stored.key)) { (layout::tuple(&format_tuple(&row.key))) } }
+            td {
+                a href=(query.link("value").with("key", &row.stored.key)) {
+                    (layout::tuple(&format_tuple(&row.key)))
+                }
+            }
             td.wide { (layout::preview(&row.stored.value, 240)) }
             td.muted { (text::time_of(row.stored.version)) }
         }

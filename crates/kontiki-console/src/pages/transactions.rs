@@ -19,7 +19,8 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         match answer {
             Ok(listed) => all.extend(listed),
             Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
-            Err(error) => missing.push((format!("The partitions that {node} leads are missing"), error.to_string())),
+            Err(error) => missing
+                .push((format!("The partitions that {node} leads are missing"), error.to_string())),
         }
     }
 
@@ -29,10 +30,17 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
             tr {
                 td { code { (txn.id) } }
                 td { (txn.partition) }
-                td { @if txn.committed.is_some() { (layout::pill(Tone::Good, "committed")) } @else { (layout::pill(Tone::Note, "prepared")) } }
+                td {
+                    @if txn.committed.is_some() {
+                        (layout::pill(Tone::Good, "committed"))
+                    } @else { (layout::pill(Tone::Note, "prepared")) }
+                }
                 td.number { (txn.locks) }
                 td.number { (text::duration(txn.age_ms)) }
-                td.wide { @if txn.namespace != NamespaceId::DEFAULT { span.muted { (txn.namespace) " " } } (layout::key(&txn.anchor)) }
+                td.wide {
+                    @if txn.namespace != NamespaceId::DEFAULT { span.muted { (txn.namespace) " " } }
+                    (layout::key(&txn.anchor))
+                }
             }
         }
     };
@@ -43,8 +51,15 @@ pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
         @if all.is_empty() {
             (layout::empty("No leader has reported a transaction in progress."))
         } @else {
-            (layout::table(&["Transaction", "Partition", "State", ">Locks", ">Age", "Anchor"], rows))
+            (
+                layout::table(
+                    &["Transaction", "Partition", "State", ">Locks", ">Age", "Anchor"],
+                    rows,
+                )
+            )
         }
-        @if all.len() > ROWS_MAX { p.muted { "These are the oldest " (ROWS_MAX) " of " (all.len()) " rows." } }
+        @if all.len() > ROWS_MAX {
+            p.muted { "These are the oldest " (ROWS_MAX) " of " (all.len()) " rows." }
+        }
     })
 }

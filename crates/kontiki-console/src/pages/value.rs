@@ -1,7 +1,9 @@
 //! One key: its value as text or as a hex dump, its earlier versions, and the value as a file.
 
 use kontiki_client::namespace::{DEFAULT_NAME, Selection};
-use kontiki_client::{Client, Error, ErrorKind, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key};
+use kontiki_client::{
+    Client, Error, ErrorKind, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key,
+};
 use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
 use maud::{Markup, html};
 
@@ -10,31 +12,52 @@ use crate::layout::{self, Tone};
 use crate::query::{Link, Query};
 use crate::{history, text};
 
-/// The maximum number of bytes of a value that a page shows as text or as a hex dump. The download has the whole value.
+/// The maximum number of bytes of a value that a page shows as text or as a hex dump. The download
+/// has the whole value.
 const TEXT_BYTES_MAX: usize = 32 * 1024;
 const DUMP_BYTES_MAX: usize = 1024;
 const FILE_NAME_BYTES_MAX: usize = 64;
 
 pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, Error> {
-    let ((seen, deleted), is_stale) = history::read_as_of(client, query.at, |level| read(client, query, level)).await?;
+    let ((seen, deleted), is_stale) =
+        history::read_as_of(client, query.at, |level| read(client, query, level)).await?;
     let namespace = namespace_name(client, query).await;
     let head = html! {
-        h1 { "Value" small { "namespace " (namespace) @if let Some(at) = query.at { " · as of version " (at) } } }
+        h1 {
+            "Value" small {
+                "namespace " (namespace) @if let Some(at) = query.at { " · as of version " (at) }
+            }
+        }
         (keys::path(query))
         @if is_stale { (stale_notice(seen.age_ms)) }
         (whole_key(query))
     };
 
-    let newest =
-        html! { @if query.at.is_some() { a.button href=(query.link("value").with("key", &query.key)) { "Newest version" } } };
+    let newest = html! {
+        @if query.at.is_some() {
+            a.button href=(query.link("value").with("key", &query.key)) { "Newest version" }
+        }
+    };
     let Some(row) = seen.value else {
-        let title = if query.at.is_some() { "The key did not exist at this version" } else { "The key does not exist" };
-        let detail = deleted.map(|version| format!("It was deleted by version {version} ({}).", text::time_of(version)));
+        let title = if query.at.is_some() {
+            "The key did not exist at this version"
+        } else {
+            "The key does not exist"
+        };
+        let detail = deleted.map(|version| {
+            format!("It was deleted by version {version} ({}).", text::time_of(version))
+        });
         return Ok(PageContent::Missing(html! {
             (head)
-            (layout::notice(Tone::Note, title, detail.as_deref().unwrap_or("The retained history has no earlier value.")))
+            (layout::notice(
+                Tone::Note,
+                title,
+                detail.as_deref().unwrap_or("The retained history has no earlier value."),
+            ))
             p.actions {
-                @if let Some(version) = deleted { a.button rel="prev" href=(before(query, version)) { "Last value" } }
+                @if let Some(version) = deleted {
+                    a.button rel="prev" href=(before(query, version)) { "Last value" }
+                }
                 (newest)
             }
         }));
@@ -58,17 +81,25 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
 
 pub(super) async fn download(client: &Client, query: &Query) -> Result<PageContent, Error> {
     match history::read_as_of(client, query.at, |level| client.get_with(&query.key, level)).await? {
-        (_, true) => Err(Error::new(ErrorKind::Unavailable, "no leader has answered, so the file could be out of date")),
+        (_, true) => Err(Error::new(
+            ErrorKind::Unavailable,
+            "no leader has answered, so the file could be out of date",
+        )),
         (Seen { value: Some(row), .. }, false) => Ok(PageContent::File(row.value)),
         (Seen { value: None, .. }, false) => page(client, query).await,
     }
 }
 
 /// Reads the key, and if it is absent, the version that has deleted it.
-async fn read(client: &Client, query: &Query, level: ReadLevel) -> Result<(Seen<Option<Row>>, Option<Version>), Error> {
+async fn read(
+    client: &Client,
+    query: &Query,
+    level: ReadLevel,
+) -> Result<(Seen<Option<Row>>, Option<Version>), Error> {
     let at = if let ReadLevel::Snapshot(version) = &level { Some(*version) } else { None };
     let seen = client.get_with(&query.key, level).await?;
-    let deleted = if seen.value.is_none() { history::deletion(client, &query.key, at).await } else { None };
+    let deleted =
+        if seen.value.is_none() { history::deletion(client, &query.key, at).await } else { None };
     Ok((seen, deleted))
 }
 
@@ -78,8 +109,15 @@ async fn namespace_name(client: &Client, query: &Query) -> String {
         Some(name) => name.clone(),
         None if id == NamespaceId::DEFAULT => DEFAULT_NAME.to_owned(),
         None => {
-            let listed = client.list_namespaces(Selection::All).await.map(|list| list.namespaces).unwrap_or_default();
-            listed.into_iter().find(|namespace| namespace.id == id).map_or_else(|| id.to_string(), |namespace| namespace.name)
+            let listed = client
+                .list_namespaces(Selection::All)
+                .await
+                .map(|list| list.namespaces)
+                .unwrap_or_default();
+            listed
+                .into_iter()
+                .find(|namespace| namespace.id == id)
+                .map_or_else(|| id.to_string(), |namespace| namespace.name)
         }
     }
 }
@@ -98,11 +136,14 @@ fn whole_key(query: &Query) -> Markup {
             @if let Some(TableKey { table, part, tuple }) = TableKey::parse(&query.key) {
                 dt { "Table" }
                 dd {
-                    a href=(query.link("table").with("key", table.as_bytes())) { (layout::key(table.as_bytes())) }
+                    a href=(query.link("table").with("key", table.as_bytes())) {
+                        (layout::key(table.as_bytes()))
+                    }
                     @match part {
                         TablePart::Row => { ", row " code.key { (format_tuple(tuple)) } }
                         TablePart::Entry(index) => {
-                            ", entry " code.key { (format_tuple(tuple)) } " of the index " (layout::key(index.as_bytes()))
+                            ", entry " code.key { (format_tuple(tuple)) }
+                            " of the index " (layout::key(index.as_bytes()))
                         }
                         TablePart::Record | TablePart::Witness => {}
                     }
@@ -120,11 +161,17 @@ fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Markup {
             (layout::tile("Version", &row.version.to_string()))
             @match ttl {
                 Some(Ttl::Unlimited) => { (layout::tile("Expires", "never")) }
-                Some(Ttl::Remaining(left)) => { (layout::tile("Expires in", &text::duration(left.as_millis() as u64))) }
+                Some(Ttl::Remaining(left)) => {
+                    (layout::tile("Expires in", &text::duration(left.as_millis() as u64)))
+                }
                 Some(Ttl::Leased(id)) => {
                     div.card {
                         dt { "Expires with lease" }
-                        dd { a href=(query.link("lease").with("lease", id.to_string().as_bytes())) { (id) } }
+                        dd {
+                            a href=(
+                                query.link("lease").with("lease", id.to_string().as_bytes())
+                            ) { (id) }
+                        }
                     }
                 }
                 _ => {}
@@ -137,19 +184,29 @@ fn contents(value: &[u8]) -> Markup {
     let (shown, shown_bytes, class) = match text::as_text(value) {
         Some(whole) => {
             let start = text::start_of(whole, TEXT_BYTES_MAX);
-            let shown = if text::is_json(whole) { text::indent_json(start) } else { start.to_owned() };
+            let shown =
+                if text::is_json(whole) { text::indent_json(start) } else { start.to_owned() };
             (shown, start.len(), "card text")
         }
-        None => (text::hex_dump(&value[..value.len().min(DUMP_BYTES_MAX)]), DUMP_BYTES_MAX, "card scroll"),
+        None => (
+            text::hex_dump(&value[..value.len().min(DUMP_BYTES_MAX)]),
+            DUMP_BYTES_MAX,
+            "card scroll",
+        ),
     };
     html! {
         @if value.is_empty() {
             (layout::empty("The value is empty."))
         } @else {
             @if shown_bytes < value.len() {
-                p.muted { "These are the first " (text::size(shown_bytes as u64)) ". The download has the whole value." }
+                p.muted {
+                    "These are the first " (
+                        text::size(shown_bytes as u64)
+                    ) ". The download has the whole value."
+                }
             }
-            // Browsers drop a leading line break in `pre`, so add one to preserve a value that starts with a line break.
+            // Browsers drop a leading line break in `pre`, so add one to preserve a value that
+            // starts with a line break.
             pre class=(class) { "\n" (shown) }
         }
     }
@@ -158,6 +215,8 @@ fn contents(value: &[u8]) -> Markup {
 /// Derives the name of a download from the last part of its key.
 pub(super) fn file_name(key: &[u8]) -> String {
     let last = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    let safe = |byte: &u8| if byte.is_ascii_alphanumeric() || b".-".contains(byte) { char::from(*byte) } else { '_' };
+    let safe = |byte: &u8| {
+        if byte.is_ascii_alphanumeric() || b".-".contains(byte) { char::from(*byte) } else { '_' }
+    };
     format!("value-{}", last.iter().take(FILE_NAME_BYTES_MAX).map(safe).collect::<String>())
 }

@@ -1,8 +1,10 @@
-//! Overwrites the `:authority` header of each HTTP/2 request before the server reads it. etcd clients put their endpoint setting
-//! there verbatim, such as `http://host:2379` or a list of endpoints. Go's server accepts that, but `h2` rejects the call.
+//! Overwrites the `:authority` header of each HTTP/2 request before the server reads it. etcd
+//! clients put their endpoint setting there verbatim, such as `http://host:2379` or a list of
+//! endpoints. Go's server accepts that, but `h2` rejects the call.
 //!
-//! **Invariant:** the encoded length never changes, and a replacement never decodes to a longer value than the original. The
-//! server's HPACK dynamic table (RFC 7541) therefore never evicts an entry before the client's table does.
+//! **Invariant:** the encoded length never changes, and a replacement never decodes to a longer
+//! value than the original. The server's HPACK dynamic table (RFC 7541) therefore never evicts an
+//! entry before the client's table does.
 
 use std::io;
 use std::pin::Pin;
@@ -20,11 +22,13 @@ const CONTINUATION: u8 = 0x9;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
-/// The HPACK Huffman codes of `~` and `a`, with their lengths in bits. No character of an address has a longer code than `~`.
+/// The HPACK Huffman codes of `~` and `a`, with their lengths in bits. No character of an address
+/// has a longer code than `~`.
 const LONG: (u16, usize) = (0x1ffd, 13);
 const SHORT: (u16, usize) = (0x3, 5);
 
-/// Returns the byte at offset `at` of a dummy `:authority` value that is valid and encodes to exactly `length` bytes.
+/// Returns the byte at offset `at` of a dummy `:authority` value that is valid and encodes to
+/// exactly `length` bytes.
 fn filler(at: usize, length: usize, is_huffman: bool) -> u8 {
     let long_bits = 8 * length / LONG.1 * LONG.1;
     // HPACK allows at most seven bits of padding, so add a short code if more bits are left.
@@ -33,7 +37,11 @@ fn filler(at: usize, length: usize, is_huffman: bool) -> u8 {
         None => LONG.0 >> (LONG.1 - 1 - at % LONG.1) & 1 == 1,
         Some(at) => at >= short_bits || SHORT.0 >> (SHORT.1 - 1 - at) & 1 == 1,
     };
-    if is_huffman { (8 * at..8 * at + 8).fold(0, |byte, at| byte << 1 | u8::from(bit(at))) } else { b'a' }
+    if is_huffman {
+        (8 * at..8 * at + 8).fold(0, |byte, at| byte << 1 | u8::from(bit(at)))
+    } else {
+        b'a'
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -62,9 +70,11 @@ enum Next {
         has_value: bool,
     },
     Length(Kind),
-    /// A continuation byte of a string's length. The number is the bit position at which the byte's bits are added.
+    /// A continuation byte of a string's length. The number is the bit position at which the byte's
+    /// bits are added.
     Longer(Text, u32),
-    /// The byte of a string at this offset. The flag says whether the preceding bytes are a prefix of [`NAME`].
+    /// The byte of a string at this offset. The flag says whether the preceding bytes are a prefix
+    /// of [`NAME`].
     Byte(Text, usize, bool),
 }
 
@@ -72,9 +82,11 @@ impl Next {
     fn at(text: Text, at: usize, is_like: bool) -> Self {
         match text.kind {
             _ if at < text.length => Self::Byte(text, at, is_like),
-            Kind::Name => {
-                Self::Length(if is_like && at == NAME.len() && !text.is_huffman { Kind::Authority } else { Kind::Value })
-            }
+            Kind::Name => Self::Length(if is_like && at == NAME.len() && !text.is_huffman {
+                Kind::Authority
+            } else {
+                Kind::Value
+            }),
             Kind::Authority | Kind::Value => Self::Field,
         }
     }
@@ -84,13 +96,15 @@ impl Next {
         let low = usize::from(*byte & 0x7f);
         match self {
             Self::Field => {
-                let (mask, has_value) =
-                    [(0x7f, false), (0x3f, true), (0x1f, false), (0x0f, true)][byte.leading_zeros().min(3) as usize];
+                let (mask, has_value) = [(0x7f, false), (0x3f, true), (0x1f, false), (0x0f, true)]
+                    [byte.leading_zeros().min(3) as usize];
                 match *byte & mask {
                     index if index == mask => Self::Index { has_value },
                     _ if !has_value => Self::Field,
                     0 => Self::Length(Kind::Name),
-                    index => Self::Length(if index == INDEX { Kind::Authority } else { Kind::Value }),
+                    index => {
+                        Self::Length(if index == INDEX { Kind::Authority } else { Kind::Value })
+                    }
                 }
             }
             Self::Index { .. } if goes_on => self,
@@ -101,9 +115,15 @@ impl Next {
                 if low == 0x7f { Self::Longer(text, 0) } else { Self::at(text, 0, true) }
             }
             Self::Longer(text, shift) => {
-                // Truncating the length to 28 bits is harmless, because the server rejects any length that needs more bits.
-                let text = Text { length: (text.length + (low << shift.min(21))) % (1 << 28), ..text };
-                if goes_on { Self::Longer(text, shift.min(21) + 7) } else { Self::at(text, 0, true) }
+                // Truncating the length to 28 bits is harmless, because the server rejects any
+                // length that needs more bits.
+                let text =
+                    Text { length: (text.length + (low << shift.min(21))) % (1 << 28), ..text };
+                if goes_on {
+                    Self::Longer(text, shift.min(21) + 7)
+                } else {
+                    Self::at(text, 0, true)
+                }
             }
             Self::Byte(text, at, is_like) => {
                 if text.kind == Kind::Authority {
@@ -131,7 +151,9 @@ struct Frames {
 impl Frames {
     fn rewrite(&mut self, mut bytes: &mut [u8]) {
         while let Some(byte) = bytes.first_mut().filter(|_| !self.is_other_protocol) {
-            let end = |[a, b, c, ..]: [u8; HEAD_BYTES]| HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize;
+            let end = |[a, b, c, ..]: [u8; HEAD_BYTES]| {
+                HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize
+            };
             let kind = self.head[3];
             let mut taken = 1;
             if self.greeted < PREFACE.len() {
@@ -174,7 +196,11 @@ impl<T> AnyAuthority<T> {
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for AnyAuthority<T> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
         self.frames.rewrite(&mut buffer.filled_mut()[before..]);
@@ -183,7 +209,11 @@ impl<T: AsyncRead + Unpin> AsyncRead for AnyAuthority<T> {
 }
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<T> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
@@ -220,14 +250,14 @@ mod tests {
     }
 
     fn text(bytes: &[u8]) -> Vec<u8> {
-        let length = bytes
-            .len()
-            .checked_sub(0x7f)
-            .map_or(vec![bytes.len() as u8], |more| vec![0x7f, more as u8 | 0x80, (more >> 7) as u8]);
+        let length = bytes.len().checked_sub(0x7f).map_or(vec![bytes.len() as u8], |more| {
+            vec![0x7f, more as u8 | 0x80, (more >> 7) as u8]
+        });
         [&length[..], bytes].concat()
     }
 
-    /// Encodes a header field in the HPACK representation that `form` selects. Forms 0 to 2 encode an `:authority` header.
+    /// Encodes a header field in the HPACK representation that `form` selects. Forms 0 to 2 encode
+    /// an `:authority` header.
     fn field(form: u8, value: &[u8]) -> Vec<u8> {
         let named = |name: &[u8]| [&[0x40][..], &text(name)].concat();
         let forms = [
@@ -242,7 +272,9 @@ mod tests {
         ];
         match forms.get(usize::from(form)) {
             Some(start) => [start.clone(), text(value)].concat(),
-            None => [&[0x81][..], &[0xff, 0x41], &[0x3f, 0xc1, 0x41]][usize::from(form) - forms.len()].to_vec(),
+            None => [&[0x81][..], &[0xff, 0x41], &[0x3f, 0xc1, 0x41]]
+                [usize::from(form) - forms.len()]
+            .to_vec(),
         }
     }
 
@@ -254,21 +286,52 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_authorities_change(fields in vec((0..11_u8, vec(any::<u8>(), 0..300)), 0..8), cut: usize, padding in 0..9_u8, piece in 1..400_usize) {
+        fn only_authorities_change(
+            fields in vec((0..11_u8, vec(any::<u8>(), 0..300)), 0..8),
+            cut: usize,
+            padding in 0..9_u8,
+            piece in 1..400_usize
+        ) {
             let sent = |is_rewritten: bool| {
-                let one = |(form, value): &(u8, Vec<u8>)| field(*form, &if is_rewritten && *form < 3 { vec![b'a'; value.len()] } else { value.clone() });
+                let one = |(form, value): &(u8, Vec<u8>)| {
+                    field(
+                        *form,
+                        &if is_rewritten && *form < 3 {
+                            vec![b'a'; value.len()]
+                        } else {
+                            value.clone()
+                        },
+                    )
+                };
                 let block: Vec<_> = fields.iter().flat_map(one).collect();
                 let (first, second) = block.split_at(cut % (block.len() + 1));
-                let padded = [&[padding, 0x41, 0x41, 0x41, 0x41, 0x41][..], first, &vec![0x41; padding.into()]].concat();
+                let padded = [
+                    &[padding, 0x41, 0x41, 0x41, 0x41, 0x41][..],
+                    first,
+                    &vec![0x41; padding.into()],
+                ]
+                .concat();
                 let data = frame(0, PADDED, &field(0, b"data"));
                 let plain = frame(HEADERS, 0, &block);
-                [PREFACE.to_vec(), frame(4, 0, &[]), frame(HEADERS, PADDED | PRIORITY, &padded), frame(CONTINUATION, 4, second), data, plain].concat()
+                [
+                    PREFACE.to_vec(),
+                    frame(4, 0, &[]),
+                    frame(HEADERS, PADDED | PRIORITY, &padded),
+                    frame(CONTINUATION, 4, second),
+                    data,
+                    plain,
+                ]
+                .concat()
             };
             prop_assert_eq!(rewritten(sent(false), piece), sent(true));
         }
 
         #[test]
-        fn any_bytes_pass(bytes in vec(prop_oneof![any::<u8>(), Just(0xff)], 0..300), flags: u8, piece in 1..400_usize) {
+        fn any_bytes_pass(
+            bytes in vec(prop_oneof![any::<u8>(), Just(0xff)], 0..300),
+            flags: u8,
+            piece in 1..400_usize
+        ) {
             rewritten([PREFACE, &frame(HEADERS, flags, &bytes), &bytes].concat(), piece);
             let other = [b"POST ", &frame(HEADERS, 0, &field(0, &bytes))[..]].concat();
             prop_assert_eq!(rewritten(other.clone(), piece), other);
@@ -278,7 +341,8 @@ mod tests {
     #[test]
     fn the_coded_filler_is_whole_codes_and_less_than_a_byte_of_padding() {
         for length in 1..40 {
-            let bits: String = (0..length).map(|at| format!("{:08b}", filler(at, length, true))).collect();
+            let bits: String =
+                (0..length).map(|at| format!("{:08b}", filler(at, length, true))).collect();
             let rest = bits.trim_start_matches("1111111111101");
             let rest = rest.strip_prefix("00011").unwrap_or(rest);
             assert!(rest.len() < 8 && !rest.contains('0'), "{bits}");

@@ -20,7 +20,8 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use super::connection::Connection;
 use crate::services::{Handler, METHODS, Messages};
 
-/// The initial buffer size for a request. A typical request fits, and the allocator serves this size from its per-thread cache.
+/// The initial buffer size for a request. A typical request fits, and the allocator serves this
+/// size from its per-thread cache.
 const BUFFER_BYTES: usize = 1024;
 /// Responses that are ready together are batched into one write until they reach this size.
 const WRITE_BYTES: usize = 64 * 1024;
@@ -35,7 +36,8 @@ impl Decoder for Encoded {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        // Copy the message, so that keys and values that a replica retains do not keep the stream's whole buffer alive.
+        // Copy the message, so that keys and values that a replica retains do not keep the stream's
+        // whole buffer alive.
         let mut message = BytesMut::with_capacity(buffer.remaining());
         message.put(buffer);
         Ok(Some(message.freeze()))
@@ -46,10 +48,13 @@ impl Decoder for Encoded {
     }
 }
 
-/// Converts tonic's `OutOfRange` for an oversized message to `ResourceExhausted`, which Go uses and etcd clients expect.
+/// Converts tonic's `OutOfRange` for an oversized message to `ResourceExhausted`, which Go uses and
+/// etcd clients expect.
 fn as_in_go(status: Status, bytes_max: usize) -> Status {
     match status.code() {
-        Code::OutOfRange => Status::resource_exhausted(format!("grpc: received message larger than max ({bytes_max})")),
+        Code::OutOfRange => Status::resource_exhausted(format!(
+            "grpc: received message larger than max ({bytes_max})"
+        )),
         _ => status,
     }
 }
@@ -63,7 +68,11 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     let (head, body) = request.into_parts();
     let name = head.uri.path().trim_start_matches('/');
     let method = METHODS.iter().find(|method| method.name == name);
-    let bytes_max = connection.current.host.tuning().message_bytes_max(method.is_none_or(|method| method.handler.is_stream()));
+    let bytes_max = connection
+        .current
+        .host
+        .tuning()
+        .message_bytes_max(method.is_none_or(|method| method.handler.is_stream()));
     let messages = |body: Body| Streaming::new_request(Encoded, body, None, Some(bytes_max));
     let Some(method) = method else {
         let mut requests = messages(connection.metered(false, body, true).0);
@@ -78,16 +87,20 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     let mut handling = current.calls.start(method);
     let answered = async {
         if head.headers.get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
-            return Err(Status::unimplemented("kontiki: compressed requests are not supported; send them uncompressed"));
+            return Err(Status::unimplemented(
+                "kontiki: compressed requests are not supported; send them uncompressed",
+            ));
         }
 
         let call = current.begin(caller, method.name, needs_leader, &head.headers).await?;
         Ok(match method.handler {
             Handler::Unary(answer) => {
                 let request = only(&mut requests, bytes_max).await?;
-                // Free the decoder's buffer before handling the call, because it is as large as the request.
+                // Free the decoder's buffer before handling the call, because it is as large as the
+                // request.
                 drop(requests);
-                let response = answer(call.metered(meter.clone()), handling.received(request)).await?;
+                let response =
+                    answer(call.metered(meter.clone()), handling.received(request)).await?;
                 Answers::one(&handling.sent(response))
             }
             Handler::Stream(answer) => {
@@ -106,18 +119,31 @@ pub(super) async fn answer(connection: Connection, request: Request<Incoming>) -
     })
 }
 
-/// Handles methods that are not in the method table. The health service reports a node as serving as long as it responds at
-/// all.
-async fn other(name: &str, requests: &mut Streaming<Bytes>, bytes_max: usize) -> Result<Answers, Status> {
+/// Handles methods that are not in the method table. The health service reports a node as serving
+/// as long as it responds at all.
+async fn other(
+    name: &str,
+    requests: &mut Streaming<Bytes>,
+    bytes_max: usize,
+) -> Result<Answers, Status> {
     let Some(method @ ("Check" | "Watch")) = name.strip_prefix("grpc.health.v1.Health/") else {
-        return Err(Status::unimplemented(format!("kontiki: the method {name} is not supported (docs/etcd/differences.md)")));
+        return Err(Status::unimplemented(format!(
+            "kontiki: the method {name} is not supported (docs/etcd/differences.md)"
+        )));
     };
-    let asked =
-        HealthCheckRequest::decode(only(requests, bytes_max).await?).map_err(|error| Status::internal(error.to_string()))?;
-    let status = if asked.service.is_empty() { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
-    let health_response = Bytes::from(HealthCheckResponse { status: status.into() }.encode_to_vec());
+    let asked = HealthCheckRequest::decode(only(requests, bytes_max).await?)
+        .map_err(|error| Status::internal(error.to_string()))?;
+    let status = if asked.service.is_empty() {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::ServiceUnknown
+    };
+    let health_response =
+        Bytes::from(HealthCheckResponse { status: status.into() }.encode_to_vec());
     match method {
-        "Watch" => Ok(Answers::many(stream::iter([Ok(health_response)]).chain(stream::pending()).boxed())),
+        "Watch" => {
+            Ok(Answers::many(stream::iter([Ok(health_response)]).chain(stream::pending()).boxed()))
+        }
         _ if status == ServingStatus::Serving => Ok(Answers::one(&health_response)),
         _ => Err(Status::not_found("unknown service")),
     }
@@ -131,7 +157,8 @@ fn response(answered: Result<Answers, Status>) -> Response<Body> {
     })
 }
 
-/// A response body: the messages, followed by the status. Messages that are ready together share a frame.
+/// A response body: the messages, followed by the status. Messages that are ready together share a
+/// frame.
 struct Answers {
     buffer: BytesMut,
     coming: Option<Messages>,
@@ -153,7 +180,8 @@ impl Answers {
     fn push(&mut self, message: &[u8]) {
         let Ok(length) = u32::try_from(message.len()) else {
             self.coming = None;
-            self.end = Some(Err(Status::resource_exhausted("grpc: the response has more than 4 GiB")));
+            self.end =
+                Some(Err(Status::resource_exhausted("grpc: the response has more than 4 GiB")));
             return;
         };
         self.buffer.reserve(PREFIX_BYTES + message.len());
@@ -167,7 +195,10 @@ impl http_body::Body for Answers {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
         while let Some(coming) = this.coming.as_mut().filter(|_| this.buffer.len() < WRITE_BYTES) {
             match coming.poll_next_unpin(cx) {
@@ -189,7 +220,8 @@ impl http_body::Body for Answers {
             let mut trailers = HeaderMap::with_capacity(2);
             match end {
                 Ok(()) => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
-                // This fails only for text that is not a valid header value, and tonic escapes all text.
+                // This fails only for text that is not a valid header value, and tonic escapes all
+                // text.
                 Err(status) => drop(status.add_header(&mut trailers)),
             }
             Ok(Frame::trailers(trailers))

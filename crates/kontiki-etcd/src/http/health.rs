@@ -1,4 +1,5 @@
-//! The endpoints for probes: `/health`, `/livez` and `/readyz`, and the individual checks under `/livez` and `/readyz`.
+//! The endpoints for probes: `/health`, `/livez` and `/readyz`, and the individual checks under
+//! `/livez` and `/readyz`.
 
 use http::{Response, StatusCode};
 use tonic::body::Body;
@@ -31,12 +32,18 @@ impl Check {
         match self {
             // A node that is waiting for its cluster still counts as live.
             Self::Live => (!host.is_live()).then_some("the node has failed; its log says why"),
-            Self::Intact => host.is_corrupt().then_some("the node's data is damaged, and is being replaced"),
+            Self::Intact => {
+                host.is_corrupt().then_some("the node's data is damaged, and is being replaced")
+            }
             Self::CaughtUp if host.disk_hangs() => Some("the node's disk is stalled"),
-            Self::CaughtUp => (!host.is_ready()).then_some("the node is not ready; `kontiki status` says why"),
+            Self::CaughtUp => {
+                (!host.is_ready()).then_some("the node is not ready; `kontiki status` says why")
+            }
             Self::Read { is_serializable } => {
                 let has_failed = check_health(current, is_serializable).await.is_err();
-                has_failed.then_some("the etcd namespace does not respond to reads; the node's log says why")
+                has_failed.then_some(
+                    "the etcd namespace does not respond to reads; the node's log says why",
+                )
             }
         }
     }
@@ -63,26 +70,38 @@ impl Checks {
             if values(query, "serializable").contains(&"true") {
                 excluded.push("linearizable_read");
             }
-            return Some(Self(all.iter().copied().filter(|(name, _)| !excluded.contains(name)).collect()));
+            return Some(Self(
+                all.iter().copied().filter(|(name, _)| !excluded.contains(name)).collect(),
+            ));
         }
-        all.iter().find(|(name, _)| rest.strip_prefix('/') == Some(*name)).map(|check| Self(vec![*check]))
+        all.iter()
+            .find(|(name, _)| rest.strip_prefix('/') == Some(*name))
+            .map(|check| Self(vec![*check]))
     }
 
-    /// Runs the checks up to the first failure, so that a probe does not wait for reads on a node that is not ready.
+    /// Runs the checks up to the first failure, so that a probe does not wait for reads on a node
+    /// that is not ready.
     pub(super) async fn answer(self, current: &Current, query: &str) -> Response<Body> {
         let mut passed = String::new();
         for (name, check) in self.0 {
             if let Some(why) = check.failure(current).await {
-                return refusal(StatusCode::SERVICE_UNAVAILABLE, &format!("{passed}[-]{name} failed: {why}"));
+                return refusal(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    &format!("{passed}[-]{name} failed: {why}"),
+                );
             }
             passed.extend(["[+]", name, " ok\n"]);
         }
-        page(StatusCode::OK, TEXT, if values(query, "verbose").is_empty() { "ok\n".to_owned() } else { passed + "ok\n" })
+        page(
+            StatusCode::OK,
+            TEXT,
+            if values(query, "verbose").is_empty() { "ok\n".to_owned() } else { passed + "ok\n" },
+        )
     }
 }
 
-/// Answers `/health`. It ignores readiness, because it is also used as a liveness probe, where a failure would kill a node that is
-/// catching up.
+/// Answers `/health`. It ignores readiness, because it is also used as a liveness probe, where a
+/// failure would kill a node that is catching up.
 pub(super) async fn health(current: &Current, query: &str) -> Response<Body> {
     let is_serializable = values(query, "serializable").contains(&"true");
     let heeds_space = !values(query, "exclude").contains(&"NOSPACE");

@@ -5,7 +5,9 @@ use std::sync::LazyLock;
 use bytes::{Buf as _, Bytes, BytesMut};
 use kontiki_types::pinned::Refusal;
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
 use serde::de::IgnoredAny;
 use tonic::Status;
 
@@ -14,14 +16,15 @@ use crate::error::refused;
 use crate::host::Tuning;
 use crate::pb::FILE_DESCRIPTOR_SET;
 
-/// A streamed request up to this size is parsed as soon as it is complete. Parsing a longer one may be delayed, but no reasonable
-/// streamed request is that long.
+/// A streamed request up to this size is parsed as soon as it is complete. Parsing a longer one may
+/// be delayed, but no reasonable streamed request is that long.
 const EAGER_BYTES_MAX: usize = 16 * 1024;
 /// The byte order mark that some editors put at the start of UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("invariant: the generated descriptors parse"));
+static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("invariant: the generated descriptors parse")
+});
 
 /// Looks up a method by its gRPC path.
 pub(super) fn method(name: &str) -> Option<MethodDescriptor> {
@@ -29,11 +32,14 @@ pub(super) fn method(name: &str) -> Option<MethodDescriptor> {
     POOL.get_service_by_name(service)?.methods().find(|known| known.name() == method)
 }
 
-/// Serializes a message as etcd does: with the field names of the proto files, with 64-bit integers as strings, and without
-/// default values.
+/// Serializes a message as etcd does: with the field names of the proto files, with 64-bit integers
+/// as strings, and without default values.
 pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-    let unwritten = |why: String| Status::internal(format!("kontiki: the response cannot be written as JSON: {why}"));
-    let message = DynamicMessage::decode(kind, message).map_err(|error| unwritten(error.to_string()))?;
+    let unwritten = |why: String| {
+        Status::internal(format!("kontiki: the response cannot be written as JSON: {why}"))
+    };
+    let message =
+        DynamicMessage::decode(kind, message).map_err(|error| unwritten(error.to_string()))?;
     let mut text = Vec::new();
     let options = SerializeOptions::new().use_proto_field_name(true);
     message
@@ -42,8 +48,9 @@ pub(super) fn text(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, S
     Ok(text)
 }
 
-/// Returns the number of objects, and the number of commas plus arrays, in the first JSON value of `text`, which may be
-/// incomplete. These counts are limited because a parsed item can take a hundred times more memory than its text.
+/// Returns the number of objects, and the number of commas plus arrays, in the first JSON value of
+/// `text`, which may be incomplete. These counts are limited because a parsed item can take a
+/// hundred times more memory than its text.
 fn count_values(text: &[u8]) -> (usize, usize) {
     let mut objects = 0;
     let mut values = 0;
@@ -93,14 +100,19 @@ impl Limits {
     pub(super) fn new(tuning: &Tuning, is_stream: bool) -> Self {
         let message_bytes = tuning.message_bytes_max(is_stream);
         let items = tuning.items_max();
-        // In JSON, an operation is up to 256 bytes larger than in protobuf, because of its field names.
+        // In JSON, an operation is up to 256 bytes larger than in protobuf, because of its field
+        // names.
         let names_bytes = 256 * tuning.txn_ops_max;
-        let text_bytes = (2 * message_bytes).max(message_bytes / 3 * 4 + if is_stream { 0 } else { names_bytes });
+        let text_bytes = (2 * message_bytes)
+            .max(message_bytes / 3 * 4 + if is_stream { 0 } else { names_bytes });
         Self { message_bytes, text_bytes, objects: 2 * items, values: (8 * items).max(512 * 1024) }
     }
 
     fn too_large(self) -> Status {
-        Status::resource_exhausted(format!("grpc: received message larger than max ({})", self.message_bytes))
+        Status::resource_exhausted(format!(
+            "grpc: received message larger than max ({})",
+            self.message_bytes
+        ))
     }
 }
 
@@ -127,21 +139,23 @@ impl Requests {
         self.text.len()
     }
 
-    /// Returns the next request in encoded form, or `None` if it has not fully arrived. `is_over` means that the body has
-    /// ended.
+    /// Returns the next request in encoded form, or `None` if it has not fully arrived. `is_over`
+    /// means that the body has ended.
     pub(super) fn next(&mut self, is_over: bool) -> Result<Option<Bytes>, Status> {
         let unmarked = self.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.text);
         self.text.advance(self.text.len() - unmarked.trim_ascii_start().len());
 
-        // A request begins as an object, as `null`, or with a byte order mark that has not fully arrived.
+        // A request begins as an object, as `null`, or with a byte order mark that has not fully
+        // arrived.
         if let Some(first) = self.text.first().filter(|first| !b"{n\xef".contains(first)) {
             return Err(no_object(*first));
         }
 
-        // Only a closing brace can complete an object. To avoid quadratic work, a long text that arrives in small chunks is
-        // parsed again only when its size has doubled.
+        // Only a closing brace can complete an object. To avoid quadratic work, a long text that
+        // arrives in small chunks is parsed again only when its size has doubled.
         let is_worth_it = self.tried < EAGER_BYTES_MAX || self.text.len() >= 2 * self.tried;
-        let may_be_whole = is_over || (is_worth_it && self.text.get(self.tried..).is_some_and(|new| new.contains(&b'}')));
+        let may_be_whole = is_over
+            || (is_worth_it && self.text.get(self.tried..).is_some_and(|new| new.contains(&b'}')));
         if may_be_whole && self.text.len() > self.limits.objects {
             let (objects, values) = count_values(&self.text);
             if objects > self.limits.objects || values > self.limits.values {
@@ -149,10 +163,16 @@ impl Requests {
             }
         }
 
-        // Stop at the last closing brace, because the parser would report a truncated number as a syntax error.
-        let brace = if may_be_whole && !is_over { self.text.iter().rposition(|byte| *byte == b'}') } else { None };
+        // Stop at the last closing brace, because the parser would report a truncated number as a
+        // syntax error.
+        let brace = if may_be_whole && !is_over {
+            self.text.iter().rposition(|byte| *byte == b'}')
+        } else {
+            None
+        };
         let closed = brace.map_or(self.text.len(), |at| at + 1);
-        let mut values = serde_json::Deserializer::from_slice(&self.text[..closed]).into_iter::<IgnoredAny>();
+        let mut values =
+            serde_json::Deserializer::from_slice(&self.text[..closed]).into_iter::<IgnoredAny>();
         match may_be_whole.then(|| values.next()).flatten() {
             Some(Ok(_)) => {
                 let used = values.byte_offset();
@@ -182,8 +202,8 @@ impl Requests {
     }
 }
 
-/// Returns the error for a request that begins with this byte. A body that is not JSON at all gets Go's error message, because
-/// that is what people search for.
+/// Returns the error for a request that begins with this byte. A body that is not JSON at all gets
+/// Go's error message, because that is what people search for.
 fn no_object(first: u8) -> Status {
     Status::invalid_argument(match first {
         b'[' | b'"' => "a request must be a JSON object".to_owned(),
@@ -199,15 +219,20 @@ mod tests {
 
     use super::*;
 
-    /// Parses a body that arrives in chunks of the given size, and returns all requests up to the first error.
+    /// Parses a body that arrives in chunks of the given size, and returns all requests up to the
+    /// first error.
     fn all(body: &[u8], piece: usize) -> Result<Vec<Bytes>, String> {
         let kind = method("etcdserverpb.KV/Txn").unwrap().input();
         let limits = Limits::new(&Tuning::default(), false);
         let mut requests = Requests::new(kind, limits);
         let mut found = Vec::new();
-        for (bytes, is_over) in body.chunks(piece).map(|bytes| (bytes, false)).chain([(&[][..], true)]) {
+        for (bytes, is_over) in
+            body.chunks(piece).map(|bytes| (bytes, false)).chain([(&[][..], true)])
+        {
             requests.push(bytes);
-            while let Some(request) = requests.next(is_over).map_err(|status| format!("{:?}", status.code()))? {
+            while let Some(request) =
+                requests.next(is_over).map_err(|status| format!("{:?}", status.code()))?
+            {
                 found.push(request);
             }
         }
@@ -234,22 +259,32 @@ mod tests {
         let body = |item: &str, count: usize| format!(r#"{{"unknown":[{}0]}}"#, item.repeat(count));
         for (item, most) in [("{},", 98_304), ("0,", 524_288)] {
             assert_eq!(all(body(item, most - 1).as_bytes(), 1 << 20), Ok(vec![Bytes::new()]));
-            assert_eq!(all(body(item, most).as_bytes(), 1 << 20), Err("InvalidArgument".to_owned()));
+            assert_eq!(
+                all(body(item, most).as_bytes(), 1 << 20),
+                Err("InvalidArgument".to_owned())
+            );
         }
     }
 
     fn values() -> impl Strategy<Value = Value> {
         const TEXT: &str = r#"[a{}\[\],"\\]{0,4}"#;
-        prop_oneof![any::<u8>().prop_map(Value::from), TEXT.prop_map(Value::from)].prop_recursive(4, 32, 4, |inner| {
-            let object = prop::collection::vec((TEXT, inner.clone()), 0..4);
-            let object = object.prop_map(|fields| Value::Object(fields.into_iter().collect()));
-            prop_oneof![object, prop::collection::vec(inner, 0..4).prop_map(Value::Array)]
-        })
+        prop_oneof![any::<u8>().prop_map(Value::from), TEXT.prop_map(Value::from)].prop_recursive(
+            4,
+            32,
+            4,
+            |inner| {
+                let object = prop::collection::vec((TEXT, inner.clone()), 0..4);
+                let object = object.prop_map(|fields| Value::Object(fields.into_iter().collect()));
+                prop_oneof![object, prop::collection::vec(inner, 0..4).prop_map(Value::Array)]
+            },
+        )
     }
 
     fn parsed_counts(value: &Value) -> (usize, usize) {
         let (own, inner): (_, Vec<_>) = match value {
-            Value::Object(fields) => ((1, fields.len().saturating_sub(1)), fields.values().collect()),
+            Value::Object(fields) => {
+                ((1, fields.len().saturating_sub(1)), fields.values().collect())
+            }
             Value::Array(items) => ((0, items.len().max(1)), items.iter().collect()),
             _ => ((0, 0), Vec::new()),
         };
@@ -257,7 +292,10 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(7),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn the_count_of_values_agrees_with_the_parser(first in values(), second in values()) {

@@ -1,6 +1,6 @@
-//! Parses one JSON request in any notation that etcd's gateway accepts. That gateway has two generations, with different parsers.
-//! Each accepts notations that the other rejects, but no notation has two meanings, so this module accepts the notations of both
-//! parsers.
+//! Parses one JSON request in any notation that etcd's gateway accepts. That gateway has two
+//! generations, with different parsers. Each accepts notations that the other rejects, but no
+//! notation has two meanings, so this module accepts the notations of both parsers.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,14 +11,16 @@ use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Va
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value as Json;
 
-const BASE64: GeneralPurposeConfig =
-    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true).with_decode_padding_mode(DecodePaddingMode::Indifferent);
+const BASE64: GeneralPurposeConfig = GeneralPurposeConfig::new()
+    .with_decode_allow_trailing_bits(true)
+    .with_decode_padding_mode(DecodePaddingMode::Indifferent);
 static STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, BASE64);
 static URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, BASE64);
 /// The maximum number of characters of an invalid value that an error quotes.
 const QUOTED_MAX: usize = 40;
 
-/// The value of a field, `None` if the field counts as absent, or the reason why the value is invalid.
+/// The value of a field, `None` if the field counts as absent, or the reason why the value is
+/// invalid.
 type Parsed = Result<Option<Value>, String>;
 
 /// Converts the text of one JSON value to a message. The error is the text for the caller.
@@ -54,8 +56,9 @@ impl<'de> Visitor<'de> for Object<'_> {
         Ok(None)
     }
 
-    /// If a field occurs more than once, an occurrence under its camel-case name wins over one under its protobuf name. Otherwise
-    /// the last occurrence wins. Of several fields of a `oneof`, the one with the highest number wins.
+    /// If a field occurs more than once, an occurrence under its camel-case name wins over one
+    /// under its protobuf name. Otherwise the last occurrence wins. Of several fields of a `oneof`,
+    /// the one with the highest number wins.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut found = BTreeMap::<u32, (bool, FieldDescriptor, Parsed)>::new();
         while let Some(named) = map.next_key_seed(Name(self.0))? {
@@ -64,11 +67,15 @@ impl<'de> Visitor<'de> for Object<'_> {
                 continue;
             };
             let parsed = match field.kind() {
-                Kind::Message(kind) if field.is_list() => Ok(map.next_value_seed(Objects(&kind))?.map(Value::List)),
+                Kind::Message(kind) if field.is_list() => {
+                    Ok(map.next_value_seed(Objects(&kind))?.map(Value::List))
+                }
                 Kind::Message(kind) => Ok(map.next_value_seed(Object(&kind))?.map(Value::Message)),
                 _ => scalars(&field, &map.next_value::<Json>()?),
             };
-            if is_camel_case || found.get(&field.number()).is_none_or(|(was_camel_case, ..)| !*was_camel_case) {
+            if is_camel_case
+                || found.get(&field.number()).is_none_or(|(was_camel_case, ..)| !*was_camel_case)
+            {
                 found.insert(field.number(), (is_camel_case, field, parsed));
             }
         }
@@ -107,13 +114,16 @@ impl<'de> Visitor<'de> for Objects<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
         let mut messages = Vec::new();
         while let Some(message) = items.next_element_seed(Object(self.0))? {
-            messages.push(Value::Message(message.unwrap_or_else(|| DynamicMessage::new(self.0.clone()))));
+            messages.push(Value::Message(
+                message.unwrap_or_else(|| DynamicMessage::new(self.0.clone())),
+            ));
         }
         Ok(Some(messages))
     }
 }
 
-/// Reads the name of a field. Returns the field, if the message has it, and whether the name is the field's camel-case name.
+/// Reads the name of a field. Returns the field, if the message has it, and whether the name is the
+/// field's camel-case name.
 struct Name<'a>(&'a MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for Name<'_> {
@@ -147,7 +157,11 @@ fn scalars(field: &FieldDescriptor, json: &Json) -> Parsed {
         Json::Array(items) => {
             let mut values = Vec::new();
             for item in items {
-                values.extend(if item.is_null() { Some(Value::default_value(&field.kind())) } else { scalar(field, item)? });
+                values.extend(if item.is_null() {
+                    Some(Value::default_value(&field.kind()))
+                } else {
+                    scalar(field, item)?
+                });
             }
             Ok(Some(Value::List(values)))
         }
@@ -159,13 +173,19 @@ fn scalar(field: &FieldDescriptor, json: &Json) -> Parsed {
     let (value, expected) = match (field.kind(), json) {
         (Kind::Bool, _) => (json.as_bool().map(Value::Bool), "true or false"),
         (Kind::String, _) => (json.as_str().map(|text| Value::String(text.to_owned())), "a string"),
-        (Kind::Bytes, Json::String(text)) => return from_base64(text).map(|bytes| Some(Value::Bytes(bytes.into()))),
-        (Kind::Bytes, _) => (from_numbers(json).map(|bytes| Value::Bytes(bytes.into())), "a string in base64"),
+        (Kind::Bytes, Json::String(text)) => {
+            return from_base64(text).map(|bytes| Some(Value::Bytes(bytes.into())));
+        }
+        (Kind::Bytes, _) => {
+            (from_numbers(json).map(|bytes| Value::Bytes(bytes.into())), "a string in base64")
+        }
         // An unknown name is ignored, like an unknown field.
         (Kind::Enum(kind), Json::String(name)) => {
             return Ok(kind.get_value_by_name(name).map(|known| Value::EnumNumber(known.number())));
         }
-        (Kind::Enum(_), _) => (integer::<i32>(json).map(Value::EnumNumber), "the name or the number of a choice"),
+        (Kind::Enum(_), _) => {
+            (integer::<i32>(json).map(Value::EnumNumber), "the name or the number of a choice")
+        }
         (Kind::Uint64, _) => (integer::<u64>(json).map(Value::U64), "an unsigned 64-bit integer"),
         // etcd's requests have no fields of other kinds.
         _ => (integer::<i64>(json).map(Value::I64), "a 64-bit integer"),
@@ -178,31 +198,42 @@ fn wrong(field: &FieldDescriptor, json: &Json, expected: &str) -> String {
     format!("the field {} is {quoted}; give {expected}", field.name())
 }
 
-/// Decodes base64 in either alphabet, with or without padding and line breaks. The error has Go's text, because that is what
-/// people search for.
+/// Decodes base64 in either alphabet, with or without padding and line breaks. The error has Go's
+/// text, because that is what people search for.
 fn from_base64(text: &str) -> Result<Vec<u8>, String> {
     let symbols: Vec<u8> = text.bytes().filter(|byte| !matches!(byte, b'\r' | b'\n')).collect();
-    let engine = if symbols.contains(&b'-') || symbols.contains(&b'_') { &URL_SAFE } else { &STANDARD };
+    let engine =
+        if symbols.contains(&b'-') || symbols.contains(&b'_') { &URL_SAFE } else { &STANDARD };
     engine.decode(&symbols).map_err(|error| {
-        let offset = if let DecodeError::InvalidByte(offset, _) = error { offset } else { symbols.len() / 4 * 4 };
+        let offset = if let DecodeError::InvalidByte(offset, _) = error {
+            offset
+        } else {
+            symbols.len() / 4 * 4
+        };
         format!("illegal base64 data at input byte {offset}")
     })
 }
 
 /// Converts bytes that are written as an array of numbers.
 fn from_numbers(json: &Json) -> Option<Vec<u8>> {
-    json.as_array()?.iter().map(|item| if item.is_null() { Some(0) } else { u8::try_from(item.as_u64()?).ok() }).collect()
+    json.as_array()?
+        .iter()
+        .map(|item| if item.is_null() { Some(0) } else { u8::try_from(item.as_u64()?).ok() })
+        .collect()
 }
 
 /// Converts a number, or a string that begins with one.
 fn integer<T: TryFrom<i128>>(json: &Json) -> Option<T> {
     let number = match json {
-        // The shortest decimal form of a float has the digits that were sent, whereas its binary value may differ from them.
+        // The shortest decimal form of a float has the digits that were sent, whereas its binary
+        // value may differ from them.
         Json::Number(number) => decimal(&number.to_string())?,
         Json::String(text) if text.trim_ascii() == "null" => 0,
-        Json::String(text) => {
-            decimal(text.trim_ascii().split(|c: char| !c.is_ascii_alphanumeric() && !"+-._".contains(c)).next()?)?
-        }
+        Json::String(text) => decimal(
+            text.trim_ascii()
+                .split(|c: char| !c.is_ascii_alphanumeric() && !"+-._".contains(c))
+                .next()?,
+        )?,
         _ => return None,
     };
     T::try_from(number).ok()
@@ -214,7 +245,10 @@ fn decimal(text: &str) -> Option<i128> {
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, "0"));
     let unsigned = whole.strip_prefix(['-', '+']).unwrap_or(whole);
     let exponent = exponent.parse::<i32>().ok()?;
-    if [unsigned, fraction].iter().any(|part| part.is_empty() || !part.bytes().all(|byte| byte.is_ascii_digit())) {
+    if [unsigned, fraction]
+        .iter()
+        .any(|part| part.is_empty() || !part.bytes().all(|byte| byte.is_ascii_digit()))
+    {
         return None;
     }
     let digits = format!("{unsigned}{fraction}");
@@ -223,7 +257,10 @@ fn decimal(text: &str) -> Option<i128> {
         return Some(0);
     }
     let zeros = i64::from(exponent) + unsigned.len() as i64 - significant.len() as i64;
-    let magnitude = significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(u32::try_from(zeros).ok()?)?)?;
+    let magnitude = significant
+        .parse::<i128>()
+        .ok()?
+        .checked_mul(10_i128.checked_pow(u32::try_from(zeros).ok()?)?)?;
     Some(if whole.starts_with('-') { -magnitude } else { magnitude })
 }
 
@@ -244,17 +281,26 @@ mod tests {
 
     #[test]
     fn a_lease_id_that_a_client_prints_as_a_float_has_the_printed_digits() {
-        assert_eq!(put(r#"{"lease":7.587862072907e+18}"#).unwrap().lease, 7_587_862_072_907_000_000);
+        assert_eq!(
+            put(r#"{"lease":7.587862072907e+18}"#).unwrap().lease,
+            7_587_862_072_907_000_000
+        );
     }
 
     #[test]
     fn an_error_names_the_field_and_the_remedy() {
-        assert_eq!(put(r#"{"lease":1.5}"#).unwrap_err(), "the field lease is 1.5; give a 64-bit integer");
+        assert_eq!(
+            put(r#"{"lease":1.5}"#).unwrap_err(),
+            "the field lease is 1.5; give a 64-bit integer"
+        );
         assert_eq!(put(r#"{"key":"YW!j"}"#).unwrap_err(), "illegal base64 data at input byte 2");
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(7),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn every_spelling_of_a_number_is_exact(lease: i64, shift in 0..30_usize) {
@@ -292,7 +338,9 @@ mod tests {
         }
 
         #[test]
-        fn a_number_is_taken_only_if_a_float_agrees(text in "[-+]?[0-9]{0,4}[.]?[0-9]{0,3}([eE][-+]?[0-9]{0,11})?") {
+        fn a_number_is_taken_only_if_a_float_agrees(
+            text in "[-+]?[0-9]{0,4}[.]?[0-9]{0,3}([eE][-+]?[0-9]{0,11})?"
+        ) {
             if let Some(number) = decimal(&text) {
                 prop_assert_eq!(text.parse::<f64>().ok(), Some(number as f64));
             }

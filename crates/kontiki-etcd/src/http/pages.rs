@@ -12,7 +12,10 @@ use crate::services::metrics_text;
 
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-pub(super) async fn answer(Connection { current, caller }: Connection, request: Request<Incoming>) -> Response<Body> {
+pub(super) async fn answer(
+    Connection { current, caller }: Connection,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let path = request.uri().path();
     let query = request.uri().query().unwrap_or_default();
     let checks = Checks::of(path, query);
@@ -33,13 +36,18 @@ pub(super) async fn answer(Connection { current, caller }: Connection, request: 
         "/version" => {
             let version = &current.settings.version;
             let minor = version.rsplit_once('.').map_or(&version[..], |(minor, _)| minor);
-            page(StatusCode::OK, "application/json", format!(r#"{{"etcdserver":"{version}","etcdcluster":"{minor}.0"}}"#))
+            page(
+                StatusCode::OK,
+                "application/json",
+                format!(r#"{{"etcdserver":"{version}","etcdcluster":"{minor}.0"}}"#),
+            )
         }
         "/metrics" => match caller.metrics() {
             Ok(text) => page(StatusCode::OK, METRICS, [text, metrics_text(&current)].concat()),
-            Err(error) => {
-                refusal(StatusCode::FORBIDDEN, &format!("{error}\nan address in --etcd-metrics serves metrics without a user"))
-            }
+            Err(error) => refusal(
+                StatusCode::FORBIDDEN,
+                &format!("{error}\nan address in --etcd-metrics serves metrics without a user"),
+            ),
         },
         _ => health(&current, query).await,
     }

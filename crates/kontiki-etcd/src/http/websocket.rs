@@ -1,5 +1,5 @@
-//! Runs a call of the JSON gateway over a WebSocket. As in etcd, the caller's messages are the body of the request, and each line
-//! of the response is one message.
+//! Runs a call of the JSON gateway over a WebSocket. As in etcd, the caller's messages are the body
+//! of the request, and each line of the response is one message.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -9,7 +9,8 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt as _, stream};
 use http::header::{
-    AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+    AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+    SEC_WEBSOCKET_VERSION, UPGRADE,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body::Frame;
@@ -29,9 +30,11 @@ use super::gateway;
 use super::response::refusal;
 use crate::services::Messages;
 
-/// The text that a server appends to the caller's key before hashing the key (RFC 6455, section 1.3).
+/// The text that a server appends to the caller's key before hashing the key (RFC 6455, section
+/// 1.3).
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// The maximum size of one message from the caller. The memory budget counts a message only once it is complete.
+/// The maximum size of one message from the caller. The memory budget counts a message only once it
+/// is complete.
 const RECEIVED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The initial size of a connection's read buffer.
 const BUFFER_BYTES: usize = 4096;
@@ -59,9 +62,14 @@ pub(super) fn is_requested(request: &Request<Incoming>) -> bool {
 /// Responds to a handshake. If the handshake succeeds, it is stored in `accepted`.
 pub(super) fn accept(mut request: Request<Incoming>, accepted: &Accepted) -> Response<Body> {
     let headers = request.headers();
-    let key = headers.get(SEC_WEBSOCKET_KEY).filter(|key| !key.is_empty() && has_item(headers, SEC_WEBSOCKET_VERSION, "13"));
-    let proof = key.map(|key| Sha1::from([key.as_bytes(), KEY_SUFFIX.as_bytes()].concat()).digest().bytes());
-    let Some(proof) = proof.and_then(|proof| HeaderValue::from_str(&BASE64_STANDARD.encode(proof)).ok()) else {
+    let key = headers
+        .get(SEC_WEBSOCKET_KEY)
+        .filter(|key| !key.is_empty() && has_item(headers, SEC_WEBSOCKET_VERSION, "13"));
+    let proof = key
+        .map(|key| Sha1::from([key.as_bytes(), KEY_SUFFIX.as_bytes()].concat()).digest().bytes());
+    let Some(proof) =
+        proof.and_then(|proof| HeaderValue::from_str(&BASE64_STANDARD.encode(proof)).ok())
+    else {
         let mut response = refusal(StatusCode::BAD_REQUEST, "Bad Request");
         response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
         return response;
@@ -73,7 +81,8 @@ pub(super) fn accept(mut request: Request<Incoming>, accepted: &Accepted) -> Res
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static("websocket"));
     response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, proof);
 
-    // A browser cannot set the header `Authorization` of a WebSocket, so it sends its token as a subprotocol.
+    // A browser cannot set the header `Authorization` of a WebSocket, so it sends its token as a
+    // subprotocol.
     let token = match items(headers, SEC_WEBSOCKET_PROTOCOL).as_slice() {
         ["Bearer", token, ..] => HeaderValue::from_str(token).ok(),
         _ => None,
@@ -86,22 +95,32 @@ pub(super) fn accept(mut request: Request<Incoming>, accepted: &Accepted) -> Res
     response
 }
 
-/// Turns a handshake into a call of the gateway. Returns the sender for the request body, and the stream of response bytes.
+/// Turns a handshake into a call of the gateway. Returns the sender for the request body, and the
+/// stream of response bytes.
 fn call(connection: Connection, mut handshake: Request<()>) -> (mpsc::Sender<Bytes>, Messages) {
     let (sender, mut receiver) = mpsc::channel::<Bytes>(1);
-    let body = stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(|text| Ok::<_, Infallible>(Frame::data(text)));
+    let body = stream::poll_fn(move |cx| receiver.poll_recv(cx))
+        .map(|text| Ok::<_, Infallible>(Frame::data(text)));
     *handshake.method_mut() = Method::POST;
     handshake.extensions_mut().insert(gateway::EndlessBody);
-    let response = gateway::answer(connection, handshake.map(|()| Body::new(StreamBody::new(body))));
-    (sender, stream::once(response).flat_map(|response| response.into_body().into_data_stream()).boxed())
+    let response =
+        gateway::answer(connection, handshake.map(|()| Body::new(StreamBody::new(body))));
+    (
+        sender,
+        stream::once(response).flat_map(|response| response.into_body().into_data_stream()).boxed(),
+    )
 }
 
-/// Serves an upgraded connection until the response ends or the caller closes the connection. Backpressure applies in both
-/// directions.
-pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// Serves an upgraded connection until the response ends or the caller closes the connection.
+/// Backpressure applies in both directions.
+pub(super) async fn serve(
+    connection: Connection,
+    mut handshake: Request<()>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let io = TokioIo::new(hyper::upgrade::on(&mut handshake).await?);
     let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES).write_buffer_size(0);
-    let config = config.max_message_size(Some(RECEIVED_BYTES_MAX)).max_frame_size(Some(RECEIVED_BYTES_MAX));
+    let config =
+        config.max_message_size(Some(RECEIVED_BYTES_MAX)).max_frame_size(Some(RECEIVED_BYTES_MAX));
     let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
     let (sender, mut response) = call(connection, handshake);
 
@@ -120,7 +139,8 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
                 Some(message @ (Message::Text(_) | Message::Binary(_))) => {
                     received = Some(Bytes::from([&message.into_data()[..], &b"\n"[..]].concat()));
                 }
-                // Flush the pong. Otherwise pongs would pile up if the caller sent pings without reading.
+                // Flush the pong. Otherwise pongs would pile up if the caller sent pings without
+                // reading.
                 Some(Message::Ping(_)) => socket.flush().await?,
                 Some(Message::Pong(_) | Message::Frame(_)) => {}
                 Some(Message::Close(_)) | None => break,
@@ -134,7 +154,9 @@ pub(super) async fn serve(connection: Connection, mut handshake: Request<()>) ->
                 };
                 line.extend_from_slice(&data);
                 if line.pop_if(|last| *last == b'\n').is_some() {
-                    socket.send(Message::text(String::from_utf8(std::mem::take(&mut line))?)).await?;
+                    socket
+                        .send(Message::text(String::from_utf8(std::mem::take(&mut line))?))
+                        .await?;
                 }
             }
         }

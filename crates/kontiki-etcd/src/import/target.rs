@@ -1,5 +1,5 @@
-//! Fills a pinned (etcd-compatible) namespace with the key-value pairs of another store, in batches that each fit into a Raft log
-//! entry.
+//! Fills a pinned (etcd-compatible) namespace with the key-value pairs of another store, in batches
+//! that each fit into a Raft log entry.
 
 use bytes::Bytes;
 use kontiki_client::Client;
@@ -12,7 +12,8 @@ pub(super) const STEP_BYTES: usize = 1024 * 1024;
 /// The maximum number of bytes of a key that an error message shows.
 const SHOWN_BYTES_MAX: usize = 512;
 
-/// A namespace that is being filled by an import. It rejects client writes until [`Target::finish`].
+/// A namespace that is being filled by an import. It rejects client writes until
+/// [`Target::finish`].
 pub struct Target {
     client: Client,
     revision: Revision,
@@ -23,23 +24,35 @@ pub struct Target {
 }
 
 impl Target {
-    /// Starts a copy into the client's namespace. `source` is the id of the source store, and `revision` is the revision
-    /// being copied.
+    /// Starts a copy into the client's namespace. `source` is the id of the source store, and
+    /// `revision` is the revision being copied.
     pub async fn begin(client: Client, source: u64, revision: Revision) -> Result<Self, Error> {
-        let target = Self { client, revision, copied: Bytes::new(), waiting: Vec::new(), waiting_bytes: 0 };
+        let target =
+            Self { client, revision, copied: Bytes::new(), waiting: Vec::new(), waiting_bytes: 0 };
         target.step(Import::Begin { source, revision }).await?;
         Ok(target)
     }
 
     pub(super) async fn step(&self, step: Import) -> Result<(), Error> {
-        let answer = self.client.pinned(Call::Change(PinnedStep { request: None, change: Change::Import(step) })).await?;
+        let answer = self
+            .client
+            .pinned(Call::Change(PinnedStep { request: None, change: Change::Import(step) }))
+            .await?;
         let why = match answer.body {
             Ok(_) => return Ok(()),
-            Err(Refusal::NotEmpty) => "has been written, or holds an unfinished import of another etcd",
-            Err(_) => "is not where this import has left it: another import runs, or the etcd was rolled back",
+            Err(Refusal::NotEmpty) => {
+                "has been written, or holds an unfinished import of another etcd"
+            }
+            Err(_) => {
+                "is not where this import has left it: another import runs, or the etcd was rolled \
+                 back"
+            }
         };
         let advice = "to drop all that it holds, run `kontiki namespace delete NAME --now`";
-        Err(Error::new(ErrorKind::Invalid, format!("the namespace, at revision {}, {why}; {advice}", answer.revision)))
+        Err(Error::new(
+            ErrorKind::Invalid,
+            format!("the namespace, at revision {}, {why}; {advice}", answer.revision),
+        ))
     }
 
     /// Checks that the namespace can hold a key-value pair. The error names the key.
@@ -50,14 +63,20 @@ impl Target {
         let why = if key_bytes > PINNED_REQUEST_BYTES_MAX {
             format!("has {key_bytes} bytes, and the limit is {PINNED_REQUEST_BYTES_MAX}; {shrink}")
         } else if bytes > PINNED_RAISED_BYTES_MAX {
-            format!("has {bytes} bytes with its value, and the limit is {PINNED_RAISED_BYTES_MAX}; {shrink}")
+            format!(
+                "has {bytes} bytes with its value, and the limit is {PINNED_RAISED_BYTES_MAX}; \
+                 {shrink}"
+            )
         } else {
             return Ok(());
         };
 
         let shown = &pair.key[..key_bytes.min(SHOWN_BYTES_MAX)];
         let more = if key_bytes > SHOWN_BYTES_MAX { "..." } else { "" };
-        Err(Error::new(ErrorKind::Invalid, format!("the key `{}{more}` {why}", shown.escape_ascii())))
+        Err(Error::new(
+            ErrorKind::Invalid,
+            format!("the key `{}{more}` {why}", shown.escape_ascii()),
+        ))
     }
 
     /// Adds the next pair. Pairs must be added in key order.

@@ -1,6 +1,6 @@
-//! `etcdserverpb.Auth`. Accounts and roles are part of the cluster's access rules. A change goes to the leader of the system
-//! partition, and returns once the reachable members enforce it. The read-only calls can therefore use this node's copy of the
-//! rules.
+//! `etcdserverpb.Auth`. Accounts and roles are part of the cluster's access rules. A change goes to
+//! the leader of the system partition, and returns once the reachable members enforce it. The
+//! read-only calls can therefore use this node's copy of the rules.
 
 use std::collections::BTreeSet;
 use std::sync::Once;
@@ -31,8 +31,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which that wait checks whether the member still answers pings.
 const SILENCE_POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Returns the header of a response. It queries with the node's own client, because the caller may not have permission to read
-/// any key.
+/// Returns the header of a response. It queries with the node's own client, because the caller may
+/// not have permission to read any key.
 async fn header(call: &Call) -> Result<Option<ResponseHeader>, Status> {
     Ok(call.header(Box::pin(call.store.query_near(&call.store.client, Query::Members)).await?.0))
 }
@@ -45,15 +45,22 @@ fn not_found(what: &str) -> Status {
     etcd(Code::FailedPrecondition, &format!("{what} name not found"))
 }
 
-/// Converts the error of a change. If etcd has a message for a rejection, the rejection already carries that message.
+/// Converts the error of a change. If etcd has a message for a rejection, the rejection already
+/// carries that message.
 fn rejected(error: CallError) -> Status {
     match error {
-        CallError::Reject(Reject::Invalid { reason }) => match reason.strip_prefix("etcdserver: ") {
-            Some(text) if text.ends_with("name is empty") || text.starts_with("invalid") => invalid(text),
-            Some(text) => etcd(Code::FailedPrecondition, text),
-            None => Status::failed_precondition(format!("kontiki: {reason}")),
-        },
-        CallError::Retry(Retry::Unavailable { reason }) => Status::unavailable(format!("kontiki: {reason}")),
+        CallError::Reject(Reject::Invalid { reason }) => {
+            match reason.strip_prefix("etcdserver: ") {
+                Some(text) if text.ends_with("name is empty") || text.starts_with("invalid") => {
+                    invalid(text)
+                }
+                Some(text) => etcd(Code::FailedPrecondition, text),
+                None => Status::failed_precondition(format!("kontiki: {reason}")),
+            }
+        }
+        CallError::Retry(Retry::Unavailable { reason }) => {
+            Status::unavailable(format!("kontiki: {reason}"))
+        }
         other => failed(other),
     }
 }
@@ -67,12 +74,15 @@ async fn change(call: &Call, change: LoginChange) -> Result<Option<ResponseHeade
     check_admin(call)?;
     let header = header(call).await?;
     let client = call.caller.administrator(&call.store.client);
-    let version = Box::pin(client.with_timeout(within.max(CHANGE_TIMEOUT)).commit_logins(&change)).await.map_err(rejected)?;
+    let version = Box::pin(client.with_timeout(within.max(CHANGE_TIMEOUT)).commit_logins(&change))
+        .await
+        .map_err(rejected)?;
     // The change is made, so the response must arrive before the caller's deadline.
     let left = CONFIRM_TIMEOUT.min(within.saturating_sub(began.elapsed()) / 2);
     let map = call.store.host.map();
     let members = map.nodes.iter().filter(|node| node.state.is_member());
-    let confirmations: Vec<_> = members.map(|node| until_enforced(call, node.id, version, left)).collect();
+    let confirmations: Vec<_> =
+        members.map(|node| until_enforced(call, node.id, version, left)).collect();
     join_all(confirmations).await;
     Ok(header)
 }
@@ -92,17 +102,25 @@ async fn until_enforced(call: &Call, node: NodeId, version: u64, within: Duratio
         () = silent => false,
     };
     if !is_confirmed {
-        tracing::warn!(%node, "a member has not confirmed a change of etcd's users; it enforces the previous ones until it reconnects");
+        tracing::warn!(
+            %node,
+            "a member has not confirmed a change of etcd's users; it enforces the previous ones \
+             until it reconnects"
+        );
     }
 }
 
 /// Runs `work`, which hashes a password, once the caller reaches the front of the hashing queue.
-async fn hashing<T: Send + 'static>(call: &Call, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+async fn hashing<T: Send + 'static>(
+    call: &Call,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
     let (sender, result) = oneshot::channel();
     let queued = call.caller.run_hashing(Box::new(move || drop(sender.send(work()))));
     // After a timeout, the work has either been dropped with its sender, or is about to finish.
     let _ = timeout(call.timeout.unwrap_or(HASHING_TIMEOUT), queued).await;
-    // The Go client logs in before each stream, and closes a watch permanently on any code other than `Unavailable`.
+    // The Go client logs in before each stream, and closes a watch permanently on any code other
+    // than `Unavailable`.
     result.await.map_err(|_| Status::unavailable("kontiki: too many logins are waiting; try again"))
 }
 
@@ -116,7 +134,10 @@ async fn new_password(call: &Call, plain: String, hashed: &str) -> Result<Passwo
     hashing(call, move || password::hash(&plain)).await?
 }
 
-pub(super) async fn status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
+pub(super) async fn status(
+    call: &Call,
+    _: pb::AuthStatusRequest,
+) -> Result<pb::AuthStatusResponse, Status> {
     let policy = call.store.host.policy();
     let enabled = policy.logins().enabled;
     let auth_revision = policy.logins().revision();
@@ -126,52 +147,87 @@ pub(super) async fn status(call: &Call, _: pb::AuthStatusRequest) -> Result<pb::
     Ok(pb::AuthStatusResponse { header: header(call).await?, enabled, auth_revision })
 }
 
-/// Exchanges a password for a token. While authentication is disabled, it fails with etcd's exact error, after which most clients
-/// continue without a token.
-pub(super) async fn authenticate(call: &Call, request: pb::AuthenticateRequest) -> Result<pb::AuthenticateResponse, Status> {
+/// Exchanges a password for a token. While authentication is disabled, it fails with etcd's exact
+/// error, after which most clients continue without a token.
+pub(super) async fn authenticate(
+    call: &Call,
+    request: pb::AuthenticateRequest,
+) -> Result<pb::AuthenticateResponse, Status> {
     static WARNED: Once = Once::new();
     let pb::AuthenticateRequest { name, password: given } = request;
     let policy = call.store.host.policy();
     if !policy.logins().enabled {
-        WARNED
-            .call_once(|| tracing::warn!("an etcd client has sent a password, which is not checked until `etcdctl auth enable`"));
+        WARNED.call_once(|| {
+            tracing::warn!(
+                "an etcd client has sent a password, which is not checked until \
+                 `etcdctl auth enable`"
+            )
+        });
         if !call.caller.may_use_any_password() {
             return Err(etcd(Code::FailedPrecondition, "authentication is not enabled"));
         }
-        return Ok(pb::AuthenticateResponse { header: header(call).await?, token: MEANINGLESS_TOKEN.to_owned() });
+        return Ok(pb::AuthenticateResponse {
+            header: header(call).await?,
+            token: MEANINGLESS_TOKEN.to_owned(),
+        });
     }
-    let stored = policy.logins().accounts.get(&name).map(|account| account.password.clone()).unwrap_or_default();
+    let stored = policy
+        .logins()
+        .accounts
+        .get(&name)
+        .map(|account| account.password.clone())
+        .unwrap_or_default();
     if stored == Password::Never {
         call.caller.count_failed_login(&name);
-        return Err(Status::unknown("auth: authentication failed, password was given for no password user"));
+        return Err(Status::unknown(
+            "auth: authentication failed, password was given for no password user",
+        ));
     }
     if !hashing(call, move || password::matches(&stored, &given)).await? {
         call.caller.count_failed_login(&name);
         return Err(invalid("authentication failed, invalid user ID or password"));
     }
-    // The token is bound to the password that was checked, so it is invalid if the password has been changed meanwhile.
-    Ok(pb::AuthenticateResponse { header: header(call).await?, token: call.store.host.token_for(&policy, &name) })
+    // The token is bound to the password that was checked, so it is invalid if the password has
+    // been changed meanwhile.
+    Ok(pb::AuthenticateResponse {
+        header: header(call).await?,
+        token: call.store.host.token_for(&policy, &name),
+    })
 }
 
-pub(super) async fn enable(call: &Call, _: pb::AuthEnableRequest) -> Result<pb::AuthEnableResponse, Status> {
+pub(super) async fn enable(
+    call: &Call,
+    _: pb::AuthEnableRequest,
+) -> Result<pb::AuthEnableResponse, Status> {
     Ok(pb::AuthEnableResponse { header: change(call, LoginChange::Enable).await? })
 }
 
-pub(super) async fn disable(call: &Call, _: pb::AuthDisableRequest) -> Result<pb::AuthDisableResponse, Status> {
+pub(super) async fn disable(
+    call: &Call,
+    _: pb::AuthDisableRequest,
+) -> Result<pb::AuthDisableResponse, Status> {
     Ok(pb::AuthDisableResponse { header: change(call, LoginChange::Disable).await? })
 }
 
-pub(super) async fn user_add(call: &Call, request: pb::AuthUserAddRequest) -> Result<pb::AuthUserAddResponse, Status> {
+pub(super) async fn user_add(
+    call: &Call,
+    request: pb::AuthUserAddRequest,
+) -> Result<pb::AuthUserAddResponse, Status> {
     let password = if request.options.is_some_and(|options| options.no_password) {
         Password::Never
     } else {
         new_password(call, request.password, &request.hashed_password).await?
     };
-    Ok(pb::AuthUserAddResponse { header: change(call, LoginChange::AddUser { user: request.name, password }).await? })
+    Ok(pb::AuthUserAddResponse {
+        header: change(call, LoginChange::AddUser { user: request.name, password }).await?,
+    })
 }
 
 /// Returns a user's roles. Every user may ask for its own roles.
-pub(super) async fn user_get(call: &Call, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Status> {
+pub(super) async fn user_get(
+    call: &Call,
+    request: pb::AuthUserGetRequest,
+) -> Result<pb::AuthUserGetResponse, Status> {
     if call.caller.name().as_ref() != Some(&request.name) {
         check_admin(call)?;
     }
@@ -184,15 +240,24 @@ pub(super) async fn user_get(call: &Call, request: pb::AuthUserGetRequest) -> Re
     Ok(pb::AuthUserGetResponse { header: header(call).await?, roles })
 }
 
-pub(super) async fn user_list(call: &Call, _: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
+pub(super) async fn user_list(
+    call: &Call,
+    _: pb::AuthUserListRequest,
+) -> Result<pb::AuthUserListResponse, Status> {
     check_admin(call)?;
     let policy = call.store.host.policy();
-    let users: BTreeSet<String> = policy.rules().users.keys().chain(policy.logins().accounts.keys()).cloned().collect();
+    let users: BTreeSet<String> =
+        policy.rules().users.keys().chain(policy.logins().accounts.keys()).cloned().collect();
     Ok(pb::AuthUserListResponse { header: header(call).await?, users: users.into_iter().collect() })
 }
 
-pub(super) async fn user_delete(call: &Call, request: pb::AuthUserDeleteRequest) -> Result<pb::AuthUserDeleteResponse, Status> {
-    Ok(pb::AuthUserDeleteResponse { header: change(call, LoginChange::RemoveUser { user: request.name }).await? })
+pub(super) async fn user_delete(
+    call: &Call,
+    request: pb::AuthUserDeleteRequest,
+) -> Result<pb::AuthUserDeleteResponse, Status> {
+    Ok(pb::AuthUserDeleteResponse {
+        header: change(call, LoginChange::RemoveUser { user: request.name }).await?,
+    })
 }
 
 /// Replaces a password. As in etcd, an empty password leaves the user unable to log in.
@@ -200,10 +265,16 @@ pub(super) async fn user_change_password(
     call: &Call,
     request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Status> {
-    let pb::AuthUserChangePasswordRequest { name: user, password: plain, hashed_password: hashed } = request;
-    let password =
-        if plain.is_empty() && hashed.is_empty() { Password::Unset } else { new_password(call, plain, &hashed).await? };
-    Ok(pb::AuthUserChangePasswordResponse { header: change(call, LoginChange::SetPassword { user, password }).await? })
+    let pb::AuthUserChangePasswordRequest { name: user, password: plain, hashed_password: hashed } =
+        request;
+    let password = if plain.is_empty() && hashed.is_empty() {
+        Password::Unset
+    } else {
+        new_password(call, plain, &hashed).await?
+    };
+    Ok(pb::AuthUserChangePasswordResponse {
+        header: change(call, LoginChange::SetPassword { user, password }).await?,
+    })
 }
 
 pub(super) async fn user_grant_role(
@@ -222,12 +293,20 @@ pub(super) async fn user_revoke_role(
     Ok(pb::AuthUserRevokeRoleResponse { header: change(call, revoke).await? })
 }
 
-pub(super) async fn role_add(call: &Call, request: pb::AuthRoleAddRequest) -> Result<pb::AuthRoleAddResponse, Status> {
-    Ok(pb::AuthRoleAddResponse { header: change(call, LoginChange::AddRole { role: request.name }).await? })
+pub(super) async fn role_add(
+    call: &Call,
+    request: pb::AuthRoleAddRequest,
+) -> Result<pb::AuthRoleAddResponse, Status> {
+    Ok(pb::AuthRoleAddResponse {
+        header: change(call, LoginChange::AddRole { role: request.name }).await?,
+    })
 }
 
 /// Returns a role's permissions. Every user may ask for the permissions of its own roles.
-pub(super) async fn role_get(call: &Call, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Status> {
+pub(super) async fn role_get(
+    call: &Call,
+    request: pb::AuthRoleGetRequest,
+) -> Result<pb::AuthRoleGetResponse, Status> {
     let policy = call.store.host.policy();
     let own = call.caller.name().and_then(|name| policy.logins().accounts.get(&name));
     if !own.is_some_and(|account| account.roles.contains(&request.role)) {
@@ -241,25 +320,41 @@ pub(super) async fn role_get(call: &Call, request: pb::AuthRoleGetRequest) -> Re
         };
         pb::Permission { perm_type: kind.into(), key: one.key.clone(), range_end: one.end.clone() }
     };
-    let perm = policy.logins().roles.get(&request.role).ok_or_else(|| not_found("role"))?.iter().map(to_wire).collect();
+    let perm = policy
+        .logins()
+        .roles
+        .get(&request.role)
+        .ok_or_else(|| not_found("role"))?
+        .iter()
+        .map(to_wire)
+        .collect();
     Ok(pb::AuthRoleGetResponse { header: header(call).await?, perm })
 }
 
-pub(super) async fn role_list(call: &Call, _: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Status> {
+pub(super) async fn role_list(
+    call: &Call,
+    _: pb::AuthRoleListRequest,
+) -> Result<pb::AuthRoleListResponse, Status> {
     check_admin(call)?;
     let roles = call.store.host.policy().logins().roles.keys().cloned().collect();
     Ok(pb::AuthRoleListResponse { header: header(call).await?, roles })
 }
 
-pub(super) async fn role_delete(call: &Call, request: pb::AuthRoleDeleteRequest) -> Result<pb::AuthRoleDeleteResponse, Status> {
-    Ok(pb::AuthRoleDeleteResponse { header: change(call, LoginChange::RemoveRole { role: request.role }).await? })
+pub(super) async fn role_delete(
+    call: &Call,
+    request: pb::AuthRoleDeleteRequest,
+) -> Result<pb::AuthRoleDeleteResponse, Status> {
+    Ok(pb::AuthRoleDeleteResponse {
+        header: change(call, LoginChange::RemoveRole { role: request.role }).await?,
+    })
 }
 
 pub(super) async fn role_grant_permission(
     call: &Call,
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
-    let permission = crate::convert::permission(&request.perm.ok_or_else(|| invalid("permission not given"))?);
+    let permission =
+        crate::convert::permission(&request.perm.ok_or_else(|| invalid("permission not given"))?);
     let grant = LoginChange::GrantPermission { role: request.name, permission };
     Ok(pb::AuthRoleGrantPermissionResponse { header: change(call, grant).await? })
 }
@@ -268,6 +363,10 @@ pub(super) async fn role_revoke_permission(
     call: &Call,
     request: pb::AuthRoleRevokePermissionRequest,
 ) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
-    let revoke = LoginChange::RevokePermission { role: request.role, key: request.key, end: request.range_end };
+    let revoke = LoginChange::RevokePermission {
+        role: request.role,
+        key: request.key,
+        end: request.range_end,
+    };
     Ok(pb::AuthRoleRevokePermissionResponse { header: change(call, revoke).await? })
 }

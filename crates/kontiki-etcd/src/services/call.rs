@@ -1,5 +1,5 @@
-//! The checks that precede every call: the caller is authenticated, the node is serving the namespace, and there is a leader if
-//! the caller requires one.
+//! The checks that precede every call: the caller is authenticated, the node is serving the
+//! namespace, and there is a leader if the caller requires one.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -27,9 +27,11 @@ use crate::pb::FILE_DESCRIPTOR_SET;
 use crate::pb::etcdserverpb::ResponseHeader;
 use crate::store::{CALL_TIMEOUT, SCAN_TIMEOUT, Store};
 
-/// A stream that requires a leader ends after this long without one. It equals three of etcd's election timeouts.
+/// A stream that requires a leader ends after this long without one. It equals three of etcd's
+/// election timeouts.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
-/// A request up to this size is decoded without first counting the elements of its repeated fields, because it cannot have many.
+/// A request up to this size is decoded without first counting the elements of its repeated fields,
+/// because it cannot have many.
 const SMALL_REQUEST_BYTES_MAX: usize = 4096;
 /// A larger request is decoded only for a caller that has permissions on keys.
 const UNCHECKED_BYTES_MAX: usize = 64 * 1024;
@@ -42,7 +44,9 @@ fn unreadable(error: impl std::fmt::Display) -> Status {
 
 /// The error of a call that began before etcd's authentication was enabled or disabled.
 fn auth_switched() -> Status {
-    Status::unavailable("kontiki: authentication has been enabled or disabled meanwhile; call again")
+    Status::unavailable(
+        "kontiki: authentication has been enabled or disabled meanwhile; call again",
+    )
 }
 
 /// Whether a node serves its namespace.
@@ -66,24 +70,37 @@ pub(crate) struct Current {
 }
 
 impl Current {
-    pub(crate) fn new(host: Arc<dyn Host>, settings: Settings, stopping: CancellationToken) -> Self {
+    pub(crate) fn new(
+        host: Arc<dyn Host>,
+        settings: Settings,
+        stopping: CancellationToken,
+    ) -> Self {
         let opened = watch::Sender::new(Opened::NotYet("the node is starting".to_owned()));
-        let rules = if host.tuning().follows_etcd { Rules::of_etcd(&settings.version) } else { Rules::Cluster };
+        let rules = if host.tuning().follows_etcd {
+            Rules::of_etcd(&settings.version)
+        } else {
+            Rules::Cluster
+        };
         Self { host, settings, stopping, opened, calls: Calls::default(), rules }
     }
 
-    /// Returns the store of the namespace. If the node is still starting, waits for the namespace to open.
+    /// Returns the store of the namespace. If the node is still starting, waits for the namespace
+    /// to open.
     pub(crate) async fn store(&self) -> Result<Arc<Store>, Status> {
         if matches!(*self.opened.borrow(), Opened::NotYet(_)) {
             let mut opened = self.opened.subscribe();
             let decided = opened.wait_for(|opened| !matches!(opened, Opened::NotYet(_)));
             // Whether or not the wait times out, the state afterwards determines the result.
-            let _ = Box::pin(self.stopping.run_until_cancelled(timeout(CALL_TIMEOUT, decided))).await.map(drop);
+            let _ = Box::pin(self.stopping.run_until_cancelled(timeout(CALL_TIMEOUT, decided)))
+                .await
+                .map(drop);
         }
         match &*self.opened.borrow() {
             _ if self.stopping.is_cancelled() => Err(stopped()),
             Opened::Yes(store) => Ok(store.clone()),
-            Opened::NotYet(why) | Opened::Refused(why) => Err(Status::unavailable(format!("kontiki: etcd is not served: {why}"))),
+            Opened::NotYet(why) | Opened::Refused(why) => {
+                Err(Status::unavailable(format!("kontiki: etcd is not served: {why}")))
+            }
         }
     }
 
@@ -95,13 +112,15 @@ impl Current {
         needs_leader: bool,
         headers: &http::HeaderMap,
     ) -> Result<Call, Status> {
-        // A node that is starting may not have the access rules yet, so the caller is identified afterwards.
+        // A node that is starting may not have the access rules yet, so the caller is identified
+        // afterwards.
         let store = self.store().await?;
-        let identity = Identity::new(caller.clone(), method, headers, self.host.has_auth(), self.rules);
+        let identity =
+            Identity::new(caller.clone(), method, headers, self.host.has_auth(), self.rules);
         let (caller, refusal) = match identity.check() {
             Ok(identified) => (identified, None),
-            // As in etcd, a watch stream opens without valid credentials, and its watchers are then cancelled. Some clients log in
-            // again only after such a cancellation.
+            // As in etcd, a watch stream opens without valid credentials, and its watchers are then
+            // cancelled. Some clients log in again only after such a cancellation.
             Err(refused) if identity.has_auth && identity.is_watch() => (caller, Some(refused)),
             Err(refused) => return Err(refused),
         };
@@ -114,7 +133,16 @@ impl Current {
             Requires::Nothing | Requires::Identity => store.client.clone(),
             Requires::User | Requires::Admin => caller.client(&store.client),
         };
-        Ok(Call { client, store, caller, refusal, identity, needs_leader, meter: None, timeout: stated_timeout(headers) })
+        Ok(Call {
+            client,
+            store,
+            caller,
+            refusal,
+            identity,
+            needs_leader,
+            meter: None,
+            timeout: stated_timeout(headers),
+        })
     }
 }
 
@@ -125,7 +153,8 @@ pub(crate) struct Call {
     /// A client with the caller's permissions, or the node's own if the method requires no user.
     pub(super) client: Client,
     pub(super) caller: Arc<dyn Caller>,
-    /// For a watch stream without valid credentials, the error with which its watchers are cancelled.
+    /// For a watch stream without valid credentials, the error with which its watchers are
+    /// cancelled.
     refusal: Option<Status>,
     pub(super) identity: Identity,
     needs_leader: bool,
@@ -140,7 +169,8 @@ fn stated_timeout(headers: &http::HeaderMap) -> Option<Duration> {
 }
 
 impl Call {
-    /// Sets the `Meter` that charges the decoded request and the response to the node's memory budget.
+    /// Sets the `Meter` that charges the decoded request and the response to the node's memory
+    /// budget.
     pub(crate) fn metered(self, meter: Option<Arc<dyn Meter>>) -> Self {
         Self { meter, ..self }
     }
@@ -155,24 +185,32 @@ impl Call {
         KeyRange::namespace(self.client.namespace_id())
     }
 
-    /// Refuses a large request before it is decoded, unless the caller has permissions that such a request could use.
+    /// Refuses a large request before it is decoded, unless the caller has permissions that such a
+    /// request could use.
     pub(crate) fn check_large(&self, bytes: usize) -> Result<(), Status> {
         if bytes <= UNCHECKED_BYTES_MAX {
             return Ok(());
         }
         self.refusal.clone().map_or(Ok(()), Err)?;
         match self.identity.method {
-            _ if self.identity.requires == Requires::Nothing => Err(refused(Refusal::RequestTooLarge)),
-            "etcdserverpb.KV/Put" | "etcdserverpb.KV/DeleteRange" => self.judge(Need::WriteWithin(&self.all_keys())),
-            method if method.contains(".Auth/") || method.contains(".Cluster/") => self.judge(Need::Admin),
+            _ if self.identity.requires == Requires::Nothing => {
+                Err(refused(Refusal::RequestTooLarge))
+            }
+            "etcdserverpb.KV/Put" | "etcdserverpb.KV/DeleteRange" => {
+                self.judge(Need::WriteWithin(&self.all_keys()))
+            }
+            method if method.contains(".Auth/") || method.contains(".Cluster/") => {
+                self.judge(Need::Admin)
+            }
             _ => self.judge(Need::Within(&self.all_keys())),
         }
     }
 
-    /// Checks the caller's credentials again, and decodes a request. For a large request, the elements of its repeated fields are
-    /// first counted and charged to the memory budget.
+    /// Checks the caller's credentials again, and decodes a request. For a large request, the
+    /// elements of its repeated fields are first counted and charged to the memory budget.
     pub(super) fn decode<M: Message + Default>(&self, request: Bytes) -> Result<M, Status> {
-        // A call is admitted when its headers arrive, but its requests may follow at any later time.
+        // A call is admitted when its headers arrive, but its requests may follow at any later
+        // time.
         let Identity { method, has_auth, .. } = self.identity;
         if has_auth != self.store.host.has_auth() {
             return Err(auth_switched());
@@ -187,7 +225,11 @@ impl Call {
         {
             let items = lists.count(&request).map_err(unreadable)?;
             if items > self.store.host.tuning().items_max() {
-                return Err(refused(if method.ends_with("/Txn") { Refusal::TooManyOps } else { Refusal::RequestTooLarge }));
+                return Err(refused(if method.ends_with("/Txn") {
+                    Refusal::TooManyOps
+                } else {
+                    Refusal::RequestTooLarge
+                }));
             }
             if let Some(meter) = &self.meter {
                 meter.charge(request.len() + items * ITEM_BYTES).map_err(failed)?;
@@ -198,22 +240,41 @@ impl Call {
 
     /// Waits until the node's memory budget has room for the response to a multi-key range read.
     pub(super) async fn reserve_list(&self, is_serializable: bool) -> Result<(), Status> {
-        // Without a leader, linearizable range reads hold their memory reservations until they time out. Serializable reads must
-        // still be served, so they skip the reservation while there is no leader.
+        // Without a leader, linearizable range reads hold their memory reservations until they time
+        // out. Serializable reads must still be served, so they skip the reservation while there is
+        // no leader.
         let is_exempt = is_serializable && self.store.leader.borrow().is_none();
         let Some(meter) = self.meter.as_ref().filter(|_| !is_exempt) else { return Ok(()) };
-        timeout(SCAN_TIMEOUT.max(self.timeout.unwrap_or_default()), meter.reserve_list()).await.map_err(|_| too_many_requests())
+        timeout(SCAN_TIMEOUT.max(self.timeout.unwrap_or_default()), meter.reserve_list())
+            .await
+            .map_err(|_| too_many_requests())
     }
 
     pub(super) async fn change(&self, change: Change) -> Result<(Revision, Body), Status> {
-        self.store.call_within(&self.client, pinned::Call::Change(PinnedStep { request: None, change }), self.timeout).await
+        self.store
+            .call_within(
+                &self.client,
+                pinned::Call::Change(PinnedStep { request: None, change }),
+                self.timeout,
+            )
+            .await
     }
 
-    pub(super) async fn query(&self, query: Query, is_serializable: bool) -> Result<(Revision, Body), Status> {
+    pub(super) async fn query(
+        &self,
+        query: Query,
+        is_serializable: bool,
+    ) -> Result<(Revision, Body), Status> {
         if is_serializable {
             Box::pin(self.store.query_near(&self.client, query)).await
         } else {
-            self.store.call_within(&self.client, pinned::Call::Query(query, Freshness::Linearizable), self.timeout).await
+            self.store
+                .call_within(
+                    &self.client,
+                    pinned::Call::Query(query, Freshness::Linearizable),
+                    self.timeout,
+                )
+                .await
         }
     }
 
@@ -227,15 +288,18 @@ impl Call {
         ReadRange { range, since: Version::ZERO }.first_change()
     }
 
-    /// Checks a watcher's read permission. The partition cannot check it, because the node reads the events once on behalf of all
-    /// its watchers.
+    /// Checks a watcher's read permission. The partition cannot check it, because the node reads
+    /// the events once on behalf of all its watchers.
     pub(super) fn check_read(&self, read: &kontiki_types::Read) -> Result<(), Status> {
         self.refusal.clone().map_or(Ok(()), Err)?;
-        self.caller.judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read)).map_err(failed)
+        self.caller
+            .judge("etcdserverpb.Watch/Watch", Need::Read(PartitionId::default(), read))
+            .map_err(failed)
     }
 
-    /// Like [`Call::check_read`], for a new watcher. If the caller has asked for it, the token must still be valid. The watchers of
-    /// a lock or an election belong to a request that was already checked.
+    /// Like [`Call::check_read`], for a new watcher. If the caller has asked for it, the token must
+    /// still be valid. The watchers of a lock or an election belong to a request that was already
+    /// checked.
     pub(super) fn check_new_watcher(&self, read: &kontiki_types::Read) -> Result<(), Status> {
         if self.identity.is_watch() {
             self.identity.check()?;
@@ -243,8 +307,9 @@ impl Call {
         self.check_read(read)
     }
 
-    /// Wraps a response stream so that it ends when the node stops, when etcd's authentication gets enabled, or when the caller
-    /// requires a leader and there is none. The stream ends with an error that makes clients reconnect.
+    /// Wraps a response stream so that it ends when the node stops, when etcd's authentication gets
+    /// enabled, or when the caller requires a leader and there is none. The stream ends with an
+    /// error that makes clients reconnect.
     pub(super) fn until_aborted(&self, answers: Messages) -> Messages {
         let store = self.store.clone();
         let needs_leader = self.needs_leader;
@@ -254,7 +319,8 @@ impl Call {
             let leaderless = async {
                 loop {
                     // The sender lives as long as the store.
-                    let _ = leader.wait_for(|leader| needs_leader && leader.is_none()).await.map(drop);
+                    let _ =
+                        leader.wait_for(|leader| needs_leader && leader.is_none()).await.map(drop);
                     if timeout(LEADERLESS_MAX, leader.wait_for(Option::is_some)).await.is_err() {
                         return no_leader();
                     }
@@ -272,8 +338,9 @@ impl Call {
         });
 
         let mut until = answers.take_until(aborted);
-        let ended =
-            stream::poll_fn(move |cx| until.poll_next_unpin(cx).map(|next| next.or_else(|| until.take_result().map(Err))));
+        let ended = stream::poll_fn(move |cx| {
+            until.poll_next_unpin(cx).map(|next| next.or_else(|| until.take_result().map(Err)))
+        });
         ended.boxed()
     }
 }

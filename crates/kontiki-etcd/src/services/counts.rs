@@ -1,4 +1,5 @@
-//! Counts the calls of etcd clients by method: their results, durations and bytes. `metrics` renders the counts.
+//! Counts the calls of etcd clients by method: their results, durations and bytes. `metrics`
+//! renders the counts.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -12,8 +13,10 @@ use tonic::{Code, Status};
 
 use super::{METHODS, Messages, Method};
 
-/// The upper bounds of the buckets of call durations in seconds, as in etcd. One more bucket has no bound.
-pub(super) const BOUNDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+/// The upper bounds of the buckets of call durations in seconds, as in etcd. One more bucket has no
+/// bound.
+pub(super) const BOUNDS: [f64; 11] =
+    [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 /// The number of gRPC's status codes.
 const CODES: usize = 17;
 
@@ -41,7 +44,10 @@ impl Default for Calls {
 impl Calls {
     /// Counts the start of a call.
     pub(crate) fn start(&self, method: &Method) -> Handling {
-        let at = METHODS.iter().position(|known| known.name == method.name).expect("invariant: every method is in the table");
+        let at = METHODS
+            .iter()
+            .position(|known| known.name == method.name)
+            .expect("invariant: every method is in the table");
         self.0[at].started.fetch_add(1, Relaxed);
         Handling { counts: self.0[at].clone(), since: Instant::now(), is_running: true }
     }
@@ -67,16 +73,26 @@ impl Handling {
         response
     }
 
-    /// Runs the handler of a stream, and counts its messages. The call is counted as ended when the returned stream ends.
-    pub(crate) fn stream(&mut self, requests: Messages, answer: impl FnOnce(Messages) -> Messages) -> Messages {
-        let mut own = Self { counts: self.counts.clone(), since: self.since, is_running: std::mem::take(&mut self.is_running) };
+    /// Runs the handler of a stream, and counts its messages. The call is counted as ended when the
+    /// returned stream ends.
+    pub(crate) fn stream(
+        &mut self,
+        requests: Messages,
+        answer: impl FnOnce(Messages) -> Messages,
+    ) -> Messages {
+        let mut own = Self {
+            counts: self.counts.clone(),
+            since: self.since,
+            is_running: std::mem::take(&mut self.is_running),
+        };
         let counts = self.counts.clone();
         let requests = requests.inspect_ok(move |request| {
             counts.received_bytes.fetch_add(request.len() as u64, Relaxed);
         });
         let mut responses = answer(requests.boxed());
         let counted = stream::poll_fn(move |cx| {
-            let next = ready!(responses.poll_next_unpin(cx)).map(|response| response.map(|response| own.sent(response)));
+            let next = ready!(responses.poll_next_unpin(cx))
+                .map(|response| response.map(|response| own.sent(response)));
             match &next {
                 Some(Ok(_)) => {}
                 Some(Err(status)) => own.end(Some(status)),
@@ -97,7 +113,8 @@ impl Handling {
             let took = self.since.elapsed();
             let seconds = took.as_secs_f64();
             self.counts.handled[code as usize].fetch_add(1, Relaxed);
-            self.counts.buckets[BOUNDS.iter().take_while(|bound| **bound < seconds).count()].fetch_add(1, Relaxed);
+            self.counts.buckets[BOUNDS.iter().take_while(|bound| **bound < seconds).count()]
+                .fetch_add(1, Relaxed);
             self.counts.took_us.fetch_add((seconds * 1e6) as u64, Relaxed);
         }
     }

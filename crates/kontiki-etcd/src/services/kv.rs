@@ -1,6 +1,8 @@
 //! `etcdserverpb.KV`. Each call except `Compact` is one transaction of the partition.
 
-use kontiki_types::pinned::{Body, Change, Op, OpReply, Query, Range, Refusal, Revision, Txn, TxnReply};
+use kontiki_types::pinned::{
+    Body, Change, Op, OpReply, Query, Range, Refusal, Revision, Txn, TxnReply,
+};
 use prost::Message;
 use tonic::Status;
 
@@ -19,10 +21,17 @@ pub(super) fn check_size(call: &Call, request: &impl Message) -> Result<(), Stat
 }
 
 /// Runs a transaction. A read-only transaction needs no log entry.
-pub(super) async fn run(call: &Call, txn: Txn, is_serializable: bool) -> Result<(Revision, TxnReply), Status> {
+pub(super) async fn run(
+    call: &Call,
+    txn: Txn,
+    is_serializable: bool,
+) -> Result<(Revision, TxnReply), Status> {
     txn.check_raised().map_err(refused)?;
-    let answer =
-        if txn.writes() { call.change(Change::Txn(txn)).await } else { call.query(Query::Read(txn), is_serializable).await };
+    let answer = if txn.writes() {
+        call.change(Change::Txn(txn)).await
+    } else {
+        call.query(Query::Read(txn), is_serializable).await
+    };
     if let (revision, Body::Txn(reply)) = answer? { Ok((revision, reply)) } else { Err(mixed_up()) }
 }
 
@@ -35,27 +44,40 @@ fn is_list(range: &Range) -> bool {
     !range.count_only && range.limit != 1 && !range.range.is_one_key()
 }
 
-pub(super) async fn range(call: &Call, request: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
+pub(super) async fn range(
+    call: &Call,
+    request: pb::RangeRequest,
+) -> Result<pb::RangeResponse, Status> {
     let is_serializable = request.serializable;
     let asked = convert::range(request)?;
     if is_list(&asked) {
         call.reserve_list(is_serializable).await?;
     }
-    let OpReply::Range(revision, page) = run_one(call, Op::Range(asked), is_serializable).await? else { return Err(mixed_up()) };
+    let OpReply::Range(revision, page) = run_one(call, Op::Range(asked), is_serializable).await?
+    else {
+        return Err(mixed_up());
+    };
     Ok(convert::range_response(call.header(revision), page))
 }
 
 pub(super) async fn put(call: &Call, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
     check_size(call, &request)?;
-    match convert::response(run_one(call, convert::put(request)?, false).await?, |revision| call.header(revision)) {
+    match convert::response(run_one(call, convert::put(request)?, false).await?, |revision| {
+        call.header(revision)
+    }) {
         Response::ResponsePut(response) => Ok(response),
         _ => Err(mixed_up()),
     }
 }
 
-pub(super) async fn delete_range(call: &Call, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Status> {
+pub(super) async fn delete_range(
+    call: &Call,
+    request: pb::DeleteRangeRequest,
+) -> Result<pb::DeleteRangeResponse, Status> {
     check_size(call, &request)?;
-    match convert::response(run_one(call, convert::delete(request)?, false).await?, |revision| call.header(revision)) {
+    match convert::response(run_one(call, convert::delete(request)?, false).await?, |revision| {
+        call.header(revision)
+    }) {
         Response::ResponseDeleteRange(response) => Ok(response),
         _ => Err(mixed_up()),
     }
@@ -73,9 +95,12 @@ pub(super) async fn txn(call: &Call, request: pb::TxnRequest) -> Result<pb::TxnR
     Ok(convert::txn_response(call.header(revision), reply))
 }
 
-/// Compacts the history. With `physical`, waits until the history has been deleted. The storage engine reclaims the space
-/// when it next rewrites its files.
-pub(super) async fn compact(call: &Call, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Status> {
+/// Compacts the history. With `physical`, waits until the history has been deleted. The storage
+/// engine reclaims the space when it next rewrites its files.
+pub(super) async fn compact(
+    call: &Call,
+    request: pb::CompactionRequest,
+) -> Result<pb::CompactionResponse, Status> {
     let (revision, _) = call.change(Change::Compact(request.revision)).await?;
     while request.physical && call.change(Change::Trim).await?.1 != Body::Trimmed(true) {}
     Ok(pb::CompactionResponse { header: call.header(revision) })

@@ -1,5 +1,5 @@
-//! `etcdserverpb.Lease`. These are ordinary Kontiki leases, whose TTLs count down only while their partition has a leader and a
-//! quorum.
+//! `etcdserverpb.Lease`. These are ordinary Kontiki leases, whose TTLs count down only while their
+//! partition has a leader and a quorum.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -19,7 +19,8 @@ use crate::pb::etcdserverpb as pb;
 /// The limits of a TTL in seconds, as in etcd with its default timers.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
-/// The number of leases whose keys are looked up concurrently, to check that the caller may list them.
+/// The number of leases whose keys are looked up concurrently, to check that the caller may list
+/// them.
 const LOOKUPS_AT_ONCE: usize = 64;
 
 fn seconds(ms: u64) -> i64 {
@@ -42,8 +43,8 @@ fn check_readable(call: &Call, keys: &[Bytes]) -> Result<(), Status> {
     call.judge(Need::Read(PartitionId::default(), &Read::Get { keys }))
 }
 
-/// Returns the client with which the caller renews or revokes a lease. The partition requires a write permission for that, whereas
-/// etcd requires none if the lease has no keys.
+/// Returns the client with which the caller renews or revokes a lease. The partition requires a
+/// write permission for that, whereas etcd requires none if the lease has no keys.
 async fn holder(call: &Call, lease: i64) -> Result<Client, Status> {
     if call.identity.requires != Requires::Identity {
         return Ok(call.client.clone());
@@ -58,7 +59,10 @@ async fn holder(call: &Call, lease: i64) -> Result<Client, Status> {
     Ok(call.caller.client(&call.store.client))
 }
 
-pub(super) async fn grant(call: &Call, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse, Status> {
+pub(super) async fn grant(
+    call: &Call,
+    request: pb::LeaseGrantRequest,
+) -> Result<pb::LeaseGrantResponse, Status> {
     if request.ttl > TTL_MAX {
         return Err(etcd(Code::OutOfRange, "too large lease TTL"));
     }
@@ -67,23 +71,40 @@ pub(super) async fn grant(call: &Call, request: pb::LeaseGrantRequest) -> Result
         let id = if request.id == 0 { call.store.generate_id().cast_signed() } else { request.id };
         match call.change(Change::Grant { lease: id, ttl_ms: ttl.cast_unsigned() * 1000 }).await {
             Err(taken) if request.id == 0 && taken.code() == Code::FailedPrecondition => {}
-            answer => return Ok(pb::LeaseGrantResponse { header: call.header(answer?.0), id, ttl, error: String::new() }),
+            answer => {
+                return Ok(pb::LeaseGrantResponse {
+                    header: call.header(answer?.0),
+                    id,
+                    ttl,
+                    error: String::new(),
+                });
+            }
         }
     }
 }
 
-pub(super) async fn revoke(call: &Call, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse, Status> {
-    let revoke = pinned::Call::Change(PinnedStep { request: None, change: Change::Revoke(request.id) });
-    let (revision, _) = call.store.call_within(&holder(call, request.id).await?, revoke, call.timeout).await?;
+pub(super) async fn revoke(
+    call: &Call,
+    request: pb::LeaseRevokeRequest,
+) -> Result<pb::LeaseRevokeResponse, Status> {
+    let revoke =
+        pinned::Call::Change(PinnedStep { request: None, change: Change::Revoke(request.id) });
+    let (revision, _) =
+        call.store.call_within(&holder(call, request.id).await?, revoke, call.timeout).await?;
     Ok(pb::LeaseRevokeResponse { header: call.header(revision) })
 }
 
-/// Renews leases, and responds in request order. The renewals of a stream run concurrently and share log entries.
-pub(super) fn keep_alive(call: Call, requests: BoxStream<'static, Result<pb::LeaseKeepAliveRequest, Status>>) -> Messages {
+/// Renews leases, and responds in request order. The renewals of a stream run concurrently and
+/// share log entries.
+pub(super) fn keep_alive(
+    call: Call,
+    requests: BoxStream<'static, Result<pb::LeaseKeepAliveRequest, Status>>,
+) -> Messages {
     let renew = move |pb::LeaseKeepAliveRequest { id }| {
         let call = call.clone();
         async move {
-            let (revision, Body::Lease(lease)) = call.store.call(&holder(&call, id).await?, pinned::Call::Renew(id)).await?
+            let (revision, Body::Lease(lease)) =
+                call.store.call(&holder(&call, id).await?, pinned::Call::Renew(id)).await?
             else {
                 return Err(mixed_up());
             };
@@ -96,32 +117,51 @@ pub(super) fn keep_alive(call: Call, requests: BoxStream<'static, Result<pb::Lea
         Code::ResourceExhausted => Status::unavailable(status.message()),
         _ => status,
     };
-    requests.map_ok(move |request| renew(request).map_err(for_stream)).try_buffered(LEASE_CALL_MAX).boxed()
+    requests
+        .map_ok(move |request| renew(request).map_err(for_stream))
+        .try_buffered(LEASE_CALL_MAX)
+        .boxed()
 }
 
 pub(super) async fn time_to_live(
     call: &Call,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-    let (revision, Body::Lease(lease)) = call.query(Query::Lease { lease: request.id, with_keys: request.keys }, false).await?
+    let (revision, Body::Lease(lease)) =
+        call.query(Query::Lease { lease: request.id, with_keys: request.keys }, false).await?
     else {
         return Err(mixed_up());
     };
-    let (ttl, granted_ttl, keys) =
-        lease.map_or((-1, 0, Vec::new()), |lease| (seconds(lease.left_ms), seconds(lease.ttl_ms), lease.keys));
+    let (ttl, granted_ttl, keys) = lease.map_or((-1, 0, Vec::new()), |lease| {
+        (seconds(lease.left_ms), seconds(lease.ttl_ms), lease.keys)
+    });
     if call.identity.requires == Requires::Identity {
         check_readable(call, &keys)?;
     } else if request.keys && call.identity.has_auth {
-        // The partition has left out the keys that the caller may not read, whereas etcd refuses the call.
+        // The partition has left out the keys that the caller may not read, whereas etcd refuses
+        // the call.
         check_readable(call, &keys_of(call, request.id).await?)?;
     }
-    Ok(pb::LeaseTimeToLiveResponse { header: call.header(revision), id: request.id, ttl, granted_ttl, keys })
+    Ok(pb::LeaseTimeToLiveResponse {
+        header: call.header(revision),
+        id: request.id,
+        ttl,
+        granted_ttl,
+        keys,
+    })
 }
 
-pub(super) async fn leases(call: &Call, _: pb::LeaseLeasesRequest) -> Result<pb::LeaseLeasesResponse, Status> {
-    let (revision, Body::Leases(all)) = call.query(Query::Leases, false).await? else { return Err(mixed_up()) };
+pub(super) async fn leases(
+    call: &Call,
+    _: pb::LeaseLeasesRequest,
+) -> Result<pb::LeaseLeasesResponse, Status> {
+    let (revision, Body::Leases(all)) = call.query(Query::Leases, false).await? else {
+        return Err(mixed_up());
+    };
     let everything = call.read_of(&KeyRange::all());
-    if matches!(call.identity.rules, Rules::Etcd { .. }) && !call.caller.may(Need::Read(PartitionId::default(), &everything)) {
+    if matches!(call.identity.rules, Rules::Etcd { .. })
+        && !call.caller.may(Need::Read(PartitionId::default(), &everything))
+    {
         for some in all.chunks(LOOKUPS_AT_ONCE) {
             let lookups: Vec<_> = some.iter().map(|lease| keys_of(call, *lease)).collect();
             check_readable(call, &futures::future::try_join_all(lookups).await?.concat())?;

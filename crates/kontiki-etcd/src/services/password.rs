@@ -1,5 +1,5 @@
-//! Hashes and verifies passwords with bcrypt, as etcd does. Hashing takes tens of milliseconds, so `hash` and `matches` must not
-//! run on a thread of the async runtime.
+//! Hashes and verifies passwords with bcrypt, as etcd does. Hashing takes tens of milliseconds, so
+//! `hash` and `matches` must not run on a thread of the async runtime.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bcrypt::HashParts;
@@ -8,7 +8,8 @@ use tonic::Status;
 
 /// The bcrypt cost of new hashes, which is etcd's default.
 const COST: u32 = 10;
-/// The bcrypt costs that are accepted in hashes from clients. Each increment doubles the time of a login.
+/// The bcrypt costs that are accepted in hashes from clients. Each increment doubles the time of a
+/// login.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=14;
 /// bcrypt uses only this many bytes of a password, and ignores the rest.
 const BYTES_MAX: usize = 72;
@@ -31,7 +32,9 @@ pub(crate) fn check(password: &str) -> Result<(), Status> {
 /// Hashes a password with a random salt. Blocking.
 pub(crate) fn hash(password: &str) -> Result<Password, Status> {
     let hashed = bcrypt::hash(password, COST).map(Password::Bcrypt);
-    hashed.map_err(|error| Status::internal(format!("kontiki: the password cannot be hashed: {error:?}")))
+    hashed.map_err(|error| {
+        Status::internal(format!("kontiki: the password cannot be hashed: {error:?}"))
+    })
 }
 
 /// Parses the field `hashedPassword`, which is a bcrypt hash in base64.
@@ -41,13 +44,14 @@ pub(crate) fn supplied(hashed: &str) -> Result<Password, Status> {
         let least = COSTS.start();
         let most = COSTS.end();
         Status::invalid_argument(format!(
-            "kontiki: hashedPassword is not valid; give a bcrypt hash of cost {least} to {most}, in base64"
+            "kontiki: hashedPassword is not valid; give a bcrypt hash of cost {least} to {most}, \
+             in base64"
         ))
     })
 }
 
-/// Returns whether `given` is the stored password. The check takes just as long if no password is stored, so that its duration
-/// does not reveal which users exist. Blocking.
+/// Returns whether `given` is the stored password. The check takes just as long if no password is
+/// stored, so that its duration does not reveal which users exist. Blocking.
 pub(crate) fn matches(stored: &Password, given: &str) -> bool {
     match stored {
         Password::Bcrypt(hash) if is_usable(hash) => bcrypt::verify(given, hash).unwrap_or(false),
@@ -66,8 +70,14 @@ mod tests {
     fn a_supplied_hash_is_taken_unless_it_is_malformed_or_too_costly() {
         let cheap = bcrypt::hash("pw", 4).unwrap().replacen("$2b$", "$2a$", 1);
         let stored = supplied(&BASE64_STANDARD.encode(&cheap)).unwrap();
-        assert!(matches(&stored, "pw") && !matches(&stored, "pw2") && !matches(&Password::Unset, ""));
-        for wrong in [BASE64_STANDARD.encode(cheap.replacen("$04$", "$31$", 1)), BASE64_STANDARD.encode("pw"), cheap] {
+        assert!(
+            matches(&stored, "pw") && !matches(&stored, "pw2") && !matches(&Password::Unset, "")
+        );
+        for wrong in [
+            BASE64_STANDARD.encode(cheap.replacen("$04$", "$31$", 1)),
+            BASE64_STANDARD.encode("pw"),
+            cheap,
+        ] {
             assert!(supplied(&wrong).unwrap_err().message().contains("cost 4 to 14"));
         }
         assert!(check(&"p".repeat(72)).is_ok() && check(&"p".repeat(73)).is_err());

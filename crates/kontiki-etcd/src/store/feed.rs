@@ -1,5 +1,5 @@
-//! The event feed. While this node has watchers, it reads the events of all keys from the nearest replica into the `Hub`, which
-//! distributes them.
+//! The event feed. While this node has watchers, it reads the events of all keys from the nearest
+//! replica into the `Hub`, which distributes them.
 
 use std::time::Duration;
 
@@ -28,14 +28,23 @@ impl Store {
 
     async fn feed_once(&self) -> Result<(), CallError> {
         let upto = *self.hub.upto.borrow();
-        let history = History { range: KeyRange::all(), from: upto + 1, upto: Revision::MAX, with_previous: true, is_live: true };
+        let history = History {
+            range: KeyRange::all(),
+            from: upto + 1,
+            upto: Revision::MAX,
+            with_previous: true,
+            is_live: true,
+        };
         let query = if upto == 0 { Query::Members } else { Query::History(history) };
-        let Answer { revision, body, .. } = self.ask(&self.client, Call::Query(query, Freshness::AtLeast(0)), None).await?;
+        let Answer { revision, body, .. } =
+            self.ask(&self.client, Call::Query(query, Freshness::AtLeast(0)), None).await?;
         match body {
             Ok(Body::Events(events, reached)) if reached > upto => self.hub.push(events, reached),
-            // Skip ahead if the feed is starting, or if the events are compacted or too large for one reply. Each watcher then
-            // reads only its own range from the stored history.
-            Ok(Body::Members(_)) | Err(Refusal::Compacted | Refusal::AnswerTooLarge) if revision > upto => {
+            // Skip ahead if the feed is starting, or if the events are compacted or too large for
+            // one reply. Each watcher then reads only its own range from the stored history.
+            Ok(Body::Members(_)) | Err(Refusal::Compacted | Refusal::AnswerTooLarge)
+                if revision > upto =>
+            {
                 self.hub.skip_to(revision)
             }
             _ => {}

@@ -16,8 +16,8 @@ pub(crate) struct Figures {
     pub(crate) leader_changes: AtomicU64,
     /// The number of writes that this node is waiting for.
     pub(crate) pending: AtomicU64,
-    /// The number of writes that ended without a decision, because they timed out, were cancelled or found the cluster
-    /// overloaded.
+    /// The number of writes that ended without a decision, because they timed out, were cancelled
+    /// or found the cluster overloaded.
     pub(crate) failed: AtomicU64,
 }
 
@@ -51,7 +51,8 @@ pub(super) struct Proposal<'a> {
 
 impl Proposal<'_> {
     pub(super) fn end(mut self, result: &Result<Answer, CallError>) {
-        self.is_decided = matches!(result, Ok(_) | Err(CallError::Denied(_) | CallError::Reject(_)));
+        self.is_decided =
+            matches!(result, Ok(_) | Err(CallError::Denied(_) | CallError::Reject(_)));
     }
 }
 

@@ -1,12 +1,12 @@
 //! The cost model, which estimates what a request costs its leader in ns of CPU time.
 
-/// The fixed cost of a Raft log entry, for the replication round trips that all its writes share. It counts only towards a
-/// non-adaptive load limit. A high rate of log entries does not justify a split, because that rate falls as batches grow, and
-/// each split raises it.
+/// The fixed cost of a Raft log entry, for the replication round trips that all its writes share.
+/// It counts only towards a non-adaptive load limit. A high rate of log entries does not justify a
+/// split, because that rate falls as batches grow, and each split raises it.
 pub const ENTRY_NS: u64 = 300_000;
-/// What a write costs its leader in addition to [`write_ns`], even in the largest batches, for being logged, sent to the
-/// followers and applied. It counts only towards the adaptive load limit, in place of `ENTRY_NS`, so that a leader whose cores
-/// are saturated by writes reaches that limit.
+/// What a write costs its leader in addition to [`write_ns`], even in the largest batches, for
+/// being logged, sent to the followers and applied. It counts only towards the adaptive load limit,
+/// in place of `ENTRY_NS`, so that a leader whose cores are saturated by writes reaches that limit.
 pub const REPLICATED_WRITE_NS: u64 = 10_000;
 const CALL_NS: u64 = 10_000;
 const SCAN_NS: u64 = 20_000;

@@ -27,15 +27,23 @@ struct World {
 }
 
 impl World {
-    /// Returns nodes with 16 cores, each on a host and in a zone of its own. Their leaders are spread.
+    /// Returns nodes with 16 cores, each on a host and in a zone of its own. Their leaders are
+    /// spread.
     fn new(nodes: u64, partitions: u32) -> Self {
         let ids: Vec<_> = (1..=nodes).map(NodeId).collect();
-        let info =
-            |id: &NodeId| NodeInfo { id: *id, addr: format!("{id}:1"), zone: format!("{id}@z{}", id.0), ..NodeInfo::default() };
+        let info = |id: &NodeId| NodeInfo {
+            id: *id,
+            addr: format!("{id}:1"),
+            zone: format!("{id}@z{}", id.0),
+            ..NodeInfo::default()
+        };
         let mut descriptors = initial_partitions(&even_boundaries(partitions), &ids);
         descriptors.iter_mut().for_each(|descriptor| descriptor.replicas.truncate(3));
         let mut view = View {
-            leaders: descriptors.iter().map(|descriptor| (descriptor.id, descriptor.replicas[0].node)).collect(),
+            leaders: descriptors
+                .iter()
+                .map(|descriptor| (descriptor.id, descriptor.replicas[0].node))
+                .collect(),
             map: PartitionMap::new(descriptors, ids.iter().map(info).collect()),
             alive: ids.iter().copied().collect(),
             ..View::default()
@@ -43,7 +51,13 @@ impl World {
         fill_caught_up(&mut view);
 
         let classifier = Classifier::default();
-        let mut world = Self { view, classifier, policy: policy(false, ""), requested: BTreeSet::new(), now: Duration::ZERO };
+        let mut world = Self {
+            view,
+            classifier,
+            policy: policy(false, ""),
+            requested: BTreeSet::new(),
+            now: Duration::ZERO,
+        };
         world.set_cores(16);
         world
     }
@@ -83,18 +97,29 @@ impl World {
 
     /// Returns the number of user partitions that each node leads.
     fn leads(&self) -> Vec<usize> {
-        self.view.alive.iter().map(|node| self.view.leaders.values().skip(1).filter(|leader| *leader == node).count()).collect()
+        self.view
+            .alive
+            .iter()
+            .map(|node| self.view.leaders.values().skip(1).filter(|leader| *leader == node).count())
+            .collect()
     }
 }
 
 #[test]
 fn a_lasting_load_spreads_leaders_until_it_has_been_low_for_ten_minutes() {
     let mut world = World::gathered();
-    assert_eq!(world.run(60, 990) + world.run(5, 3000) + world.run(60, 990), 0, "a burst moves nothing");
+    assert_eq!(
+        world.run(60, 990) + world.run(5, 3000) + world.run(60, 990),
+        0,
+        "a burst moves nothing"
+    );
     assert_eq!(world.run(7, 1010), 6);
     assert_eq!(world.leads(), [3, 3, 3]);
 
-    assert_eq!(world.run(700, 510) + world.run(590, 0) + world.run(1, 510) + world.run(590, 490), 0);
+    assert_eq!(
+        world.run(700, 510) + world.run(590, 0) + world.run(1, 510) + world.run(590, 490),
+        0
+    );
     assert_eq!(world.run(20, 490), 6);
     assert_eq!(world.leads(), [9, 0, 0]);
 }
@@ -172,7 +197,11 @@ fn an_unknown_zone_is_reported_and_has_no_effect() {
     world.policy = policy(false, "z9");
     assert_eq!(world.run(20, 0), 0);
     assert_eq!(world.policy.unknown_zone(&world.view), Some("z9"));
-    assert!(["", "z1", "n1@z1"].iter().all(|zone| policy(false, zone).unknown_zone(&world.view).is_none()));
+    assert!(
+        ["", "z1", "n1@z1"]
+            .iter()
+            .all(|zone| policy(false, zone).unknown_zone(&world.view).is_none())
+    );
 }
 
 #[test]
@@ -198,34 +227,54 @@ fn five_nodes_need_two_hubs_and_sixty_four_balance_as_without_a_policy() {
     let mut large = World::new(64, 256);
     for descriptor in &large.view.map.partitions {
         let nodes = descriptor.replicas.iter().map(|replica| replica.node);
-        large.view.leaders.insert(descriptor.id, nodes.min_by_key(|node| node.0 % 3).expect("it has replicas"));
+        large
+            .view
+            .leaders
+            .insert(descriptor.id, nodes.min_by_key(|node| node.0 % 3).expect("it has replicas"));
     }
     assert!(large.policy.plan_round(&large.view).eq(plan_round(&large.view)));
     while large.run(1, 0) > 0 {}
-    assert!(large.view.leads().values().all(|count| (4..=5).contains(count)), "{:?}", large.view.leads());
+    assert!(
+        large.view.leads().values().all(|count| (4..=5).contains(count)),
+        "{:?}",
+        large.view.leads()
+    );
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 1000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
-    /// The policy in force is that of the system partition's leader. One that always spreads stands for an older release too.
+    /// The policy in force is that of the system partition's leader. One that always spreads stands
+    /// for an older release too.
     #[test]
     fn drivers_with_different_settings_come_to_rest(
         mut view in a_start(),
-        settings in prop::collection::vec((any::<bool>(), prop::sample::select(vec!["", "", "a", "b"])), 9),
+        settings in prop::collection::vec(
+            (any::<bool>(), prop::sample::select(vec!["", "", "a", "b"])),
+            9
+        ),
     ) {
         let mut steps: Vec<Step> = Vec::new();
         loop {
             finish_changes(&mut view).map_err(TestCaseError::fail)?;
             fill_caught_up(&mut view);
-            let (always_spreads, zone) = settings[view.leaders.get(&PartitionId::SYSTEM).map_or(0, |node| node.0 as usize)];
+            let (always_spreads, zone) =
+                settings[view.leaders.get(&PartitionId::SYSTEM).map_or(0, |node| node.0 as usize)];
             let mut driver = policy(always_spreads, zone);
             driver.observe(&view, &BTreeMap::new(), BTreeSet::new(), Duration::ZERO);
 
             let Some(step) = driver.plan_round(&view).next() else { break };
             carry_out(&mut view, &step).map_err(TestCaseError::fail)?;
             steps.push(step);
-            prop_assert!(steps.len() < STEPS_MAX, "it does not end: {:?}", &steps[STEPS_MAX - 12..]);
+            prop_assert!(
+                steps.len() < STEPS_MAX,
+                "it does not end: {:?}",
+                &steps[STEPS_MAX - 12..]
+            );
         }
     }
 }

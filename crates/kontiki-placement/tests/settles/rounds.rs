@@ -1,4 +1,5 @@
-//! Tests that a large cluster recovers in as few rounds as a small one, and that a round overloads no node.
+//! Tests that a large cluster recovers in as few rounds as a small one, and that a round overloads
+//! no node.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +11,30 @@ use crate::world::{carry_out, conflicts};
 
 /// Returns a balanced cluster in three zones, in which each node leads eight partitions.
 fn cluster(nodes: u64) -> View {
-    let info = |id| NodeInfo { id: NodeId(id), zone: format!("zone-{}", id % 3), ..NodeInfo::default() };
+    let info =
+        |id| NodeInfo { id: NodeId(id), zone: format!("zone-{}", id % 3), ..NodeInfo::default() };
     let descriptor = |at: u64| {
         let range = KeyRange::new(format!("{at:04}"), format!("{:04}", at + 1));
-        Descriptor::new(PartitionId(at + 1), range, &[0, 1, 2].map(|next| NodeId((at + next) % nodes + 1)))
+        Descriptor::new(
+            PartitionId(at + 1),
+            range,
+            &[0, 1, 2].map(|next| NodeId((at + next) % nodes + 1)),
+        )
     };
-    let map = PartitionMap::new((0..8 * nodes).map(descriptor).collect(), (1..=nodes).map(info).collect());
-    let leaders = map.partitions.iter().map(|descriptor| (descriptor.id, descriptor.replicas[0].node)).collect();
+    let map = PartitionMap::new(
+        (0..8 * nodes).map(descriptor).collect(),
+        (1..=nodes).map(info).collect(),
+    );
+    let leaders = map
+        .partitions
+        .iter()
+        .map(|descriptor| (descriptor.id, descriptor.replicas[0].node))
+        .collect();
     View { map, leaders, alive: (1..=nodes).map(NodeId).collect(), factor: 3, ..View::default() }
 }
 
-/// Runs rounds until nothing is left to do, and returns their number. Steps finish in the reverse of their planned order.
+/// Runs rounds until nothing is left to do, and returns their number. Steps finish in the reverse
+/// of their planned order.
 fn settle(view: &mut View) -> usize {
     for rounds in 0..1000 {
         fill_caught_up(view);
@@ -29,7 +43,10 @@ fn settle(view: &mut View) -> usize {
         if steps.is_empty() {
             return rounds;
         }
-        steps.iter().rev().for_each(|step| carry_out(view, step).expect("the steps are independent"));
+        steps
+            .iter()
+            .rev()
+            .for_each(|step| carry_out(view, step).expect("the steps are independent"));
     }
     panic!("the plan does not end");
 }
@@ -41,18 +58,27 @@ fn the_rounds_after_the_loss_of_a_zone_do_not_grow_with_the_cluster() {
         let zone: BTreeSet<_> = (1..=nodes).step_by(3).map(NodeId).collect();
         view.slow = zone.clone();
         let rounds = settle(&mut view);
-        assert!(rounds <= 16 && zone.iter().all(|node| view.leads()[node] == 0), "{nodes} nodes: {rounds} rounds");
+        assert!(
+            rounds <= 16 && zone.iter().all(|node| view.leads()[node] == 0),
+            "{nodes} nodes: {rounds} rounds"
+        );
 
         view.alive.retain(|node| !zone.contains(node));
         view.dead = std::mem::take(&mut view.slow);
         let rounds = settle(&mut view);
-        assert!(rounds <= 44 && zone.iter().all(|node| view.holds()[node] == 0), "{nodes} nodes: {rounds} rounds");
+        assert!(
+            rounds <= 44 && zone.iter().all(|node| view.holds()[node] == 0),
+            "{nodes} nodes: {rounds} rounds"
+        );
 
         view.alive.append(&mut view.dead);
         let rounds = settle(&mut view);
         assert!(rounds <= 64, "{nodes} nodes: {rounds} rounds");
         assert!(view.map.partitions.iter().all(|descriptor| conflicts(&view, descriptor) == 0));
-        assert!(view.holds().values().all(|count| *count == 24) && view.leads().values().all(|count| *count == 8));
+        assert!(
+            view.holds().values().all(|count| *count == 24)
+                && view.leads().values().all(|count| *count == 8)
+        );
     }
 }
 
@@ -60,7 +86,9 @@ fn the_rounds_after_the_loss_of_a_zone_do_not_grow_with_the_cluster() {
 fn more_nodes_copy_more_replicas_at_once_but_no_node_does() {
     let grown = |new: u64| {
         let mut view = cluster(48);
-        view.map.nodes.extend((49..49 + new).map(|id| NodeInfo { id: NodeId(id), ..NodeInfo::default() }));
+        view.map
+            .nodes
+            .extend((49..49 + new).map(|id| NodeInfo { id: NodeId(id), ..NodeInfo::default() }));
         view.alive.extend((49..49 + new).map(NodeId));
         view
     };
@@ -74,5 +102,8 @@ fn more_nodes_copy_more_replicas_at_once_but_no_node_does() {
 #[test]
 fn a_step_that_lowers_redundancy_runs_alone() {
     let steps: Vec<_> = plan_round(&View { factor: 1, ..cluster(12) }).collect();
-    assert!(matches!(&steps[..], [Step::ChangeReplicas { add, .. }] if add.is_empty()), "{steps:?}");
+    assert!(
+        matches!(&steps[..], [Step::ChangeReplicas { add, .. }] if add.is_empty()),
+        "{steps:?}"
+    );
 }

@@ -1,4 +1,5 @@
-//! The measurements that leaders report in a script, and the commands that set them. `scripts.rs` lists the commands.
+//! The measurements that leaders report in a script, and the commands that set them. `scripts.rs`
+//! lists the commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -35,7 +36,11 @@ fn limit(typed: &str, unit: u64) -> Outcome<SplitLimit> {
 
 impl Reports {
     pub(crate) fn heard(&self) -> BTreeMap<PartitionId, Figures> {
-        self.figures.clone().into_iter().filter(|(partition, _)| !self.silent.contains(partition)).collect()
+        self.figures
+            .clone()
+            .into_iter()
+            .filter(|(partition, _)| !self.silent.contains(partition))
+            .collect()
     }
 
     pub(crate) fn run(&mut self, command: &Command, view: &mut View) -> Outcome<()> {
@@ -49,7 +54,10 @@ impl Reports {
         match command.name.as_str() {
             "silent" => self.silent = partitions.collect(),
             "unsettled" => view.unsettled = partitions.collect(),
-            "cut" => view.cuts = partitions.map(|partition| start(view, partition)).collect::<Outcome<_>>()?,
+            "cut" => {
+                view.cuts =
+                    partitions.map(|partition| start(view, partition)).collect::<Outcome<_>>()?
+            }
             "tremble" => self.tremble(*numbers.first().ok_or("to how many percent?")?),
             "settings" => {
                 while let Some((name, value)) = args.next_key() {
@@ -76,7 +84,8 @@ impl Reports {
         let figures = self.figures.entry(partition).or_default();
         let start = start(view, partition)?;
         let (value, detail) = value.split_once('/').unwrap_or((value, ""));
-        let (figure, key) = value.split_once('@').map_or((value, None), |(figure, key)| (figure, Some(key)));
+        let (figure, key) =
+            value.split_once('@').map_or((value, None), |(figure, key)| (figure, Some(key)));
         let key = key.map(|key| Bytes::from([&start[..PREFIX_BYTES], key.as_bytes()].concat()));
         match what {
             "size" => {
@@ -106,9 +115,14 @@ impl Reports {
         }
     }
 
-    /// Updates the measurements after a step. A split or merged partition reports no split keys and no peak load, and a new
-    /// leader reports no peak load.
-    pub(crate) fn follow(&mut self, step: &Step, child: PartitionId, has_new_leader: impl Fn(PartitionId) -> bool) {
+    /// Updates the measurements after a step. A split or merged partition reports no split keys and
+    /// no peak load, and a new leader reports no peak load.
+    pub(crate) fn follow(
+        &mut self,
+        step: &Step,
+        child: PartitionId,
+        has_new_leader: impl Fn(PartitionId) -> bool,
+    ) {
         let fresh = |size_bytes, load_us| {
             let mut figures = Figures::default();
             figures.size_bytes = size_bytes;
@@ -119,14 +133,23 @@ impl Reports {
         match step {
             Step::Split { partition, child_is_left, .. } => {
                 let whole = self.figures.remove(partition).unwrap_or_default();
-                let left_us = if let Some(Hot::Cut { left_load_us, .. }) = whole.hot { left_load_us } else { whole.load_us / 2 };
-                let (left, right) = if *child_is_left { (child, *partition) } else { (*partition, child) };
+                let left_us = if let Some(Hot::Cut { left_load_us, .. }) = whole.hot {
+                    left_load_us
+                } else {
+                    whole.load_us / 2
+                };
+                let (left, right) =
+                    if *child_is_left { (child, *partition) } else { (*partition, child) };
                 self.figures.insert(left, fresh(whole.size_bytes / 2, left_us));
                 self.figures.insert(right, fresh(whole.size_bytes / 2, whole.load_us - left_us));
             }
             Step::Merge { left, right } => {
-                let [one, other] = [left, right].map(|route| self.figures.remove(&route.partition).unwrap_or_default());
-                self.figures.insert(left.partition, fresh(one.size_bytes + other.size_bytes, one.load_us + other.load_us));
+                let [one, other] = [left, right]
+                    .map(|route| self.figures.remove(&route.partition).unwrap_or_default());
+                self.figures.insert(
+                    left.partition,
+                    fresh(one.size_bytes + other.size_bytes, one.load_us + other.load_us),
+                );
             }
             _ => self
                 .figures

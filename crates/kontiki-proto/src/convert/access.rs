@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kontiki_types::access::{
-    AccessChange, AccessStatus, AuditRow, AuthorityId, Fingerprint, Grant, Keyless, Mode, Refusal, Refusals, Right, User,
-    UserKey, Users,
+    AccessChange, AccessStatus, AuditRow, AuthorityId, Fingerprint, Grant, Keyless, Mode, Refusal,
+    Refusals, Right, User, UserKey, Users,
 };
 use kontiki_types::{NamespaceId, NodeId, Reject};
 
@@ -26,7 +26,9 @@ fn mode(wire: i32) -> Result<Mode, Reject> {
         Ok(v1::AccessMode::Open) => Ok(Mode::Open),
         Ok(v1::AccessMode::Rehearsing) => Ok(Mode::Rehearsing),
         Ok(v1::AccessMode::Closed) => Ok(Mode::Closed),
-        _ => Err(Reject::invalid(format!("the mode is {wire}; give open (1), rehearsing (2) or closed (3)"))),
+        _ => Err(Reject::invalid(format!(
+            "the mode is {wire}; give open (1), rehearsing (2) or closed (3)"
+        ))),
     }
 }
 
@@ -52,7 +54,9 @@ fn grants(wire: Vec<v1::Grant>) -> Result<Vec<Grant>, Reject> {
             Ok(v1::Right::Admin) => Right::Admin,
             Ok(v1::Right::Observe) => Right::Observe,
             _ => {
-                return Err(Reject::invalid(format!("the right is {right}; give read (1), write (2), admin (3) or observe (4)")));
+                return Err(Reject::invalid(format!(
+                    "the right is {right}; give read (1), write (2), admin (3) or observe (4)"
+                )));
             }
         };
         let prefix = prefix.filter(|prefix| !prefix.is_empty() || namespace_id == 0);
@@ -63,7 +67,12 @@ fn grants(wire: Vec<v1::Grant>) -> Result<Vec<Grant>, Reject> {
 }
 
 fn fingerprint(wire: &[u8]) -> Result<Fingerprint, Reject> {
-    let wrong = |_| Reject::invalid(format!("the fingerprint has {} bytes; give the 32 of a SHA-256", wire.len()));
+    let wrong = |_| {
+        Reject::invalid(format!(
+            "the fingerprint has {} bytes; give the 32 of a SHA-256",
+            wire.len()
+        ))
+    };
     wire.try_into().map(Fingerprint).map_err(wrong)
 }
 
@@ -74,34 +83,51 @@ fn key_to(UserKey { fingerprint, expires_ms, authority }: UserKey) -> v1::UserKe
 
 fn key(wire: v1::UserKey) -> Result<UserKey, Reject> {
     let authority = wire.authority.map(|id| AuthorityId(id.to_be_bytes()));
-    Ok(UserKey { fingerprint: fingerprint(&wire.fingerprint)?, expires_ms: wire.expires_ms, authority })
+    Ok(UserKey {
+        fingerprint: fingerprint(&wire.fingerprint)?,
+        expires_ms: wire.expires_ms,
+        authority,
+    })
 }
 
 impl From<AccessChange> for Change {
     fn from(change: AccessChange) -> Self {
         match change {
-            AccessChange::AddUser { user, key } => Self::AddUser(UserAndKey { user, key: key.map(key_to) }),
+            AccessChange::AddUser { user, key } => {
+                Self::AddUser(UserAndKey { user, key: key.map(key_to) })
+            }
             AccessChange::RemoveUser { user } => Self::RemoveUser(user),
             AccessChange::RemoveKey { user, key } => Self::RemoveKey(UserAndKey {
                 user,
                 key: Some(key_to(UserKey { fingerprint: key, expires_ms: None, authority: None })),
             }),
-            AccessChange::Grant { user, grants } => Self::Grant(UserAndGrants { user, grants: grants_to(&grants) }),
-            AccessChange::Revoke { user, grants } => Self::Revoke(UserAndGrants { user, grants: grants_to(&grants) }),
-            AccessChange::SetMode { mode, force } => Self::SetMode(SetMode { mode: mode_to(mode), force }),
+            AccessChange::Grant { user, grants } => {
+                Self::Grant(UserAndGrants { user, grants: grants_to(&grants) })
+            }
+            AccessChange::Revoke { user, grants } => {
+                Self::Revoke(UserAndGrants { user, grants: grants_to(&grants) })
+            }
+            AccessChange::SetMode { mode, force } => {
+                Self::SetMode(SetMode { mode: mode_to(mode), force })
+            }
         }
     }
 }
 
-/// Refuses a grant whose scope may have been left out by mistake. A caller that sets `after_version` is a client library.
+/// Refuses a grant whose scope may have been left out by mistake. A caller that sets
+/// `after_version` is a client library.
 fn check_scopes(wire: &v1::ChangeAccessRequest) -> Result<(), Reject> {
     let Some(Change::Grant(given)) = &wire.change else { return Ok(()) };
     let lacks_scope = |grant: &v1::Grant| {
-        let is_on_keys = matches!(grant.right(), v1::Right::Read | v1::Right::Write | v1::Right::Admin);
+        let is_on_keys =
+            matches!(grant.right(), v1::Right::Read | v1::Right::Write | v1::Right::Admin);
         is_on_keys && grant.prefix.is_none() && grant.namespace_id == 0
     };
-    if wire.after_version.is_none() && !wire.all_namespaces && given.grants.iter().any(lacks_scope) {
-        return Err(Reject::invalid("a grant has no scope; give it a prefix or a namespace_id, or set all_namespaces"));
+    if wire.after_version.is_none() && !wire.all_namespaces && given.grants.iter().any(lacks_scope)
+    {
+        return Err(Reject::invalid(
+            "a grant has no scope; give it a prefix or a namespace_id, or set all_namespaces",
+        ));
     }
     Ok(())
 }
@@ -111,14 +137,29 @@ impl TryFrom<v1::ChangeAccessRequest> for AccessChange {
 
     fn try_from(wire: v1::ChangeAccessRequest) -> Result<Self, Reject> {
         check_scopes(&wire)?;
-        Ok(match wire.change.ok_or_else(|| Reject::invalid("the request has no change that this node knows; give one"))? {
-            Change::AddUser(wire) => Self::AddUser { user: wire.user, key: wire.key.map(key).transpose()? },
-            Change::RemoveUser(user) => Self::RemoveUser { user },
-            Change::RemoveKey(wire) => Self::RemoveKey { user: wire.user, key: key(wire.key.unwrap_or_default())?.fingerprint },
-            Change::Grant(wire) => Self::Grant { user: wire.user, grants: grants(wire.grants)? },
-            Change::Revoke(wire) => Self::Revoke { user: wire.user, grants: grants(wire.grants)? },
-            Change::SetMode(wire) => Self::SetMode { mode: mode(wire.mode)?, force: wire.force },
-        })
+        Ok(
+            match wire.change.ok_or_else(|| {
+                Reject::invalid("the request has no change that this node knows; give one")
+            })? {
+                Change::AddUser(wire) => {
+                    Self::AddUser { user: wire.user, key: wire.key.map(key).transpose()? }
+                }
+                Change::RemoveUser(user) => Self::RemoveUser { user },
+                Change::RemoveKey(wire) => Self::RemoveKey {
+                    user: wire.user,
+                    key: key(wire.key.unwrap_or_default())?.fingerprint,
+                },
+                Change::Grant(wire) => {
+                    Self::Grant { user: wire.user, grants: grants(wire.grants)? }
+                }
+                Change::Revoke(wire) => {
+                    Self::Revoke { user: wire.user, grants: grants(wire.grants)? }
+                }
+                Change::SetMode(wire) => {
+                    Self::SetMode { mode: mode(wire.mode)?, force: wire.force }
+                }
+            },
+        )
     }
 }
 
@@ -129,7 +170,13 @@ impl From<Users> for v1::UsersResponse {
             keys: keys.into_iter().map(key_to).collect(),
             grants: grants_to(&grants),
         };
-        Self { version, mode: mode_to(mode), users: users.into_iter().map(user).collect(), authority, now_ms }
+        Self {
+            version,
+            mode: mode_to(mode),
+            users: users.into_iter().map(user).collect(),
+            authority,
+            now_ms,
+        }
     }
 }
 
@@ -142,7 +189,13 @@ impl TryFrom<v1::UsersResponse> for Users {
             Ok((wire.name, User { keys, grants: grants(wire.grants)? }))
         };
         let users = wire.users.into_iter().map(user).collect::<Result<_, Reject>>()?;
-        Ok(Self { version: wire.version, mode: mode(wire.mode)?, users, authority: wire.authority, now_ms: wire.now_ms })
+        Ok(Self {
+            version: wire.version,
+            mode: mode(wire.mode)?,
+            users,
+            authority: wire.authority,
+            now_ms: wire.now_ms,
+        })
     }
 }
 
@@ -160,39 +213,44 @@ impl TryFrom<v1::RevokedKeysResponse> for BTreeMap<Fingerprint, NodeId> {
     type Error = Reject;
 
     fn try_from(wire: v1::RevokedKeysResponse) -> Result<Self, Reject> {
-        wire.keys.into_iter().map(|key| Ok((fingerprint(&key.fingerprint)?, NodeId(key.node_id)))).collect()
+        wire.keys
+            .into_iter()
+            .map(|key| Ok((fingerprint(&key.fingerprint)?, NodeId(key.node_id))))
+            .collect()
     }
 }
 
 impl From<Refusals> for v1::RefusalsResponse {
     fn from(all: Refusals) -> Self {
-        let call = |Refusal { user, host, method, reason, count, last_ms, message }| refusals::Call {
-            user,
-            host,
-            method,
-            reason,
-            count,
-            last_ms,
-            message,
+        let call = |Refusal { user, host, method, reason, count, last_ms, message }| {
+            refusals::Call { user, host, method, reason, count, last_ms, message }
         };
-        let keyless = |Keyless { host, connections, last_ms }| refusals::Keyless { host, connections, last_ms };
-        Self { calls: all.calls.into_iter().map(call).collect(), keyless: all.keyless.into_iter().map(keyless).collect() }
+        let keyless = |Keyless { host, connections, last_ms }| refusals::Keyless {
+            host,
+            connections,
+            last_ms,
+        };
+        Self {
+            calls: all.calls.into_iter().map(call).collect(),
+            keyless: all.keyless.into_iter().map(keyless).collect(),
+        }
     }
 }
 
 impl From<v1::RefusalsResponse> for Refusals {
     fn from(all: v1::RefusalsResponse) -> Self {
-        let call = |refusals::Call { user, host, method, reason, count, last_ms, message }| Refusal {
-            user,
-            host,
-            method,
-            reason,
-            count,
-            last_ms,
-            message,
+        let call = |refusals::Call { user, host, method, reason, count, last_ms, message }| {
+            Refusal { user, host, method, reason, count, last_ms, message }
         };
-        let keyless = |refusals::Keyless { host, connections, last_ms }| Keyless { host, connections, last_ms };
-        Self { calls: all.calls.into_iter().map(call).collect(), keyless: all.keyless.into_iter().map(keyless).collect() }
+        let keyless = |refusals::Keyless { host, connections, last_ms }| Keyless {
+            host,
+            connections,
+            last_ms,
+        };
+        Self {
+            calls: all.calls.into_iter().map(call).collect(),
+            keyless: all.keyless.into_iter().map(keyless).collect(),
+        }
     }
 }
 
@@ -216,7 +274,10 @@ impl From<AccessStatus> for v1::AccessStatus {
             rules_version: status.rules_version,
             rules_age_ms: status.rules_age_ms,
             certificate_expires_ms: status.certificate_expires_ms,
-            certificate_key: status.certificate_key.map(|key| Bytes::copy_from_slice(&key.0)).unwrap_or_default(),
+            certificate_key: status
+                .certificate_key
+                .map(|key| Bytes::copy_from_slice(&key.0))
+                .unwrap_or_default(),
             distrusted: status.distrusted,
         }
     }

@@ -8,7 +8,8 @@ use crate::v1;
 
 impl From<Finding> for v1::Finding {
     fn from(Finding { at_ms, detail, span, replaced, diverged, .. }: Finding) -> Self {
-        let [replaced, diverged] = [replaced, diverged].map(|replicas| replicas.iter().map(replica_to).collect::<Vec<_>>());
+        let [replaced, diverged] = [replaced, diverged]
+            .map(|replicas| replicas.iter().map(replica_to).collect::<Vec<_>>());
         Self { at_ms, detail, span, replaced, diverged }
     }
 }
@@ -26,8 +27,17 @@ impl From<v1::Finding> for Finding {
 }
 
 impl From<CheckedSpan> for v1::CheckSpanResponse {
-    fn from(CheckedSpan { partition, replicas, records, bytes, finding, next, .. }: CheckedSpan) -> Self {
-        Self { partition_id: partition.0, replicas, records, bytes, finding: finding.map(Into::into), next }
+    fn from(
+        CheckedSpan { partition, replicas, records, bytes, finding, next, .. }: CheckedSpan,
+    ) -> Self {
+        Self {
+            partition_id: partition.0,
+            replicas,
+            records,
+            bytes,
+            finding: finding.map(Into::into),
+            next,
+        }
     }
 }
 

@@ -4,17 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_types::Reject;
-use kontiki_types::lease::{Expiring, LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing, Ttl};
+use kontiki_types::lease::{
+    Expiring, LeaseId, LeaseRef, LeaseStatus, Life, Lifetime, Lifetimes, Listing, Ttl,
+};
 
 use super::Space;
 use crate::v1;
 
-/// Converts a lease reference in the namespace `space` from protobuf. The lease's home key gets the namespace prefix.
+/// Converts a lease reference in the namespace `space` from protobuf. The lease's home key gets the
+/// namespace prefix.
 pub fn lease_ref_in(space: Space, lease: v1::LeaseRef) -> LeaseRef {
     LeaseRef { id: LeaseId(lease.id), at: space.key(&lease.at) }
 }
 
-/// Converts a lease reference to protobuf. Strips the namespace prefix from `at`, the lease's home key.
+/// Converts a lease reference to protobuf. Strips the namespace prefix from `at`, the lease's home
+/// key.
 pub fn lease_ref_to(id: LeaseId, at: &Bytes) -> Result<v1::LeaseRef, Reject> {
     lease_ref_from(Space::of(at), id, at)
 }
@@ -27,7 +31,9 @@ pub fn lease_ref_from(space: Space, id: LeaseId, at: &Bytes) -> Result<v1::Lease
 pub(super) fn life(space: Space, life: Option<v1::Life>) -> Result<Box<Life<Bytes>>, Reject> {
     match life.and_then(|life| life.end) {
         Some(v1::life::End::TtlMs(ttl_ms)) => Ok(Box::new(Life::Ms(ttl_ms))),
-        Some(v1::life::End::Lease(lease)) => Ok(Box::new(Life::Lease { lease: LeaseId(lease.id), at: space.key(&lease.at) })),
+        Some(v1::life::End::Lease(lease)) => {
+            Ok(Box::new(Life::Lease { lease: LeaseId(lease.id), at: space.key(&lease.at) }))
+        }
         None => Err(Reject::invalid("the `Life` of a key is empty; give it one of ttl_ms, lease")),
     }
 }
@@ -107,7 +113,9 @@ impl From<v1::LifetimesResponse> for Lifetimes {
 impl From<Option<Ttl>> for v1::TtlResponse {
     fn from(ttl: Option<Ttl>) -> Self {
         let end = match ttl {
-            Some(Ttl::Remaining(left)) => Some(v1::ttl_response::End::LeftMs(left.as_millis() as u64)),
+            Some(Ttl::Remaining(left)) => {
+                Some(v1::ttl_response::End::LeftMs(left.as_millis() as u64))
+            }
             Some(Ttl::Leased(lease)) => Some(v1::ttl_response::End::LeaseId(lease.0)),
             _ => None,
         };
@@ -118,7 +126,9 @@ impl From<Option<Ttl>> for v1::TtlResponse {
 impl From<v1::TtlResponse> for Option<Ttl> {
     fn from(response: v1::TtlResponse) -> Self {
         match response.end {
-            Some(v1::ttl_response::End::LeftMs(ms)) => Some(Ttl::Remaining(Duration::from_millis(ms))),
+            Some(v1::ttl_response::End::LeftMs(ms)) => {
+                Some(Ttl::Remaining(Duration::from_millis(ms)))
+            }
             Some(v1::ttl_response::End::LeaseId(lease)) => Some(Ttl::Leased(LeaseId(lease))),
             None => response.exists.then_some(Ttl::Unlimited),
         }

@@ -1,11 +1,12 @@
-//! Converts the partition map to and from protobuf, with its descriptors, replicas and nodes. Ranges use internal keys,
-//! because the map covers all namespaces. `range_text` is their human-readable form.
+//! Converts the partition map to and from protobuf, with its descriptors, replicas and nodes.
+//! Ranges use internal keys, because the map covers all namespaces. `range_text` is their
+//! human-readable form.
 
 use std::collections::BTreeMap;
 
 use kontiki_types::{
-    CallError, ClockKind, Descriptor, Incarnation, KeyRange, NamespaceId, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap,
-    Reject, Replica, ReplicaId, Role, StoreId, key,
+    CallError, ClockKind, Descriptor, Incarnation, KeyRange, NamespaceId, NodeId, NodeInfo,
+    NodeState, PartitionId, PartitionMap, Reject, Replica, ReplicaId, Role, StoreId, key,
 };
 
 use super::{epoch, epoch_to};
@@ -83,7 +84,8 @@ pub fn store_id(text: &str) -> Result<Option<StoreId>, Reject> {
     if text.is_empty() {
         return Ok(None);
     }
-    let id = parse_uuid(text).ok_or_else(|| Reject::invalid(format!("store id `{text}` is not a UUID")))?;
+    let id = parse_uuid(text)
+        .ok_or_else(|| Reject::invalid(format!("store id `{text}` is not a UUID")))?;
     Ok(Some(StoreId(id)))
 }
 
@@ -102,7 +104,14 @@ pub fn node_info(wire: v1::NodeInfo) -> Result<NodeInfo, Reject> {
     };
     let incarnation = Incarnation { starts: wire.starts, nonce: wire.start_nonce };
     let store = store_id(&wire.store_id)?;
-    Ok(NodeInfo { id: NodeId(wire.node_id), store, addr: wire.addr, zone: wire.zone, incarnation, state })
+    Ok(NodeInfo {
+        id: NodeId(wire.node_id),
+        store,
+        addr: wire.addr,
+        zone: wire.zone,
+        incarnation,
+        state,
+    })
 }
 
 /// Converts a node's record to protobuf.
@@ -125,7 +134,10 @@ pub fn node_info_to(node: &NodeInfo) -> v1::NodeInfo {
 }
 
 /// Converts the whole map and the known leaders to protobuf.
-pub fn partitions_response(map: &PartitionMap, leaders: &BTreeMap<PartitionId, NodeId>) -> v1::PartitionsResponse {
+pub fn partitions_response(
+    map: &PartitionMap,
+    leaders: &BTreeMap<PartitionId, NodeId>,
+) -> v1::PartitionsResponse {
     v1::PartitionsResponse {
         partitions: map.partitions.iter().map(descriptor_to).collect(),
         nodes: map.nodes.iter().map(node_info_to).collect(),
@@ -138,5 +150,8 @@ pub fn partitions_response(map: &PartitionMap, leaders: &BTreeMap<PartitionId, N
 pub fn partition_map(response: v1::PartitionsResponse) -> Result<PartitionMap, CallError> {
     let partitions = response.partitions.into_iter().map(descriptor).collect();
     let nodes = response.nodes.into_iter().map(node_info).collect::<Result<_, _>>()?;
-    Ok(PartitionMap { level: response.cluster_level.into(), ..PartitionMap::new(partitions, nodes) })
+    Ok(PartitionMap {
+        level: response.cluster_level.into(),
+        ..PartitionMap::new(partitions, nodes)
+    })
 }

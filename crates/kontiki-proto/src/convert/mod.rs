@@ -1,6 +1,6 @@
-//! Conversions between protobuf messages and Kontiki's types. Incoming requests are checked against `limits`. A conversion
-//! to protobuf fails only for system keys, or for keys from two namespaces. Conversions use only a request's
-//! `namespace_id`, so a node must resolve a namespace name first.
+//! Conversions between protobuf messages and Kontiki's types. Incoming requests are checked against
+//! `limits`. A conversion to protobuf fails only for system keys, or for keys from two namespaces.
+//! Conversions use only a request's `namespace_id`, so a node must resolve a namespace name first.
 //!
 //! ```text
 //!   v1::GetRequest ... --- read  ---> Asked<(ReadLevel, Read)>      ReadReply  --- read  ---> v1::GetResponse ...
@@ -25,28 +25,33 @@ mod write;
 use bytes::Bytes;
 use kontiki_types::command::Route;
 use kontiki_types::limits::TOKEN_PARTITIONS_MAX;
-use kontiki_types::{ClusterId, Epoch, KeyRange, NodeId, PartitionId, Reject, RequestId, SessionId, Token, Version};
+use kontiki_types::{
+    ClusterId, Epoch, KeyRange, NodeId, PartitionId, Reject, RequestId, SessionId, Token, Version,
+};
 
 pub use map::{
-    descriptor, descriptor_to, node_info, node_info_to, parse_uuid, partition_map, partitions_response, store_id, store_id_text,
+    descriptor, descriptor_to, node_info, node_info_to, parse_uuid, partition_map,
+    partitions_response, store_id, store_id_text,
 };
 pub use read::{
-    batch_get_request, batch_get_response, changes_request, changes_response, clock_request, clock_response, get_request,
-    get_response, read_level, read_of_batch_get, read_of_changes, read_of_clock, read_of_get, read_of_scan, reply_of_batch_get,
-    reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, scan_request, scan_response, user_change, user_row,
+    batch_get_request, batch_get_response, changes_request, changes_response, clock_request,
+    clock_response, get_request, get_response, read_level, read_of_batch_get, read_of_changes,
+    read_of_clock, read_of_get, read_of_scan, reply_of_batch_get, reply_of_changes, reply_of_clock,
+    reply_of_get, reply_of_scan, row, scan_request, scan_response, user_change, user_row,
 };
 pub use report::{attach_explanation, explanation};
 pub use space::Space;
 pub use txn::{read_ranges, turn, turn_to, validate_request};
 pub use write::{
-    bounds_of_prefix, delete_range_response, delete_response, is_paged, open_session_response, put_response, txn_of, txn_request,
-    write_of, write_of_delete, write_of_delete_range, write_of_put, write_reply, write_request, write_response,
+    bounds_of_prefix, delete_range_response, delete_response, is_paged, open_session_response,
+    put_response, txn_of, txn_request, write_of, write_of_delete, write_of_delete_range,
+    write_of_put, write_reply, write_request, write_response,
 };
 
 use crate::v1;
 
-/// A request, with the route (partition and epoch) that its sender has chosen, if any. A node never forwards a request that has a
-/// route: it serves or rejects it.
+/// A request, with the route (partition and epoch) that its sender has chosen, if any. A node never
+/// forwards a request that has a route: it serves or rejects it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked<T> {
     /// The partition and its epoch. Set by clients that do their own routing.
@@ -70,7 +75,8 @@ pub struct Answerer {
     pub partition: PartitionId,
 }
 
-/// Converts a user key to an internal key by prefixing the `default` namespace. Validation is left to the `limits` module.
+/// Converts a user key to an internal key by prefixing the `default` namespace. Validation is left
+/// to the `limits` module.
 pub fn internal_key(user: &[u8]) -> Bytes {
     Space::DEFAULT.key(user)
 }
@@ -80,8 +86,8 @@ pub fn user_key(internal: &Bytes) -> Result<Bytes, Reject> {
     Space::of(internal).user_key(internal)
 }
 
-/// Converts an internal range to a user range `(start, end)`, clipped to the namespace of its start. An empty end means the
-/// end of the namespace.
+/// Converts an internal range to a user range `(start, end)`, clipped to the namespace of its
+/// start. An empty end means the end of the namespace.
 pub fn user_range(range: &KeyRange) -> Result<(Bytes, Bytes), Reject> {
     Space::of(&range.start).user_range(range)
 }
@@ -107,7 +113,8 @@ fn epoch_to(epoch: Epoch) -> v1::Epoch {
 
 /// Converts a session id from protobuf. Fails if it is missing.
 pub fn session(session: Option<v1::Session>) -> Result<SessionId, Reject> {
-    let session = session.ok_or_else(|| Reject::invalid("request_id has no session; open one with OpenSession"))?;
+    let session = session
+        .ok_or_else(|| Reject::invalid("request_id has no session; open one with OpenSession"))?;
     Ok(SessionId { partition: PartitionId(session.partition_id), opened: Version(session.opened) })
 }
 
@@ -125,7 +132,11 @@ fn request_id(id: Option<v1::RequestId>) -> Result<Option<RequestId>, Reject> {
 }
 
 fn request_id_to(id: &RequestId) -> v1::RequestId {
-    v1::RequestId { session: Some(session_to(id.session)), sequence: id.sequence, acknowledged_below: id.acknowledged_below }
+    v1::RequestId {
+        session: Some(session_to(id.session)),
+        sequence: id.sequence,
+        acknowledged_below: id.acknowledged_below,
+    }
 }
 
 /// Converts a read token from protobuf. Fails if it lists too many partitions.
@@ -137,12 +148,17 @@ pub fn token(token: v1::Token) -> Result<Token, Reject> {
             limit: TOKEN_PARTITIONS_MAX as u64,
         });
     }
-    let seen = token.seen.into_iter().map(|(partition, version)| (PartitionId(partition), Version(version)));
+    let seen = token
+        .seen
+        .into_iter()
+        .map(|(partition, version)| (PartitionId(partition), Version(version)));
     let cluster = match token.cluster_id.as_str() {
         "" => None,
         text => {
             let id = ClusterId::parse(text);
-            Some(id.ok_or_else(|| Reject::invalid(format!("the token's cluster id `{text}` is not a UUID")))?)
+            Some(id.ok_or_else(|| {
+                Reject::invalid(format!("the token's cluster id `{text}` is not a UUID"))
+            })?)
         }
     };
     Ok(Token { seen: seen.collect(), cluster })
@@ -151,7 +167,10 @@ pub fn token(token: v1::Token) -> Result<Token, Reject> {
 /// Converts a read token to protobuf.
 pub(crate) fn token_to(token: &Token) -> v1::Token {
     let cluster_id = token.cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
-    v1::Token { seen: token.seen.iter().map(|(partition, version)| (partition.0, version.0)).collect(), cluster_id }
+    v1::Token {
+        seen: token.seen.iter().map(|(partition, version)| (partition.0, version.0)).collect(),
+        cluster_id,
+    }
 }
 
 /// Builds the response header for a call that the client routed to one partition.
@@ -166,15 +185,24 @@ pub fn header(from: Answerer, clock: Version, age_ms: u64) -> v1::ResponseHeader
     }
 }
 
-/// Builds the response header for a call that named no partition. The read token lists the partitions that were read or written.
+/// Builds the response header for a call that named no partition. The read token lists the
+/// partitions that were read or written.
 pub fn header_with_token(node: NodeId, token: &Token, age_ms: u64) -> v1::ResponseHeader {
     let only = if token.seen.len() == 1 { token.seen.first_key_value() } else { None };
-    let (partition_id, clock) = only.map_or((0, 0), |(partition, version)| (partition.0, version.0));
-    v1::ResponseHeader { node_id: node.0, partition_id, clock, age_ms, token: Some(token_to(token)), namespace_id: 0 }
+    let (partition_id, clock) =
+        only.map_or((0, 0), |(partition, version)| (partition.0, version.0));
+    v1::ResponseHeader {
+        node_id: node.0,
+        partition_id,
+        clock,
+        age_ms,
+        token: Some(token_to(token)),
+        namespace_id: 0,
+    }
 }
 
-/// Creates the error for a response that lacks a required field, which means that the sender is faulty or not a Kontiki
-/// node.
+/// Creates the error for a response that lacks a required field, which means that the sender is
+/// faulty or not a Kontiki node.
 fn missing(what: &str) -> kontiki_types::CallError {
     kontiki_types::CallError::unavailable(format!(
         "the response carries no {what}; is the other side a Kontiki node of this version?"

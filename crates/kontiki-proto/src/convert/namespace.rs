@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use kontiki_types::namespace::{
-    Namespace, NamespaceChange, NamespaceList, QuotaChange, Quotas, Selection, Usage, UsageQuery, Usages,
+    Namespace, NamespaceChange, NamespaceList, QuotaChange, Quotas, Selection, Usage, UsageQuery,
+    Usages,
 };
 use kontiki_types::{NamespaceId, Reject, Version};
 
 use crate::v1;
 use crate::v1::change_namespace_request::{Change, Delete, Empty, Rename};
 
-fn quotas_to(QuotaChange { bytes, reads, writes, weight, total_bytes, .. }: QuotaChange) -> v1::Quotas {
+fn quotas_to(
+    QuotaChange { bytes, reads, writes, weight, total_bytes, .. }: QuotaChange,
+) -> v1::Quotas {
     v1::Quotas { bytes, reads, writes, weight, total_bytes }
 }
 
@@ -24,8 +27,12 @@ fn quotas(wire: v1::Quotas) -> QuotaChange {
     change
 }
 
-/// Converts a namespace change to protobuf. Fails for a kind of change that has no protobuf message.
-pub fn change_request(change: NamespaceChange, after: u64) -> Result<v1::ChangeNamespaceRequest, Reject> {
+/// Converts a namespace change to protobuf. Fails for a kind of change that has no protobuf
+/// message.
+pub fn change_request(
+    change: NamespaceChange,
+    after: u64,
+) -> Result<v1::ChangeNamespaceRequest, Reject> {
     let name = change.name().to_owned();
     let change = match change {
         NamespaceChange::Create { quotas, .. } => Change::Create(quotas_to(quotas)),
@@ -37,7 +44,9 @@ pub fn change_request(change: NamespaceChange, after: u64) -> Result<v1::ChangeN
         NamespaceChange::Pin { .. } => Change::Pin(Empty {}),
         NamespaceChange::Replace { with, .. } => Change::ReplaceWith(with),
         NamespaceChange::PinOnce { .. } => Change::PinOnce(Empty {}),
-        other => return Err(Reject::invalid(format!("gRPC has no message for the change `{other}`"))),
+        other => {
+            return Err(Reject::invalid(format!("gRPC has no message for the change `{other}`")));
+        }
     };
     Ok(v1::ChangeNamespaceRequest { name, change: Some(change), after_version: Some(after) })
 }
@@ -45,25 +54,35 @@ pub fn change_request(change: NamespaceChange, after: u64) -> Result<v1::ChangeN
 impl TryFrom<v1::ChangeNamespaceRequest> for NamespaceChange {
     type Error = Reject;
 
-    fn try_from(v1::ChangeNamespaceRequest { name, change, .. }: v1::ChangeNamespaceRequest) -> Result<Self, Reject> {
-        Ok(match change.ok_or_else(|| Reject::invalid("the request has no change that this node knows; give one"))? {
-            Change::Create(wire) => Self::Create { name, quotas: quotas(wire) },
-            Change::Rename(Rename { to, keep }) => Self::Rename { name, to, keep },
-            Change::SetQuotas(wire) => Self::SetQuotas { name, quotas: quotas(wire) },
-            Change::Delete(Delete { now }) => Self::Delete { name, now },
-            Change::Undelete(Empty {}) => Self::Undelete { name },
-            Change::Expire(Empty {}) => Self::Expire { name },
-            Change::Pin(Empty {}) => Self::Pin { name },
-            Change::ReplaceWith(with) => Self::Replace { name, with },
-            Change::PinOnce(Empty {}) => Self::PinOnce { name },
-        })
+    fn try_from(
+        v1::ChangeNamespaceRequest { name, change, .. }: v1::ChangeNamespaceRequest,
+    ) -> Result<Self, Reject> {
+        Ok(
+            match change.ok_or_else(|| {
+                Reject::invalid("the request has no change that this node knows; give one")
+            })? {
+                Change::Create(wire) => Self::Create { name, quotas: quotas(wire) },
+                Change::Rename(Rename { to, keep }) => Self::Rename { name, to, keep },
+                Change::SetQuotas(wire) => Self::SetQuotas { name, quotas: quotas(wire) },
+                Change::Delete(Delete { now }) => Self::Delete { name, now },
+                Change::Undelete(Empty {}) => Self::Undelete { name },
+                Change::Expire(Empty {}) => Self::Expire { name },
+                Change::Pin(Empty {}) => Self::Pin { name },
+                Change::ReplaceWith(with) => Self::Replace { name, with },
+                Change::PinOnce(Empty {}) => Self::PinOnce { name },
+            },
+        )
     }
 }
 
 impl From<Selection> for v1::ListNamespacesRequest {
     fn from(selection: Selection) -> Self {
         let with_usage = selection == Selection::Measured;
-        Self { name: if let Selection::Named(name) = selection { Some(name) } else { None }, with_usage, local_only: true }
+        Self {
+            name: if let Selection::Named(name) = selection { Some(name) } else { None },
+            with_usage,
+            local_only: true,
+        }
     }
 }
 
@@ -75,13 +94,8 @@ impl From<v1::ListNamespacesRequest> for Selection {
 
 /// Converts namespace usage to protobuf.
 pub fn usages_to(usages: Usages) -> BTreeMap<u32, v1::Usage> {
-    let one = |Usage { bytes, reads, writes, load_us, total_bytes, is_size_unverified, .. }| v1::Usage {
-        bytes,
-        reads,
-        writes,
-        load_us,
-        total_bytes,
-        is_size_unverified,
+    let one = |Usage { bytes, reads, writes, load_us, total_bytes, is_size_unverified, .. }| {
+        v1::Usage { bytes, reads, writes, load_us, total_bytes, is_size_unverified }
     };
     usages.into_iter().map(|(id, usage)| (id.0, one(usage))).collect()
 }
@@ -108,11 +122,21 @@ impl From<NamespaceList> for v1::ListNamespacesResponse {
             let bytes = limit(quotas.bytes);
             let reads = limit(quotas.reads);
             let writes = limit(quotas.writes);
-            let quotas =
-                Some(v1::Quotas { bytes, reads, writes, weight: Some(quotas.weight), total_bytes: limit(quotas.total_bytes) });
+            let quotas = Some(v1::Quotas {
+                bytes,
+                reads,
+                writes,
+                weight: Some(quotas.weight),
+                total_bytes: limit(quotas.total_bytes),
+            });
             v1::Namespace { id: id.0, name, aliases, quotas, gone_at_ms, named_at: named_at.0 }
         };
-        Self { version, namespaces: namespaces.into_iter().map(one).collect(), usages: usages_to(usages), now_ms }
+        Self {
+            version,
+            namespaces: namespaces.into_iter().map(one).collect(),
+            usages: usages_to(usages),
+            now_ms,
+        }
     }
 }
 
@@ -122,7 +146,8 @@ impl TryFrom<v1::ListNamespacesResponse> for NamespaceList {
     fn try_from(wire: v1::ListNamespacesResponse) -> Result<Self, Reject> {
         let one = |wire: v1::Namespace| {
             let mut namespace = Namespace::new(NamespaceId(wire.id), wire.name);
-            namespace.quotas = quotas(wire.quotas.unwrap_or_default()).applied_to(Quotas::default())?;
+            namespace.quotas =
+                quotas(wire.quotas.unwrap_or_default()).applied_to(Quotas::default())?;
             namespace.aliases = wire.aliases;
             namespace.gone_at_ms = wire.gone_at_ms;
             namespace.named_at = Version(wire.named_at);
@@ -145,7 +170,10 @@ impl From<UsageQuery> for v1::UsageRequest {
 
 impl From<v1::UsageRequest> for UsageQuery {
     fn from(wire: v1::UsageRequest) -> Self {
-        Self { only_limited: wire.only_limited, fresh: wire.fresh_namespace_ids.into_iter().map(NamespaceId).collect() }
+        Self {
+            only_limited: wire.only_limited,
+            fresh: wire.fresh_namespace_ids.into_iter().map(NamespaceId).collect(),
+        }
     }
 }
 

@@ -2,7 +2,8 @@
 
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::{
-    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange, SplitLimit,
+    BoundaryReason, Capacity, Figures, Hot, PartitionSettings, ReplicaReport, SettingsChange,
+    SplitLimit,
 };
 use kontiki_types::reshape::{Reshaped, Seal};
 use kontiki_types::{Epoch, NodeId, PartitionId, Reject};
@@ -12,13 +13,18 @@ use crate::v1::{self, figures, split_limit::Limit};
 
 impl From<Reshaped> for v1::ReshapeResponse {
     fn from(Reshaped { changed, partitions, gone, .. }: Reshaped) -> Self {
-        Self { changed, partitions: partitions.iter().map(descriptor_to).collect(), gone_partition_id: gone.map(|id| id.0) }
+        Self {
+            changed,
+            partitions: partitions.iter().map(descriptor_to).collect(),
+            gone_partition_id: gone.map(|id| id.0),
+        }
     }
 }
 
 impl From<v1::ReshapeResponse> for Reshaped {
     fn from(wire: v1::ReshapeResponse) -> Self {
-        let mut reshaped = Self::new(wire.changed, wire.partitions.into_iter().map(descriptor).collect());
+        let mut reshaped =
+            Self::new(wire.changed, wire.partitions.into_iter().map(descriptor).collect());
         reshaped.gone = wire.gone_partition_id.map(PartitionId);
         reshaped
     }
@@ -47,7 +53,11 @@ impl From<v1::SplitLimit> for SplitLimit {
 
 impl From<SettingsChange> for v1::PartitionSettings {
     fn from(SettingsChange { split_size, split_load, merge, .. }: SettingsChange) -> Self {
-        Self { split_size: split_size.map(Into::into), split_load: split_load.map(Into::into), merge }
+        Self {
+            split_size: split_size.map(Into::into),
+            split_load: split_load.map(Into::into),
+            merge,
+        }
     }
 }
 
@@ -77,7 +87,17 @@ impl TryFrom<v1::PartitionSettings> for PartitionSettings {
 
 impl From<ReplicaReport> for v1::ReplicaReport {
     fn from(report: ReplicaReport) -> Self {
-        let ReplicaReport { node, descriptor, has_state, seal, figures, capacity, boundaries, merges_unknown, .. } = report;
+        let ReplicaReport {
+            node,
+            descriptor,
+            has_state,
+            seal,
+            figures,
+            capacity,
+            boundaries,
+            merges_unknown,
+            ..
+        } = report;
         let seal = seal.map(|Seal { into, index }| v1::Seal {
             into_partition_id: into.partition.0,
             into_conf: into.epoch.conf,
@@ -85,14 +105,17 @@ impl From<ReplicaReport> for v1::ReplicaReport {
             index,
         });
 
-        let capacity = capacity.map(|Capacity { millicores, disk_bytes, disk_free_bytes, .. }| v1::Capacity {
-            millicores,
-            disk_bytes,
-            disk_free_bytes,
-        });
+        let capacity =
+            capacity.map(|Capacity { millicores, disk_bytes, disk_free_bytes, .. }| v1::Capacity {
+                millicores,
+                disk_bytes,
+                disk_free_bytes,
+            });
 
-        let boundaries =
-            boundaries.into_iter().map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() }).collect();
+        let boundaries = boundaries
+            .into_iter()
+            .map(|(key, reason)| v1::Boundary { key, reason: reason.name().to_owned() })
+            .collect();
         let descriptor = Some(descriptor_to(&descriptor));
         let figures = figures.map(Into::into);
         let checked_ms = report.checked_ms;
@@ -117,11 +140,16 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
     type Error = Reject;
 
     fn try_from(wire: v1::ReplicaReport) -> Result<Self, Reject> {
-        let of = wire.descriptor.ok_or_else(|| Reject::invalid("the replica report has no partition"))?;
+        let of = wire
+            .descriptor
+            .ok_or_else(|| Reject::invalid("the replica report has no partition"))?;
         let mut report = Self::new(NodeId(wire.node_id), descriptor(of));
         report.seal = wire.seal.map(|seal| {
             let epoch = Epoch { conf: seal.into_conf, bounds: seal.into_bounds };
-            Seal { into: Route { partition: PartitionId(seal.into_partition_id), epoch }, index: seal.index }
+            Seal {
+                into: Route { partition: PartitionId(seal.into_partition_id), epoch },
+                index: seal.index,
+            }
         });
         report.has_state = wire.has_state;
         report.figures = wire.figures.map(Into::into);
@@ -132,7 +160,11 @@ impl TryFrom<v1::ReplicaReport> for ReplicaReport {
             capacity.disk_free_bytes = wire.disk_free_bytes;
             capacity
         });
-        report.boundaries = wire.boundaries.into_iter().map(|wire| (wire.key, BoundaryReason::named(&wire.reason))).collect();
+        report.boundaries = wire
+            .boundaries
+            .into_iter()
+            .map(|wire| (wire.key, BoundaryReason::named(&wire.reason)))
+            .collect();
         report.is_requested_leader = wire.is_requested_leader;
         report.merges_unknown = wire.merges_unknown;
         report.checked_ms = wire.checked_ms;
@@ -145,7 +177,15 @@ impl From<Figures> for v1::Figures {
     fn from(all: Figures) -> Self {
         let Figures { size_bytes, size_cut, load_us, peak_load_us, hot, writes_at_end, .. } = all;
         let Figures { stored_bytes, apply_us, peak_apply_us, lease_percent, lease_cut, .. } = all;
-        let Figures { stored_cut, calls_us, peak_calls_us, calls_cut, left_calls_us, is_size_unverified, .. } = all;
+        let Figures {
+            stored_cut,
+            calls_us,
+            peak_calls_us,
+            calls_cut,
+            left_calls_us,
+            is_size_unverified,
+            ..
+        } = all;
         let (hot, left_load_us) = match hot {
             None => (None, 0),
             Some(Hot::Cut { at, left_load_us }) => (Some(figures::Hot::HotCut(at)), left_load_us),

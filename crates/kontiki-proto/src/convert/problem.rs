@@ -7,13 +7,15 @@ use crate::v1;
 
 impl From<NodeProblems> for v1::ProblemsResponse {
     fn from(own: NodeProblems) -> Self {
-        let problems = own.problems.into_iter().map(|Problem { code, severity, node, summary, remedy, .. }| v1::Problem {
-            code,
-            severity: severity.name().to_owned(),
-            node_id: node.map(|node| node.0),
-            summary,
-            remedy,
-        });
+        let problems = own.problems.into_iter().map(
+            |Problem { code, severity, node, summary, remedy, .. }| v1::Problem {
+                code,
+                severity: severity.name().to_owned(),
+                node_id: node.map(|node| node.0),
+                summary,
+                remedy,
+            },
+        );
         let links = own.links.into_iter().map(|(peer, link)| v1::PeerLink {
             node_id: peer.0,
             answered_ago_ms: link.answered_ago_ms,
@@ -24,7 +26,11 @@ impl From<NodeProblems> for v1::ProblemsResponse {
             drops_large_packets: link.drops_large_packets,
             refusal: link.refusal,
         });
-        let election = |((PartitionId(partition_id), term), ago_ms)| v1::UnplannedElection { partition_id, term, ago_ms };
+        let election = |((PartitionId(partition_id), term), ago_ms)| v1::UnplannedElection {
+            partition_id,
+            term,
+            ago_ms,
+        };
 
         Self {
             node_id: own.node.0,
@@ -44,8 +50,15 @@ impl From<v1::ProblemsResponse> for NodeProblems {
     fn from(response: v1::ProblemsResponse) -> Self {
         let problems = response.problems.into_iter().map(|wire| {
             // A severity of a newer release must not be overlooked.
-            let mild = [Severity::Note, Severity::Warning].into_iter().find(|severity| severity.name() == wire.severity);
-            let mut problem = Problem::new(&wire.code, mild.unwrap_or(Severity::Critical), wire.summary, wire.remedy);
+            let mild = [Severity::Note, Severity::Warning]
+                .into_iter()
+                .find(|severity| severity.name() == wire.severity);
+            let mut problem = Problem::new(
+                &wire.code,
+                mild.unwrap_or(Severity::Critical),
+                wire.summary,
+                wire.remedy,
+            );
             problem.node = wire.node_id.map(NodeId);
             problem
         });
@@ -60,10 +73,14 @@ impl From<v1::ProblemsResponse> for NodeProblems {
             link.refusal = wire.refusal;
             (NodeId(wire.node_id), link)
         });
-        let elections = response.elections.into_iter().map(|wire| ((PartitionId(wire.partition_id), wire.term), wire.ago_ms));
+        let elections = response
+            .elections
+            .into_iter()
+            .map(|wire| ((PartitionId(wire.partition_id), wire.term), wire.ago_ms));
 
         let backups = [response.backup_interval_ms, response.backup_ms];
-        let mut own = Self::new(NodeId(response.node_id), problems.collect(), response.wall_ms, backups);
+        let mut own =
+            Self::new(NodeId(response.node_id), problems.collect(), response.wall_ms, backups);
         own.backup_proven_ms = response.backup_proven_ms;
         own.links = links.collect();
         own.elections = elections.collect();

@@ -1,4 +1,5 @@
-//! Converts reads to and from protobuf: `Get`, `BatchGet`, `Clock`, and single pages of `Scan` and `Changes`.
+//! Converts reads to and from protobuf: `Get`, `BatchGet`, `Clock`, and single pages of `Scan` and
+//! `Changes`.
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
@@ -51,7 +52,11 @@ pub fn user_row(row: Row) -> v1::Row {
     v1::Row { key: row.key, value: row.value, version: row.version.0 }
 }
 
-fn checked(route: Option<v1::Route>, level: Option<v1::ReadLevel>, read: Read) -> Result<Asked<(ReadLevel, Read)>, Reject> {
+fn checked(
+    route: Option<v1::Route>,
+    level: Option<v1::ReadLevel>,
+    read: Read,
+) -> Result<Asked<(ReadLevel, Read)>, Reject> {
     limits::check_read(&read)?;
     Ok(Asked::new(route, (read_level(level)?, read)))
 }
@@ -73,23 +78,31 @@ pub fn read_of_batch_get(request: v1::BatchGetRequest) -> Result<Asked<(ReadLeve
     checked(request.route, request.level, Read::Get { keys })
 }
 
-/// Converts and validates a `Scan` request. A request routed to one partition asks for one page. Any other request is converted
-/// to a read of the scan's first page, whose `rows_max` is the request's `limit`, capped at the page size.
+/// Converts and validates a `Scan` request. A request routed to one partition asks for one page.
+/// Any other request is converted to a read of the scan's first page, whose `rows_max` is the
+/// request's `limit`, capped at the page size.
 pub fn read_of_scan(request: v1::ScanRequest) -> Result<Asked<(ReadLevel, Read)>, Reject> {
     let space = Space::named(request.namespace_id);
-    let (start, end) = match (request.prefix.is_empty(), request.start.is_empty() && request.end.is_empty()) {
-        (true, _) => (request.start, request.end),
-        (false, true) => (request.prefix.clone(), key::prefix_end(&request.prefix)),
-        (false, false) => return Err(Reject::invalid("both a prefix and a start or end are given; use one of them")),
-    };
+    let (start, end) =
+        match (request.prefix.is_empty(), request.start.is_empty() && request.end.is_empty()) {
+            (true, _) => (request.start, request.end),
+            (false, true) => (request.prefix.clone(), key::prefix_end(&request.prefix)),
+            (false, false) => {
+                return Err(Reject::invalid(
+                    "both a prefix and a start or end are given; use one of them",
+                ));
+            }
+        };
     let rows_max = match request.limit {
         0 => SCAN_ROWS_MAX,
         limit if request.route.is_none() => limit.min(u64::from(SCAN_ROWS_MAX)) as u32,
         limit => u32::try_from(limit).unwrap_or(u32::MAX),
     };
-    let bytes_max = if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
+    let bytes_max =
+        if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
     let range = space.range(&start, &end);
-    let scan = Scan { range, reverse: request.reverse, keys_only: request.keys_only, rows_max, bytes_max };
+    let scan =
+        Scan { range, reverse: request.reverse, keys_only: request.keys_only, rows_max, bytes_max };
     checked(request.route, request.level, Read::Scan(scan))
 }
 
@@ -111,7 +124,11 @@ pub fn get_request(route: Route, level: &ReadLevel, key: &Bytes) -> Result<v1::G
 }
 
 /// Builds the `BatchGet` request for several keys.
-pub fn batch_get_request(route: Route, level: &ReadLevel, keys: &[Bytes]) -> Result<v1::BatchGetRequest, Reject> {
+pub fn batch_get_request(
+    route: Route,
+    level: &ReadLevel,
+    keys: &[Bytes],
+) -> Result<v1::BatchGetRequest, Reject> {
     let space = Space::of_first(keys);
     let keys = keys.iter().map(|key| space.user_key(key)).collect::<Result<_, _>>()?;
     Ok(v1::BatchGetRequest {
@@ -125,7 +142,11 @@ pub fn batch_get_request(route: Route, level: &ReadLevel, keys: &[Bytes]) -> Res
 }
 
 /// Builds the `Scan` request for one page.
-pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::ScanRequest, Reject> {
+pub fn scan_request(
+    route: Route,
+    level: &ReadLevel,
+    scan: &Scan,
+) -> Result<v1::ScanRequest, Reject> {
     let space = Space::of(&scan.range.start);
     let (start, end) = space.user_range(&scan.range)?;
     Ok(v1::ScanRequest {
@@ -145,17 +166,20 @@ pub fn scan_request(route: Route, level: &ReadLevel, scan: &Scan) -> Result<v1::
     })
 }
 
-/// Converts and validates a `Changes` request. A request routed to one partition asks for one page. Any other request is
-/// converted to a read of the first page. The returned version is `Version::ZERO` if the request is for the newest version.
+/// Converts and validates a `Changes` request. A request routed to one partition asks for one page.
+/// Any other request is converted to a read of the first page. The returned version is
+/// `Version::ZERO` if the request is for the newest version.
 pub fn read_of_changes(request: v1::ChangesRequest) -> Result<Asked<(Version, Changes)>, Reject> {
     let space = Space::named(request.namespace_id);
     if request.route.is_some() && request.snapshot_version == 0 {
         return Err(Reject::invalid(
-            "the request has a route and no snapshot_version; a client that routes its own requests must choose the version",
+            "the request has a route and no snapshot_version; a client that routes its own \
+             requests must choose the version",
         ));
     }
     let rows_max = if request.page_rows_max == 0 { SCAN_ROWS_MAX } else { request.page_rows_max };
-    let bytes_max = if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
+    let bytes_max =
+        if request.page_bytes_max == 0 { SCAN_PAGE_BYTES_MAX } else { request.page_bytes_max };
     let range = space.range(&request.start, &request.end);
     let changes = Changes { range, after: Version(request.after_version), rows_max, bytes_max };
     limits::check_read(&Read::Changes(changes.clone()))?;
@@ -163,7 +187,11 @@ pub fn read_of_changes(request: v1::ChangesRequest) -> Result<Asked<(Version, Ch
 }
 
 /// Builds the `Changes` request for one page at a version.
-pub fn changes_request(route: Route, at: Version, changes: &Changes) -> Result<v1::ChangesRequest, Reject> {
+pub fn changes_request(
+    route: Route,
+    at: Version,
+    changes: &Changes,
+) -> Result<v1::ChangesRequest, Reject> {
     let space = Space::of(&changes.range.start);
     let (start, end) = space.user_range(&changes.range)?;
     Ok(v1::ChangesRequest {
@@ -186,7 +214,12 @@ pub fn user_change(change: Change) -> v1::Change {
 
 /// Builds a `Clock` request. A non-zero `advance_to` also advances the clock.
 pub fn clock_request(route: Route, level: &ReadLevel, advance_to: Version) -> v1::ClockRequest {
-    v1::ClockRequest { advance_to: advance_to.0, level: read_level_to(level), route: Some(route_to(route)), ..Default::default() }
+    v1::ClockRequest {
+        advance_to: advance_to.0,
+        level: read_level_to(level),
+        route: Some(route_to(route)),
+        ..Default::default()
+    }
 }
 
 fn wrong_kind() -> Reject {
@@ -197,11 +230,18 @@ fn wrong_kind() -> Reject {
 fn header_of(from: Answerer, reply: &ReadReply) -> Option<v1::ResponseHeader> {
     let space = match &reply.data {
         ReadData::Values(rows) => Space::of_first(rows.iter().flatten().map(|row| &row.key)),
-        ReadData::Page { rows, resume } => Space::of_first(rows.iter().map(|row| &row.key).chain(resume)),
-        ReadData::Changes { changes, resume } => Space::of_first(changes.iter().map(|change| &change.key).chain(resume)),
+        ReadData::Page { rows, resume } => {
+            Space::of_first(rows.iter().map(|row| &row.key).chain(resume))
+        }
+        ReadData::Changes { changes, resume } => {
+            Space::of_first(changes.iter().map(|change| &change.key).chain(resume))
+        }
         ReadData::Clock => Space::DEFAULT,
     };
-    Some(v1::ResponseHeader { namespace_id: space.field(), ..header(from, reply.clock, reply.age_ms) })
+    Some(v1::ResponseHeader {
+        namespace_id: space.field(),
+        ..header(from, reply.clock, reply.age_ms)
+    })
 }
 
 fn space_of(header: Option<&v1::ResponseHeader>) -> Space {
@@ -217,10 +257,14 @@ pub fn get_response(from: Answerer, reply: ReadReply) -> Result<v1::GetResponse,
 }
 
 /// Builds one partition's response to a `BatchGet`.
-pub fn batch_get_response(from: Answerer, reply: ReadReply) -> Result<v1::BatchGetResponse, Reject> {
+pub fn batch_get_response(
+    from: Answerer,
+    reply: ReadReply,
+) -> Result<v1::BatchGetResponse, Reject> {
     let header = header_of(from, &reply);
     let ReadData::Values(values) = reply.data else { return Err(wrong_kind()) };
-    let lookup = |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()?, clock: 0 });
+    let lookup =
+        |value: Option<Row>| Ok(v1::Lookup { row: value.map(row_to).transpose()?, clock: 0 });
     let lookups = values.into_iter().map(lookup).collect::<Result<_, Reject>>()?;
     Ok(v1::BatchGetResponse { header, lookups, turns: Vec::new() })
 }
@@ -238,7 +282,9 @@ pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanRespons
 pub fn changes_response(from: Answerer, reply: ReadReply) -> Result<v1::ChangesResponse, Reject> {
     let header = header_of(from, &reply);
     let ReadData::Changes { changes, resume } = reply.data else { return Err(wrong_kind()) };
-    let changes = changes.into_iter().map(|change| Ok(user_change(Change { key: user_key(&change.key)?, ..change })));
+    let changes = changes
+        .into_iter()
+        .map(|change| Ok(user_change(Change { key: user_key(&change.key)?, ..change })));
     let changes = changes.collect::<Result<_, Reject>>()?;
     let resume = resume.as_ref().map(user_key).transpose()?;
     Ok(v1::ChangesResponse { header, changes, resume, snapshot_version: 0 })
@@ -263,7 +309,11 @@ pub fn reply_of_get(response: v1::GetResponse) -> Result<ReadReply, CallError> {
 /// Extracts the reply from the response to a routed `BatchGet`.
 pub fn reply_of_batch_get(response: v1::BatchGetResponse) -> Result<ReadReply, CallError> {
     let space = space_of(response.header.as_ref());
-    let values = response.lookups.into_iter().map(|lookup| lookup.row.map(|row| row_in(space, row))).collect();
+    let values = response
+        .lookups
+        .into_iter()
+        .map(|lookup| lookup.row.map(|row| row_in(space, row)))
+        .collect();
     reply(response.header, ReadData::Values(values))
 }
 
@@ -278,8 +328,11 @@ pub fn reply_of_scan(response: v1::ScanResponse) -> Result<ReadReply, CallError>
 /// Extracts the reply from the single response to a routed `Changes`.
 pub fn reply_of_changes(response: v1::ChangesResponse) -> Result<ReadReply, CallError> {
     let space = space_of(response.header.as_ref());
-    let change =
-        |change: v1::Change| Change { key: space.key(&change.key), value: change.value, version: Version(change.version) };
+    let change = |change: v1::Change| Change {
+        key: space.key(&change.key),
+        value: change.value,
+        version: Version(change.version),
+    };
     let changes = response.changes.into_iter().map(change).collect();
     let resume = response.resume.map(|key| space.key(&key));
     reply(response.header, ReadData::Changes { changes, resume })

@@ -1,4 +1,5 @@
-//! Converts the timing reports of calls to and from protobuf. An explanation is a list of such reports, sent in gRPC metadata.
+//! Converts the timing reports of calls to and from protobuf. An explanation is a list of such
+//! reports, sent in gRPC metadata.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{EXPLANATION_METADATA, v1};
 
-/// The maximum size of an encoded explanation. Some gRPC libraries accept only 8 KiB of metadata, and that limit applies to the
-/// base64 form.
+/// The maximum size of an encoded explanation. Some gRPC libraries accept only 8 KiB of metadata,
+/// and that limit applies to the base64 form.
 const EXPLANATION_BYTES_MAX: usize = 4096;
 
 fn micros(time: Duration) -> u64 {
@@ -44,18 +45,23 @@ impl From<v1::CallReport> for CallReport {
         report.ended_ms = message.ended_ms;
         report.error = message.error;
         for time in message.stages {
-            report.add(StageTime::new(Stage::named(&time.stage), Duration::from_micros(time.took_us), time.cause));
+            report.add(StageTime::new(
+                Stage::named(&time.stage),
+                Duration::from_micros(time.took_us),
+                time.cause,
+            ));
         }
         report
     }
 }
 
-/// Adds an explanation to the metadata of a response. If the explanation is too large, the reports with the shortest durations
-/// are left out.
+/// Adds an explanation to the metadata of a response. If the explanation is too large, the reports
+/// with the shortest durations are left out.
 pub fn attach_explanation(metadata: &mut MetadataMap, reports: Vec<CallReport>) {
     let mut message = v1::Explanation { reports: reports.into_iter().map(Into::into).collect() };
     while message.encoded_len() > EXPLANATION_BYTES_MAX
-        && let Some(quickest) = (0..message.reports.len()).min_by_key(|at| message.reports[*at].took_us)
+        && let Some(quickest) =
+            (0..message.reports.len()).min_by_key(|at| message.reports[*at].took_us)
     {
         message.reports.remove(quickest);
     }
@@ -64,7 +70,9 @@ pub fn attach_explanation(metadata: &mut MetadataMap, reports: Vec<CallReport>) 
 
 /// Returns the reports in the metadata of a response, or none if it has no readable explanation.
 pub fn explanation(metadata: &MetadataMap) -> Vec<CallReport> {
-    let message = metadata.get_bin(EXPLANATION_METADATA).and_then(|value| v1::Explanation::decode(value.to_bytes().ok()?).ok());
+    let message = metadata
+        .get_bin(EXPLANATION_METADATA)
+        .and_then(|value| v1::Explanation::decode(value.to_bytes().ok()?).ok());
     message.unwrap_or_default().reports.into_iter().map(Into::into).collect()
 }
 

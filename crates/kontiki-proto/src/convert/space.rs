@@ -31,12 +31,14 @@ impl Space {
         self.0
     }
 
-    /// Returns the value for a `namespace_id` field. `default` is sent as 0, which takes no bytes on the wire.
+    /// Returns the value for a `namespace_id` field. `default` is sent as 0, which takes no bytes
+    /// on the wire.
     pub fn field(self) -> u32 {
         if self == Self::DEFAULT { 0 } else { self.0.0 }
     }
 
-    /// Converts a user key to an internal key by prefixing the namespace. Validation is left to the `limits` module.
+    /// Converts a user key to an internal key by prefixing the namespace. Validation is left to the
+    /// `limits` module.
     pub fn key(self, user: &[u8]) -> Bytes {
         key::internal(self.0, user)
     }
@@ -46,21 +48,25 @@ impl Space {
         KeyRange::in_namespace(self.0, start, end)
     }
 
-    /// Converts an internal key to a user key that shares its buffer. Fails for a key in another namespace.
+    /// Converts an internal key to a user key that shares its buffer. Fails for a key in another
+    /// namespace.
     pub fn user_key(self, internal: &Bytes) -> Result<Bytes, Reject> {
         if key::namespace_of(internal) == self.0 {
             return Ok(internal.slice(key::NAMESPACE_PREFIX_BYTES..));
         }
         let key = key::display(internal);
         let namespace = self.0;
-        Err(Reject::invalid(format!("the key `{key}` is not in {namespace}; give one call the keys of one namespace")))
+        Err(Reject::invalid(format!(
+            "the key `{key}` is not in {namespace}; give one call the keys of one namespace"
+        )))
     }
 
     /// Converts an internal range to a user range, clipped to the namespace.
     pub fn user_range(self, range: &KeyRange) -> Result<(Bytes, Bytes), Reject> {
         let whole = KeyRange::namespace(self.0);
         let subrange = range.intersect(&whole);
-        let end = if subrange.end == whole.end { Bytes::new() } else { self.user_key(&subrange.end)? };
+        let end =
+            if subrange.end == whole.end { Bytes::new() } else { self.user_key(&subrange.end)? };
         Ok((self.user_key(&subrange.start)?, end))
     }
 }

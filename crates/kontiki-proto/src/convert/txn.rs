@@ -1,4 +1,5 @@
-//! Converts turns, requests to validate a transaction's reads, and lists of transactions, to and from protobuf.
+//! Converts turns, requests to validate a transaction's reads, and lists of transactions, to and
+//! from protobuf.
 
 use std::time::Duration;
 
@@ -13,13 +14,27 @@ use crate::v1;
 pub fn turn(turn: v1::Turn) -> Result<TurnRequest, Reject> {
     let v1::Turn { transaction, run, age_us, contended, holds_others, ends } = turn;
     limits::at_most("contended keys of one read", contended.len(), TURNS_MAX)?;
-    Ok(TurnRequest { transaction, run, age: Duration::from_micros(age_us), contended, holds_others, ends })
+    Ok(TurnRequest {
+        transaction,
+        run,
+        age: Duration::from_micros(age_us),
+        contended,
+        holds_others,
+        ends,
+    })
 }
 
 /// Converts a turn to protobuf.
 pub fn turn_to(turn: TurnRequest) -> v1::Turn {
     let TurnRequest { transaction, run, age, contended, holds_others, ends } = turn;
-    v1::Turn { transaction, run, age_us: age.as_micros().try_into().unwrap_or(u64::MAX), contended, holds_others, ends }
+    v1::Turn {
+        transaction,
+        run,
+        age_us: age.as_micros().try_into().unwrap_or(u64::MAX),
+        contended,
+        holds_others,
+        ends,
+    }
 }
 
 /// Converts and checks a `Validate` request.
@@ -28,7 +43,9 @@ pub fn read_ranges(request: v1::ValidateRequest) -> Result<Asked<Vec<ReadRange>>
     let one = |v1::ReadRange { start, end, since_version }| {
         let range = match end {
             Some(end) => space.range(&start, &end),
-            None => limits::check_user_key(&start).map(|()| KeyRange::of_key(&space.key(&start)))?,
+            None => {
+                limits::check_user_key(&start).map(|()| KeyRange::of_key(&space.key(&start)))?
+            }
         };
         Ok(ReadRange { range, since: Version(since_version) })
     };
@@ -41,7 +58,11 @@ pub fn read_ranges(request: v1::ValidateRequest) -> Result<Asked<Vec<ReadRange>>
 pub fn validate_request(route: Route, reads: &[ReadRange]) -> Result<v1::ValidateRequest, Reject> {
     let space = Space::of_first(reads.iter().map(|read| &read.range.start));
     let one = |read: &ReadRange| {
-        space.user_range(&read.range).map(|(start, end)| v1::ReadRange { start, end: Some(end), since_version: read.since.0 })
+        space.user_range(&read.range).map(|(start, end)| v1::ReadRange {
+            start,
+            end: Some(end),
+            since_version: read.since.0,
+        })
     };
     Ok(v1::ValidateRequest {
         reads: reads.iter().map(one).collect::<Result<_, _>>()?,
@@ -52,7 +73,9 @@ pub fn validate_request(route: Route, reads: &[ReadRange]) -> Result<v1::Validat
 }
 
 impl From<TxnStatus> for v1::TransactionStatus {
-    fn from(TxnStatus { id, partition, anchor, namespace, locks, committed, age_ms, .. }: TxnStatus) -> Self {
+    fn from(
+        TxnStatus { id, partition, anchor, namespace, locks, committed, age_ms, .. }: TxnStatus,
+    ) -> Self {
         let namespace_id = Space::named(namespace.0).field();
         Self {
             id,

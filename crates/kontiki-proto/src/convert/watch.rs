@@ -1,4 +1,5 @@
-//! Converts watches to and from protobuf. In both representations, the keys of events have no namespace prefix.
+//! Converts watches to and from protobuf. In both representations, the keys of events have no
+//! namespace prefix.
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
@@ -21,19 +22,33 @@ pub fn bounds(create: &v1::CreateWatch) -> Result<(Bytes, Bytes), Reject> {
 
 /// The filters of a watch.
 pub fn filters(create: &v1::CreateWatch) -> Filters {
-    let v1::CreateWatch { keys_only, without_puts, without_deletes, with_previous, newest_only, .. } = *create;
+    let v1::CreateWatch {
+        keys_only,
+        without_puts,
+        without_deletes,
+        with_previous,
+        newest_only,
+        ..
+    } = *create;
     Filters { keys_only, without_puts, without_deletes, with_previous, newest_only }
 }
 
-/// Converts a request to watch one partition into a subscription. `here` is the id of the cluster that received the request.
+/// Converts a request to watch one partition into a subscription. `here` is the id of the cluster
+/// that received the request.
 pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscription, Reject> {
     let space = Space::named(create.namespace_id);
     let wrong = || {
         Reject::invalid(
-            "a watch with a route needs `from`, and supports neither `rows_first` nor `in_order`; leave the route out",
+            "a watch with a route needs `from`, and supports neither `rows_first` nor `in_order`; \
+             leave the route out",
         )
     };
-    let after = match create.from.as_ref().filter(|_| !create.rows_first && !create.in_order).ok_or_else(wrong)? {
+    let after = match create
+        .from
+        .as_ref()
+        .filter(|_| !create.rows_first && !create.in_order)
+        .ok_or_else(wrong)?
+    {
         create_watch::From::AfterVersion(version) => Frontier::even(Version(*version)),
         create_watch::From::Mark(resume_token) => {
             let resume_token = Mark::from_bytes(resume_token)?;
@@ -46,15 +61,27 @@ pub fn subscription(create: &v1::CreateWatch, here: ClusterId) -> Result<Subscri
         }
     };
     let (start, end) = bounds(create)?;
-    let until = if create.until_version == 0 { Version::MAX } else { Version(create.until_version) };
+    let until =
+        if create.until_version == 0 { Version::MAX } else { Version(create.until_version) };
     let reports_progress = create.reports_progress;
-    Ok(Subscription { range: space.range(&start, &end), after, until, filters: filters(create), reports_progress })
+    Ok(Subscription {
+        range: space.range(&start, &end),
+        after,
+        until,
+        filters: filters(create),
+        reports_progress,
+    })
 }
 
 /// Builds the request for a watch of one partition.
-pub fn create(route: Route, asked: Subscription, cluster: ClusterId) -> Result<v1::CreateWatch, Reject> {
+pub fn create(
+    route: Route,
+    asked: Subscription,
+    cluster: ClusterId,
+) -> Result<v1::CreateWatch, Reject> {
     let space = Space::of(&asked.range.start);
-    let Filters { keys_only, without_puts, without_deletes, with_previous, newest_only } = asked.filters;
+    let Filters { keys_only, without_puts, without_deletes, with_previous, newest_only } =
+        asked.filters;
     let (start, end) = space.user_range(&asked.range)?;
     Ok(v1::CreateWatch {
         start,
@@ -75,7 +102,11 @@ pub fn create(route: Route, asked: Subscription, cluster: ClusterId) -> Result<v
 
 impl From<Event> for v1::Event {
     fn from(Event { key, value, version, expired, previous, .. }: Event) -> Self {
-        let previous = previous.map(|row| v1::Row { key: Bytes::new(), value: row.value, version: row.version.0 });
+        let previous = previous.map(|row| v1::Row {
+            key: Bytes::new(),
+            value: row.value,
+            version: row.version.0,
+        });
         Self { key, value, version: version.0, expired, previous }
     }
 }
@@ -84,7 +115,11 @@ impl From<v1::Event> for Event {
     fn from(told: v1::Event) -> Self {
         let mut event = Self::new(told.key, told.value, Version(told.version));
         event.expired = told.expired;
-        event.previous = told.previous.map(|row| Row { key: event.key.clone(), value: row.value, version: Version(row.version) });
+        event.previous = told.previous.map(|row| Row {
+            key: event.key.clone(),
+            value: row.value,
+            version: Version(row.version),
+        });
         event
     }
 }

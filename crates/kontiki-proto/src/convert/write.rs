@@ -1,5 +1,5 @@
-//! Converts writes to and from protobuf. `Put`, `Delete`, `DeleteRange` (one page) and `Write` all become a `Write<Bytes>`.
-//! This module also builds the response to `OpenSession`.
+//! Converts writes to and from protobuf. `Put`, `Delete`, `DeleteRange` (one page) and `Write` all
+//! become a `Write<Bytes>`. This module also builds the response to `OpenSession`.
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
@@ -7,11 +7,15 @@ use kontiki_types::counter::{self, Increment};
 use kontiki_types::lease::{LeaseId, LeaseRef, append_prefix, append_slot};
 use kontiki_types::txn::Txn;
 use kontiki_types::{
-    CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write, WriteReply, key, limits,
+    CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write,
+    WriteReply, key, limits,
 };
 
 use super::lease::{lease_ref_from, lease_ref_in, life, life_to};
-use super::{Answerer, Asked, Space, header, missing, request_id, request_id_to, route_to, session_to, user_key};
+use super::{
+    Answerer, Asked, Space, header, missing, request_id, request_id_to, route_to, session_to,
+    user_key,
+};
 use crate::v1;
 
 fn checked(
@@ -20,7 +24,10 @@ fn checked(
     conditions: Vec<Condition<Bytes>>,
     ops: Vec<Op<Bytes>>,
 ) -> Result<Asked<Write<Bytes>>, Reject> {
-    let mut asked = Asked::new(route, Write { epoch: Epoch::default(), request: request_id(request)?, conditions, ops });
+    let mut asked = Asked::new(
+        route,
+        Write { epoch: Epoch::default(), request: request_id(request)?, conditions, ops },
+    );
     if let Some(route) = &asked.route {
         asked.body.epoch = route.epoch;
     }
@@ -42,12 +49,16 @@ pub fn write_of_delete(request: v1::DeleteRequest) -> Result<Asked<Write<Bytes>>
     checked(request.route, request.request_id, vec![], vec![delete])
 }
 
-/// Converts and validates a `DeleteRange` request. If it is routed to one partition, it deletes one page of keys.
-pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Write<Bytes>>, Reject> {
+/// Converts and validates a `DeleteRange` request. If it is routed to one partition, it deletes one
+/// page of keys.
+pub fn write_of_delete_range(
+    request: v1::DeleteRangeRequest,
+) -> Result<Asked<Write<Bytes>>, Reject> {
     let space = Space::named(request.namespace_id);
     if request.request_id.is_some() && request.route.is_none() {
         return Err(Reject::invalid(
-            "a request_id without a route: a DeleteRange over several partitions is more than one request",
+            "a request_id without a route: a DeleteRange over several partitions is more than one \
+             request",
         ));
     }
     check_bounds(&request.start, &request.end, request.unbounded || request.route.is_some())?;
@@ -55,38 +66,52 @@ pub fn write_of_delete_range(request: v1::DeleteRangeRequest) -> Result<Asked<Wr
     checked(request.route, request.request_id, vec![], vec![Op::DeleteRange { start, end }])
 }
 
-/// Refuses an empty bound of a range delete, which is indistinguishable from a field that was left out by mistake. A caller with a
-/// route has computed its bounds from the partition map.
+/// Refuses an empty bound of a range delete, which is indistinguishable from a field that was left
+/// out by mistake. A caller with a route has computed its bounds from the partition map.
 fn check_bounds(start: &[u8], end: &[u8], may_be_empty: bool) -> Result<(), Reject> {
     if may_be_empty || !(start.is_empty() || end.is_empty()) {
         return Ok(());
     }
     let bound = if start.is_empty() { "start" } else { "end" };
-    Err(Reject::invalid(format!("the {bound} of the range to delete is empty; give a key, or set `unbounded`")))
+    Err(Reject::invalid(format!(
+        "the {bound} of the range to delete is empty; give a key, or set `unbounded`"
+    )))
 }
 
 /// Returns the range deletes in both branches of a request.
 fn range_deletes(request: &v1::WriteRequest) -> impl Iterator<Item = &v1::DeleteRangeOp> {
     let ops = request.ops.iter().chain(request.else_branch.iter().flat_map(|branch| &branch.ops));
-    ops.filter_map(|op| if let Some(v1::op::Op::DeleteRange(range)) = &op.op { Some(range) } else { None })
+    ops.filter_map(|op| {
+        if let Some(v1::op::Op::DeleteRange(range)) = &op.op { Some(range) } else { None }
+    })
 }
 
-/// Returns the start and end of the user keys that a delete by prefix covers. An empty prefix is rejected, because it is
-/// indistinguishable from a field that was left out by mistake.
+/// Returns the start and end of the user keys that a delete by prefix covers. An empty prefix is
+/// rejected, because it is indistinguishable from a field that was left out by mistake.
 pub fn bounds_of_prefix(prefix: Bytes) -> Result<(Bytes, Bytes), Reject> {
     if prefix.is_empty() {
-        return Err(Reject::invalid("the prefix to delete is empty; give 1 byte or more, or delete a range to remove all keys"));
+        return Err(Reject::invalid(
+            "the prefix to delete is empty; give 1 byte or more, or delete a range to remove all \
+             keys",
+        ));
     }
     limits::at_most("prefix size in bytes", prefix.len(), limits::KEY_BYTES_MAX)?;
     let end = key::prefix_end(&prefix);
     Ok((prefix, end))
 }
 
-/// Returns whether a `Write` request asks for one page of a range delete. It must then contain nothing else.
+/// Returns whether a `Write` request asks for one page of a range delete. It must then contain
+/// nothing else.
 pub fn is_paged(request: &v1::WriteRequest) -> Result<bool, Reject> {
     let is_paged = range_deletes(request).any(|range| range.paged);
-    if is_paged && (request.ops.len() != 1 || !request.conditions.is_empty() || request.else_branch.is_some()) {
-        return Err(Reject::invalid("a paged delete_range must be alone in its write; send the rest after its last page"));
+    if is_paged
+        && (request.ops.len() != 1
+            || !request.conditions.is_empty()
+            || request.else_branch.is_some())
+    {
+        return Err(Reject::invalid(
+            "a paged delete_range must be alone in its write; send the rest after its last page",
+        ));
     }
     Ok(is_paged)
 }
@@ -94,7 +119,8 @@ pub fn is_paged(request: &v1::WriteRequest) -> Result<bool, Reject> {
 /// Converts a `Write` request into a transaction.
 pub fn txn_of(mut request: v1::WriteRequest) -> Result<Asked<Txn>, Reject> {
     if request.route.is_none() {
-        range_deletes(&request).try_for_each(|range| check_bounds(&range.start, &range.end, range.unbounded))?;
+        range_deletes(&request)
+            .try_for_each(|range| check_bounds(&range.start, &range.end, range.unbounded))?;
     }
 
     let space = Space::named(request.namespace_id);
@@ -111,26 +137,45 @@ fn ops(space: Space, ops: Vec<v1::Op>) -> Result<Vec<Op<Bytes>>, Reject> {
 /// Converts and validates a `Write` request, ignoring its else branch and `after_version`.
 pub fn write_of(request: v1::WriteRequest) -> Result<Asked<Write<Bytes>>, Reject> {
     let space = Space::named(request.namespace_id);
-    let conditions = (0..).zip(request.conditions).map(|(at, test)| condition(space, at, test)).collect::<Result<_, _>>()?;
+    let conditions = (0..)
+        .zip(request.conditions)
+        .map(|(at, test)| condition(space, at, test))
+        .collect::<Result<_, _>>()?;
     checked(request.route, request.request_id, conditions, ops(space, request.ops)?)
 }
 
-fn condition(space: Space, at: usize, condition: v1::Condition) -> Result<Condition<Bytes>, Reject> {
+fn condition(
+    space: Space,
+    at: usize,
+    condition: v1::Condition,
+) -> Result<Condition<Bytes>, Reject> {
     use v1::condition::Test;
     let key = space.key(&condition.key);
     let test = condition.test.ok_or_else(|| {
-        Reject::invalid(format!("condition {at} has no test; give it one of exists, absent, version_is, value_is, version_above, version_below, unchanged"))
+        Reject::invalid(format!(
+            "condition {at} has no test; give it one of exists, absent, version_is, value_is, \
+             version_above, version_below, unchanged"
+        ))
     })?;
     match test {
         Test::Exists(true) => Ok(Condition::Exists { key }),
         Test::Absent(true) => Ok(Condition::Absent { key }),
-        // `exists: false` could be read as "absent"; reject it rather than guess what the caller meant.
-        Test::Exists(false) => Err(Reject::invalid(format!("condition {at} has `exists: false`; say `absent: true`"))),
-        Test::Absent(false) => Err(Reject::invalid(format!("condition {at} has `absent: false`; say `exists: true`"))),
+        // `exists: false` could be read as "absent"; reject it rather than guess what the caller
+        // meant.
+        Test::Exists(false) => {
+            Err(Reject::invalid(format!("condition {at} has `exists: false`; say `absent: true`")))
+        }
+        Test::Absent(false) => {
+            Err(Reject::invalid(format!("condition {at} has `absent: false`; say `exists: true`")))
+        }
         Test::VersionIs(version) => Ok(Condition::VersionIs { key, version: Version(version) }),
         Test::ValueIs(value) => Ok(Condition::ValueIs { key, value }),
-        Test::VersionAbove(version) => Ok(Condition::VersionAbove { key, version: Version(version) }),
-        Test::VersionBelow(version) => Ok(Condition::VersionBelow { key, version: Version(version) }),
+        Test::VersionAbove(version) => {
+            Ok(Condition::VersionAbove { key, version: Version(version) })
+        }
+        Test::VersionBelow(version) => {
+            Ok(Condition::VersionBelow { key, version: Version(version) })
+        }
         Test::Unchanged(unchanged) => {
             let KeyRange { start, end } = space.range(&condition.key, &unchanged.end);
             Ok(Condition::Unchanged { start, end, since: Version(unchanged.since_version) })
@@ -153,17 +198,29 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
             let KeyRange { start, end } = space.range(&start, &end);
             Ok(Op::DeleteRange { start, end })
         }
-        Some(Change::PutFor(put)) => Ok(Op::PutFor { key: space.key(&put.key), value: put.value, life: life(space, put.life)? }),
+        Some(Change::PutFor(put)) => Ok(Op::PutFor {
+            key: space.key(&put.key),
+            value: put.value,
+            life: life(space, put.life)?,
+        }),
         Some(Change::Append(append)) => {
             let life = append.life.map(|given| life(space, Some(given))).transpose()?;
-            Ok(Op::Append { slot: append_slot(&space.key(&append.prefix)), value: append.value, life })
+            Ok(Op::Append {
+                slot: append_slot(&space.key(&append.prefix)),
+                value: append.value,
+                life,
+            })
         }
         Some(Change::Grant(grant)) => {
             let LeaseRef { id, at } = lease_ref_in(space, grant.lease.unwrap_or_default());
             Ok(Op::Grant { lease: id, at, ttl_ms: grant.ttl_ms })
         }
-        Some(Change::EndLease(lease)) => Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) }),
-        Some(Change::Touch(touch)) => Ok(Op::Touch { key: space.key(&touch.key), ttl_ms: touch.ttl_ms }),
+        Some(Change::EndLease(lease)) => {
+            Ok(Op::End { lease: LeaseId(lease.id), at: space.key(&lease.at) })
+        }
+        Some(Change::Touch(touch)) => {
+            Ok(Op::Touch { key: space.key(&touch.key), ttl_ms: touch.ttl_ms })
+        }
         Some(Change::Add(add)) => {
             let mut increment = Box::new(Increment::by(add.delta));
             increment.min = add.min;
@@ -171,21 +228,38 @@ fn op(space: Space, at: usize, op: v1::Op) -> Result<Op<Bytes>, Reject> {
             increment.ttl_ms = add.ttl_ms;
             Ok(Op::Add { key: space.key(&add.key), increment })
         }
-        Some(Change::PutKeepingTtl(put)) => Ok(Op::PutKeepingTtl { key: space.key(&put.key), value: put.value }),
+        Some(Change::PutKeepingTtl(put)) => {
+            Ok(Op::PutKeepingTtl { key: space.key(&put.key), value: put.value })
+        }
         None => Err(Reject::invalid(format!(
-            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, put_for, append, grant, end_lease, add, put_keeping_ttl, touch"
+            "operation {at} is empty; give it one of put, delete, delete_range, delete_prefix, \
+             put_for, append, grant, end_lease, add, put_keeping_ttl, touch"
         ))),
     }
 }
 
 /// Builds the request for a write. Values are shared, not copied.
 pub fn write_request(route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequest, Reject> {
-    request_in(Space::of_first(write.ops.iter().map(Op::key).chain(write.conditions.iter().map(Condition::key))), route, write)
+    request_in(
+        Space::of_first(
+            write.ops.iter().map(Op::key).chain(write.conditions.iter().map(Condition::key)),
+        ),
+        route,
+        write,
+    )
 }
 
-fn request_in(space: Space, route: Route, write: &Write<Bytes>) -> Result<v1::WriteRequest, Reject> {
+fn request_in(
+    space: Space,
+    route: Route,
+    write: &Write<Bytes>,
+) -> Result<v1::WriteRequest, Reject> {
     Ok(v1::WriteRequest {
-        conditions: write.conditions.iter().map(|condition| condition_to(space, condition)).collect::<Result<_, _>>()?,
+        conditions: write
+            .conditions
+            .iter()
+            .map(|condition| condition_to(space, condition))
+            .collect::<Result<_, _>>()?,
         ops: write.ops.iter().map(|op| op_to(space, op)).collect::<Result<_, _>>()?,
         request_id: write.request.as_ref().map(request_id_to),
         route: Some(route_to(route)),
@@ -200,9 +274,17 @@ fn request_in(space: Space, route: Route, write: &Write<Bytes>) -> Result<v1::Wr
 /// Like [`write_request`], for a transaction.
 pub fn txn_request(route: Route, txn: &Txn) -> Result<v1::WriteRequest, Reject> {
     let space = Space::named(txn.namespace().0);
-    let otherwise = txn.otherwise.as_ref().map(|ops| ops.iter().map(|op| op_to(space, op)).collect()).transpose()?;
+    let otherwise = txn
+        .otherwise
+        .as_ref()
+        .map(|ops| ops.iter().map(|op| op_to(space, op)).collect())
+        .transpose()?;
     let else_branch = otherwise.map(|ops| v1::ElseBranch { ops });
-    let mut request = v1::WriteRequest { else_branch, after_version: txn.after.0, ..request_in(space, route, &txn.write)? };
+    let mut request = v1::WriteRequest {
+        else_branch,
+        after_version: txn.after.0,
+        ..request_in(space, route, &txn.write)?
+    };
     if let [v1::Op { op: Some(v1::op::Op::DeleteRange(range)) }] = &mut request.ops[..] {
         range.paged = txn.is_page();
     }
@@ -218,9 +300,13 @@ fn condition_to(space: Space, condition: &Condition<Bytes>) -> Result<v1::Condit
         Condition::ValueIs { key, value } => (key, Test::ValueIs(value.clone())),
         Condition::VersionAbove { key, version } => (key, Test::VersionAbove(version.0)),
         Condition::VersionBelow { key, version } => (key, Test::VersionBelow(version.0)),
-        Condition::Unchanged { start, since, .. } => {
-            (start, Test::Unchanged(v1::Unchanged { end: space.user_range(&condition.span())?.1, since_version: since.0 }))
-        }
+        Condition::Unchanged { start, since, .. } => (
+            start,
+            Test::Unchanged(v1::Unchanged {
+                end: space.user_range(&condition.span())?.1,
+                since_version: since.0,
+            }),
+        ),
     };
     Ok(v1::Condition { key: space.user_key(key)?, test: Some(test) })
 }
@@ -229,16 +315,20 @@ fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
     use v1::op::Op as Change;
 
     let change = match op {
-        Op::Put { key, value } => Change::Put(v1::PutOp { key: space.user_key(key)?, value: value.clone() }),
+        Op::Put { key, value } => {
+            Change::Put(v1::PutOp { key: space.user_key(key)?, value: value.clone() })
+        }
         Op::Delete { key } => Change::Delete(v1::DeleteOp { key: space.user_key(key)? }),
         Op::DeleteRange { start, end } => {
             let (start, end) = space.user_range(&KeyRange::new(start.clone(), end.clone()))?;
             let unbounded = start.is_empty() || end.is_empty();
             Change::DeleteRange(v1::DeleteRangeOp { start, end, unbounded, paged: false })
         }
-        Op::PutFor { key, value, life } => {
-            Change::PutFor(v1::PutForOp { key: space.user_key(key)?, value: value.clone(), life: Some(life_to(space, life)?) })
-        }
+        Op::PutFor { key, value, life } => Change::PutFor(v1::PutForOp {
+            key: space.user_key(key)?,
+            value: value.clone(),
+            life: Some(life_to(space, life)?),
+        }),
         Op::Append { slot, value, life } => {
             let prefix = space.user_key(&slot.slice_ref(append_prefix(slot)))?;
             Change::Append(v1::AppendOp {
@@ -247,16 +337,21 @@ fn op_to(space: Space, op: &Op<Bytes>) -> Result<v1::Op, Reject> {
                 life: life.as_deref().map(|life| life_to(space, life)).transpose()?,
             })
         }
-        Op::Grant { lease, at, ttl_ms } => {
-            Change::Grant(v1::GrantOp { lease: Some(lease_ref_from(space, *lease, at)?), ttl_ms: *ttl_ms })
-        }
+        Op::Grant { lease, at, ttl_ms } => Change::Grant(v1::GrantOp {
+            lease: Some(lease_ref_from(space, *lease, at)?),
+            ttl_ms: *ttl_ms,
+        }),
         Op::End { lease, at } => Change::EndLease(lease_ref_from(space, *lease, at)?),
-        Op::Touch { key, ttl_ms } => Change::Touch(v1::TouchOp { key: space.user_key(key)?, ttl_ms: *ttl_ms }),
+        Op::Touch { key, ttl_ms } => {
+            Change::Touch(v1::TouchOp { key: space.user_key(key)?, ttl_ms: *ttl_ms })
+        }
         Op::Add { key, increment } => {
             let Increment { delta, min, max, ttl_ms, .. } = **increment;
             Change::Add(v1::AddOp { key: space.user_key(key)?, delta, min, max, ttl_ms })
         }
-        Op::PutKeepingTtl { key, value } => Change::PutKeepingTtl(v1::PutOp { key: space.user_key(key)?, value: value.clone() }),
+        Op::PutKeepingTtl { key, value } => {
+            Change::PutKeepingTtl(v1::PutOp { key: space.user_key(key)?, value: value.clone() })
+        }
     };
     Ok(v1::Op { op: Some(change) })
 }
@@ -269,13 +364,22 @@ pub fn put_response(from: Answerer, reply: &WriteReply) -> v1::PutResponse {
 /// Builds one partition's response to a `Delete`.
 pub fn delete_response(from: Answerer, reply: &WriteReply) -> v1::DeleteResponse {
     let existed = matches!(reply.results.first(), Some(OpResult::Deleted { existed: true }));
-    v1::DeleteResponse { header: Some(header(from, reply.version, 0)), version: reply.version.0, existed }
+    v1::DeleteResponse {
+        header: Some(header(from, reply.version, 0)),
+        version: reply.version.0,
+        existed,
+    }
 }
 
 /// Builds the response to a `DeleteRange` that the client routed to one partition.
-pub fn delete_range_response(from: Answerer, reply: &WriteReply) -> Result<v1::DeleteRangeResponse, Reject> {
+pub fn delete_range_response(
+    from: Answerer,
+    reply: &WriteReply,
+) -> Result<v1::DeleteRangeResponse, Reject> {
     let (deleted, resume) = match reply.results.first() {
-        Some(OpResult::DeletedRange { count, resume }) => (*count, resume.as_ref().map(user_key).transpose()?),
+        Some(OpResult::DeletedRange { count, resume }) => {
+            (*count, resume.as_ref().map(user_key).transpose()?)
+        }
         _ => (0, None),
     };
     Ok(v1::DeleteRangeResponse { header: Some(header(from, reply.version, 0)), deleted, resume })
@@ -288,8 +392,16 @@ pub fn write_response(from: Answerer, reply: &WriteReply) -> Result<v1::WriteRes
         OpResult::DeletedRange { resume, .. } => resume.as_ref(),
         _ => None,
     });
-    let header = v1::ResponseHeader { namespace_id: Space::of_first(resumes).field(), ..header(from, reply.version, 0) };
-    Ok(v1::WriteResponse { header: Some(header), version: reply.version.0, results, took_else: false })
+    let header = v1::ResponseHeader {
+        namespace_id: Space::of_first(resumes).field(),
+        ..header(from, reply.version, 0)
+    };
+    Ok(v1::WriteResponse {
+        header: Some(header),
+        version: reply.version.0,
+        results,
+        took_else: false,
+    })
 }
 
 fn op_result_to(result: &OpResult) -> Result<v1::OpResult, Reject> {
@@ -312,9 +424,10 @@ pub fn write_reply(response: v1::WriteResponse) -> Result<WriteReply, CallError>
     let one = |result: v1::OpResult| match result.result {
         Some(Outcome::Put(_)) => Ok(OpResult::Put),
         Some(Outcome::Delete(delete)) => Ok(OpResult::Deleted { existed: delete.existed }),
-        Some(Outcome::DeleteRange(range)) => {
-            Ok(OpResult::DeletedRange { count: range.deleted, resume: range.resume.map(|key| space.key(&key)) })
-        }
+        Some(Outcome::DeleteRange(range)) => Ok(OpResult::DeletedRange {
+            count: range.deleted,
+            resume: range.resume.map(|key| space.key(&key)),
+        }),
         Some(Outcome::Add(add)) => Ok(counter::result(add.value)),
         None => Err(missing("result of an operation")),
     };

@@ -1,11 +1,11 @@
-//! Converts losslessly between `CallError` and the typed `ErrorDetail` message, with one match arm per kind in each
-//! direction.
+//! Converts losslessly between `CallError` and the typed `ErrorDetail` message, with one match arm
+//! per kind in each direction.
 
 use std::io;
 
 use kontiki_types::{
-    Ambiguous, Bytes, CallError, ClusterId, Denial, Fault, NamespaceId, NodeId, PartitionId, Reject, Retry, SessionId, Version,
-    key,
+    Ambiguous, Bytes, CallError, ClusterId, Denial, Fault, NamespaceId, NodeId, PartitionId,
+    Reject, Retry, SessionId, Version, key,
 };
 
 use super::{Keys, clip};
@@ -17,9 +17,10 @@ const TEXT_BYTES_MAX: usize = 512;
 
 fn key_to(key: &Bytes, keys: Keys) -> v1::ErrorKey {
     match (keys, key::split_internal(key)) {
-        (Keys::Internal, Some((namespace, _))) => {
-            v1::ErrorKey { namespace_id: namespace.0, key: key.slice(key::NAMESPACE_PREFIX_BYTES..) }
-        }
+        (Keys::Internal, Some((namespace, _))) => v1::ErrorKey {
+            namespace_id: namespace.0,
+            key: key.slice(key::NAMESPACE_PREFIX_BYTES..),
+        },
         _ => v1::ErrorKey { namespace_id: NamespaceId::DEFAULT.0, key: key.clone() },
     }
 }
@@ -33,7 +34,9 @@ pub(super) fn encode(error: &CallError, keys: Keys) -> v1::ErrorDetail {
     let detail = match error {
         CallError::Reject(reject) => encode_reject(reject, keys),
         CallError::Retry(retry) => encode_retry(retry),
-        CallError::Ambiguous(Ambiguous { reason }) => Detail::Ambiguous(v1::Ambiguous { reason: reason.clone() }),
+        CallError::Ambiguous(Ambiguous { reason }) => {
+            Detail::Ambiguous(v1::Ambiguous { reason: reason.clone() })
+        }
         CallError::Fault(fault) => encode_fault(fault),
         CallError::Denied(denied) => {
             let wire = v1::Denied { message: denied.message.clone() };
@@ -50,61 +53,81 @@ pub(super) fn encode(error: &CallError, keys: Keys) -> v1::ErrorDetail {
 
 fn encode_reject(reject: &Reject, keys: Keys) -> Detail {
     match reject {
-        Reject::ConditionFailed { index, key, version } => Detail::ConditionFailed(v1::ConditionFailed {
-            index: *index,
-            key: Some(key_to(key, keys)),
-            version: version.map(|version| version.0),
-        }),
+        Reject::ConditionFailed { index, key, version } => {
+            Detail::ConditionFailed(v1::ConditionFailed {
+                index: *index,
+                key: Some(key_to(key, keys)),
+                version: version.map(|version| version.0),
+            })
+        }
         Reject::TooLarge { what, actual, limit } => {
             Detail::TooLarge(v1::TooLarge { what: what.clone(), actual: *actual, limit: *limit })
         }
         Reject::Invalid { reason } => Detail::Invalid(v1::Invalid { reason: reason.clone() }),
         Reject::SessionExpired { session, sequence } => {
-            Detail::SessionExpired(v1::SessionExpired { session: Some(session_to(*session)), sequence: *sequence })
+            Detail::SessionExpired(v1::SessionExpired {
+                session: Some(session_to(*session)),
+                sequence: *sequence,
+            })
         }
         Reject::SessionConflict { session, sequence } => {
-            Detail::SessionConflict(v1::SessionConflict { session: Some(session_to(*session)), sequence: *sequence })
+            Detail::SessionConflict(v1::SessionConflict {
+                session: Some(session_to(*session)),
+                sequence: *sequence,
+            })
         }
         Reject::StaleEpoch { partition, descriptors } => Detail::StaleEpoch(v1::StaleEpoch {
             partition_id: partition.0,
             descriptors: descriptors.iter().map(descriptor_to).collect(),
         }),
-        Reject::CrossPartition { key_a, first, key_b, second } => Detail::CrossPartition(v1::CrossPartition {
-            key_a: Some(key_to(key_a, keys)),
-            first_partition_id: first.0,
-            key_b: Some(key_to(key_b, keys)),
-            second_partition_id: second.0,
-        }),
+        Reject::CrossPartition { key_a, first, key_b, second } => {
+            Detail::CrossPartition(v1::CrossPartition {
+                key_a: Some(key_to(key_a, keys)),
+                first_partition_id: first.0,
+                key_b: Some(key_to(key_b, keys)),
+                second_partition_id: second.0,
+            })
+        }
         Reject::VersionTooOld { version, oldest } => {
             Detail::VersionTooOld(v1::VersionTooOld { version: version.0, oldest: oldest.0 })
         }
         Reject::VersionInFuture { version, newest } => {
             Detail::VersionInFuture(v1::VersionInFuture { version: version.0, newest: newest.0 })
         }
-        Reject::OtherCluster { asked, here } => {
-            Detail::OtherCluster(v1::OtherCluster { asked_cluster_id: asked.to_string(), here_cluster_id: here.to_string() })
-        }
+        Reject::OtherCluster { asked, here } => Detail::OtherCluster(v1::OtherCluster {
+            asked_cluster_id: asked.to_string(),
+            here_cluster_id: here.to_string(),
+        }),
     }
 }
 
 fn encode_retry(retry: &Retry) -> Detail {
     match retry {
-        Retry::NotLeader { partition, leader } => {
-            Detail::NotLeader(v1::NotLeader { partition_id: partition.0, leader_node_id: leader.map(|node| node.0) })
+        Retry::NotLeader { partition, leader } => Detail::NotLeader(v1::NotLeader {
+            partition_id: partition.0,
+            leader_node_id: leader.map(|node| node.0),
+        }),
+        Retry::UnknownPartition { partition } => {
+            Detail::UnknownPartition(v1::UnknownPartition { partition_id: partition.0 })
         }
-        Retry::UnknownPartition { partition } => Detail::UnknownPartition(v1::UnknownPartition { partition_id: partition.0 }),
-        Retry::Unavailable { reason } => Detail::Unavailable(v1::Unavailable { reason: reason.clone() }),
-        Retry::Overloaded { what, limit, retry_after_ms } => {
-            Detail::Overloaded(v1::Overloaded { what: what.clone(), limit: *limit, retry_after_ms: *retry_after_ms })
+        Retry::Unavailable { reason } => {
+            Detail::Unavailable(v1::Unavailable { reason: reason.clone() })
         }
+        Retry::Overloaded { what, limit, retry_after_ms } => Detail::Overloaded(v1::Overloaded {
+            what: what.clone(),
+            limit: *limit,
+            retry_after_ms: *retry_after_ms,
+        }),
     }
 }
 
 fn encode_fault(fault: &Fault) -> Detail {
     match fault {
-        Fault::Io { action, source } => {
-            Detail::FaultIo(v1::FaultIo { action: action.clone(), message: source.to_string(), disk_full: fault.is_disk_full() })
-        }
+        Fault::Io { action, source } => Detail::FaultIo(v1::FaultIo {
+            action: action.clone(),
+            message: source.to_string(),
+            disk_full: fault.is_disk_full(),
+        }),
         Fault::Corrupt { place, detail } => {
             Detail::FaultCorrupt(v1::FaultCorrupt { place: place.clone(), detail: detail.clone() })
         }
@@ -114,12 +137,14 @@ fn encode_fault(fault: &Fault) -> Detail {
             known: u32::from(*known),
             advice: advice.clone(),
         }),
-        Fault::Invariant(message) => Detail::FaultInvariant(v1::FaultInvariant { message: message.clone() }),
+        Fault::Invariant(message) => {
+            Detail::FaultInvariant(v1::FaultInvariant { message: message.clone() })
+        }
     }
 }
 
-/// Converts a detail to an error. Returns `None` if it is incomplete, or if a newer sender used a kind of error that is
-/// unknown here.
+/// Converts a detail to an error. Returns `None` if it is incomplete, or if a newer sender used a
+/// kind of error that is unknown here.
 pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
     let detail = match decode_reject(detail.detail?) {
         Ok(reject) => return Some(reject?.into()),
@@ -130,7 +155,9 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
             let leader = wire.leader_node_id.map(NodeId);
             Retry::NotLeader { partition: PartitionId(wire.partition_id), leader }.into()
         }
-        Detail::UnknownPartition(wire) => Retry::UnknownPartition { partition: PartitionId(wire.partition_id) }.into(),
+        Detail::UnknownPartition(wire) => {
+            Retry::UnknownPartition { partition: PartitionId(wire.partition_id) }.into()
+        }
         Detail::Unavailable(wire) => CallError::unavailable(wire.reason),
         Detail::Overloaded(v1::Overloaded { what, limit, retry_after_ms }) => {
             Retry::Overloaded { what, limit, retry_after_ms }.into()
@@ -141,7 +168,8 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
         Detail::NoNamespace(wire) => Denial::NoNamespace.because(wire.message).into(),
         Detail::QuotaExceeded(wire) => Denial::QuotaExceeded.because(wire.message).into(),
         Detail::FaultIo(wire) => {
-            let kind = if wire.disk_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+            let kind =
+                if wire.disk_full { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
             Fault::io(wire.action, io::Error::new(kind, wire.message)).into()
         }
         Detail::FaultCorrupt(wire) => Fault::corrupt(wire.place, wire.detail).into(),
@@ -157,15 +185,19 @@ pub(super) fn decode(detail: v1::ErrorDetail) -> Option<CallError> {
     })
 }
 
-/// Decodes a detail that is a `Reject`. Returns `Ok(None)` if it is incomplete, and returns the detail itself as `Err` if it is
-/// of another kind.
+/// Decodes a detail that is a `Reject`. Returns `Ok(None)` if it is incomplete, and returns the
+/// detail itself as `Err` if it is of another kind.
 fn decode_reject(detail: Detail) -> Result<Option<Reject>, Detail> {
     let of = |wire: Option<v1::Session>| -> Option<SessionId> { session(wire).ok() };
     Ok(Some(match detail {
-        Detail::ConditionFailed(wire) => {
-            Reject::ConditionFailed { index: wire.index, key: key_from(wire.key), version: wire.version.map(Version) }
+        Detail::ConditionFailed(wire) => Reject::ConditionFailed {
+            index: wire.index,
+            key: key_from(wire.key),
+            version: wire.version.map(Version),
+        },
+        Detail::TooLarge(v1::TooLarge { what, actual, limit }) => {
+            Reject::TooLarge { what, actual, limit }
         }
-        Detail::TooLarge(v1::TooLarge { what, actual, limit }) => Reject::TooLarge { what, actual, limit },
         Detail::Invalid(wire) => Reject::Invalid { reason: wire.reason },
         Detail::CrossPartition(wire) => Reject::CrossPartition {
             key_a: key_from(wire.key_a),
@@ -185,10 +217,15 @@ fn decode_reject(detail: Detail) -> Result<Option<Reject>, Detail> {
             partition: PartitionId(wire.partition_id),
             descriptors: wire.descriptors.into_iter().map(descriptor).collect(),
         },
-        Detail::VersionTooOld(wire) => Reject::VersionTooOld { version: Version(wire.version), oldest: Version(wire.oldest) },
-        Detail::VersionInFuture(wire) => Reject::VersionInFuture { version: Version(wire.version), newest: Version(wire.newest) },
+        Detail::VersionTooOld(wire) => {
+            Reject::VersionTooOld { version: Version(wire.version), oldest: Version(wire.oldest) }
+        }
+        Detail::VersionInFuture(wire) => {
+            Reject::VersionInFuture { version: Version(wire.version), newest: Version(wire.newest) }
+        }
         Detail::OtherCluster(wire) => {
-            let ids = (ClusterId::parse(&wire.asked_cluster_id), ClusterId::parse(&wire.here_cluster_id));
+            let ids =
+                (ClusterId::parse(&wire.asked_cluster_id), ClusterId::parse(&wire.here_cluster_id));
             let (Some(asked), Some(here)) = ids else { return Ok(None) };
             Reject::OtherCluster { asked, here }
         }
@@ -196,8 +233,9 @@ fn decode_reject(detail: Detail) -> Result<Option<Reject>, Detail> {
     }))
 }
 
-/// Drops the parts that may be large: keys, partition descriptors and the tails of long texts. The caller can find a key by its
-/// position in the request, and the client's router refreshes its partition map if descriptors are missing.
+/// Drops the parts that may be large: keys, partition descriptors and the tails of long texts. The
+/// caller can find a key by its position in the request, and the client's router refreshes its
+/// partition map if descriptors are missing.
 pub(super) fn shorten(detail: &mut v1::ErrorDetail) {
     let short = |text: &mut String| *text = clip(text, TEXT_BYTES_MAX);
     match &mut detail.detail {
@@ -225,7 +263,9 @@ pub(super) fn shorten(detail: &mut v1::ErrorDetail) {
             short(&mut wire.advice);
         }
         Some(Detail::FaultInvariant(wire)) => short(&mut wire.message),
-        Some(Detail::Unauthenticated(wire) | Detail::PermissionDenied(wire)) => short(&mut wire.message),
+        Some(Detail::Unauthenticated(wire) | Detail::PermissionDenied(wire)) => {
+            short(&mut wire.message)
+        }
         _ => {}
     }
 }

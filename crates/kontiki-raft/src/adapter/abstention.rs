@@ -1,5 +1,5 @@
-//! Keeps a replica from campaigning for a while after it has resigned. Its log may be the longest, so it would often be elected
-//! again.
+//! Keeps a replica from campaigning for a while after it has resigned. Its log may be the longest,
+//! so it would often be elected again.
 //!
 //! **Invariant:** the replica still votes, and still accepts a leadership transfer.
 

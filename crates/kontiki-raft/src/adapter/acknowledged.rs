@@ -1,15 +1,17 @@
-//! Tracks what each follower has acknowledged to this leader. This detects a follower that has lost entries, and proves
-//! that a quorum still accepts this leader.
+//! Tracks what each follower has acknowledged to this leader. This detects a follower that has lost
+//! entries, and proves that a quorum still accepts this leader.
 //!
-//! openraft assumes that a follower never loses acknowledged entries. A data directory that was replaced by an older copy
-//! of itself breaks that assumption: the next append conflicts below the index that the follower had acknowledged. openraft
-//! would panic or, without debug assertions, count the lost entries as replicated. The network layer therefore remembers
-//! each follower's highest acknowledged entry and hides contradicting replies from openraft. openraft treats the follower
-//! as unreachable, and the group's status reports the reason.
+//! openraft assumes that a follower never loses acknowledged entries. A data directory that was
+//! replaced by an older copy of itself breaks that assumption: the next append conflicts below the
+//! index that the follower had acknowledged. openraft would panic or, without debug assertions,
+//! count the lost entries as replicated. The network layer therefore remembers each follower's
+//! highest acknowledged entry and hides contradicting replies from openraft. openraft treats the
+//! follower as unreachable, and the group's status reports the reason.
 //!
-//! Each reply is credited with the send time of its own request. A reply that was in flight while the other replicas elected
-//! a new leader is therefore never mistaken for a recent one. This includes the replies to leadership checks and to the
-//! heartbeats of quiescent groups, which openraft does not see.
+//! Each reply is credited with the send time of its own request. A reply that was in flight while
+//! the other replicas elected a new leader is therefore never mistaken for a recent one. This
+//! includes the replies to leadership checks and to the heartbeats of quiescent groups, which
+//! openraft does not see.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +22,8 @@ use tokio::time::{Duration, Instant};
 
 use crate::base::type_config::{LogId, Vote};
 
-/// A follower that has not replied for this long no longer prevents log trimming. It gets a snapshot when it returns.
+/// A follower that has not replied for this long no longer prevents log trimming. It gets a
+/// snapshot when it returns.
 pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(10);
 
 /// What each follower has acknowledged to the current leader.
@@ -44,8 +47,8 @@ struct Follower {
     matched_at: Option<Instant>,
     /// The send time of the newest message that the follower has replied to.
     heard: Option<Instant>,
-    /// Like `heard`, but only for replies from the follower's Raft core. A follower answers ReadIndex leadership checks from its
-    /// stored vote, even after the core has stopped.
+    /// Like `heard`, but only for replies from the follower's Raft core. A follower answers
+    /// ReadIndex leadership checks from its stored vote, even after the core has stopped.
     lived: Option<Instant>,
     /// When the reply to the message of `lived` arrived.
     replied_at: Option<Instant>,
@@ -59,39 +62,48 @@ pub(super) struct ReplyTiming {
 }
 
 impl Acknowledged {
-    /// Records that the follower has acknowledged all entries up to `matched` to the leader that holds `vote`.
+    /// Records that the follower has acknowledged all entries up to `matched` to the leader that
+    /// holds `vote`.
     pub(crate) fn matched(&self, to: (ReplicaId, NodeId), vote: &Vote, matched: Option<LogId>) {
         let mut followers = self.followers.lock();
         let matched = matched.map(|id| id.index);
-        if let Some(follower) = entry(&mut followers, to, vote).filter(|follower| matched > follower.matched) {
+        if let Some(follower) =
+            entry(&mut followers, to, vote).filter(|follower| matched > follower.matched)
+        {
             follower.matched = matched;
             follower.matched_at = Some(Instant::now());
         }
     }
 
-    /// Of the followers that have the entry at `index`, returns the one that acknowledged last, and the time of that
-    /// acknowledgement.
+    /// Of the followers that have the entry at `index`, returns the one that acknowledged last, and
+    /// the time of that acknowledgement.
     pub(crate) fn last_to_match(&self, index: u64) -> Option<(NodeId, Instant)> {
         let followers = self.followers.lock();
         let holders = followers.values().filter(|follower| follower.matched >= Some(index));
-        holders.filter_map(|follower| Some((follower.node, follower.matched_at?))).max_by_key(|(_, at)| *at)
+        holders
+            .filter_map(|follower| Some((follower.node, follower.matched_at?)))
+            .max_by_key(|(_, at)| *at)
     }
 
-    /// Returns the first log index that a follower lacks, if the follower has reported its progress to the leader of `term`.
-    /// openraft learns this index a moment later.
+    /// Returns the first log index that a follower lacks, if the follower has reported its progress
+    /// to the leader of `term`. openraft learns this index a moment later.
     pub(crate) fn next_of(&self, replica: ReplicaId, term: u64) -> Option<u64> {
         let followers = self.followers.lock();
-        followers.get(&replica.0).filter(|follower| follower.vote.leader_id.term == term)?.matched.map(|matched| matched + 1)
+        followers
+            .get(&replica.0)
+            .filter(|follower| follower.vote.leader_id.term == term)?
+            .matched
+            .map(|matched| matched + 1)
     }
 
-    /// Records that `committed` is about to be sent to a follower as the commit index. The follower may apply and serve
-    /// those entries before the leader does.
+    /// Records that `committed` is about to be sent to a follower as the commit index. The follower
+    /// may apply and serve those entries before the leader does.
     pub(crate) fn note_commit_sent(&self, committed: Option<LogId>) {
         self.sent_commit_next.fetch_max(committed.map_or(0, |id| id.index + 1), Ordering::Relaxed);
     }
 
-    /// Returns one past the highest commit index that this leader has sent. A follower may have applied all entries below
-    /// it.
+    /// Returns one past the highest commit index that this leader has sent. A follower may have
+    /// applied all entries below it.
     pub(crate) fn sent_commit_next(&self) -> u64 {
         self.sent_commit_next.load(Ordering::Relaxed)
     }
@@ -101,8 +113,8 @@ impl Acknowledged {
         self.splits_under_way.load(Ordering::Acquire) > 0
     }
 
-    /// Records that the entries before `next` are scheduled for purging. openraft postpones the purge while it is sending
-    /// any of them.
+    /// Records that the entries before `next` are scheduled for purging. openraft postpones the
+    /// purge while it is sending any of them.
     pub(crate) fn purges_before(&self, next: u64) {
         self.purge_before.fetch_max(next, Ordering::Relaxed);
     }
@@ -117,8 +129,8 @@ impl Acknowledged {
         index < self.kept_from()
     }
 
-    /// Records that the follower replied to a message that the leader with `vote` sent at `sent_at`. The follower knew of
-    /// no newer leader then.
+    /// Records that the follower replied to a message that the leader with `vote` sent at
+    /// `sent_at`. The follower knew of no newer leader then.
     pub(crate) fn heard(&self, to: (ReplicaId, NodeId), vote: &Vote, sent_at: Instant) {
         let mut followers = self.followers.lock();
         if let Some(follower) = entry(&mut followers, to, vote) {
@@ -130,7 +142,8 @@ impl Acknowledged {
         }
     }
 
-    /// Returns the timing of the newest reply that [`Self::heard`] has recorded for the leader with `vote`.
+    /// Returns the timing of the newest reply that [`Self::heard`] has recorded for the leader with
+    /// `vote`.
     pub(super) fn last_reply(&self, replica: ReplicaId, vote: &Vote) -> Option<ReplyTiming> {
         let followers = self.followers.lock();
         let follower = followers.get(&replica.0).filter(|follower| follower.vote == *vote)?;
@@ -138,7 +151,8 @@ impl Acknowledged {
         Some(ReplyTiming { arrived_at, took: arrived_at - follower.lived? })
     }
 
-    /// Like `heard`, for the reply to a leadership check, which does not involve the follower's Raft core.
+    /// Like `heard`, for the reply to a leadership check, which does not involve the follower's
+    /// Raft core.
     pub(crate) fn voted(&self, to: (ReplicaId, NodeId), vote: &Vote, sent_at: Instant) {
         let mut followers = self.followers.lock();
         if let Some(follower) = entry(&mut followers, to, vote) {
@@ -146,9 +160,16 @@ impl Acknowledged {
         }
     }
 
-    /// Returns the latest time at which a quorum confirmed this leader. A majority of each voter set has replied to a
-    /// message that the leader of `term` sent at or after that time. `leader` counts as having confirmed itself at `now`.
-    pub(crate) fn led_at(&self, leader: ReplicaId, term: u64, voters: &[BTreeSet<u64>], now: Instant) -> Option<Instant> {
+    /// Returns the latest time at which a quorum confirmed this leader. A majority of each voter
+    /// set has replied to a message that the leader of `term` sent at or after that time. `leader`
+    /// counts as having confirmed itself at `now`.
+    pub(crate) fn led_at(
+        &self,
+        leader: ReplicaId,
+        term: u64,
+        voters: &[BTreeSet<u64>],
+        now: Instant,
+    ) -> Option<Instant> {
         let followers = self.followers.lock();
         let heard = |voter: &u64| match followers.get(voter) {
             _ if *voter == leader.0 => Some(now),
@@ -162,23 +183,34 @@ impl Acknowledged {
         voters.iter().map(majority).min().flatten()
     }
 
-    /// Returns the followers whose Raft cores have replied to a message that the leader of `term` sent after `since`.
+    /// Returns the followers whose Raft cores have replied to a message that the leader of `term`
+    /// sent after `since`.
     pub(crate) fn alive_since(&self, term: u64, since: Option<Instant>) -> Vec<ReplicaId> {
         let followers = self.followers.lock();
-        let alive = followers.iter().filter(|(_, follower)| follower.vote.leader_id.term == term && follower.lived > since);
+        let alive = followers
+            .iter()
+            .filter(|(_, follower)| follower.vote.leader_id.term == term && follower.lived > since);
         alive.map(|(replica, _)| ReplicaId(*replica)).collect()
     }
 
-    /// Checks a follower's reply that it has a different entry at `conflict`, or none. Fails with an explanation if the follower
-    /// had already acknowledged that entry.
-    pub(crate) fn conflicted(&self, to: (ReplicaId, NodeId), vote: &Vote, conflict: &LogId) -> Result<(), String> {
+    /// Checks a follower's reply that it has a different entry at `conflict`, or none. Fails with
+    /// an explanation if the follower had already acknowledged that entry.
+    pub(crate) fn conflicted(
+        &self,
+        to: (ReplicaId, NodeId),
+        vote: &Vote,
+        conflict: &LogId,
+    ) -> Result<(), String> {
         let mut followers = self.followers.lock();
         let Some(follower) = entry(&mut followers, to, vote) else { return Ok(()) };
-        let Some(matched) = follower.matched.filter(|matched| conflict.index <= *matched) else { return Ok(()) };
+        let Some(matched) = follower.matched.filter(|matched| conflict.index <= *matched) else {
+            return Ok(());
+        };
         let (replica, node) = to;
         let why = format!(
-            "replica {replica} on {node} had acknowledged the log up to entry {matched} and does not have entry {} any more: the data directory of \
-             {node} is an older copy of itself; take that node out and join it again with an empty directory",
+            "replica {replica} on {node} had acknowledged the log up to entry {matched} and does \
+             not have entry {} any more: the data directory of {node} is an older copy of itself; \
+             take that node out and join it again with an empty directory",
             conflict.index
         );
         if follower.reverted.is_none() {
@@ -188,7 +220,8 @@ impl Acknowledged {
         Err(why)
     }
 
-    /// Returns the followers that have lost entries which they acknowledged to the leader of `term`.
+    /// Returns the followers that have lost entries which they acknowledged to the leader of
+    /// `term`.
     pub(crate) fn reverted(&self, term: u64) -> Vec<(NodeId, String)> {
         let followers = self.followers.lock();
         let of_term = followers.values().filter(|follower| follower.vote.leader_id.term == term);
@@ -196,9 +229,13 @@ impl Acknowledged {
     }
 }
 
-/// Returns the follower's record, or `None` if the reply belongs to an earlier leadership. A new leadership starts with a
-/// fresh record, because the leader probes each follower again.
-fn entry<'a>(followers: &'a mut BTreeMap<u64, Follower>, to: (ReplicaId, NodeId), vote: &Vote) -> Option<&'a mut Follower> {
+/// Returns the follower's record, or `None` if the reply belongs to an earlier leadership. A new
+/// leadership starts with a fresh record, because the leader probes each follower again.
+fn entry<'a>(
+    followers: &'a mut BTreeMap<u64, Follower>,
+    to: (ReplicaId, NodeId),
+    vote: &Vote,
+) -> Option<&'a mut Follower> {
     let (replica, node) = to;
     let fresh = || Follower {
         node,
@@ -240,7 +277,8 @@ mod tests {
         acknowledged.matched(TO, &vote(3), Some(log_id(2, 40)));
         acknowledged.conflicted(TO, &vote(3), &log_id(2, 51)).expect("behind what it has");
         assert!(acknowledged.reverted(3).is_empty());
-        let why = acknowledged.conflicted(TO, &vote(3), &log_id(2, 50)).expect_err("it had that one");
+        let why =
+            acknowledged.conflicted(TO, &vote(3), &log_id(2, 50)).expect_err("it had that one");
         assert!(why.contains("entry 50") && why.contains("n20"), "{why}");
         assert_eq!(acknowledged.reverted(3), [(NodeId(20), why)]);
         assert!(acknowledged.reverted(4).is_empty(), "another leadership");
@@ -248,7 +286,9 @@ mod tests {
         assert!(acknowledged.reverted(4).is_empty());
         acknowledged.matched(TO, &vote(4), Some(log_id(4, 60)));
         acknowledged.heard(TO, &vote(3), Instant::now());
-        acknowledged.conflicted(TO, &vote(4), &log_id(4, 60)).expect_err("a late answer to the old one has changed nothing");
+        acknowledged
+            .conflicted(TO, &vote(4), &log_id(4, 60))
+            .expect_err("a late answer to the old one has changed nothing");
     }
 
     #[test]
@@ -275,7 +315,8 @@ mod tests {
         assert_eq!(led(3, &[&[1, 4, 5], &[1, 5, 6]]), None, "one set has not answered");
         assert_eq!(led(4, &[&[1, 2, 3]]), None, "another leadership begins from scratch");
 
-        // A reply to a leadership check comes from the log, and does not prove that the Raft core is running.
+        // A reply to a leadership check comes from the log, and does not prove that the Raft core
+        // is running.
         acknowledged.voted((ReplicaId(5), NodeId(5)), &vote(3), at(40));
         assert_eq!(led(3, &[&[1, 5, 6]]), Some(at(40)));
 

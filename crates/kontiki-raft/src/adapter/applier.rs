@@ -1,5 +1,6 @@
-//! Applies the committed entries of all groups, with one engine batch per worker iteration. Each batch runs on a blocking
-//! thread, because any apply can wait for the disk and a range delete can take seconds.
+//! Applies the committed entries of all groups, with one engine batch per worker iteration. Each
+//! batch runs on a blocking thread, because any apply can wait for the disk and a range delete can
+//! take seconds.
 //!
 //! A `StateMachine` lends its `Machine` to the applier for the duration of the batch.
 
@@ -21,7 +22,8 @@ use crate::log::exec::Exec as _;
 /// A `Machine` that its replica has lent to another thread.
 pub(super) struct Lent {
     pub(super) machine: Box<Machine>,
-    /// A stopping replica waits for this watch channel to close, which happens when the state machine is dropped.
+    /// A stopping replica waits for this watch channel to close, which happens when the state
+    /// machine is dropped.
     pub(super) _applied: watch::Sender<u64>,
 }
 
@@ -29,7 +31,8 @@ pub(super) struct Lent {
 #[allow(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(super) enum Outcome {
     Applied(Result<Result<Applied, Held>, Fault>),
-    /// The entries were not applied, because the pre-scan of their ranges for tombstones is unfinished. See [`Applier::resume`].
+    /// The entries were not applied, because the pre-scan of their ranges for tombstones is
+    /// unfinished. See [`Applier::resume`].
     Postponed(Vec<Prepared>),
 }
 
@@ -50,18 +53,21 @@ pub(crate) struct Applier {
 
 impl Applier {
     pub(crate) fn new(disk: Arc<DiskWatch>) -> Self {
-        let [places, prefetch_places] =
-            [limits::APPLIES_MAX, limits::PREFETCH_THREADS_MAX].map(|max| Arc::new(Semaphore::new(max)));
+        let [places, prefetch_places] = [limits::APPLIES_MAX, limits::PREFETCH_THREADS_MAX]
+            .map(|max| Arc::new(Semaphore::new(max)));
         Self { disk, places, prefetch_places, gathered: Mutex::default() }
     }
 
-    /// Returns a prefetcher that uses only the threads that are free at the time, so an apply never waits for a prefetch.
+    /// Returns a prefetcher that uses only the threads that are free at the time, so an apply never
+    /// waits for a prefetch.
     pub(super) fn prefetcher(&self) -> Prefetcher {
         let disk = self.disk.clone();
         let places = self.prefetch_places.clone();
         Arc::new(move |prefetch: &Arc<Prefetch>| {
             let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-            for place in (0..prefetch.threads()).map_while(|_| places.clone().try_acquire_owned().ok()) {
+            for place in
+                (0..prefetch.threads()).map_while(|_| places.clone().try_acquire_owned().ok())
+            {
                 let prefetch = prefetch.clone();
                 runtime.spawn(disk.blocking_read(Box::new(move || {
                     prefetch.run();
@@ -71,20 +77,26 @@ impl Applier {
         })
     }
 
-    /// Returns the memory limit of one apply, in bytes. Once it is reached, the remaining entries go into the next batch. The
-    /// limit is 16 MiB, and much lower in a simulation.
+    /// Returns the memory limit of one apply, in bytes. Once it is reached, the remaining entries
+    /// go into the next batch. The limit is 16 MiB, and much lower in a simulation.
     pub(super) fn batch_bytes_max(&self) -> usize {
         2048 * self.disk.keys_per_survey_step()
     }
 
-    /// Applies entries and sends the state machine back. If the engine stalls the batch's write, the blocking thread waits and
-    /// completes it. The exception is a batch that [needs exclusive access](Held::is_exclusive), which the caller must complete.
-    pub(super) fn apply(self: &Arc<Self>, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
-        let bytes: usize = entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
+    /// Applies entries and sends the state machine back. If the engine stalls the batch's write,
+    /// the blocking thread waits and completes it. The exception is a batch that
+    /// [needs exclusive access](Held::is_exclusive), which the caller must complete.
+    pub(super) fn apply(
+        self: &Arc<Self>,
+        lent: Lent,
+        entries: Vec<Prepared>,
+    ) -> oneshot::Receiver<(Lent, Outcome)> {
+        let bytes: usize =
+            entries.iter().filter_map(|entry| entry.command.as_ref()).map(Bytes::len).sum();
         let (done, outcome) = oneshot::channel();
         let job = Job { lent, entries, done };
-        // Large jobs run alone, so that other groups do not wait for them. So do jobs of an etcd-compatible (pinned) namespace,
-        // where a single change may delete all keys.
+        // Large jobs run alone, so that other groups do not wait for them. So do jobs of an
+        // etcd-compatible (pinned) namespace, where a single change may delete all keys.
         if bytes > limits::SHARED_BYTES_MAX || job.lent.machine.descriptor().is_pinned() {
             self.start(vec![job]);
             return outcome;
@@ -104,16 +116,25 @@ impl Applier {
         outcome
     }
 
-    /// Resumes applying postponed entries. They get their own batch, so that other groups do not wait while their ranges are
-    /// pre-scanned for tombstones.
-    pub(super) fn resume(&self, lent: Lent, entries: Vec<Prepared>) -> oneshot::Receiver<(Lent, Outcome)> {
+    /// Resumes applying postponed entries. They get their own batch, so that other groups do not
+    /// wait while their ranges are pre-scanned for tombstones.
+    pub(super) fn resume(
+        &self,
+        lent: Lent,
+        entries: Vec<Prepared>,
+    ) -> oneshot::Receiver<(Lent, Outcome)> {
         let (done, outcome) = oneshot::channel();
         self.start(vec![Job { lent, entries, done }]);
         outcome
     }
 
-    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, and sends the state machine and the pre-scan back.
-    pub(super) fn survey(&self, mut lent: Lent, mut survey: Survey) -> oneshot::Receiver<(Lent, Survey)> {
+    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, and sends the state
+    /// machine and the pre-scan back.
+    pub(super) fn survey(
+        &self,
+        mut lent: Lent,
+        mut survey: Survey,
+    ) -> oneshot::Receiver<(Lent, Survey)> {
         let (done, outcome) = oneshot::channel();
         self.spawn(move |disk| {
             lent.machine.survey(&mut survey, disk.keys_per_survey_step());
@@ -146,7 +167,8 @@ impl Applier {
 
 /// Applies the entries of all jobs in one batch. Blocks the thread.
 fn run(mut jobs: Vec<Job>, disk: &DiskWatch) {
-    let mut work: Vec<_> = jobs.iter_mut().map(|job| (&mut *job.lent.machine, as_entries(&job.entries))).collect();
+    let mut work: Vec<_> =
+        jobs.iter_mut().map(|job| (&mut *job.lent.machine, as_entries(&job.entries))).collect();
     let results = Machine::apply_bounded(&mut work, disk.keys_per_survey_step());
     for (mut job, result) in jobs.into_iter().zip(results) {
         let outcome = match result {
@@ -164,7 +186,9 @@ fn run(mut jobs: Vec<Job>, disk: &DiskWatch) {
 /// Returns the membership that an entry sets, if any.
 pub(super) fn membership_of(entry: &Entry) -> Option<StoredMembership> {
     match &entry.payload {
-        EntryPayload::Membership(membership) => Some(StoredMembership::new(Some(entry.log_id), membership.clone())),
+        EntryPayload::Membership(membership) => {
+            Some(StoredMembership::new(Some(entry.log_id), membership.clone()))
+        }
         EntryPayload::Blank | EntryPayload::Normal(_) => None,
     }
 }
@@ -182,9 +206,16 @@ impl Prepared {
         let (membership, command) = match &entry.payload {
             EntryPayload::Blank => (None, None),
             EntryPayload::Normal(payload) => (None, Some(payload.0.clone())),
-            EntryPayload::Membership(_) => (membership_of(entry).as_ref().map(codec::encode_stored_membership), None),
+            EntryPayload::Membership(_) => {
+                (membership_of(entry).as_ref().map(codec::encode_stored_membership), None)
+            }
         };
-        Self { index: entry.log_id.index, position: codec::encode_log_id(&entry.log_id), membership, command }
+        Self {
+            index: entry.log_id.index,
+            position: codec::encode_log_id(&entry.log_id),
+            membership,
+            command,
+        }
     }
 
     pub(crate) fn as_entry(&self) -> machine::Entry<'_> {
@@ -212,7 +243,8 @@ mod tests {
     use crate::log::exec::Exec;
     use crate::testing::cluster::descriptor;
 
-    /// An executor that stores its work and never runs it, like threads that are blocked on a hung disk.
+    /// An executor that stores its work and never runs it, like threads that are blocked on a hung
+    /// disk.
     #[derive(Default)]
     struct Hanging(Mutex<Vec<Box<dyn FnOnce() + Send>>>);
 
@@ -232,24 +264,35 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let exec = Arc::new(Hanging::default());
         let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
-        let mut machine = Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
+        let mut machine =
+            Machine::create(engine.clone(), descriptor(), ReplicaId(1)).expect("creates");
         machine.set_prefetcher(Applier::new(DiskWatch::new(exec.clone())).prefetcher());
 
         // Applies operations and returns the number of threads in use afterwards.
         let mut apply = |ops: Vec<Op<Bytes>>| {
-            let writes = vec![Write { epoch: descriptor().epoch, request: None, conditions: vec![], ops }];
+            let writes =
+                vec![Write { epoch: descriptor().epoch, request: None, conditions: vec![], ops }];
             let command = encoding::encode(&Command::Writes { stamp_ms: 1, writes });
             let index = machine.applied_index() + 1;
             machine
-                .apply(&[machine::Entry { index, position: b"p", membership: None, command: Some(&command) }])
+                .apply(&[machine::Entry {
+                    index,
+                    position: b"p",
+                    membership: None,
+                    command: Some(&command),
+                }])
                 .expect("applies");
             exec.0.lock().len()
         };
 
-        let keys =
-            |numbers: std::ops::Range<u32>| numbers.map(|number| key::internal(NamespaceId::DEFAULT, &number.to_be_bytes()));
+        let keys = |numbers: std::ops::Range<u32>| {
+            numbers.map(|number| key::internal(NamespaceId::DEFAULT, &number.to_be_bytes()))
+        };
         let deletes = |numbers| keys(numbers).map(|key| Op::Delete { key }).collect();
-        assert_eq!(apply(keys(0..1000).map(|key| Op::Put { key, value: vec![7; 1000].into() }).collect()), 0);
+        assert_eq!(
+            apply(keys(0..1000).map(|key| Op::Put { key, value: vec![7; 1000].into() }).collect()),
+            0
+        );
 
         engine.flush().expect("flushes");
         assert_eq!(apply(deletes(0..3)), 0, "a few keys are not worth a thread");

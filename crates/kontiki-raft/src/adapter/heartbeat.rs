@@ -1,11 +1,13 @@
 //! Sends openraft's heartbeats to one follower, without waiting for the previous reply.
 //!
-//! openraft has one heartbeat in flight, and counts its leader's lease from the time of sending. Left alone, it would refuse writes
-//! once two round trips exceed the lease, and would spend a round trip on waking an idle group. So a follower that has just
-//! replied to an earlier message counts as having replied to this heartbeat.
+//! openraft has one heartbeat in flight, and counts its leader's lease from the time of sending.
+//! Left alone, it would refuse writes once two round trips exceed the lease, and would spend a
+//! round trip on waking an idle group. So a follower that has just replied to an earlier message
+//! counts as having replied to this heartbeat.
 //!
-//! **Invariant:** safety does not depend on openraft's lease, which only decides whether a leader accepts writes and votes.
-//! Everything else uses `acknowledged`, where a reply counts only for its own request.
+//! **Invariant:** safety does not depend on openraft's lease, which only decides whether a leader
+//! accepts writes and votes. Everything else uses `acknowledged`, where a reply counts only for its
+//! own request.
 
 use std::sync::Arc;
 
@@ -66,12 +68,17 @@ impl Heartbeats {
         if self.has_just_replied_late(&vote) {
             return Ok(Ok(matched));
         }
-        Err(TransportError::Timeout(format!("{} has not answered a heartbeat yet", self.peer.to_node)))
+        Err(TransportError::Timeout(format!(
+            "{} has not answered a heartbeat yet",
+            self.peer.to_node
+        )))
     }
 
     /// Half of the lease is longer than the gap between two replies, also in an idle group.
     fn has_just_replied_late(&self, vote: &Vote) -> bool {
         let last = self.peer.acknowledged.last_reply(self.peer.to_replica, vote);
-        last.is_some_and(|last| last.took >= PROMPT_WITHIN && last.arrived_at.elapsed() < self.options.lease() / 2)
+        last.is_some_and(|last| {
+            last.took >= PROMPT_WITHIN && last.arrived_at.elapsed() < self.options.lease() / 2
+        })
     }
 }

@@ -1,13 +1,16 @@
-//! openraft's log storage: one group's view of the node's shared log. The newest entries are cached in decoded form,
-//! because replication and apply mostly read entries that were just appended. Older entries are read back from disk.
+//! openraft's log storage: one group's view of the node's shared log. The newest entries are cached
+//! in decoded form, because replication and apply mostly read entries that were just appended.
+//! Older entries are read back from disk.
 //!
 //! openraft's requirements are met as follows:
 //!
-//! - Entries must be readable when `append` returns, before they are durable. They enter the cache first.
-//! - When `save_vote` returns, the vote and all earlier writes must be durable. All writes go through one FIFO queue. The only
-//!   exception is setting `committed` (the election was won) on a vote that is already durable, which is written in the
-//!   background.
-//! - An entry leaves the cache only once it is durable, so a reader never needs bytes that are still in the queue.
+//! - Entries must be readable when `append` returns, before they are durable. They enter the cache
+//!   first.
+//! - When `save_vote` returns, the vote and all earlier writes must be durable. All writes go
+//!   through one FIFO queue. The only exception is setting `committed` (the election was won) on a
+//!   vote that is already durable, which is written in the background.
+//! - An entry leaves the cache only once it is durable, so a reader never needs bytes that are
+//!   still in the queue.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -44,14 +47,17 @@ struct State {
     last: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// The position of the state machine when the replica was opened. The stored commit index may be older.
+    /// The position of the state machine when the replica was opened. The stored commit index may
+    /// be older.
     resumed_after: Option<LogId>,
-    /// The commit index to be written with the next append or vote. If it is lost, the leader sends it again.
+    /// The commit index to be written with the next append or vote. If it is lost, the leader sends
+    /// it again.
     unsaved_committed: Option<Bytes>,
     /// Contiguous entries that end at `last`. The cache may start later than the log does.
     cache: VecDeque<Cached>,
     cache_bytes: usize,
-    /// The first error that a log read returned to openraft. openraft stops the replica after such an error.
+    /// The first error that a log read returned to openraft. openraft stops the replica after such
+    /// an error.
     failed_read: Option<Fault>,
 }
 
@@ -77,7 +83,8 @@ pub(crate) struct GroupLog {
 }
 
 impl GroupLog {
-    /// Opens the log of a group from what recovery found. `found` is `None` if the group has no log yet.
+    /// Opens the log of a group from what recovery found. `found` is `None` if the group has no log
+    /// yet.
     pub(crate) fn open(
         group: PartitionId,
         queue: LogQueue,
@@ -87,8 +94,11 @@ impl GroupLog {
         let mut state = State::default();
         if let Some(found) = found {
             state.vote = found.vote.as_deref().map(codec::decode_vote).transpose()?;
-            state.committed =
-                found.committed.as_deref().map(|bytes| codec::decode_log_id(bytes, "the stored commit point")).transpose()?;
+            state.committed = found
+                .committed
+                .as_deref()
+                .map(|bytes| codec::decode_log_id(bytes, "the stored commit point"))
+                .transpose()?;
             if let Some((_, stored)) = &found.purged {
                 state.purged = Some(codec::decode_log_id(stored, "the stored purge point")?);
             }
@@ -105,7 +115,15 @@ impl GroupLog {
 
         let share = Arc::new(CacheShare::new(queue.cached.clone()));
         let backlog = Arc::new(Mutex::new(Backlog::new(queue.backlog().clone())));
-        Ok(Self { group, queue, reader, state: Arc::new(Mutex::new(state)), votes_saved: Arc::default(), share, backlog })
+        Ok(Self {
+            group,
+            queue,
+            reader,
+            state: Arc::new(Mutex::new(state)),
+            votes_saved: Arc::default(),
+            share,
+            backlog,
+        })
     }
 
     /// Records that the entries before `next` are applied.
@@ -118,42 +136,57 @@ impl GroupLog {
         self.backlog.lock().bytes()
     }
 
-    /// Initializes the vote of a replica that a split created, unless it has voted already. The vote names the leader id of the
-    /// replica's initial log position, because openraft requires a vote that is not older than the replica's state.
+    /// Initializes the vote of a replica that a split created, unless it has voted already. The
+    /// vote names the leader id of the replica's initial log position, because openraft requires a
+    /// vote that is not older than the replica's state.
     pub(crate) fn assume_vote(&self, start: LogId) {
         self.state.lock().vote.get_or_insert(Vote { leader_id: start.leader_id, committed: false });
     }
 
-    /// Empties a log that ends before `applied`, as after a crash between installing a snapshot and purging the log. openraft
-    /// does this itself only if the log's last id also compares lower than `applied`. That is not enough, because an entry that
-    /// was never committed can have a newer term than the snapshot.
+    /// Empties a log that ends before `applied`, as after a crash between installing a snapshot and
+    /// purging the log. openraft does this itself only if the log's last id also compares lower
+    /// than `applied`. That is not enough, because an entry that was never committed can have a
+    /// newer term than the snapshot.
     ///
-    /// Fails if the log has another entry at the applied position. openraft would continue one history with the other.
+    /// Fails if the log has another entry at the applied position. openraft would continue one
+    /// history with the other.
     pub(crate) async fn resume_after(&self, applied: LogId) -> Result<(), Fault> {
         let stored = self.read_all(applied.index, applied.index + 1).await?;
-        if let Some(other) = stored.first().map(|entry| entry.log_id).filter(|stored| *stored != applied) {
+        if let Some(other) =
+            stored.first().map(|entry| entry.log_id).filter(|stored| *stored != applied)
+        {
             let detail = format!(
-                "it has the entry {other}, but {applied} was applied here: the directories `log` and `data` come from different \
-                 copies; put back a matching pair, or replace this node by a new one (the other replicas have the data)"
+                "it has the entry {other}, but {applied} was applied here: the directories `log` \
+                 and `data` come from different copies; put back a matching pair, or replace this \
+                 node by a new one (the other replicas have the data)"
             );
             return Err(Fault::corrupt(format!("the raft log of {}", self.group), detail));
         }
 
         self.state.lock().resumed_after = Some(applied);
-        if self.last_index() < Some(applied.index) { self.purge_through(applied).await } else { Ok(()) }
+        if self.last_index() < Some(applied.index) {
+            self.purge_through(applied).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn purge_through(&self, last: LogId) -> Result<(), Fault> {
         self.state.lock().purge(last);
-        let record = Record::Purge { group: self.group, upto: last.index, state: codec::encode_log_id(&last) };
+        let record = Record::Purge {
+            group: self.group,
+            upto: last.index,
+            state: codec::encode_log_id(&last),
+        };
         self.queue.push(vec![record], Completion::Ignore).await.map(drop)
     }
 
-    /// Queues a write of the commit index, raised to at least `applied`. It reaches the log before any record that any group
-    /// queues afterwards. Does not wait for the disk.
+    /// Queues a write of the commit index, raised to at least `applied`. It reaches the log before
+    /// any record that any group queues afterwards. Does not wait for the disk.
     pub(crate) async fn push_committed(&self, applied: LogId) -> Result<(), Fault> {
         let committed = self.state.lock().committed.map_or(applied, |known| known.max(applied));
-        let record = Record::Committed { group: self.group, committed: codec::encode_log_id(&committed) };
+        let record =
+            Record::Committed { group: self.group, committed: codec::encode_log_id(&committed) };
         self.queue.push(vec![record], Completion::Ignore).await.map(drop)
     }
 
@@ -162,18 +195,20 @@ impl GroupLog {
         self.state.lock().last.map(|id| id.index)
     }
 
-    /// Returns the last saved vote. Its leader id is durable, but its `committed` flag may not be yet. No vote is sent to another
-    /// replica until the vote's leader id is durable.
+    /// Returns the last saved vote. Its leader id is durable, but its `committed` flag may not be
+    /// yet. No vote is sent to another replica until the vote's leader id is durable.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.state.lock().vote
     }
 
-    /// Returns a number that rises with each saved vote, before any other replica hears of that vote.
+    /// Returns a number that rises with each saved vote, before any other replica hears of that
+    /// vote.
     pub(crate) fn votes_saved(&self) -> u64 {
         self.votes_saved.load(Ordering::Acquire)
     }
 
-    /// Returns the newest entry that is known to be committed. The Raft core records it before the entry is applied.
+    /// Returns the newest entry that is known to be committed. The Raft core records it before the
+    /// entry is applied.
     pub(crate) fn committed(&self) -> Option<LogId> {
         self.state.lock().committed
     }
@@ -189,17 +224,20 @@ impl GroupLog {
         self.state.lock().purged.map(|id| id.index)
     }
 
-    /// Returns the index of the first entry or, if the log is empty, of the next entry to be appended.
+    /// Returns the index of the first entry or, if the log is empty, of the next entry to be
+    /// appended.
     pub(crate) fn first_index(&self) -> u64 {
         self.state.lock().purged.map_or(0, |id| id.index + 1)
     }
 
-    /// Waits until all earlier requests of this group are durable, including truncations and purges.
+    /// Waits until all earlier requests of this group are durable, including truncations and
+    /// purges.
     pub(crate) async fn settle(&self) -> Result<(), Fault> {
         self.queue.push_and_wait(Vec::new()).await
     }
 
-    /// Waits until the append that contained `index` is durable. Entries that have left the cache are already durable.
+    /// Waits until the append that contained `index` is durable. Entries that have left the cache
+    /// are already durable.
     pub(crate) async fn wait_durable(&self, index: u64) -> Result<(), Fault> {
         let ticket = self.state.lock().ticket_of(index);
         match ticket {
@@ -208,14 +246,17 @@ impl GroupLog {
         }
     }
 
-    /// Returns the duration of the log's last fsync, or `None` if the entry at `index` is not durable yet.
+    /// Returns the duration of the log's last fsync, or `None` if the entry at `index` is not
+    /// durable yet.
     pub(crate) fn fsync_of(&self, index: u64) -> Option<std::time::Duration> {
         let ticket = self.state.lock().ticket_of(index);
-        ticket.is_none_or(|ticket| ticket <= self.queue.durable()).then(|| self.queue.disk().last_fsync())
+        ticket
+            .is_none_or(|ticket| ticket <= self.queue.durable())
+            .then(|| self.queue.disk().last_fsync())
     }
 
-    /// Returns whether the log contains this entry, and therefore all entries before it. If so, waits until the entry is
-    /// durable.
+    /// Returns whether the log contains this entry, and therefore all entries before it. If so,
+    /// waits until the entry is durable.
     pub(crate) async fn holds(&self, id: LogId) -> Result<bool, Fault> {
         let found = self.read(id.index, id.index + 1, 0).await?;
         let holds = found.first().is_some_and(|entry| entry.log_id == id);
@@ -230,14 +271,16 @@ impl GroupLog {
         self.state.lock().failed_read.clone()
     }
 
-    /// Records a read error that is about to be returned to openraft. `Groups::reopen_stopped` needs the reason.
+    /// Records a read error that is about to be returned to openraft. `Groups::reopen_stopped`
+    /// needs the reason.
     fn noted(&self, fault: Fault) -> io::Error {
         self.state.lock().failed_read.get_or_insert_with(|| fault.clone());
         fault.into()
     }
 
-    /// Reads contiguous entries of `[from, to)`, starting at `from` or, if that is purged, at the first entry of the log.
-    /// Returns about `bytes_max` bytes at most, but at least one entry if there is any.
+    /// Reads contiguous entries of `[from, to)`, starting at `from` or, if that is purged, at the
+    /// first entry of the log. Returns about `bytes_max` bytes at most, but at least one entry if
+    /// there is any.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, Fault> {
         loop {
             let (from, to) = {
@@ -247,7 +290,8 @@ impl GroupLog {
                 if from >= to {
                     return Ok(Vec::new());
                 }
-                let cached_from = state.cache.front().map_or(u64::MAX, |cached| cached.entry.log_id.index);
+                let cached_from =
+                    state.cache.front().map_or(u64::MAX, |cached| cached.entry.log_id.index);
                 if from >= cached_from {
                     return Ok(state.cached(from, to, bytes_max));
                 }
@@ -256,7 +300,10 @@ impl GroupLog {
 
             let stored = self.queue.read(&self.reader, self.group, from..to, bytes_max).await?;
             if stored.first().is_some_and(|(index, _)| *index == from) {
-                return stored.iter().map(|(index, bytes)| codec::decode_entry(*index, bytes)).collect();
+                return stored
+                    .iter()
+                    .map(|(index, bytes)| codec::decode_entry(*index, bytes))
+                    .collect();
             }
 
             // An entry that was purged since the check above is not a gap in the log.
@@ -310,7 +357,9 @@ impl State {
         let mut entries = Vec::new();
         let skip = usize::try_from(from - first).unwrap_or(usize::MAX);
         for cached in self.cache.iter().skip(skip) {
-            if cached.entry.log_id.index >= to || (!entries.is_empty() && bytes + cached.bytes > bytes_max) {
+            if cached.entry.log_id.index >= to
+                || (!entries.is_empty() && bytes + cached.bytes > bytes_max)
+            {
                 break;
             }
             bytes += cached.bytes;
@@ -329,10 +378,13 @@ impl State {
         self.cache.push_back(Cached { entry, ticket, bytes });
     }
 
-    /// Evicts the oldest cached entries while the cache exceeds its budget. Only durable entries are evicted.
+    /// Evicts the oldest cached entries while the cache exceeds its budget. Only durable entries
+    /// are evicted.
     fn shrink(&mut self, durable: u64, bytes_max: usize) {
         while self.cache_bytes > bytes_max {
-            let Some(front) = self.cache.front().filter(|cached| cached.ticket <= durable) else { return };
+            let Some(front) = self.cache.front().filter(|cached| cached.ticket <= durable) else {
+                return;
+            };
             self.cache_bytes -= front.bytes;
             self.cache.pop_front();
         }
@@ -343,7 +395,8 @@ impl State {
         if self.last.is_none_or(|known| known.index < keep) {
             return;
         }
-        while let Some(back) = self.cache.back().filter(|cached| cached.entry.log_id.index >= keep) {
+        while let Some(back) = self.cache.back().filter(|cached| cached.entry.log_id.index >= keep)
+        {
             self.cache_bytes -= back.bytes;
             self.cache.pop_back();
         }
@@ -351,14 +404,16 @@ impl State {
     }
 
     fn purge(&mut self, upto: LogId) {
-        while let Some(front) = self.cache.front().filter(|cached| cached.entry.log_id.index <= upto.index) {
+        while let Some(front) =
+            self.cache.front().filter(|cached| cached.entry.log_id.index <= upto.index)
+        {
             self.cache_bytes -= front.bytes;
             self.cache.pop_front();
         }
         self.purged = self.purged.max(Some(upto));
         self.first = self.first.max(upto.index + 1);
-        // After a snapshot is installed, the purge point lies beyond the last entry. The log is then empty and continues
-        // from that point.
+        // After a snapshot is installed, the purge point lies beyond the last entry. The log is
+        // then empty and continues from that point.
         if self.last.is_none_or(|last| last.index < upto.index) {
             self.last = Some(upto);
         }
@@ -382,17 +437,28 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         Ok(self.state.lock().vote)
     }
 
-    /// Returns no entries if `start` is purged. openraft may purge entries that an abandoned replication stream still reads,
-    /// before the stream notices that it was abandoned. Returning the entries after the purged ones would send them to the
-    /// follower as if there were no gap. An empty result acts as a heartbeat until the stream stops.
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, limits::APPEND_BYTES_MAX).await.map_err(|fault| self.noted(fault))?;
+    /// Returns no entries if `start` is purged. openraft may purge entries that an abandoned
+    /// replication stream still reads, before the stream notices that it was abandoned. Returning
+    /// the entries after the purged ones would send them to the follower as if there were no gap.
+    /// An empty result acts as a heartbeat until the stream stops.
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let entries = self
+            .read(start, end, limits::APPEND_BYTES_MAX)
+            .await
+            .map_err(|fault| self.noted(fault))?;
         let gap = entries.first().is_some_and(|first| first.log_id.index != start);
         Ok(if gap { Vec::new() } else { entries })
     }
 
     /// Reads in chunks, so that a long backlog does not occupy the log's reader for long.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl futures::Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl futures::Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -404,7 +470,10 @@ impl RaftLogReader<TypeConfig> for GroupLog {
                 match log.read(next?, to, limits::APPEND_BYTES_MAX).await {
                     Ok(entries) => {
                         let next = entries.last()?.log_id.index + 1;
-                        Some((futures::stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()), Some(next)))
+                        Some((
+                            futures::stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()),
+                            Some(next),
+                        ))
                     }
                     Err(fault) => Some((futures::stream::iter(vec![Err(log.noted(fault))]), None)),
                 }
@@ -430,8 +499,9 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let committed = self.state.lock().take_committed(self.group);
         let mut records = vec![Record::Vote { group: self.group, vote: codec::encode_vote(vote) }];
         records.extend(committed);
-        // Setting `committed` on a vote that is already durable promises nothing new. A replica that loses the flag in a crash
-        // only forgets its leader's lease. So this write does not wait, and shares the fsync of the leader's first entry.
+        // Setting `committed` on a vote that is already durable promises nothing new. A replica
+        // that loses the flag in a crash only forgets its leader's lease. So this write does not
+        // wait, and shares the fsync of the leader's first entry.
         if vote.committed && self.vote() == Some(Vote { committed: false, ..*vote }) {
             self.queue.push(records, Completion::Ignore).await?;
         } else {
@@ -453,7 +523,11 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         Ok(self.state.lock().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -462,15 +536,22 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let mut records: Vec<Record> = Vec::with_capacity(entries.len() + 1);
         for entry in &entries {
             let (head, body) = codec::encode_entry(entry);
-            records.push(Record::Entry { group: self.group, index: entry.log_id.index, head, body });
+            records.push(Record::Entry {
+                group: self.group,
+                index: entry.log_id.index,
+                head,
+                body,
+            });
         }
         records.extend(self.state.lock().take_committed(self.group));
 
-        // Only this group's Raft core appends, and it waits for this call. So no other append can occur between getting the
-        // queue's sequence number (the ticket) and updating the cache.
+        // Only this group's Raft core appends, and it waits for this call. So no other append can
+        // occur between getting the queue's sequence number (the ticket) and updating the cache.
         let ticket = self.queue.push(records, Completion::Append(callback)).await?;
         let mut backlog = self.backlog.lock();
-        entries.iter().for_each(|entry| backlog.push(entry.log_id.index, entry_bytes(entry) as u64));
+        entries
+            .iter()
+            .for_each(|entry| backlog.push(entry.log_id.index, entry_bytes(entry) as u64));
         drop(backlog);
 
         let durable = self.queue.durable();
@@ -488,7 +569,9 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.state.lock().truncate_after(last_log_id);
         let from = last_log_id.map_or(0, |id| id.index + 1);
         self.backlog.lock().remove_from(from);
-        self.queue.push(vec![Record::Truncate { group: self.group, from }], Completion::Ignore).await?;
+        self.queue
+            .push(vec![Record::Truncate { group: self.group, from }], Completion::Ignore)
+            .await?;
         Ok(())
     }
 

@@ -1,6 +1,6 @@
-//! Implements openraft's traits on top of the log, the state machine and the transport. Calls pass through here in both
-//! directions. openraft calls `log_store`, `state_machine` and `network`, and a replica calls openraft through the handle
-//! in `raft`.
+//! Implements openraft's traits on top of the log, the state machine and the transport. Calls pass
+//! through here in both directions. openraft calls `log_store`, `state_machine` and `network`, and
+//! a replica calls openraft through the handle in `raft`.
 //!
 //! **Invariant:** no other folder implements an openraft trait, except for the runtime in `base`.
 

@@ -1,5 +1,6 @@
-//! openraft's network layer: turns its requests to other replicas into envelopes for the [`Transport`]. Appends go through
-//! a `pipeline`. Heartbeats, votes and leadership transfers are unary calls, so they never wait behind entries.
+//! openraft's network layer: turns its requests to other replicas into envelopes for the
+//! [`Transport`]. Appends go through a `pipeline`. Heartbeats, votes and leadership transfers are
+//! unary calls, so they never wait behind entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use kontiki_types::{NodeId, ReplicaId};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::errors::{
+    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
 use openraft::network::RPCOption;
 use openraft::raft::SnapshotResponse;
 use openraft::{OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
@@ -26,7 +29,9 @@ use crate::base::codec::{self, TransferReply, TransferRequest, kind};
 use crate::base::identity::ReplicaIdentity;
 use crate::base::options::RaftOptions;
 use crate::base::transport::{Transport, TransportError};
-use crate::base::type_config::{AppendReply, AppendRequest, ReplicaNode, TypeConfig, Vote, VoteReply, VoteRequest};
+use crate::base::type_config::{
+    AppendReply, AppendRequest, ReplicaNode, TypeConfig, Vote, VoteReply, VoteRequest,
+};
 
 /// Creates one client per target replica.
 pub(crate) struct Factory {
@@ -38,8 +43,8 @@ pub(crate) struct Factory {
     log: GroupLog,
     links: Arc<Links>,
     options: RaftOptions,
-    /// Lets connections detect that the replica has stopped. The Raft core owns the factory, so this `Arc` is dropped at that
-    /// point.
+    /// Lets connections detect that the replica has stopped. The Raft core owns the factory, so
+    /// this `Arc` is dropped at that point.
     running: Arc<()>,
 }
 
@@ -100,7 +105,12 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 
     async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Client {
         let within = self.options.reply_timeout();
-        Client { peer: self.peer(target, node), within, heartbeats: None, abstention: self.abstention() }
+        Client {
+            peer: self.peer(target, node),
+            within,
+            heartbeats: None,
+            abstention: self.abstention(),
+        }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &ReplicaNode) -> Client {
@@ -112,7 +122,8 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
 /// openraft's client of one replica.
 pub(crate) struct Client {
     peer: Peer,
-    /// The timeout of a unary call. openraft suggests shorter ones, but still uses a reply that comes later.
+    /// The timeout of a unary call. openraft suggests shorter ones, but still uses a reply that
+    /// comes later.
     within: Duration,
     /// Set if openraft uses this client for heartbeats.
     heartbeats: Option<Heartbeats>,
@@ -120,8 +131,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    async fn ask_vote(&self, kind: u32, rpc: &VoteRequest) -> Result<VoteReply, RPCError<TypeConfig>> {
-        let answer = self.peer.call(kind, codec::encode_vote_request(rpc), Vec::new(), self.within).await;
+    async fn ask_vote(
+        &self,
+        kind: u32,
+        rpc: &VoteRequest,
+    ) -> Result<VoteReply, RPCError<TypeConfig>> {
+        let answer =
+            self.peer.call(kind, codec::encode_vote_request(rpc), Vec::new(), self.within).await;
         let reply = answer.and_then(|payload| codec::decode_vote_reply(&payload));
         reply.map_err(|error| self.rpc_error(RPCTypes::Vote, error))
     }
@@ -134,9 +150,11 @@ impl Client {
                 target: self.peer.to_replica.0,
                 timeout: self.within,
             }),
-            // A refusal rarely clears immediately (the group may not be open on the peer yet), so back off as if the peer
-            // were down.
-            TransportError::Unreachable(_) | TransportError::Rejected { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+            // A refusal rarely clears immediately (the group may not be open on the peer yet), so
+            // back off as if the peer were down.
+            TransportError::Unreachable(_) | TransportError::Rejected { .. } => {
+                RPCError::Unreachable(Unreachable::new(&error))
+            }
         }
     }
 }
@@ -144,8 +162,15 @@ impl Client {
 impl RaftNetworkV2<TypeConfig> for Client {
     type SnapshotData = SnapshotData;
 
-    async fn append_entries(&mut self, rpc: AppendRequest, _option: RPCOption) -> Result<AppendReply, RPCError<TypeConfig>> {
-        self.peer.append(rpc, self.within).await.map_err(|error| self.rpc_error(RPCTypes::AppendEntries, error))
+    async fn append_entries(
+        &mut self,
+        rpc: AppendRequest,
+        _option: RPCOption,
+    ) -> Result<AppendReply, RPCError<TypeConfig>> {
+        self.peer
+            .append(rpc, self.within)
+            .await
+            .map_err(|error| self.rpc_error(RPCTypes::AppendEntries, error))
     }
 
     fn stream_append<'s, S>(
@@ -159,19 +184,31 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let client = &*self;
         let to_rpc_error = move |error| client.rpc_error(RPCTypes::AppendEntries, error);
         let replies = match &client.heartbeats {
-            Some(heartbeats) => input.then(move |request| heartbeats.send(request)).map_err(to_rpc_error).boxed(),
+            Some(heartbeats) => {
+                input.then(move |request| heartbeats.send(request)).map_err(to_rpc_error).boxed()
+            }
             None => Pipeline::new(&client.peer, input).map_err(to_rpc_error).boxed(),
         };
         Box::pin(std::future::ready(Ok(replies)))
     }
 
-    async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest,
+        _option: RPCOption,
+    ) -> Result<VoteReply, RPCError<TypeConfig>> {
         self.ask_vote(kind::VOTE, &rpc).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteReply, RPCError<TypeConfig>> {
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest,
+        _option: RPCOption,
+    ) -> Result<VoteReply, RPCError<TypeConfig>> {
         if self.abstention.holds() {
-            let why = TransportError::Unreachable("this replica has just resigned, and does not campaign".to_owned());
+            let why = TransportError::Unreachable(
+                "this replica has just resigned, and does not campaign".to_owned(),
+            );
             return Err(self.rpc_error(RPCTypes::Vote, why));
         }
         self.ask_vote(kind::PRE_VOTE, &rpc).await
@@ -185,14 +222,22 @@ impl RaftNetworkV2<TypeConfig> for Client {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let SnapshotData::View(pin) = snapshot.snapshot else {
-            let why = TransportError::Unreachable("there is no snapshot that could be sent".to_owned());
+            let why =
+                TransportError::Unreachable("there is no snapshot that could be sent".to_owned());
             return Err(StreamingError::Unreachable(Unreachable::new(&why)));
         };
         snapshot_sender::send(&self.peer, vote, pin, cancel).await
     }
 
-    async fn transfer_leader(&mut self, req: TransferRequest, _option: RPCOption) -> Result<TransferReply, RPCError<TypeConfig>> {
-        let answer = self.peer.call(kind::TRANSFER_LEADER, codec::encode_transfer(&req), Vec::new(), self.within).await;
+    async fn transfer_leader(
+        &mut self,
+        req: TransferRequest,
+        _option: RPCOption,
+    ) -> Result<TransferReply, RPCError<TypeConfig>> {
+        let answer = self
+            .peer
+            .call(kind::TRANSFER_LEADER, codec::encode_transfer(&req), Vec::new(), self.within)
+            .await;
         let reply = answer.and_then(|payload| codec::decode_transfer_reply(&payload));
         reply.map_err(|error| RPCError::Network(NetworkError::new(&error)))
     }

@@ -49,7 +49,10 @@ pub(crate) struct Expected {
 
 impl Expected {
     pub(crate) fn of(request: &AppendRequest) -> Self {
-        Self { vote: request.vote, last: request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id) }
+        Self {
+            vote: request.vote,
+            last: request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
+        }
     }
 
     /// Returns whether the leader's log, up to the end of the append, can hold this entry.
@@ -58,14 +61,18 @@ impl Expected {
     }
 }
 
-/// Returns the vote to report to the leader that holds `own`, whose follower has replied with `theirs`. A later vote for that same
-/// leader may stem from a history that it has forgotten. openraft would resume that term without an election, and write other
-/// entries under its ids. The leader is deposed by a vote for no replica in the following term instead.
+/// Returns the vote to report to the leader that holds `own`, whose follower has replied with
+/// `theirs`. A later vote for that same leader may stem from a history that it has forgotten.
+/// openraft would resume that term without an election, and write other entries under its ids. The
+/// leader is deposed by a vote for no replica in the following term instead.
 pub(crate) fn harmless_vote(own: &Vote, theirs: Vote) -> Vote {
     if theirs.leader_id.node_id != own.leader_id.node_id || theirs.leader_id <= own.leader_id {
         return theirs;
     }
-    Vote { leader_id: LeaderId { term: theirs.leader_id.term.saturating_add(1), node_id: 0 }, committed: false }
+    Vote {
+        leader_id: LeaderId { term: theirs.leader_id.term.saturating_add(1), node_id: 0 },
+        committed: false,
+    }
 }
 
 impl Peer {
@@ -90,7 +97,10 @@ impl Peer {
         attachments: Vec<Bytes>,
         within: Duration,
     ) -> Result<Bytes, TransportError> {
-        let answer = self.transport.call(self.to_node, self.envelope(kind, payload, attachments), within).await;
+        let answer = self
+            .transport
+            .call(self.to_node, self.envelope(kind, payload, attachments), within)
+            .await;
         Ok(self.checked(answer)?.payload)
     }
 
@@ -104,15 +114,26 @@ impl Peer {
         self.believable(&Expected::of(&request), sent_at, codec::decode_append_reply(&reply)?)
     }
 
-    /// Accepts a reply only if it comes from the addressed replica and matches what this node knows about the peer. If the peer
-    /// refused the request, also records the refusal.
-    pub(crate) fn checked(&self, answer: Result<Envelope, TransportError>) -> Result<Envelope, TransportError> {
+    /// Accepts a reply only if it comes from the addressed replica and matches what this node knows
+    /// about the peer. If the peer refused the request, also records the refusal.
+    pub(crate) fn checked(
+        &self,
+        answer: Result<Envelope, TransportError>,
+    ) -> Result<Envelope, TransportError> {
         let checked = self.from.identity.checked(self.to_node, self.address(), answer);
-        checked.inspect_err(|error| tracing::debug!(to = %self.to_node, partition = %self.from.partition, %error, "no answer"))
+        checked.inspect_err(|error| {
+            tracing::debug!(
+                to = %self.to_node,
+                partition = %self.from.partition,
+                %error,
+                "no answer"
+            )
+        })
     }
 
-    /// Validates and records a follower's reply to an append that was sent at `sent_at`. A reply that contradicts the append, or
-    /// what the follower has acknowledged, becomes an error. openraft would panic on it, or count entries that the follower lacks.
+    /// Validates and records a follower's reply to an append that was sent at `sent_at`. A reply
+    /// that contradicts the append, or what the follower has acknowledged, becomes an error.
+    /// openraft would panic on it, or count entries that the follower lacks.
     pub(super) fn believable(
         &self,
         sent: &Expected,
@@ -129,10 +150,13 @@ impl Peer {
                 )));
             }
             Ok(matched) => self.acknowledged.matched(to, vote, *matched),
-            Err(AppendError::Conflict { log_id, .. }) => {
-                self.acknowledged.conflicted(to, vote, log_id).map_err(TransportError::Unreachable)?
+            Err(AppendError::Conflict { log_id, .. }) => self
+                .acknowledged
+                .conflicted(to, vote, log_id)
+                .map_err(TransportError::Unreachable)?,
+            Err(AppendError::HigherVote(theirs)) => {
+                return Ok(Err(AppendError::HigherVote(harmless_vote(vote, *theirs))));
             }
-            Err(AppendError::HigherVote(theirs)) => return Ok(Err(AppendError::HigherVote(harmless_vote(vote, *theirs)))),
         }
         self.acknowledged.heard(to, vote, sent_at);
         Ok(reply)

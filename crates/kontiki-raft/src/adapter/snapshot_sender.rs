@@ -1,5 +1,6 @@
-//! The sending side of a snapshot transfer. openraft calls the sender once per attempt, and retries with a pause until the
-//! transfer succeeds. Chunks that were acknowledged in an earlier attempt are not sent again.
+//! The sending side of a snapshot transfer. openraft calls the sender once per attempt, and retries
+//! with a pause until the transfer succeeds. Chunks that were acknowledged in an earlier attempt
+//! are not sent again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +26,8 @@ use crate::snapshot::{WINDOW_CHUNKS, count, while_progressing};
 /// The timeout for opening the stream, including the connection.
 const SETUP: Duration = Duration::from_secs(2);
 
-/// Sends an engine snapshot to a replica as a Raft snapshot. Returns that replica's vote once it has installed the snapshot, or
-/// has refused it because it knows of a newer leader.
+/// Sends an engine snapshot to a replica as a Raft snapshot. Returns that replica's vote once it
+/// has installed the snapshot, or has refused it because it knows of a newer leader.
 pub(crate) async fn send(
     peer: &Peer,
     vote: Vote,
@@ -43,10 +44,15 @@ pub(crate) async fn send(
 
     match result {
         Ok(theirs) => {
-            // Record the follower's progress before finishing the transfer. At all times, either the recorded progress or the
-            // unfinished transfer must keep the entries after the snapshot from being trimmed.
+            // Record the follower's progress before finishing the transfer. At all times, either
+            // the recorded progress or the unfinished transfer must keep the entries after the
+            // snapshot from being trimmed.
             if theirs.leader_id <= vote.leader_id {
-                peer.acknowledged.matched((peer.to_replica, peer.to_node), &vote, Some(attempt.pin.last));
+                peer.acknowledged.matched(
+                    (peer.to_replica, peer.to_node),
+                    &vote,
+                    Some(attempt.pin.last),
+                );
             }
             Ok(SnapshotResponse::new(harmless_vote(&vote, theirs)))
         }
@@ -58,8 +64,9 @@ pub(crate) async fn send(
     }
 }
 
-/// A guard that marks a transfer as finished on drop, unless a later attempt may resume it. openraft drops an attempt without
-/// notice when this replica is no longer the leader, or the target was removed.
+/// A guard that marks a transfer as finished on drop, unless a later attempt may resume it.
+/// openraft drops an attempt without notice when this replica is no longer the leader, or the
+/// target was removed.
 struct Transfer<'a> {
     attempt: &'a Attempt<'a>,
     may_resume: bool,
@@ -91,19 +98,26 @@ impl Attempt<'_> {
     async fn run(&self) -> Result<Vote, TransportError> {
         let gone = |_| TransportError::Unreachable("this node is stopping".to_owned());
         let _place = self.peer.snapshots.shared.sending.acquire().await.map_err(gone)?;
-        // A failure here is not logged. openraft retries a down node every second for each of its replicas, and the
-        // transport has already logged the failure once.
+        // A failure here is not logged. openraft retries a down node every second for each of its
+        // replicas, and the transport has already logged the failure once.
         let channel = self.open().await?;
         let partition = self.peer.from.partition;
         let to = self.peer.to_node;
         self.transfer(channel).await.inspect_err(|error| {
-            tracing::info!(%partition, %to, %error, "a snapshot was interrupted; the next attempt resumes it");
+            tracing::info!(
+                %partition,
+                %to,
+                %error,
+                "a snapshot was interrupted; the next attempt resumes it"
+            );
         })
     }
 
-    /// Sends the chunks that the receiver lacks, and returns its vote once it has installed the snapshot.
+    /// Sends the chunks that the receiver lacks, and returns its vote once it has installed the
+    /// snapshot.
     async fn transfer(&self, mut channel: TransferStream) -> Result<Vote, TransportError> {
-        let Peer { snapshots: SnapshotSending { shared, outgoing, .. }, to_replica, .. } = self.peer;
+        let Peer { snapshots: SnapshotSending { shared, outgoing, .. }, to_replica, .. } =
+            self.peer;
         let (next, from) = match self.answer(&mut channel).await? {
             Down::Accept { next, from } => {
                 outgoing.begin(&self.pin, *to_replica);
@@ -114,7 +128,9 @@ impl Attempt<'_> {
         };
 
         let Some(start) = self.pin.resume(*to_replica, next, &from) else {
-            return Err(TransportError::Unreachable(format!("chunk {next} was asked for, which was not sent; it begins again")));
+            return Err(TransportError::Unreachable(format!(
+                "chunk {next} was asked for, which was not sent; it begins again"
+            )));
         };
         let end = match self.chunks(&mut channel, start).await? {
             Ok(end) => end,
@@ -124,8 +140,8 @@ impl Attempt<'_> {
 
         loop {
             match self.answer(&mut channel).await? {
-                // Keep the engine snapshot from expiring. It protects the log entries after the snapshot, which the receiver
-                // needs as soon as the installation completes.
+                // Keep the engine snapshot from expiring. It protects the log entries after the
+                // snapshot, which the receiver needs as soon as the installation completes.
                 Down::Installing => outgoing.touch(&self.pin),
                 Down::Ack { .. } => {}
                 Down::Installed { vote } | Down::Have { vote } => {
@@ -145,18 +161,31 @@ impl Attempt<'_> {
         let last = *last;
         let membership = membership.clone();
         let must_restart = self.pin.must_restart(self.peer.to_replica);
-        let offer =
-            Up::Offer { id: *id, vote: self.vote, last, membership, header: export.header().encode().into(), must_restart };
+        let offer = Up::Offer {
+            id: *id,
+            vote: self.vote,
+            last,
+            membership,
+            header: export.header().encode().into(),
+            must_restart,
+        };
         // The channel has room, because nothing has been sent yet.
         let _ = out.try_send(self.peer.envelope(kind::SNAPSHOT, offer.encode(), Vec::new()));
-        let messages = stream::unfold(queue, |mut queue| async move { queue.recv().await.map(|message| (message, queue)) });
+        let messages = stream::unfold(queue, |mut queue| async move {
+            queue.recv().await.map(|message| (message, queue))
+        });
         let opened = self.peer.transport.snapshot(self.peer.to_node, messages.boxed(), SETUP).await;
-        let answers = opened.inspect_err(|error| self.peer.from.identity.note_refused(self.peer.to_node, error))?;
-        Ok(TransferStream { out, answers, progress_timeout: self.peer.snapshots.shared.options.progress_timeout() })
+        let answers = opened
+            .inspect_err(|error| self.peer.from.identity.note_refused(self.peer.to_node, error))?;
+        Ok(TransferStream {
+            out,
+            answers,
+            progress_timeout: self.peer.snapshots.shared.options.progress_timeout(),
+        })
     }
 
-    /// Sends all chunks, with a few of them unacknowledged at a time. Returns the position after the last chunk. The inner
-    /// `Err` is the vote of a newer leader.
+    /// Sends all chunks, with a few of them unacknowledged at a time. Returns the position after
+    /// the last chunk. The inner `Err` is the vote of a newer leader.
     async fn chunks(
         &self,
         channel: &mut TransferStream,
@@ -167,9 +196,14 @@ impl Attempt<'_> {
         let mut complete = false;
         loop {
             if self.peer.log.first_index() > self.pin.last.index + 1 {
-                let why = "the log that follows it has outgrown its limit and was trimmed, so a newer snapshot is sent; \
-                           if this repeats, raise the snapshot rate or the log retention, or free disk space";
-                tracing::warn!(partition = %self.peer.from.partition, to = %self.peer.to_node, "a snapshot is abandoned: {why}");
+                let why = "the log that follows it has outgrown its limit and was trimmed, so a \
+                           newer snapshot is sent; if this repeats, raise the snapshot rate or the \
+                           log retention, or free disk space";
+                tracing::warn!(
+                    partition = %self.peer.from.partition,
+                    to = %self.peer.to_node,
+                    "a snapshot is abandoned: {why}"
+                );
                 return Err(self.broken("the log was trimmed"));
             }
 
@@ -186,7 +220,8 @@ impl Attempt<'_> {
 
             match self.answer(channel).await? {
                 Down::Ack { number } => {
-                    acknowledged = acknowledged.max(number.saturating_add(1).min(start.before.chunks));
+                    acknowledged =
+                        acknowledged.max(number.saturating_add(1).min(start.before.chunks));
                     if self.pin.acknowledged(*to_replica, number) {
                         outgoing.touch(&self.pin);
                     }
@@ -198,16 +233,25 @@ impl Attempt<'_> {
     }
 
     /// Sends one chunk and returns where the next one begins.
-    async fn chunk(&self, channel: &mut TransferStream, start: &ChunkStart, chunk: Chunk) -> Result<ChunkStart, TransportError> {
+    async fn chunk(
+        &self,
+        channel: &mut TransferStream,
+        start: &ChunkStart,
+        chunk: Chunk,
+    ) -> Result<ChunkStart, TransportError> {
         let shared = &self.peer.snapshots.shared;
         let number = start.before.chunks;
         let bytes = chunk.rows.bytes().len();
         let crc = chunk_crc(number, &chunk.from, &chunk.to, chunk.rows.bytes());
         shared.rate.take(bytes).await;
         let rows = vec![chunk.rows.bytes().clone()];
-        let next = ChunkStart { from: chunk.to.clone(), before: start.before.plus(chunk.rows.len() as u64, bytes as u64, crc) };
+        let next = ChunkStart {
+            from: chunk.to.clone(),
+            before: start.before.plus(chunk.rows.len() as u64, bytes as u64, crc),
+        };
         self.pin.sent(self.peer.to_replica, &next);
-        self.send(channel, &Up::Chunk { number, from: chunk.from, to: chunk.to, crc }, rows).await?;
+        self.send(channel, &Up::Chunk { number, from: chunk.from, to: chunk.to, crc }, rows)
+            .await?;
         count(&shared.counts.sent_chunks, 1);
         count(&shared.counts.sent_bytes, bytes as u64);
         Ok(next)
@@ -219,11 +263,19 @@ impl Attempt<'_> {
         let pin = self.pin.clone();
         let bytes_max = shared.options.chunk_bytes();
         let read = run_blocking(exec.as_ref(), move || pin.export.chunk(&from, bytes_max)).await;
-        let failed = |fault: Fault| TransportError::Unreachable(format!("the snapshot cannot be read here: {fault}"));
-        read.ok_or_else(|| TransportError::Unreachable("this node is stopping".to_owned()))?.map_err(failed)
+        let failed = |fault: Fault| {
+            TransportError::Unreachable(format!("the snapshot cannot be read here: {fault}"))
+        };
+        read.ok_or_else(|| TransportError::Unreachable("this node is stopping".to_owned()))?
+            .map_err(failed)
     }
 
-    async fn send(&self, channel: &mut TransferStream, message: &Up, attachments: Vec<Bytes>) -> Result<(), TransportError> {
+    async fn send(
+        &self,
+        channel: &mut TransferStream,
+        message: &Up,
+        attachments: Vec<Bytes>,
+    ) -> Result<(), TransportError> {
         let envelope = self.peer.envelope(kind::SNAPSHOT, message.encode(), attachments);
         match while_progressing(
             self.peer.transport.as_ref(),
@@ -240,8 +292,13 @@ impl Attempt<'_> {
     }
 
     async fn answer(&self, channel: &mut TransferStream) -> Result<Down, TransportError> {
-        match while_progressing(self.peer.transport.as_ref(), self.peer.to_node, channel.progress_timeout, channel.answers.next())
-            .await
+        match while_progressing(
+            self.peer.transport.as_ref(),
+            self.peer.to_node,
+            channel.progress_timeout,
+            channel.answers.next(),
+        )
+        .await
         {
             Ok(Some(answer)) => Down::decode(&self.peer.checked(answer)?.payload),
             Ok(None) => Err(self.broken("the stream ended")),
@@ -250,7 +307,10 @@ impl Attempt<'_> {
     }
 
     fn broken(&self, what: &str) -> TransportError {
-        TransportError::Unreachable(format!("{what} while a snapshot was sent to {}", self.peer.to_node))
+        TransportError::Unreachable(format!(
+            "{what} while a snapshot was sent to {}",
+            self.peer.to_node
+        ))
     }
 
     fn refused(&self, answer: Down) -> TransportError {

@@ -1,6 +1,7 @@
-//! openraft's state machine on top of `storage::Machine`. It applies entries in chunks, and only once they are durable in
-//! this node's own log. openraft applies entries that a *quorum* has flushed, and that quorum need not include this node.
-//! If the state machine ran ahead of the log and the node crashed, it would have applied entries that its own log has lost.
+//! openraft's state machine on top of `storage::Machine`. It applies entries in chunks, and only
+//! once they are durable in this node's own log. openraft applies entries that a *quorum* has
+//! flushed, and that quorum need not include this node. If the state machine ran ahead of the log
+//! and the node crashed, it would have applied entries that its own log has lost.
 
 use std::io;
 use std::sync::Arc;
@@ -39,8 +40,8 @@ pub(crate) enum SnapshotData {
     Staged(Received),
 }
 
-/// A received snapshot that has been handed to openraft. If openraft drops it, its files are deleted on a blocking thread, so
-/// that the Raft worker does not block.
+/// A received snapshot that has been handed to openraft. If openraft drops it, its files are
+/// deleted on a blocking thread, so that the Raft worker does not block.
 pub(crate) struct Received {
     pub(crate) import: Option<Box<Import>>,
     pub(crate) exec: Arc<dyn Exec>,
@@ -52,7 +53,8 @@ impl Drop for Received {
     }
 }
 
-/// Copies a snapshot taken in this process into an import that is ready to install, without a network transfer.
+/// Copies a snapshot taken in this process into an import that is ready to install, without a
+/// network transfer.
 fn stage(pin: &Pin, engine: &dyn Engine) -> Result<Import, Fault> {
     let mut import = Import::begin(engine, pin.export.header().clone())?;
     while let Some(from) = import.next() {
@@ -62,13 +64,15 @@ fn stage(pin: &Pin, engine: &dyn Engine) -> Result<Import, Fault> {
     Ok(import)
 }
 
-/// A callback for the side effects of applied commands, such as a changed descriptor. It runs during apply and must not block.
+/// A callback for the side effects of applied commands, such as a changed descriptor. It runs
+/// during apply and must not block.
 pub(crate) type EffectSink = Arc<dyn Fn(PartitionId, Effect) + Send + Sync>;
 
 /// The effect of a split or merge on another replica of this node.
 pub(crate) enum RangeChange {
-    /// A split created `child` in the engine at the time `at`. `is_logged` says whether the split's commit index is in the log,
-    /// so that recovery replays the split after a crash. The parent's log is not trimmed until `unopened` is dropped.
+    /// A split created `child` in the engine at the time `at`. `is_logged` says whether the split's
+    /// commit index is in the log, so that recovery replays the split after a crash. The parent's
+    /// log is not trimmed until `unopened` is dropped.
     Split { child: PartitionId, at: Instant, is_logged: bool, unopened: Arc<()> },
     /// A merge removed the replica from the engine.
     Absorbed(PartitionId, ReplicaId),
@@ -90,14 +94,16 @@ pub(crate) struct StateMachine {
     check_view: Arc<CheckView>,
     /// Held while replicas of this node are created, replaced or removed.
     replicas: Arc<tokio::sync::Mutex<()>>,
-    /// Identifies the current start (incarnation) of this node. It is part of each snapshot transfer id.
+    /// Identifies the current start (incarnation) of this node. It is part of each snapshot
+    /// transfer id.
     start: u64,
     effects: EffectSink,
     range_changes: mpsc::UnboundedSender<RangeChange>,
-    /// The log position of the last snapshot. `None` until openraft first builds or installs a snapshot, because until then
-    /// openraft expects that no snapshot exists.
+    /// The log position of the last snapshot. `None` until openraft first builds or installs a
+    /// snapshot, because until then openraft expects that no snapshot exists.
     snapshot_at: Option<Option<LogId>>,
-    /// The stored commit index. openraft applies the entries up to it while the replica is being opened.
+    /// The stored commit index. openraft applies the entries up to it while the replica is being
+    /// opened.
     replayed_to: Option<LogId>,
 }
 
@@ -120,8 +126,8 @@ pub(crate) struct Parts {
 }
 
 impl StateMachine {
-    /// Returns the state machine and a watch of the *next* index to apply (the applied index + 1, or 0 before the first
-    /// entry).
+    /// Returns the state machine and a watch of the *next* index to apply (the applied index + 1,
+    /// or 0 before the first entry).
     pub(crate) fn new(parts: Parts) -> (Self, watch::Receiver<u64>) {
         let Parts {
             mut machine,
@@ -171,36 +177,51 @@ impl StateMachine {
     }
 
     fn machine(&mut self) -> Result<&mut Machine, Fault> {
-        let lost = || Fault::Invariant(format!("{} was lost while another thread used it", self.partition));
+        let lost = || {
+            Fault::Invariant(format!("{} was lost while another thread used it", self.partition))
+        };
         self.machine.as_deref_mut().ok_or_else(lost)
     }
 
-    /// Records a fault before it is returned to openraft, which then stops the replica. `Groups::reopen_stopped` needs the
-    /// reason.
+    /// Records a fault before it is returned to openraft, which then stops the replica.
+    /// `Groups::reopen_stopped` needs the reason.
     fn noted<T>(&self, result: Result<T, Fault>) -> Result<T, io::Error> {
         result.inspect_err(|fault| self.progress.set_stopped_by(fault)).map_err(io::Error::from)
     }
 
     /// Installs a snapshot that was received from a peer or taken in this process.
-    async fn take_over(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), Fault> {
-        // All earlier log writes must be durable first. Otherwise a truncated, conflicting tail could reappear after a
-        // crash and contradict the snapshot.
+    async fn take_over(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), Fault> {
+        // All earlier log writes must be durable first. Otherwise a truncated, conflicting tail
+        // could reappear after a crash and contradict the snapshot.
         self.log.settle().await?;
         let import = match snapshot {
             SnapshotData::Staged(mut received) => received.import.take().map(|import| *import),
             SnapshotData::View(pin) => {
                 let engine = self.engine.clone();
-                Some(try_blocking(self.exec.as_ref(), "staging a snapshot", move || stage(&pin, engine.as_ref())).await?)
+                Some(
+                    try_blocking(self.exec.as_ref(), "staging a snapshot", move || {
+                        stage(&pin, engine.as_ref())
+                    })
+                    .await?,
+                )
             }
             SnapshotData::Nothing => None,
         };
 
-        let import =
-            import.ok_or_else(|| Fault::Invariant(format!("a snapshot of {} without content was given", self.partition)))?;
+        let import = import.ok_or_else(|| {
+            Fault::Invariant(format!("a snapshot of {} without content was given", self.partition))
+        })?;
         let effects = self.replace(import).await?;
         let (applied, membership) = applied_state(self.machine()?)?;
         if applied != meta.last_log_id {
-            let found = format!("the installed snapshot ends at {applied:?}, its description says {:?}", meta.last_log_id);
+            let found = format!(
+                "the installed snapshot ends at {applied:?}, its description says {:?}",
+                meta.last_log_id
+            );
             return Err(Fault::Invariant(found));
         }
 
@@ -215,8 +236,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Publishes the next index to apply. The apply backlog is reduced first, because publishing wakes flow control, which then
-    /// reads the backlog.
+    /// Publishes the next index to apply. The apply backlog is reduced first, because publishing
+    /// wakes flow control, which then reads the backlog.
     fn publish_applied(&self, next: u64) {
         self.log.note_applied(next);
         self.applied.send_replace(next);
@@ -228,10 +249,20 @@ impl StateMachine {
             let _ = match &effect {
                 Effect::Born(child) => {
                     let unopened = self.progress.unopened_child();
-                    self.range_changes.send(RangeChange::Split { child: child.id, at: Instant::now(), is_logged, unopened })
+                    self.range_changes.send(RangeChange::Split {
+                        child: child.id,
+                        at: Instant::now(),
+                        is_logged,
+                        unopened,
+                    })
                 }
-                Effect::Absorbed(partition, replica) => self.range_changes.send(RangeChange::Absorbed(*partition, *replica)),
-                Effect::MapChanged | Effect::DescriptorChanged(_) | Effect::CheckBegun | Effect::CheckEnded => Ok(()),
+                Effect::Absorbed(partition, replica) => {
+                    self.range_changes.send(RangeChange::Absorbed(*partition, *replica))
+                }
+                Effect::MapChanged
+                | Effect::DescriptorChanged(_)
+                | Effect::CheckBegun
+                | Effect::CheckEnded => Ok(()),
             };
             (self.effects)(self.partition, effect);
         }
@@ -254,23 +285,32 @@ impl StateMachine {
         work: impl FnOnce(&mut Machine) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Fault> {
         let mut lent = self.take()?;
-        let returned = run_blocking(self.exec.as_ref(), move || (work(&mut lent.machine), lent)).await;
+        let returned =
+            run_blocking(self.exec.as_ref(), move || (work(&mut lent.machine), lent)).await;
         let (done, lent) = returned.ok_or_else(|| executor_gone("changing the state machine"))?;
         self.machine = Some(lent.machine);
         done
     }
 
     fn take(&mut self) -> Result<Lent, Fault> {
-        let in_use = || Fault::Invariant(format!("the state machine of {} is in use already", self.partition));
-        Ok(Lent { machine: self.machine.take().ok_or_else(in_use)?, _applied: self.applied.clone() })
+        let in_use = || {
+            Fault::Invariant(format!("the state machine of {} is in use already", self.partition))
+        };
+        Ok(Lent {
+            machine: self.machine.take().ok_or_else(in_use)?,
+            _applied: self.applied.clone(),
+        })
     }
 
     fn lost(&self) -> Fault {
-        Fault::Invariant(format!("the task that applied entries of {} has ended; see the node's log", self.partition))
+        Fault::Invariant(format!(
+            "the task that applied entries of {} has ended; see the node's log",
+            self.partition
+        ))
     }
 
-    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, between two applies. Returns `None` if the state
-    /// machine was lent to another thread and never came back.
+    /// Advances a tombstone pre-scan (`Survey`) by a bounded number of keys, between two applies.
+    /// Returns `None` if the state machine was lent to another thread and never came back.
     pub(crate) async fn survey(&mut self, survey: Survey) -> Option<Survey> {
         let lent = self.take().ok()?;
         let (lent, survey) = self.applier.survey(lent, survey).await.ok()?;
@@ -285,7 +325,9 @@ impl StateMachine {
         let (lent, applied) = loop {
             match running.await.map_err(|_| self.lost())? {
                 (lent, Outcome::Applied(applied)) => break (lent, applied),
-                (lent, Outcome::Postponed(prepared)) => running = self.applier.resume(lent, prepared),
+                (lent, Outcome::Postponed(prepared)) => {
+                    running = self.applier.resume(lent, prepared)
+                }
             }
         };
         self.machine = Some(lent.machine);
@@ -301,28 +343,37 @@ impl StateMachine {
         .await
     }
 
-    /// Applies a chunk, and records the fault if that fails. If the chunk contains the result of a replica check that stops this
-    /// replica, the commit index is made durable before the error is returned. After a restart, the replica then replays that
-    /// entry while it is being opened, and stops again before it can serve a read.
+    /// Applies a chunk, and records the fault if that fails. If the chunk contains the result of a
+    /// replica check that stops this replica, the commit index is made durable before the error is
+    /// returned. After a restart, the replica then replays that entry while it is being opened, and
+    /// stops again before it can serve a read.
     async fn apply_or_stop(&mut self, chunk: Chunk) -> Result<(), io::Error> {
         let last = chunk.last().map(|(entry, _)| entry.log_id);
         let applied = self.apply_chunk(chunk).await;
         let applied = self.noted(applied);
-        let has_failed_check = applied.is_err() && self.machine.as_ref().is_some_and(|machine| machine.has_failed_check());
+        let has_failed_check = applied.is_err()
+            && self.machine.as_ref().is_some_and(|machine| machine.has_failed_check());
         let Some(last) = last.filter(|_| has_failed_check) else { return applied };
         if Some(last) <= self.replayed_to {
-            // The replica is replaying its log at startup, where an error would keep the whole node from starting.
-            // `Groups::start` stops the replica instead.
+            // The replica is replaying its log at startup, where an error would keep the whole node
+            // from starting. `Groups::start` stops the replica instead.
             return Ok(());
         }
         let log = &self.log;
-        if let Err(fault) = Box::pin(async { log.push_committed(last).await.and(log.settle().await) }).await {
-            tracing::warn!(partition = %self.partition, %fault, "after a restart, the replica will stop only once it has a leader");
+        if let Err(fault) =
+            Box::pin(async { log.push_committed(last).await.and(log.settle().await) }).await
+        {
+            tracing::warn!(
+                partition = %self.partition,
+                %fault,
+                "after a restart, the replica will stop only once it has a leader"
+            );
         }
         applied
     }
 
-    /// Applies one chunk of log entries. It uses a single engine batch unless the entries change very many keys.
+    /// Applies one chunk of log entries. It uses a single engine batch unless the entries change
+    /// very many keys.
     async fn apply_chunk(&mut self, mut chunk: Chunk) -> Result<(), Fault> {
         let Some((last, _)) = chunk.last() else { return Ok(()) };
         self.log.wait_durable(last.log_id.index).await?;
@@ -330,7 +381,8 @@ impl StateMachine {
             delay.await;
         }
         while !chunk.is_empty() {
-            let prepared: Vec<Prepared> = chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
+            let prepared: Vec<Prepared> =
+                chunk.iter().map(|(entry, _)| Prepared::new(entry)).collect();
             let outcome = self.apply_prepared(prepared).await?;
             if !outcome.effects.is_empty() {
                 Box::pin(self.follow_check(&outcome.effects)).await?;
@@ -341,13 +393,18 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Takes an engine snapshot when a replica check begins, and releases it when the check ends. This happens before the applied
-    /// index is published, because readers of that snapshot wait for that index.
+    /// Takes an engine snapshot when a replica check begins, and releases it when the check ends.
+    /// This happens before the applied index is published, because readers of that snapshot wait
+    /// for that index.
     async fn follow_check(&mut self, effects: &[Effect]) -> Result<(), Fault> {
         if effects.contains(&Effect::CheckBegun) {
             let engine = self.engine.clone();
             let begun = self.machine()?.applied_index();
-            self.check_view.keep(begun, try_blocking(self.exec.as_ref(), "taking a view", move || Ok(engine.view())).await?);
+            self.check_view.keep(
+                begun,
+                try_blocking(self.exec.as_ref(), "taking a view", move || Ok(engine.view()))
+                    .await?,
+            );
         } else if effects.contains(&Effect::CheckEnded) {
             self.check_view.release();
         }
@@ -377,7 +434,10 @@ impl StateMachine {
 
 /// Returns a state machine's applied log position and the membership in effect there.
 pub(crate) fn applied_state(machine: &Machine) -> Result<AppliedState, Fault> {
-    let position = machine.position().map(|bytes| codec::decode_log_id(bytes, "the applied position")).transpose()?;
+    let position = machine
+        .position()
+        .map(|bytes| codec::decode_log_id(bytes, "the applied position"))
+        .transpose()?;
     let membership = machine.membership().map(codec::decode_stored_membership).transpose()?;
     Ok((position, membership.unwrap_or_default()))
 }
@@ -402,7 +462,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             bytes += entry_bytes(&entry);
             chunk.push((entry, responder));
-            if bytes >= limits::ENTRY_BYTES_MAX || chunk.len() >= simulation::threshold("apply-entries", CHUNK_ENTRIES_MAX, 1) {
+            if bytes >= limits::ENTRY_BYTES_MAX
+                || chunk.len() >= simulation::threshold("apply-entries", CHUNK_ENTRIES_MAX, 1)
+            {
                 self.apply_or_stop(std::mem::take(&mut chunk)).await?;
                 bytes = 0;
             }
@@ -419,7 +481,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         SnapshotBuilder { last, progress: self.progress.clone(), flush: self.flush.clone() }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> Result<(), io::Error> {
         let installed = self.take_over(meta, snapshot).await;
         self.noted(installed)
     }
@@ -432,7 +498,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // An interrupted snapshot transfer resumes with the engine snapshot that it started with.
         let epoch = self.machine()?.descriptor().epoch;
         if let Some(pin) = self.outgoing.held(self.log.purged_index(), epoch) {
-            let meta = SnapshotMeta { last_log_id: Some(pin.last), last_membership: pin.membership.clone() };
+            let meta = SnapshotMeta {
+                last_log_id: Some(pin.last),
+                last_membership: pin.membership.clone(),
+            };
             return Ok(Some(Snapshot { meta, snapshot: SnapshotData::View(pin) }));
         }
 
@@ -453,12 +522,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             view: self.outgoing.number(),
         };
         let pin = Pin::new(id, export, last, last_membership.clone());
-        Ok(Some(Snapshot { meta: SnapshotMeta { last_log_id, last_membership }, snapshot: SnapshotData::View(pin) }))
+        Ok(Some(Snapshot {
+            meta: SnapshotMeta { last_log_id, last_membership },
+            snapshot: SnapshotData::View(pin),
+        }))
     }
 }
 
-/// "Builds" a snapshot by making the applied state durable. The state is already in the engine, and is read only when it is
-/// sent. Log trimming flushes before it requests a snapshot, which leaves nothing to do here.
+/// "Builds" a snapshot by making the applied state durable. The state is already in the engine, and
+/// is read only when it is sent. Log trimming flushes before it requests a snapshot, which leaves
+/// nothing to do here.
 pub(crate) struct SnapshotBuilder {
     /// The log position of the last snapshot.
     last: Option<LogId>,
@@ -469,17 +542,25 @@ pub(crate) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
-    /// Never fails, because an error would stop the replica. If the engine cannot flush, the snapshot stays at its previous
-    /// position and the log is not trimmed further.
+    /// Never fails, because an error would stop the replica. If the engine cannot flush, the
+    /// snapshot stays at its previous position and the log is not trimmed further.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         if self.progress.durable().0 <= self.last {
             let applied = self.progress.applied();
             match self.flush.flush().await {
                 Ok(()) => self.progress.set_durable(applied),
-                Err(fault) => tracing::warn!(%fault, "the engine could not be flushed; the log is not trimmed"),
+                Err(fault) => {
+                    tracing::warn!(
+                        %fault,
+                        "the engine could not be flushed; the log is not trimmed"
+                    )
+                }
             }
         }
         let (last_log_id, last_membership) = self.progress.durable();
-        Ok(Snapshot { meta: SnapshotMeta { last_log_id, last_membership }, snapshot: SnapshotData::Nothing })
+        Ok(Snapshot {
+            meta: SnapshotMeta { last_log_id, last_membership },
+            snapshot: SnapshotData::Nothing,
+        })
     }
 }

@@ -1,10 +1,11 @@
-//! Encodes everything that Raft stores or sends: log ids, votes, memberships, entries and messages. The formats are
-//! Kontiki's own and start with the format byte of `encoding`. Unlike openraft's serde formats, they do not change between
-//! releases.
+//! Encodes everything that Raft stores or sends: log ids, votes, memberships, entries and messages.
+//! The formats are Kontiki's own and start with the format byte of `encoding`. Unlike openraft's
+//! serde formats, they do not change between releases.
 //!
-//! A stored entry is `head ++ body`. The head is an 18-byte header: format (1), kind (0 blank, 1 command, 2 membership),
-//! term (u64, big endian) and the leader's replica id (u64, big endian). The body is the command as the proposer encoded
-//! it, or a membership. The index is stored in the enclosing log record.
+//! A stored entry is `head ++ body`. The head is an 18-byte header: format (1), kind (0 blank, 1
+//! command, 2 membership), term (u64, big endian) and the leader's replica id (u64, big endian).
+//! The body is the command as the proposer encoded it, or a membership. The index is stored in the
+//! enclosing log record.
 
 pub(crate) mod batched;
 
@@ -18,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::transport::{Envelope, Refusal, TransportError};
 use crate::base::type_config::{
-    AppendReply, AppendRequest, Entry, LeaderId, LogId, Membership, Payload, ReplicaNode, StoredMembership, TypeConfig, Vote,
-    VoteReply, VoteRequest,
+    AppendReply, AppendRequest, Entry, LeaderId, LogId, Membership, Payload, ReplicaNode,
+    StoredMembership, TypeConfig, Vote, VoteReply, VoteRequest,
 };
 
 /// The message kinds. Further kinds are defined in `replica/freshness.rs` and `node/heartbeat.rs`.
@@ -132,20 +133,31 @@ impl From<WireLogId> for LogId {
 
 impl From<&Vote> for WireVote {
     fn from(vote: &Vote) -> Self {
-        Self { term: vote.leader_id.term, leader: vote.leader_id.node_id, committed: vote.committed }
+        Self {
+            term: vote.leader_id.term,
+            leader: vote.leader_id.node_id,
+            committed: vote.committed,
+        }
     }
 }
 
 impl From<WireVote> for Vote {
     fn from(vote: WireVote) -> Self {
-        Self { leader_id: LeaderId { term: vote.term, node_id: vote.leader }, committed: vote.committed }
+        Self {
+            leader_id: LeaderId { term: vote.term, node_id: vote.leader },
+            committed: vote.committed,
+        }
     }
 }
 
 impl From<&Membership> for WireMembership {
     fn from(membership: &Membership) -> Self {
         Self {
-            configs: membership.get_joint_config().iter().map(|config| config.iter().copied().collect()).collect(),
+            configs: membership
+                .get_joint_config()
+                .iter()
+                .map(|config| config.iter().copied().collect())
+                .collect(),
             nodes: membership.nodes().map(|(replica, node)| (*replica, node.node)).collect(),
         }
     }
@@ -161,7 +173,8 @@ impl TryFrom<WireMembership> for Membership {
         let configs = wire.configs.into_iter().map(|config| config.into_iter().collect()).collect();
         let nodes: std::collections::BTreeMap<_, _> =
             wire.nodes.into_iter().map(|(id, node)| (id, ReplicaNode { node })).collect();
-        Self::new(configs, nodes).map_err(|error| DecodeError::Malformed(format!("membership: {error}")))
+        Self::new(configs, nodes)
+            .map_err(|error| DecodeError::Malformed(format!("membership: {error}")))
     }
 }
 
@@ -190,12 +203,17 @@ pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
 
 /// Decodes a stored vote.
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, Fault> {
-    encoding::decode::<WireVote>(bytes).map(Vote::from).map_err(|error| corrupt("the stored vote", &error))
+    encoding::decode::<WireVote>(bytes)
+        .map(Vote::from)
+        .map_err(|error| corrupt("the stored vote", &error))
 }
 
 /// Encodes a membership and the log id that set it, for storage next to the applied position.
 pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
-    bytes(&WireStoredMembership { log_id: stored.log_id().as_ref().map(WireLogId::from), membership: stored.membership().into() })
+    bytes(&WireStoredMembership {
+        log_id: stored.log_id().as_ref().map(WireLogId::from),
+        membership: stored.membership().into(),
+    })
 }
 
 /// Decodes a stored membership.
@@ -226,7 +244,8 @@ fn entry_from_parts(id: LogId, kind: u8, body: Bytes) -> Result<Entry, DecodeErr
     Ok(Entry::new(id, payload))
 }
 
-/// Encodes an entry for the log. Header and body are returned separately, so that the body is not copied.
+/// Encodes an entry for the log. Header and body are returned separately, so that the body is not
+/// copied.
 pub(crate) fn encode_entry(entry: &Entry) -> (Bytes, Bytes) {
     let (kind, body) = entry_parts(entry);
     let mut head = BytesMut::with_capacity(HEAD_BYTES);
@@ -240,12 +259,15 @@ pub(crate) fn encode_entry(entry: &Entry) -> (Bytes, Bytes) {
 /// Decodes an entry from the log. The body shares the input's memory.
 pub(crate) fn decode_entry(index: u64, stored: &Bytes) -> Result<Entry, Fault> {
     let parse = || -> Result<Entry, DecodeError> {
-        let head =
-            stored.get(..HEAD_BYTES).ok_or_else(|| DecodeError::Malformed(format!("an entry of {} bytes", stored.len())))?;
+        let head = stored
+            .get(..HEAD_BYTES)
+            .ok_or_else(|| DecodeError::Malformed(format!("an entry of {} bytes", stored.len())))?;
         if head[0] != ENTRY_FORMAT {
             return Err(DecodeError::Format { found: head[0] });
         }
-        let number = |at: usize| head[at..at + 8].iter().fold(0u64, |sum, byte| (sum << 8) | u64::from(*byte));
+        let number = |at: usize| {
+            head[at..at + 8].iter().fold(0u64, |sum, byte| (sum << 8) | u64::from(*byte))
+        };
         let id = LogId { leader_id: LeaderId { term: number(2), node_id: number(10) }, index };
         entry_from_parts(id, head[1], stored.slice(HEAD_BYTES..))
     };
@@ -276,11 +298,17 @@ impl WireAppend {
 
     /// Rebuilds the request, consuming one body per entry header.
     fn with(self, bodies: impl Iterator<Item = Bytes>) -> Result<AppendRequest, TransportError> {
-        let entries = self.heads.into_iter().zip(bodies).map(|(head, body)| entry_from_parts(head.id.into(), head.kind, body));
+        let entries = self
+            .heads
+            .into_iter()
+            .zip(bodies)
+            .map(|(head, body)| entry_from_parts(head.id.into(), head.kind, body));
         Ok(AppendRequest {
             vote: self.vote.into(),
             prev_log_id: self.previous.map(LogId::from),
-            entries: entries.collect::<Result<_, _>>().map_err(|error| refused("append request", error))?,
+            entries: entries
+                .collect::<Result<_, _>>()
+                .map_err(|error| refused("append request", error))?,
             leader_commit: self.committed.map(LogId::from),
         })
     }
@@ -288,7 +316,10 @@ impl WireAppend {
 
 fn check_bodies(heads: usize, envelope: &Envelope) -> Result<(), TransportError> {
     if heads != envelope.attachments.len() {
-        return Err(refused("append request", format!("{heads} heads, {} bodies", envelope.attachments.len())));
+        return Err(refused(
+            "append request",
+            format!("{heads} heads, {} bodies", envelope.attachments.len()),
+        ));
     }
     Ok(())
 }
@@ -299,7 +330,8 @@ fn refused(what: &str, error: impl std::fmt::Display) -> TransportError {
 
 /// Decodes an append request.
 pub(crate) fn decode_append(envelope: &Envelope) -> Result<AppendRequest, TransportError> {
-    let wire: WireAppend = encoding::decode(&envelope.payload).map_err(|error| refused("append request", error))?;
+    let wire: WireAppend =
+        encoding::decode(&envelope.payload).map_err(|error| refused("append request", error))?;
     check_bodies(wire.heads.len(), envelope)?;
     wire.with(envelope.attachments.iter().cloned())
 }
@@ -308,8 +340,8 @@ impl From<&AppendReply> for WireAppendReply {
     fn from(reply: &AppendReply) -> Self {
         match reply {
             Ok(matched) => Self::Success(matched.as_ref().map(WireLogId::from)),
-            // The wire format has no field for openraft's conflict hint. Without it, the leader finds the last matching entry by
-            // binary search.
+            // The wire format has no field for openraft's conflict hint. Without it, the leader
+            // finds the last matching entry by binary search.
             Err(AppendError::Conflict { log_id, hint: _ }) => Self::Conflict(log_id.into()),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
@@ -320,7 +352,9 @@ impl From<WireAppendReply> for AppendReply {
     fn from(wire: WireAppendReply) -> Self {
         match wire {
             WireAppendReply::Success(matched) => Ok(matched.map(LogId::from)),
-            WireAppendReply::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
+            WireAppendReply::Conflict(id) => {
+                Err(AppendError::Conflict { log_id: id.into(), hint: None })
+            }
             WireAppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
@@ -333,7 +367,9 @@ pub(crate) fn encode_append_reply(reply: &AppendReply) -> Bytes {
 
 /// Decodes the reply to one append request.
 pub(crate) fn decode_append_reply(payload: &[u8]) -> Result<AppendReply, TransportError> {
-    encoding::decode::<WireAppendReply>(payload).map(Into::into).map_err(|error| refused("append reply", error))
+    encoding::decode::<WireAppendReply>(payload)
+        .map(Into::into)
+        .map_err(|error| refused("append reply", error))
 }
 
 /// Encodes a vote or pre-vote request.
@@ -345,10 +381,11 @@ pub(crate) fn encode_vote_request(request: &VoteRequest) -> Bytes {
     })
 }
 
-/// Decodes a vote or pre-vote request, and whether it is part of a leadership transfer. The wire format does not name the
-/// leader that has started the transfer.
+/// Decodes a vote or pre-vote request, and whether it is part of a leadership transfer. The wire
+/// format does not name the leader that has started the transfer.
 pub(crate) fn decode_vote_request(payload: &[u8]) -> Result<(VoteRequest, bool), TransportError> {
-    let wire: WireVoteRequest = encoding::decode(payload).map_err(|error| refused("vote request", error))?;
+    let wire: WireVoteRequest =
+        encoding::decode(payload).map_err(|error| refused("vote request", error))?;
     Ok((VoteRequest::new(wire.vote.into(), wire.last.map(LogId::from)), wire.leadership_transfer))
 }
 
@@ -363,11 +400,13 @@ pub(crate) fn encode_vote_reply(reply: &VoteReply) -> Bytes {
 
 /// Decodes the reply to a vote or pre-vote request.
 pub(crate) fn decode_vote_reply(payload: &[u8]) -> Result<VoteReply, TransportError> {
-    let wire: WireVoteReply = encoding::decode(payload).map_err(|error| refused("vote reply", error))?;
+    let wire: WireVoteReply =
+        encoding::decode(payload).map_err(|error| refused("vote reply", error))?;
     Ok(VoteReply::new(Vote::from(wire.vote), wire.last.map(LogId::from), wire.granted))
 }
 
-/// Encodes a replica's vote as the reply to [`kind::VOTED`], which a node of 0.1.12 sends until it has learned the cluster level.
+/// Encodes a replica's vote as the reply to [`kind::VOTED`], which a node of 0.1.12 sends until it
+/// has learned the cluster level.
 pub(crate) fn encode_voted(vote: Option<&Vote>) -> Bytes {
     bytes(&vote.map(WireVote::from))
 }
@@ -388,7 +427,8 @@ pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
 
 /// Decodes a leadership transfer request.
 pub(crate) fn decode_transfer(payload: &[u8]) -> Result<TransferRequest, TransportError> {
-    let wire: WireTransfer = encoding::decode(payload).map_err(|error| refused("transfer request", error))?;
+    let wire: WireTransfer =
+        encoding::decode(payload).map_err(|error| refused("transfer request", error))?;
     Ok(TransferRequest::new(wire.vote.into(), wire.to, wire.last.map(LogId::from)))
 }
 
@@ -417,15 +457,17 @@ pub(crate) fn encode_transfer_reply(reply: &TransferReply) -> Bytes {
 /// Decodes the reply to a leadership transfer request.
 pub(crate) fn decode_transfer_reply(payload: &[u8]) -> Result<TransferReply, TransportError> {
     use openraft::raft::TransferLeaderError as Refusal;
-    let wire: WireTransferReply = encoding::decode(payload).map_err(|error| refused("transfer reply", error))?;
+    let wire: WireTransferReply =
+        encoding::decode(payload).map_err(|error| refused("transfer reply", error))?;
     Ok(match wire {
         WireTransferReply::Accepted => Ok(()),
         WireTransferReply::VoteChanged { expected, actual } => {
             Err(Refusal::VoteChanged { expected: expected.into(), actual: actual.into() })
         }
-        WireTransferReply::LogNotFlushed { expected, actual } => {
-            Err(Refusal::LogNotFlushed { expected: expected.map(LogId::from), actual: actual.map(LogId::from) })
-        }
+        WireTransferReply::LogNotFlushed { expected, actual } => Err(Refusal::LogNotFlushed {
+            expected: expected.map(LogId::from),
+            actual: actual.map(LogId::from),
+        }),
     })
 }
 

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 pub struct Failures(Mutex<BTreeSet<(&'static str, Option<PartitionId>)>>);
 
 impl Failures {
-    /// Records the outcome of an attempt. Returns its error, unless the previous attempt has failed too.
+    /// Records the outcome of an attempt. Returns its error, unless the previous attempt has failed
+    /// too.
     pub fn first<'r, T, E>(
         &self,
         task: &'static str,
@@ -35,9 +36,14 @@ mod tests {
     #[test]
     fn a_fault_is_new_again_only_after_a_success() {
         let failures = Failures::default();
-        let is_new =
-            |partition, outcome: Result<(), ()>| failures.first("task", Some(PartitionId(partition)), &outcome).is_some();
-        let attempts = [(1, Err(())), (1, Err(())), (2, Err(())), (1, Ok(())), (1, Err(())), (2, Err(()))];
-        assert_eq!(attempts.map(|(partition, outcome)| is_new(partition, outcome)), [true, false, true, false, true, false]);
+        let is_new = |partition, outcome: Result<(), ()>| {
+            failures.first("task", Some(PartitionId(partition)), &outcome).is_some()
+        };
+        let attempts =
+            [(1, Err(())), (1, Err(())), (2, Err(())), (1, Ok(())), (1, Err(())), (2, Err(()))];
+        assert_eq!(
+            attempts.map(|(partition, outcome)| is_new(partition, outcome)),
+            [true, false, true, false, true, false]
+        );
     }
 }

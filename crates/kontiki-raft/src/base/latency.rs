@@ -1,5 +1,5 @@
-//! Lengthens timeouts by the measured round trips between nodes. A timeout can then be short enough for one data centre, and still
-//! suffice between continents.
+//! Lengthens timeouts by the measured round trips between nodes. A timeout can then be short enough
+//! for one data centre, and still suffice between continents.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,8 @@ impl Latency {
         self.0.round_trip()
     }
 
-    /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips.
+    /// Returns the timeout for a step that may take `base` without a network, and needs this many
+    /// round trips.
     pub(crate) fn allow(&self, base: Duration, round_trips: u32) -> Duration {
         base + self.round_trip() * round_trips
     }

@@ -1,7 +1,8 @@
-//! Starts a node's background loops, and notices when one panics. Tokio catches the panic, so the node would otherwise look
-//! healthy while a part of its work is left undone.
+//! Starts a node's background loops, and notices when one panics. Tokio catches the panic, so the
+//! node would otherwise look healthy while a part of its work is left undone.
 //!
-//! **Invariant:** a loop is not restarted, because its panic may have left shared state half changed.
+//! **Invariant:** a loop is not restarted, because its panic may have left shared state half
+//! changed.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -12,7 +13,8 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-/// The background loops of one node. Each is named after its work, such as `log trimming`. Cheap to clone.
+/// The background loops of one node. Each is named after its work, such as `log trimming`. Cheap to
+/// clone.
 #[derive(Clone, Default)]
 pub struct Loops {
     stopped: Arc<Mutex<BTreeSet<&'static str>>>,
@@ -21,17 +23,29 @@ pub struct Loops {
 
 impl Loops {
     /// Starts a loop without which the node can still serve.
-    pub fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    pub fn spawn(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
         tokio::spawn(self.watch(name, false, work.boxed()))
     }
 
     /// Starts a loop without which the node cannot serve.
-    pub fn spawn_vital(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    pub fn spawn_vital(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
         tokio::spawn(self.watch(name, true, work.boxed()))
     }
 
     /// Like [`Loops::spawn`], but leaves it to the caller where the loop runs.
-    pub fn watched(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
+    pub fn watched(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
         self.watch(name, false, work.boxed())
     }
 
@@ -45,7 +59,12 @@ impl Loops {
         self.stopped_vital.get().copied()
     }
 
-    fn watch(&self, name: &'static str, is_vital: bool, work: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+    fn watch(
+        &self,
+        name: &'static str,
+        is_vital: bool,
+        work: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
         let loops = self.clone();
         Box::pin(async move {
             let Err(panic) = AssertUnwindSafe(work).catch_unwind().await else { return };
@@ -54,7 +73,10 @@ impl Loops {
                 loops.stopped_vital.get_or_init(|| name);
             }
 
-            let message = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
+            let message = panic
+                .downcast_ref::<String>()
+                .map(String::as_str)
+                .or_else(|| panic.downcast_ref::<&str>().copied());
             tracing::error!(
                 panic = message,
                 "the background loop for {name} has panicked; restart the node, and report this bug"
@@ -74,7 +96,13 @@ mod tests {
         loops.spawn("side work", async { panic!("as the test wants") }).await.expect("is caught");
         assert_eq!((loops.stopped(), loops.stopped_vital()), (vec!["side work"], None));
 
-        loops.spawn_vital("main work", async { panic!("as the test wants") }).await.expect("is caught");
-        assert_eq!((loops.stopped(), loops.stopped_vital()), (vec!["main work", "side work"], Some("main work")));
+        loops
+            .spawn_vital("main work", async { panic!("as the test wants") })
+            .await
+            .expect("is caught");
+        assert_eq!(
+            (loops.stopped(), loops.stopped_vital()),
+            (vec!["main work", "side work"], Some("main work"))
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! The foundation of all other folders: the types that openraft is instantiated with, the encoding of everything that Raft
-//! stores or sends, the identity checks for messages, the transport and the options.
+//! The foundation of all other folders: the types that openraft is instantiated with, the encoding
+//! of everything that Raft stores or sends, the identity checks for messages, the transport and the
+//! options.
 //!
 //! **Invariant:** nothing here depends on a log, a replica or a node.
 

@@ -1,12 +1,13 @@
-//! The async runtime for openraft. It consists of the node's Raft worker task, channels optimized for that worker, and tokio's
-//! timer, which is skipped for very short sleeps.
+//! The async runtime for openraft. It consists of the node's Raft worker task, channels optimized
+//! for that worker, and tokio's timer, which is skipped for very short sleeps.
 //!
-//! openraft coalesces the log's write completions that arrive within one microsecond. Tokio's timer rounds up to
-//! milliseconds, so that sleep would take one or two milliseconds in the path of every write of a busy group.
+//! openraft coalesces the log's write completions that arrive within one microsecond. Tokio's timer
+//! rounds up to milliseconds, so that sleep would take one or two milliseconds in the path of every
+//! write of a busy group.
 //!
-//! However, a leader that was removed from its group and waits to step down sleeps repeatedly until its deadline has really
-//! passed. On a paused clock, as in a simulation, the deadline would never pass. So after many skipped sleeps at the same
-//! instant, tokio's timer is used after all.
+//! However, a leader that was removed from its group and waits to step down sleeps repeatedly until
+//! its deadline has really passed. On a paused clock, as in a simulation, the deadline would never
+//! pass. So after many skipped sleeps at the same instant, tokio's timer is used after all.
 
 mod mpsc;
 pub(crate) mod watch;
@@ -32,9 +33,10 @@ const TOO_SHORT: Duration = Duration::from_micros(10);
 const AT_ONCE_MAX: u32 = 256;
 
 thread_local! {
-    /// The last instant at which a sleep was skipped, and the number of sleeps skipped at that instant. It is thread-local
-    /// because each simulation runs on its own thread.
-    static SKIPPED: Cell<(Option<<TokioRuntime as AsyncRuntime>::Instant>, u32)> = const { Cell::new((None, 0)) };
+    /// The last instant at which a sleep was skipped, and the number of sleeps skipped at that
+    /// instant. It is thread-local because each simulation runs on its own thread.
+    static SKIPPED: Cell<(Option<<TokioRuntime as AsyncRuntime>::Instant>, u32)> =
+        const { Cell::new((None, 0)) };
 }
 
 /// Returns whether a short sleep may return immediately.
@@ -72,7 +74,8 @@ impl AsyncRuntime for Runtime {
     type Sleep = Either<Ready<()>, <TokioRuntime as AsyncRuntime>::Sleep>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> =
+        <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = mpsc::Queue;
     type Watch = watch::Watched;
@@ -85,15 +88,22 @@ impl AsyncRuntime for Runtime {
         T::Output: OptionalSend + 'static,
     {
         let (done, result) = oneshot::channel();
-        // `map` drops the future first, so a caller that joins a Raft core finds all its resources released.
+        // `map` drops the future first, so a caller that joins a Raft core finds all its resources
+        // released.
         worker::spawn(
-            AssertUnwindSafe(future).catch_unwind().map(|ended| drop(done.send(ended.map_err(|_| JoinError::Panicked)))),
+            AssertUnwindSafe(future)
+                .catch_unwind()
+                .map(|ended| drop(done.send(ended.map_err(|_| JoinError::Panicked)))),
         );
         result.map(|result| result.unwrap_or(Err(JoinError::Cancelled))).boxed()
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        if duration < TOO_SHORT { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
+        if duration < TOO_SHORT {
+            Either::Left(ready(()))
+        } else {
+            Either::Right(TokioRuntime::sleep(duration))
+        }
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
@@ -105,13 +115,19 @@ impl AsyncRuntime for Runtime {
         }
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(duration, future)
     }
 
-    /// openraft uses this to wait for its heartbeat and election deadlines. They are aligned to the worker's ticks, so that
-    /// the heartbeats of all groups are sent in the same iteration.
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+    /// openraft uses this to wait for its heartbeat and election deadlines. They are aligned to the
+    /// worker's ticks, so that the heartbeats of all groups are sent in the same iteration.
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         let left = deadline.saturating_duration_since(Self::Instant::now());
         if left.is_zero() {
             return TokioRuntime::timeout_at(deadline, future);
@@ -166,8 +182,16 @@ mod tests {
         let worker = worker::Worker::start(Duration::from_millis(50));
         let begun = tokio::time::Instant::now();
         for (wait_ms, expires_ms) in [(1, 50), (60, 150)] {
-            let deadline = <Runtime as AsyncRuntime>::Instant::now() + Duration::from_millis(wait_ms);
-            assert!(worker.enter(async { Runtime::timeout_at(deadline, std::future::pending::<()>()).await }).await.is_err());
+            let deadline =
+                <Runtime as AsyncRuntime>::Instant::now() + Duration::from_millis(wait_ms);
+            assert!(
+                worker
+                    .enter(async {
+                        Runtime::timeout_at(deadline, std::future::pending::<()>()).await
+                    })
+                    .await
+                    .is_err()
+            );
             assert_eq!(begun.elapsed(), Duration::from_millis(expires_ms));
         }
     }

@@ -1,6 +1,6 @@
-//! The interface for sending and receiving Raft messages: opaque, versioned envelopes that identify both sender and
-//! receiver. The server implements [`Transport`] with one channel per peer. The simulator can supply any other
-//! implementation.
+//! The interface for sending and receiving Raft messages: opaque, versioned envelopes that identify
+//! both sender and receiver. The server implements [`Transport`] with one channel per peer. The
+//! simulator can supply any other implementation.
 
 use std::time::Duration;
 
@@ -15,8 +15,9 @@ use thiserror::Error;
 /// The format version of message bodies. A receiver rejects other versions.
 pub(crate) const MESSAGE_FORMAT: u32 = 1;
 
-/// One Raft message with the identities of its sender and receiver. A receiver checks every field before it reads the
-/// payload, because a message delivered to the wrong store or replica could form a second quorum.
+/// One Raft message with the identities of its sender and receiver. A receiver checks every field
+/// before it reads the payload, because a message delivered to the wrong store or replica could
+/// form a second quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
     /// The cluster of the sender and the receiver.
@@ -60,8 +61,10 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    /// The placeholder address on the envelope of a batched message, whose parts have their own addresses.
-    pub(crate) const NODE: Self = Self { partition: PartitionId(0), from: ReplicaId(0), to: ReplicaId(0) };
+    /// The placeholder address on the envelope of a batched message, whose parts have their own
+    /// addresses.
+    pub(crate) const NODE: Self =
+        Self { partition: PartitionId(0), from: ReplicaId(0), to: ReplicaId(0) };
 
     /// Returns the address for the reply.
     pub(crate) fn reversed(self) -> Self {
@@ -83,11 +86,13 @@ pub enum Refusal {
     Malformed = 1,
     /// The message is addressed to another cluster or node, so an address is wrong.
     Misdelivered = 2,
-    /// The receiver has a different data directory than the message expects, or is an older copy of the intended node.
+    /// The receiver has a different data directory than the message expects, or is an older copy of
+    /// the intended node.
     ReceiverReplaced = 3,
     /// The sender is registered with a different data directory.
     SenderReplaced = 4,
-    /// The sender runs on an older copy of its data directory: the cluster has already seen a later start of that node.
+    /// The sender runs on an older copy of its data directory: the cluster has already seen a later
+    /// start of that node.
     SenderOutdated = 5,
     /// The sender is no longer a member: its node state in the cluster is `Lost` or `Gone`.
     SenderRemoved = 6,
@@ -133,7 +138,8 @@ pub enum TransportError {
     /// No reply arrived in time.
     #[error("no answer in time: {0}")]
     Timeout(String),
-    /// The peer refused the message because of a wrong cluster, store or replica, an unknown group, or an unknown format.
+    /// The peer refused the message because of a wrong cluster, store or replica, an unknown group,
+    /// or an unknown format.
     #[error("refused: {why}")]
     Rejected {
         /// The reason for the refusal.
@@ -150,36 +156,51 @@ impl TransportError {
     }
 }
 
-/// Carries envelopes to other nodes. All groups share one channel per peer, and another one for snapshots.
+/// Carries envelopes to other nodes. All groups share one channel per peer, and another one for
+/// snapshots.
 pub trait Transport: Send + Sync + 'static {
     /// Sends one message and waits at most `timeout` for its reply.
-    fn call(&self, to: NodeId, message: Envelope, timeout: Duration) -> BoxFuture<'static, Result<Envelope, TransportError>>;
+    fn call(
+        &self,
+        to: NodeId,
+        message: Envelope,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<Envelope, TransportError>>;
 
-    /// Opens a stream that carries messages in one direction and replies in the other, both in order. `timeout` limits only
-    /// the setup. The implementation must detect a dead stream by keep-alives and end it with an error.
+    /// Opens a stream that carries messages in one direction and replies in the other, both in
+    /// order. `timeout` limits only the setup. The implementation must detect a dead stream by
+    /// keep-alives and end it with an error.
     fn stream(
         &self,
         to: NodeId,
         messages: BoxStream<'static, Envelope>,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>>;
+    ) -> BoxFuture<
+        'static,
+        Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>,
+    >;
 
-    /// Opens a stream for a snapshot. It works like [`Transport::stream`], but uses a separate connection so that no other
-    /// traffic waits behind it.
+    /// Opens a stream for a snapshot. It works like [`Transport::stream`], but uses a separate
+    /// connection so that no other traffic waits behind it.
     fn snapshot(
         &self,
         to: NodeId,
         messages: BoxStream<'static, Envelope>,
         timeout: Duration,
-    ) -> BoxFuture<'static, Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>>;
+    ) -> BoxFuture<
+        'static,
+        Result<BoxStream<'static, Result<Envelope, TransportError>>, TransportError>,
+    >;
 
-    /// Returns when snapshot bytes last moved between this node and a peer, in either direction. This is needed because, on
-    /// a slow link, one chunk may take longer than the transfer's progress timeout.
+    /// Returns when snapshot bytes last moved between this node and a peer, in either direction.
+    /// This is needed because, on a slow link, one chunk may take longer than the transfer's
+    /// progress timeout.
     fn last_snapshot_transfer(&self, _peer: NodeId) -> Option<tokio::time::Instant> {
         None
     }
 
-    /// Returns the recent round-trip time to the farthest peer that responds. It is called for each entry, so it must be cheap.
+    /// Returns the recent round-trip time to the farthest peer that responds. It is called for each
+    /// entry, so it must be cheap.
     fn round_trip(&self) -> Duration {
         Duration::ZERO
     }

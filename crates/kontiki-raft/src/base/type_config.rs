@@ -1,5 +1,5 @@
-//! Short aliases for the types that openraft is instantiated with. None of them is stored or sent directly. `codec` defines
-//! their encodings.
+//! Short aliases for the types that openraft is instantiated with. None of them is stored or sent
+//! directly. `codec` defines their encodings.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -24,7 +24,8 @@ impl fmt::Display for Payload {
     }
 }
 
-/// The node that holds a replica. Addresses are resolved outside Raft, so that a node can change its address.
+/// The node that holds a replica. Addresses are resolved outside Raft, so that a node can change
+/// its address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaNode {
     /// The node's id.
@@ -41,7 +42,8 @@ openraft::declare_raft_types!(
         AsyncRuntime = crate::base::runtime::Runtime,
 );
 
-// Kontiki never encodes these types with serde. But a host may enable openraft's feature `serde`, which demands its traits.
+// Kontiki never encodes these types with serde. But a host may enable openraft's feature `serde`,
+// which demands its traits.
 const _: () = {
     const fn has_serde<T: Serialize + for<'de> Deserialize<'de>>() {}
     has_serde::<(Payload, Reply, ReplicaNode)>();
@@ -58,13 +60,14 @@ pub(crate) type AppendReply = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteReply = openraft::raft::VoteResponse<TypeConfig>;
 
-/// Returns the log position at which a partition created by a split starts, as if it had installed a snapshot. No replica has the
-/// id 0, so no leader can write another entry with this log id.
+/// Returns the log position at which a partition created by a split starts, as if it had installed
+/// a snapshot. No replica has the id 0, so no leader can write another entry with this log id.
 pub(crate) fn child_start_position() -> LogId {
     LogId { leader_id: LeaderId { term: 1, node_id: 0 }, index: 0 }
 }
 
-/// Returns whether no log can hold both entries. A log has one entry at each index, and its leader ids never fall.
+/// Returns whether no log can hold both entries. A log has one entry at each index, and its leader
+/// ids never fall.
 pub(crate) fn conflicts(one: LogId, other: LogId) -> bool {
     match one.index.cmp(&other.index) {
         Ordering::Less => one.leader_id > other.leader_id,
@@ -78,7 +81,12 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// Returns the number of bytes that an entry counts for in size limits.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
-    ENTRY_OVERHEAD_BYTES + if let openraft::EntryPayload::Normal(payload) = &entry.payload { payload.0.len() } else { 0 }
+    ENTRY_OVERHEAD_BYTES
+        + if let openraft::EntryPayload::Normal(payload) = &entry.payload {
+            payload.0.len()
+        } else {
+            0
+        }
 }
 
 /// Returns the number of bytes that an append request counts for in size limits.

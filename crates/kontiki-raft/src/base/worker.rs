@@ -1,16 +1,17 @@
-//! The Raft worker of a node: one tokio task that runs the tasks of all groups in a loop. One iteration of this loop is
-//! called a `Turn` in the code.
+//! The Raft worker of a node: one tokio task that runs the tasks of all groups in a loop. One
+//! iteration of this loop is called a `Turn` in the code.
 //!
 //! ```text
 //!   proposals, messages, fsyncs ──> one iteration: all ready tasks and the tasks that they wake, in FIFO order
 //!                                     └─ at its end ──> one log frame, one message to each peer, one engine batch
 //! ```
 //!
-//! Tokio runs the most recently woken task next. One entry would therefore go through all its steps before the next group
-//! starts, and would not be batched with others. On the worker, all groups take each step together, and a Raft core sees
-//! all events of an iteration in one poll.
+//! Tokio runs the most recently woken task next. One entry would therefore go through all its steps
+//! before the next group starts, and would not be batched with others. On the worker, all groups
+//! take each step together, and a Raft core sees all events of an iteration in one poll.
 //!
-//! **Invariant:** no task on the worker blocks or uses the engine, because every group of the node would have to wait.
+//! **Invariant:** no task on the worker blocks or uses the engine, because every group of the node
+//! would have to wait.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -27,27 +28,30 @@ use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Duration, Instant};
 
-/// A worker iteration that has run this long stops polling its tasks after the current pass, so that its batched output is not
-/// delayed.
+/// A worker iteration that has run this long stops polling its tasks after the current pass, so
+/// that its batched output is not delayed.
 const TURN_TIME_MAX: Duration = Duration::from_millis(2);
-/// The maximum number of passes per iteration. The time limit is not enough, because a simulated clock is paused during an
-/// iteration.
+/// The maximum number of passes per iteration. The time limit is not enough, because a simulated
+/// clock is paused during an iteration.
 const TURN_PASSES_MAX: usize = 16;
 
 type Task = BoxFuture<'static, ()>;
 type Deferred = Vec<Box<dyn FnOnce()>>;
 
 tokio::task_local! {
-    /// The worker of the current task. It is task-local because openraft's spawn function has no parameter for it.
+    /// The worker of the current task. It is task-local because openraft's spawn function has no
+    /// parameter for it.
     static WORKER: (mpsc::WeakUnboundedSender<Task>, Ticks);
 }
 
 thread_local! {
-    /// The actions to run at the end of the iteration. `None` while this thread is not running an iteration.
+    /// The actions to run at the end of the iteration. `None` while this thread is not running an
+    /// iteration.
     static DEFERRED: RefCell<Option<Deferred>> = const { RefCell::new(None) };
 }
 
-/// A handle to the worker. The worker exits once all handles are dropped and all tasks have finished. Cheap to clone.
+/// A handle to the worker. The worker exits once all handles are dropped and all tasks have
+/// finished. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Worker {
     /// Unbounded, like tokio's own run queue. Callers limit the number of their tasks.
@@ -66,8 +70,9 @@ impl Worker {
     pub(crate) fn start(tick: Duration) -> Self {
         let ticks = Ticks { first: Instant::now(), every: tick };
         let (spawned, arriving) = mpsc::unbounded_channel();
-        // Tokio's cooperative budget is disabled, because all of the worker's tasks would be woken once some of them had used up
-        // the budget's 128 operations. A worker iteration has its own limits.
+        // Tokio's cooperative budget is disabled, because all of the worker's tasks would be woken
+        // once some of them had used up the budget's 128 operations. A worker iteration has its own
+        // limits.
         tokio::spawn(WORKER.scope((spawned.downgrade(), ticks), unconstrained(run(arriving))));
         Self { spawned, ticks }
     }
@@ -96,24 +101,32 @@ fn send(spawned: &mpsc::UnboundedSender<Task>, task: impl Future<Output = ()> + 
     let _ = spawned.send(AssertUnwindSafe(task).catch_unwind().map(drop).boxed());
 }
 
-/// Rounds `deadline` up to the next tick of the caller's worker, so that the timers of all groups fire together.
+/// Rounds `deadline` up to the next tick of the caller's worker, so that the timers of all groups
+/// fire together.
 pub(crate) fn tick_for(deadline: Instant) -> Instant {
     let Ok(Ticks { first, every }) = WORKER.try_with(|(_, ticks)| *ticks) else { return deadline };
-    let after = deadline.saturating_duration_since(first).as_nanos().checked_next_multiple_of(every.as_nanos());
-    after.and_then(|after| u64::try_from(after).ok()).map_or(deadline, |after| first + Duration::from_nanos(after))
+    let after = deadline
+        .saturating_duration_since(first)
+        .as_nanos()
+        .checked_next_multiple_of(every.as_nanos());
+    after
+        .and_then(|after| u64::try_from(after).ok())
+        .map_or(deadline, |after| first + Duration::from_nanos(after))
 }
 
-/// Runs `action` at the end of the worker iteration, or immediately if the caller is not running on a worker.
+/// Runs `action` at the end of the worker iteration, or immediately if the caller is not running on
+/// a worker.
 pub(crate) fn defer(action: impl FnOnce() + 'static) {
     if DEFERRED.try_with(|deferred| deferred.borrow().is_some()).unwrap_or(false) {
-        DEFERRED.with_borrow_mut(|deferred| deferred.get_or_insert_default().push(Box::new(action)));
+        DEFERRED
+            .with_borrow_mut(|deferred| deferred.get_or_insert_default().push(Box::new(action)));
     } else {
         action();
     }
 }
 
-/// Receives from a queue that the worker's tasks fill. The receiver is woken only at the end of the iteration, so it finds
-/// all items of that iteration.
+/// Receives from a queue that the worker's tasks fill. The receiver is woken only at the end of the
+/// iteration, so it finds all items of that iteration.
 pub(crate) async fn recv_after_turn<T>(queue: &mut mpsc::Receiver<T>) -> Option<T> {
     struct AfterTurn(Waker);
 
@@ -123,7 +136,12 @@ pub(crate) async fn recv_after_turn<T>(queue: &mut mpsc::Receiver<T>) -> Option<
         }
     }
 
-    poll_fn(|context| queue.poll_recv(&mut Context::from_waker(&Arc::new(AfterTurn(context.waker().clone())).into()))).await
+    poll_fn(|context| {
+        queue.poll_recv(&mut Context::from_waker(
+            &Arc::new(AfterTurn(context.waker().clone())).into(),
+        ))
+    })
+    .await
 }
 
 /// Records that a task is ready, and wakes the worker if it is between iterations.
@@ -182,7 +200,11 @@ async fn run(mut arriving: mpsc::UnboundedReceiver<Task>) {
         if ready.is_set.load(Ordering::SeqCst) {
             ready.worker.wake();
         }
-        if tasks.is_empty() && arriving.is_closed() && arriving.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if tasks.is_empty() && arriving.is_closed() && arriving.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
 }
@@ -197,7 +219,9 @@ mod tests {
     async fn deadlines_move_to_the_next_tick() {
         let worker = Worker::start(Duration::from_millis(50));
         let now = Instant::now();
-        let moved = worker.enter(async { [1, 50, 51].map(|ms| (tick_for(now + Duration::from_millis(ms)) - now).as_millis()) });
+        let moved = worker.enter(async {
+            [1, 50, 51].map(|ms| (tick_for(now + Duration::from_millis(ms)) - now).as_millis())
+        });
         assert_eq!(moved.await, [50, 50, 100]);
     }
 

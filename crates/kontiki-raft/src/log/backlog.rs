@@ -1,6 +1,6 @@
-//! Tracks the apply backlog, per group and for the whole node: the bytes of entries that are in the log but not yet
-//! applied. Flow control (`node/appends.rs`) keeps the backlog short, because a new leader serves nothing until it has
-//! applied its own backlog.
+//! Tracks the apply backlog, per group and for the whole node: the bytes of entries that are in the
+//! log but not yet applied. Flow control (`node/appends.rs`) keeps the backlog short, because a new
+//! leader serves nothing until it has applied its own backlog.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

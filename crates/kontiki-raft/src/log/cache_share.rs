@@ -1,5 +1,5 @@
-//! Divides the memory for cached log entries among the groups of a node. A group may cache up to its own limit while the
-//! node's total has room, and an equal share of the total otherwise.
+//! Divides the memory for cached log entries among the groups of a node. A group may cache up to
+//! its own limit while the node's total has room, and an equal share of the total otherwise.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -43,7 +43,9 @@ impl CacheShare {
         let CacheTotal { bytes_max, bytes, groups } = &*self.total;
         let most = bytes_max.load(Relaxed);
         let of_others = bytes.load(Relaxed).saturating_sub(self.bytes.load(Relaxed));
-        most.saturating_sub(of_others).max(most / groups.load(Relaxed).max(1)).min(LOG_CACHE_BYTES_PER_GROUP)
+        most.saturating_sub(of_others)
+            .max(most / groups.load(Relaxed).max(1))
+            .min(LOG_CACHE_BYTES_PER_GROUP)
     }
 
     /// Records how many bytes the group caches now.

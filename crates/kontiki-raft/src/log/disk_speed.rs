@@ -1,6 +1,6 @@
-//! Measures the fsync latency of the log. Leadership is moved away from a node whose disk is slow by this measure. It is
-//! the median of the most recent fsyncs, so a single fsync that waited for another program's writes has no effect. A
-//! histogram of all fsyncs is kept for the metrics.
+//! Measures the fsync latency of the log. Leadership is moved away from a node whose disk is slow
+//! by this measure. It is the median of the most recent fsyncs, so a single fsync that waited for
+//! another program's writes has no effect. A histogram of all fsyncs is kept for the metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,16 +10,17 @@ use tokio::time::Duration;
 /// The median is taken over this many fsyncs.
 const REMEMBERED: usize = 16;
 
-/// Idle disks are probed frequently only while some disk's latency exceeds this threshold, in us. Below the threshold, no node is
-/// considered slow.
+/// Idle disks are probed frequently only while some disk's latency exceeds this threshold, in us.
+/// Below the threshold, no node is considered slow.
 const PROBE_ABOVE_US: u64 = 10_000;
 
-/// The upper bound of the histogram's first bucket, in us. Each further bucket doubles the bound, up to 8 s. The last bucket is
-/// unbounded.
+/// The upper bound of the histogram's first bucket, in us. Each further bucket doubles the bound,
+/// up to 8 s. The last bucket is unbounded.
 const FIRST_BUCKET_US: u64 = 125;
 const BUCKETS: usize = 18;
 
-/// The fsync latency of this node's disk, and the highest known latency of the other nodes. Cheap to clone.
+/// The fsync latency of this node's disk, and the highest known latency of the other nodes. Cheap
+/// to clone.
 #[derive(Clone, Default)]
 pub(crate) struct DiskSpeed(Arc<Speeds>);
 
@@ -45,8 +46,19 @@ impl DiskSpeed {
 
     /// Returns the total duration of all fsyncs, and the upper bound and the count of each bucket.
     pub(crate) fn histogram(&self) -> (Duration, Vec<(Duration, u64)>) {
-        let bound = |at: usize| if at + 1 < BUCKETS { Duration::from_micros(FIRST_BUCKET_US << at) } else { Duration::MAX };
-        let buckets = self.0.buckets.iter().enumerate().map(|(at, count)| (bound(at), count.load(Ordering::Relaxed)));
+        let bound = |at: usize| {
+            if at + 1 < BUCKETS {
+                Duration::from_micros(FIRST_BUCKET_US << at)
+            } else {
+                Duration::MAX
+            }
+        };
+        let buckets = self
+            .0
+            .buckets
+            .iter()
+            .enumerate()
+            .map(|(at, count)| (bound(at), count.load(Ordering::Relaxed)));
         (Duration::from_micros(self.0.total_us.load(Ordering::Relaxed)), buckets.collect())
     }
 
@@ -55,7 +67,8 @@ impl DiskSpeed {
         self.0.others_us.store(slowest_us, Ordering::Relaxed);
     }
 
-    /// Returns whether this disk or another node's disk is slow, so that fresh measurements are needed.
+    /// Returns whether this disk or another node's disk is slow, so that fresh measurements are
+    /// needed.
     pub(crate) fn needs_probing(&self) -> bool {
         self.fsync_us().max(self.0.others_us.load(Ordering::Relaxed)) > PROBE_ABOVE_US
     }
@@ -121,7 +134,10 @@ mod tests {
         }
         let (total, mut buckets) = fsyncs.speed().histogram();
         buckets.retain(|(_, count)| *count > 0);
-        assert_eq!(buckets, [(us(125), 2), (us(250), 1), (us(1000), 1), (us(8_192_000), 1), (Duration::MAX, 2)]);
+        assert_eq!(
+            buckets,
+            [(us(125), 2), (us(250), 1), (us(1000), 1), (us(8_192_000), 1), (Duration::MAX, 2)]
+        );
         assert_eq!(total, us(76_385_253));
     }
 }

@@ -1,5 +1,5 @@
-//! Detects a hung disk, on which a call neither returns nor fails. `upkeep/disk_hang.rs` runs the check ten times a second
-//! and acts on the result.
+//! Detects a hung disk, on which a call neither returns nor fails. `upkeep/disk_hang.rs` runs the
+//! check ten times a second and acts on the result.
 //!
 //! ```text
 //!   a write and sync of the log ──────────────────────── 1 s ─┐
@@ -10,9 +10,10 @@
 //!   a batch in a write stall of the engine ──────────── 10 s ─┘
 //! ```
 //!
-//! Slow blocking work of any other kind does not count as a hang. It only triggers a probe (a small test write), because a
-//! compaction or a large range delete takes long even on a healthy disk. If the engine has stopped writes for a compaction or a
-//! snapshot installation, that work is treated like a flush.
+//! Slow blocking work of any other kind does not count as a hang. It only triggers a probe (a small
+//! test write), because a compaction or a large range delete takes long even on a healthy disk. If
+//! the engine has stopped writes for a compaction or a snapshot installation, that work is treated
+//! like a flush.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,16 +38,18 @@ use crate::log::writer::LogWriter;
 pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The number of checks between two disk probes while long-running blocking work is in progress.
 const PROBE_EVERY_CHECKS: u32 = 4;
-/// A disk call that lasts this long is reported to the other nodes, which then transfer no leadership to this node.
+/// A disk call that lasts this long is reported to the other nodes, which then transfer no
+/// leadership to this node.
 const STALLED_AFTER: Duration = Duration::from_millis(500);
-/// A disk call that lasts this long counts as hung. The leadership transfer that follows must finish within the 2 s timeout of a
-/// client's first attempt.
+/// A disk call that lasts this long counts as hung. The leadership transfer that follows must
+/// finish within the 2 s timeout of a client's first attempt.
 const HANGS_AFTER: Duration = Duration::from_secs(1);
-/// A write batch may wait this long in an engine write stall before the disk counts as hung, because the engine may just be
-/// waiting for its own compactions.
+/// A write batch may wait this long in an engine write stall before the disk counts as hung,
+/// because the engine may just be waiting for its own compactions.
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
-/// A flush that has written nothing for this long counts as hung if batches are waiting for it. A healthy flush may need a
-/// second of CPU time between two writes. While no batch is waiting, the limit is [`HELD_BACK_MAX`].
+/// A flush that has written nothing for this long counts as hung if batches are waiting for it. A
+/// healthy flush may need a second of CPU time between two writes. While no batch is waiting, the
+/// limit is [`HELD_BACK_MAX`].
 const FLUSH_HANGS_AFTER: Duration = Duration::from_secs(2);
 /// A disk call that lasts this long is not expected to return.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
@@ -54,7 +57,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// Describes a hung disk. It is displayed as a sentence for an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskHang {
-    /// This field and the following ones hold the age of the oldest unfinished disk call of each kind.
+    /// This field and the following ones hold the age of the oldest unfinished disk call of each
+    /// kind.
     log: Duration,
     read: Duration,
     probe: Duration,
@@ -68,8 +72,8 @@ impl DiskHang {
         self.longest_call().max(self.flush).max(self.held_back)
     }
 
-    /// Returns whether a disk call has lasted for 20 s, in which case a supervisor should restart or move the node. The
-    /// node still recovers by itself if the disk responds again.
+    /// Returns whether a disk call has lasted for 20 s, in which case a supervisor should restart
+    /// or move the node. The node still recovers by itself if the disk responds again.
     pub fn is_stuck(&self) -> bool {
         self.longest_call().max(self.flush) >= STUCK_AFTER
     }
@@ -79,10 +83,12 @@ impl DiskHang {
         self.log >= HANGS_AFTER
     }
 
-    /// Returns whether the engine or a log read hangs, so that the node may be unable to apply entries or to read uncached
-    /// data.
+    /// Returns whether the engine or a log read hangs, so that the node may be unable to apply
+    /// entries or to read uncached data.
     pub(crate) fn is_of_engine(&self) -> bool {
-        self.read.max(self.probe) >= HANGS_AFTER || self.held_back >= HELD_BACK_MAX || self.is_of_flush()
+        self.read.max(self.probe) >= HANGS_AFTER
+            || self.held_back >= HELD_BACK_MAX
+            || self.is_of_flush()
     }
 
     fn is_of_flush(&self) -> bool {
@@ -107,12 +113,14 @@ impl fmt::Display for DiskHang {
     }
 }
 
-/// The executor of a node's groups. It forwards work to the real executor and tracks how long the work takes.
+/// The executor of a node's groups. It forwards work to the real executor and tracks how long the
+/// work takes.
 pub(crate) struct DiskWatch {
     exec: Arc<dyn Exec>,
     work: Arc<CallAges>,
     probes: CallAges,
-    /// Measures the time since a running flush last made progress. The progress is sampled at each disk probe.
+    /// Measures the time since a running flush last made progress. The progress is sampled at each
+    /// disk probe.
     flushes: CallAges,
     flush_progress: Mutex<Option<(u64, CallSlot)>>,
     /// The write-and-fsync cycles of the log writer.
@@ -147,16 +155,23 @@ impl DiskWatch {
         })
     }
 
-    /// Updates the ages of the disk calls in progress, and returns the hang if there is one. Must be called every
-    /// [`CHECK_EVERY`].
-    pub(crate) fn check(self: &Arc<Self>, engine: &Arc<dyn Engine>, log_reads: &CallAges) -> Option<DiskHang> {
+    /// Updates the ages of the disk calls in progress, and returns the hang if there is one. Must
+    /// be called every [`CHECK_EVERY`].
+    pub(crate) fn check(
+        self: &Arc<Self>,
+        engine: &Arc<dyn Engine>,
+        log_reads: &CallAges,
+    ) -> Option<DiskHang> {
         let age = |calls: &CallAges| CHECK_EVERY * calls.check();
         let working = self.work.check();
 
-        // Once a flush has been seen, it is tracked until it finishes, even if no work waits for it any more.
+        // Once a flush has been seen, it is tracked until it finishes, even if no work waits for it
+        // any more.
         let is_flushing = self.flush_progress.lock().is_some();
         let lasted = if is_flushing { self.flushes.check() } else { 0 };
-        if [working, lasted].iter().any(|checks| *checks > 0 && checks.is_multiple_of(PROBE_EVERY_CHECKS))
+        if [working, lasted]
+            .iter()
+            .any(|checks| *checks > 0 && checks.is_multiple_of(PROBE_EVERY_CHECKS))
             && let Ok(place) = self.probe_place.clone().try_acquire_owned()
         {
             let this = self.clone();
@@ -193,13 +208,19 @@ impl DiskWatch {
 
     /// Returns how long the disk has been stalled in us, or 0 if it is not stalled.
     pub(crate) fn stalled_us(&self) -> u64 {
-        let lasted = self.hang().map_or_else(|| self.last.borrow().longest_call(), |hang| hang.lasted());
-        if lasted < STALLED_AFTER { 0 } else { u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX) }
+        let lasted =
+            self.hang().map_or_else(|| self.last.borrow().longest_call(), |hang| hang.lasted());
+        if lasted < STALLED_AFTER {
+            0
+        } else {
+            u64::try_from(lasted.as_micros()).unwrap_or(u64::MAX)
+        }
     }
 
     /// Records the fsync latencies that the other nodes report, in us.
     pub(crate) fn note_peers(&self, fsyncs_us: &[(NodeId, u64)]) {
-        let stalled = fsyncs_us.iter().filter(|(_, us)| Duration::from_micros(*us) >= STALLED_AFTER);
+        let stalled =
+            fsyncs_us.iter().filter(|(_, us)| Duration::from_micros(*us) >= STALLED_AFTER);
         *self.stalled_peers.lock() = stalled.map(|(node, _)| *node).collect();
     }
 
@@ -208,7 +229,8 @@ impl DiskWatch {
         self.stalled_peers.lock().contains(&peer)
     }
 
-    /// Sets whether appends are refused. They are refused when they would only pile up while the disk hangs.
+    /// Sets whether appends are refused. They are refused when they would only pile up while the
+    /// disk hangs.
     pub(crate) fn refuse_appends(&self, refuses: bool) {
         self.refuses_appends.store(refuses, Ordering::Relaxed);
     }
@@ -218,8 +240,9 @@ impl DiskWatch {
         self.refuses_appends.load(Ordering::Relaxed).then(|| self.hang())?
     }
 
-    /// Runs a client's read on a blocking thread. If the engine hangs, returns an error that sends the client to another replica.
-    /// The thread stays blocked, but the client does not wait for it.
+    /// Runs a client's read on a blocking thread. If the engine hangs, returns an error that sends
+    /// the client to another replica. The thread stays blocked, but the client does not wait for
+    /// it.
     pub(crate) async fn read<T: Send + 'static>(
         self: &Arc<Self>,
         kind: ReadKind,
@@ -232,7 +255,9 @@ impl DiskWatch {
         };
         tokio::select! {
             biased;
-            result = waiting(Stage::Engine, self.reads.run(kind, read)) => result.ok_or_else(|| CallError::unavailable(executor_gone("reading").to_string())),
+            result = waiting(Stage::Engine, self.reads.run(kind, read)) => {
+                result.ok_or_else(|| CallError::unavailable(executor_gone("reading").to_string()))
+            }
             Ok(hang) = hangs => Err(CallError::unavailable(format!("{hang}; ask another node"))),
         }
     }

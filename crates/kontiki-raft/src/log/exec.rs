@@ -1,5 +1,6 @@
-//! The executor for blocking work. In production, the log writer has an OS thread and all other work uses the runtime's
-//! blocking pool. A simulation runs both inline as tasks, with latencies drawn from its seed.
+//! The executor for blocking work. In production, the log writer has an OS thread and all other
+//! work uses the runtime's blocking pool. A simulation runs both inline as tasks, with latencies
+//! drawn from its seed.
 
 use std::io;
 
@@ -10,14 +11,15 @@ use crate::log::writer::LogWriter;
 
 /// The abstraction over threads, which a simulation replaces.
 pub trait Exec: Send + Sync + 'static {
-    /// Starts the node's only log writer. In production, this calls [`LogWriter::run`] on a dedicated thread.
+    /// Starts the node's only log writer. In production, this calls [`LogWriter::run`] on a
+    /// dedicated thread.
     fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()>;
 
     /// Runs work that blocks on the disk. The future completes when the work has finished.
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 
-    /// Like [`Exec::blocking`], for an engine read that serves a request or prefetches keys. The returned future is always
-    /// polled.
+    /// Like [`Exec::blocking`], for an engine read that serves a request or prefetches keys. The
+    /// returned future is always polled.
     fn blocking_read(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         self.blocking(work)
     }
@@ -27,23 +29,26 @@ pub trait Exec: Send + Sync + 'static {
         self.blocking(work)
     }
 
-    /// Returns a future that a replica awaits before it applies a chunk of entries. A simulation is single-threaded and
-    /// needs this hook to let one replica fall behind the others.
+    /// Returns a future that a replica awaits before it applies a chunk of entries. A simulation is
+    /// single-threaded and needs this hook to let one replica fall behind the others.
     fn before_apply(&self, _partition: PartitionId) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// Returns the number of keys that a [survey](kontiki_storage::machine::Survey) (a pre-scan of ranges for tombstones) may
-    /// visit at a time. The default takes a few milliseconds. A simulation lowers it, so that even its small data sets need
-    /// several rounds.
+    /// Returns the number of keys that a [survey](kontiki_storage::machine::Survey) (a pre-scan of
+    /// ranges for tombstones) may visit at a time. The default takes a few milliseconds. A
+    /// simulation lowers it, so that even its small data sets need several rounds.
     fn keys_per_survey_step(&self) -> usize {
         8192
     }
 }
 
-/// Runs `work` on `exec` and returns its result. Returns `None` if the executor has stopped because the node is shutting
-/// down.
-pub async fn run_blocking<T: Send + 'static>(exec: &dyn Exec, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+/// Runs `work` on `exec` and returns its result. Returns `None` if the executor has stopped because
+/// the node is shutting down.
+pub async fn run_blocking<T: Send + 'static>(
+    exec: &dyn Exec,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
     let (done, result) = tokio::sync::oneshot::channel();
     exec.blocking(Box::new(move || {
         let _ = done.send(work());
@@ -52,7 +57,8 @@ pub async fn run_blocking<T: Send + 'static>(exec: &dyn Exec, work: impl FnOnce(
     result.await.ok()
 }
 
-/// Runs fallible `work` on `exec`. If the executor has stopped, returns a fault that names the `action`.
+/// Runs fallible `work` on `exec`. If the executor has stopped, returns a fault that names the
+/// `action`.
 pub(crate) async fn try_blocking<T: Send + 'static>(
     exec: &dyn Exec,
     action: &str,
@@ -61,7 +67,8 @@ pub(crate) async fn try_blocking<T: Send + 'static>(
     run_blocking(exec, work).await.ok_or_else(|| executor_gone(action))?
 }
 
-/// Drops a value on a blocking thread without waiting. Use it for values that delete files when they are dropped.
+/// Drops a value on a blocking thread without waiting. Use it for values that delete files when
+/// they are dropped.
 pub(crate) fn discard(exec: &dyn Exec, value: impl Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(exec.blocking(Box::new(move || drop(value))));

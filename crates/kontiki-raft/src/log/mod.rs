@@ -1,5 +1,6 @@
-//! The Raft log that all groups of a node share, with one queue, one writer and one fsync for all pending requests. Also
-//! contains the engine flushes, which determine how much of the log must be kept.
+//! The Raft log that all groups of a node share, with one queue, one writer and one fsync for all
+//! pending requests. Also contains the engine flushes, which determine how much of the log must be
+//! kept.
 
 pub(crate) mod backlog;
 pub(crate) mod cache_share;

@@ -1,5 +1,6 @@
-//! Preallocates the log's next segments ahead of the writer, in small pieces. Filling a whole segment with zeros takes far
-//! longer than an fsync, and would delay the log's own syncs on the same device.
+//! Preallocates the log's next segments ahead of the writer, in small pieces. Filling a whole
+//! segment with zeros takes far longer than an fsync, and would delay the log's own syncs on the
+//! same device.
 
 use std::sync::Arc;
 
@@ -11,22 +12,25 @@ use tokio::time::{Duration, Instant, timeout_at};
 use crate::base::failures::Failures;
 use crate::log::exec::{Exec, run_blocking};
 
-/// The pause after preallocating one piece of a segment, as a multiple of the time that the piece took. On a disk that writes 400
-/// MB per second, a whole segment can then be ready in two seconds, if the log needs it that soon.
+/// The pause after preallocating one piece of a segment, as a multiple of the time that the piece
+/// took. On a disk that writes 400 MB per second, a whole segment can then be ready in two seconds,
+/// if the log needs it that soon.
 const PAUSE_FACTOR: u32 = 8;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The pause after deleting a surplus log segment. Deletion is slow on purpose: many segments can become surplus at once, each
-/// deletion may make the disk discard 64 MiB, and a busy log can reuse the remaining ones in the meantime.
+/// The pause after deleting a surplus log segment. Deletion is slow on purpose: many segments can
+/// become surplus at once, each deletion may make the disk discard 64 MiB, and a busy log can reuse
+/// the remaining ones in the meantime.
 const SURPLUS_PAUSE: Duration = Duration::from_secs(2);
 
-/// Up to this many spare segments are kept while the log takes or returns one within the given time. A log that many groups
-/// fill is trimmed at half of its size limit. It frees that many at once, and would have to fill new ones with zeros.
+/// Up to this many spare segments are kept while the log takes or returns one within the given
+/// time. A log that many groups fill is trimmed at half of its size limit. It frees that many at
+/// once, and would have to fill new ones with zeros.
 const REUSED_SPARES_MAX: usize = 8;
 const REUSED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The pause after a segment did not fit on the disk. Each attempt briefly takes all remaining space, which the log and the
-/// engine may need at that moment.
+/// The pause after a segment did not fit on the disk. Each attempt briefly takes all remaining
+/// space, which the log and the engine may need at that moment.
 const FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// The task that prepares segments.
@@ -47,7 +51,11 @@ impl Preallocator {
         while self.wanted.recv().await.is_some() {
             let prepared = self.prepare(exec.as_ref()).await;
             if let Some(fault) = failures.first("preallocating", None, &prepared) {
-                tracing::warn!(%fault, "no spare log segment could be prepared; the log continues without one, a little slower");
+                tracing::warn!(
+                    %fault,
+                    "no spare log segment could be prepared; the log continues without one, a \
+                     little slower"
+                );
             }
             if prepared.is_err() && !self.pause(FULL_PAUSE).await {
                 return;
@@ -89,11 +97,17 @@ impl Preallocator {
             }
 
             // If the executor or the writer is gone, the node is shutting down.
-            let Some(prepared) = run_blocking(exec, move || preallocation.prepare()).await else { return Ok(()) };
+            let Some(prepared) = run_blocking(exec, move || preallocation.prepare()).await else {
+                return Ok(());
+            };
             prepared?;
             spares = self.preallocation.ready();
 
-            let pause = if has_surplus { SURPLUS_PAUSE } else { (since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX) };
+            let pause = if has_surplus {
+                SURPLUS_PAUSE
+            } else {
+                (since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
+            };
             if !self.pause(pause).await {
                 return Ok(());
             }
@@ -120,7 +134,8 @@ mod tests {
         let options = LogOptions { segment_bytes: 4096, ..LogOptions::default() };
         let (mut log, _) = Log::open(disk, StoreId::default(), options).expect("opens");
         let group = PartitionId(2);
-        let entry = |index| Record::Entry { group, index, head: Bytes::new(), body: vec![0; 3000].into() };
+        let entry =
+            |index| Record::Entry { group, index, head: Bytes::new(), body: vec![0; 3000].into() };
         let purge = Record::Purge { group, upto: 5, state: Bytes::from_static(b"p") };
         for record in (0..6).map(entry).chain([purge, entry(6)]) {
             log.write(&[record]).and_then(|()| log.sync()).expect("writes");

@@ -1,6 +1,7 @@
-//! Group commit for the node's single Raft log. Every group submits its appends, votes, truncations and purges to one
-//! bounded queue. One writer drains the queue, writes all pending requests as one frame with one fsync, and then fires
-//! their completions in queue order. There is no timer: the next batch accumulates while the current fsync runs.
+//! Group commit for the node's single Raft log. Every group submits its appends, votes, truncations
+//! and purges to one bounded queue. One writer drains the queue, writes all pending requests as one
+//! frame with one fsync, and then fires their completions in queue order. There is no timer: the
+//! next batch accumulates while the current fsync runs.
 //!
 //! ```text
 //!   group A ── append ─┐
@@ -8,13 +9,14 @@
 //!   group C ── append ─┘
 //! ```
 //!
-//! A ticket is a request's sequence number in the queue. Because there is a single FIFO queue, "durable up to ticket t"
-//! means that all earlier requests of all groups are on disk.
+//! A ticket is a request's sequence number in the queue. Because there is a single FIFO queue,
+//! "durable up to ticket t" means that all earlier requests of all groups are on disk.
 //!
-//! **Invariant:** after a failed write or fsync, nothing more is reported as durable. An fsync is never retried, because
-//! the kernel may have dropped the dirty pages (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
-//! A write that failed only for lack of space leaves the log unchanged. In that case the log may resume once every replica
-//! whose write was refused has stopped ([`LogQueue::resume`]).
+//! **Invariant:** after a failed write or fsync, nothing more is reported as durable. An fsync is
+//! never retried, because the kernel may have dropped the dirty pages (Rebello et al., "Can
+//! Applications Recover from fsync Failures?", ATC 2020). A write that failed only for lack of
+//! space leaves the log unchanged. In that case the log may resume once every replica whose write
+//! was refused has stopped ([`LogQueue::resume`]).
 
 use std::io;
 use std::ops::Range;
@@ -33,8 +35,8 @@ use crate::log::exec::{Exec, try_blocking};
 use crate::log::preallocation::Preallocator;
 use crate::log::writer::{Completion, LogWriter, Progress, Request};
 
-/// The maximum number of requests that wait for the writer. A full queue applies backpressure: each group blocks on one
-/// append.
+/// The maximum number of requests that wait for the writer. A full queue applies backpressure: each
+/// group blocks on one append.
 const REQUESTS_QUEUED_MAX: usize = 8 * 1024;
 
 /// Where groups queue their log requests. Cheap to clone.
@@ -73,14 +75,27 @@ pub(crate) fn log_queue(log: Log, exec: Arc<dyn Exec>) -> (LogQueue, LogWriter, 
     };
     let (spare_wanted, wanted) = mpsc::channel(1);
     let preallocator = Preallocator::new(preallocation.clone(), wanted);
-    let writer = LogWriter { log, queue, progress, fsyncs, preallocation, spare_wanted, turns: Arc::default() };
+    let writer = LogWriter {
+        log,
+        queue,
+        progress,
+        fsyncs,
+        preallocation,
+        spare_wanted,
+        turns: Arc::default(),
+    };
     writer.ask_for_spare();
     (queue_end, writer, preallocator)
 }
 
 impl LogQueue {
-    /// Queues a request and returns its sequence number (ticket). Waits only while the queue is full.
-    pub(crate) async fn push(&self, records: Vec<Record>, completion: Completion) -> Result<u64, Fault> {
+    /// Queues a request and returns its sequence number (ticket). Waits only while the queue is
+    /// full.
+    pub(crate) async fn push(
+        &self,
+        records: Vec<Record>,
+        completion: Completion,
+    ) -> Result<u64, Fault> {
         let Ok(permit) = self.sender.reserve().await else {
             return Err(self.stopped());
         };
@@ -107,12 +122,15 @@ impl LogQueue {
         bytes_max: usize,
     ) -> Result<Vec<(u64, Bytes)>, Fault> {
         let reader = reader.clone();
-        try_blocking(self.exec.as_ref(), "reading the raft log", move || reader.read(group, range, bytes_max)).await
+        try_blocking(self.exec.as_ref(), "reading the raft log", move || {
+            reader.read(group, range, bytes_max)
+        })
+        .await
     }
 
-    /// Resumes the log after a transient fault. Call this only after every group that used the log has stopped. Their refused
-    /// writes are missing from the log, and reporting a later request as durable would wrongly imply that those writes are
-    /// durable too.
+    /// Resumes the log after a transient fault. Call this only after every group that used the log
+    /// has stopped. Their refused writes are missing from the log, and reporting a later request as
+    /// durable would wrongly imply that those writes are durable too.
     pub(crate) async fn resume(&self) -> Result<(), Fault> {
         let (done, result) = oneshot::channel();
         self.push(Vec::new(), Completion::Resume(done)).await?;
@@ -126,7 +144,8 @@ impl LogQueue {
         result.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
-    /// Frees the segments that follow the oldest live entry, as far as that is worth copying their live entries.
+    /// Frees the segments that follow the oldest live entry, as far as that is worth copying their
+    /// live entries.
     pub(crate) async fn relocate(&self) -> Result<(), Fault> {
         let (done, result) = oneshot::channel();
         self.push(Vec::new(), Completion::Relocate(done)).await?;
@@ -136,7 +155,9 @@ impl LogQueue {
     /// Waits until all requests up to the sequence number `ticket` are durable.
     pub(crate) async fn wait_durable(&self, ticket: u64) -> Result<(), Fault> {
         let mut progress = self.progress.clone();
-        let reached = progress.wait_for(|progress| progress.durable >= ticket || progress.fault.is_some()).await;
+        let reached = progress
+            .wait_for(|progress| progress.durable >= ticket || progress.fault.is_some())
+            .await;
         match reached {
             Ok(progress) if progress.durable >= ticket => Ok(()),
             Ok(progress) => Err(progress.fault.clone().unwrap_or_else(|| self.stopped())),
@@ -149,7 +170,8 @@ impl LogQueue {
         self.progress.borrow().durable
     }
 
-    /// Returns a function that reads the sequence number of the last durable request without keeping the queue alive.
+    /// Returns a function that reads the sequence number of the last durable request without
+    /// keeping the queue alive.
     pub(crate) fn counter(&self) -> Arc<dyn Fn() -> u64 + Send + Sync> {
         let progress = self.progress.clone();
         Arc::new(move || progress.borrow().durable)
@@ -176,6 +198,8 @@ impl LogQueue {
     }
 
     fn stopped(&self) -> Fault {
-        self.fault().unwrap_or_else(|| Fault::io("writing the raft log", io::Error::other("the log writer has stopped")))
+        self.fault().unwrap_or_else(|| {
+            Fault::io("writing the raft log", io::Error::other("the log writer has stopped"))
+        })
     }
 }

@@ -1,11 +1,12 @@
 //! Runs the engine reads that serve client requests on blocking threads.
 //!
-//! Most reads that miss the engine's cache find their data in the operating system's page cache. They take less time than
-//! waking a thread does, so one thread runs many of them in a row. Reads that really wait for a device get a thread each,
-//! so that they wait in parallel. The durations of the most recent reads decide which case applies.
+//! Most reads that miss the engine's cache find their data in the operating system's page cache.
+//! They take less time than waking a thread does, so one thread runs many of them in a row. Reads
+//! that really wait for a device get a thread each, so that they wait in parallel. The durations of
+//! the most recent reads decide which case applies.
 //!
-//! **Invariant:** a read does not depend on another read to finish. If the queue has not emptied after [`FIRST_WAIT`], a
-//! waiting caller starts another thread, up to [`DISK_READS_MAX`].
+//! **Invariant:** a read does not depend on another read to finish. If the queue has not emptied
+//! after [`FIRST_WAIT`], a waiting caller starts another thread, up to [`DISK_READS_MAX`].
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -22,19 +23,22 @@ use crate::log::exec::Exec;
 
 /// A read that takes longer than this has probably waited for a device.
 const QUICK_WITHIN: Duration = Duration::from_micros(80);
-/// While reads are quick, this many may be queued per thread before another thread is started. A queue that seems stuck gets
-/// another thread regardless (`FIRST_WAIT`).
+/// While reads are quick, this many may be queued per thread before another thread is started. A
+/// queue that seems stuck gets another thread regardless (`FIRST_WAIT`).
 const QUICK_READS_PER_THREAD: usize = 32;
-/// A slow read adds this much to `slow_score`, and a quick read subtracts 1. The score therefore rises while more than a fifth of
-/// the reads are slow.
+/// A slow read adds this much to `slow_score`, and a quick read subtracts 1. The score therefore
+/// rises while more than a fifth of the reads are slow.
 const SLOW_READ_SCORE: u8 = 4;
-/// While `slow_score` is at least this high, every read gets its own thread. The score is capped at twice this value.
+/// While `slow_score` is at least this high, every read gets its own thread. The score is capped at
+/// twice this value.
 const SLOW_FROM_SCORE: u8 = 32;
-/// How long a caller waits before it checks whether the queue may be stuck. The interval doubles after each check.
+/// How long a caller waits before it checks whether the queue may be stuck. The interval doubles
+/// after each check.
 const FIRST_WAIT: Duration = Duration::from_millis(2);
 const LONGEST_WAIT: Duration = Duration::from_millis(256);
 
-/// A queued read. The queue holds only a weak reference, so the read of a cancelled caller is freed at once and never runs.
+/// A queued read. The queue holds only a weak reference, so the read of a cancelled caller is freed
+/// at once and never runs.
 type Job = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 
 /// The kind of a read, which determines whether it shares a thread with other reads.
@@ -42,15 +46,16 @@ type Job = Mutex<Option<Box<dyn FnOnce() + Send>>>;
 pub(crate) enum ReadKind {
     /// A read of one key.
     OneKey,
-    /// A read that may take milliseconds even from memory. A thread is started for it, so that no get waits behind it.
+    /// A read that may take milliseconds even from memory. A thread is started for it, so that no
+    /// get waits behind it.
     Other,
 }
 
 /// The reads of one node that wait for a thread.
 pub(super) struct ReadQueue {
     exec: Arc<dyn Exec>,
-    /// The node's runtime, which starts the threads. An embedding application may call from another runtime, and other callers'
-    /// reads must not depend on the application's runtime.
+    /// The node's runtime, which starts the threads. An embedding application may call from another
+    /// runtime, and other callers' reads must not depend on the application's runtime.
     runtime: Handle,
     /// Tracks how long each thread has been busy with one read.
     work: Arc<CallAges>,
@@ -71,7 +76,8 @@ struct State {
 
 impl State {
     fn push(&mut self, job: Weak<Job>) {
-        // Remove the reads of cancelled callers. While all threads hang, nothing else would remove them.
+        // Remove the reads of cancelled callers. While all threads hang, nothing else would remove
+        // them.
         if self.waiting.len() == self.waiting.capacity() {
             self.waiting.retain(|job| job.strong_count() > 0);
             self.waiting.reserve(self.waiting.len());
@@ -81,8 +87,11 @@ impl State {
 
     fn lacks_threads(&self) -> bool {
         let shared_threads = self.threads.saturating_sub(Arc::strong_count(&self.other_reads) - 1);
-        let provided_for =
-            if self.slow_score < SLOW_FROM_SCORE { shared_threads * QUICK_READS_PER_THREAD } else { self.starting };
+        let provided_for = if self.slow_score < SLOW_FROM_SCORE {
+            shared_threads * QUICK_READS_PER_THREAD
+        } else {
+            self.starting
+        };
         self.waiting.len() > provided_for
     }
 
@@ -103,7 +112,8 @@ impl ReadQueue {
         Arc::new(Self { exec, runtime: Handle::current(), work, state: Mutex::default() })
     }
 
-    /// Runs `read` on a blocking thread. Returns `None` if it panicked, or if the executor has stopped.
+    /// Runs `read` on a blocking thread. Returns `None` if it panicked, or if the executor has
+    /// stopped.
     pub(super) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         kind: ReadKind,
@@ -111,7 +121,8 @@ impl ReadQueue {
     ) -> Option<T> {
         let (done, mut result) = oneshot::channel();
         let counted = (kind == ReadKind::Other).then(|| Arc::clone(&self.state.lock().other_reads));
-        let job: Arc<Job> = Arc::new(Mutex::new(Some(Box::new(move || drop((done.send(read()), counted))))));
+        let job: Arc<Job> =
+            Arc::new(Mutex::new(Some(Box::new(move || drop((done.send(read()), counted))))));
         self.state.lock().push(Arc::downgrade(&job));
         // Let the other tasks that are ready queue their reads, so that one thread finds them all.
         tokio::task::yield_now().await;
@@ -134,7 +145,8 @@ impl ReadQueue {
         state.threads += 1;
         state.starting += 1;
         drop(state);
-        let reader = Reader { queue: Arc::clone(self), busy: self.work.begin(), phase: Phase::Starting };
+        let reader =
+            Reader { queue: Arc::clone(self), busy: self.work.begin(), phase: Phase::Starting };
         let _entered = self.runtime.enter();
         tokio::spawn(self.exec.blocking_read(Box::new(move || reader.run())));
     }
@@ -171,7 +183,8 @@ impl Reader {
                 state.record(took);
             }
         }
-        // The lock has been held since the queue was found empty, so no caller has queued a read expecting this thread to run it.
+        // The lock has been held since the queue was found empty, so no caller has queued a read
+        // expecting this thread to run it.
         state.threads -= 1;
         self.phase = Phase::Finished;
     }
@@ -236,12 +249,20 @@ mod tests {
     }
 
     /// Makes `reads` concurrent reads, and returns the number of threads that they started.
-    async fn threads_for(exec: &ByHand, queue: &Arc<ReadQueue>, kind: ReadKind, reads: usize) -> usize {
+    async fn threads_for(
+        exec: &ByHand,
+        queue: &Arc<ReadQueue>,
+        kind: ReadKind,
+        reads: usize,
+    ) -> usize {
         let threads = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
             exec.take().into_iter().map(|thread| thread()).count()
         };
-        let (results, threads) = tokio::join!(join_all((0..reads).map(|number| queue.run(kind, move || number))), threads);
+        let (results, threads) = tokio::join!(
+            join_all((0..reads).map(|number| queue.run(kind, move || number))),
+            threads
+        );
         assert_eq!(results, (0..reads).map(Some).collect::<Vec<_>>());
         threads
     }
@@ -262,11 +283,18 @@ mod tests {
     async fn a_read_that_hangs_or_panics_does_not_hold_up_the_next() {
         let queue = ReadQueue::new(Arc::new(Threads), Arc::default());
         let (release, released) = mpsc::channel();
-        let both =
-            async { tokio::join!(queue.run(OneKey, move || released.recv()), queue.run(OneKey, move || release.send(()))) };
+        let both = async {
+            tokio::join!(
+                queue.run(OneKey, move || released.recv()),
+                queue.run(OneKey, move || release.send(()))
+            )
+        };
         assert_eq!(timeout(Duration::from_secs(60), both).await, Ok((Some(Ok(())), Some(Ok(())))));
         assert_eq!(
-            tokio::join!(queue.run(OneKey, || -> u8 { panic!("a planted panic") }), queue.run(OneKey, || 7)),
+            tokio::join!(
+                queue.run(OneKey, || -> u8 { panic!("a planted panic") }),
+                queue.run(OneKey, || 7)
+            ),
             (None, Some(7))
         );
     }
@@ -275,7 +303,10 @@ mod tests {
     async fn reads_whose_callers_have_gone_neither_pile_up_nor_run() {
         let (exec, queue) = by_hand();
         for _ in 0..10_000 {
-            assert!(poll!(Box::pin(queue.run(OneKey, || unreachable!("its caller has gone")))).is_pending());
+            assert!(
+                poll!(Box::pin(queue.run(OneKey, || unreachable!("its caller has gone"))))
+                    .is_pending()
+            );
         }
         assert!(queue.state.lock().waiting.len() < 16);
         assert_eq!(threads_for(&exec, &queue, OneKey, 1).await, 1);
@@ -288,6 +319,9 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(exec.take());
         };
-        assert_eq!(tokio::join!(queue.run(OneKey, || 1), queue.run(OneKey, || 2), stop), (None, None, ()));
+        assert_eq!(
+            tokio::join!(queue.run(OneKey, || 1), queue.run(OneKey, || 2), stop),
+            (None, None, ())
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The log's only writer, and the requests that it takes from the queue. `queue.rs` describes the group commit and its
-//! invariant.
+//! The log's only writer, and the requests that it takes from the queue. `queue.rs` describes the
+//! group commit and its invariant.
 
 use std::io;
 use std::sync::Arc;
@@ -16,10 +16,12 @@ use crate::base::type_config::TypeConfig;
 use crate::base::worker::recv_after_turn;
 use crate::log::disk_speed::Fsyncs;
 
-/// An fsync slower than this is logged, because to the other nodes a stalled disk looks like a missing leader.
+/// An fsync slower than this is logged, because to the other nodes a stalled disk looks like a
+/// missing leader.
 const FSYNC_SLOW: Duration = Duration::from_secs(1);
 
-/// The sequence number (ticket) of the last durable request, and the fault that stopped the log, if any.
+/// The sequence number (ticket) of the last durable request, and the fault that stopped the log, if
+/// any.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) durable: u64,
@@ -62,7 +64,13 @@ impl Request {
     fn size_bytes(&self) -> usize {
         self.records
             .iter()
-            .map(|record| if let Record::Entry { head, body, .. } = record { head.len() + body.len() } else { 64 })
+            .map(|record| {
+                if let Record::Entry { head, body, .. } = record {
+                    head.len() + body.len()
+                } else {
+                    64
+                }
+            })
             .sum()
     }
 }
@@ -93,14 +101,18 @@ impl LogWriter {
         }
     }
 
-    /// Runs the writer as a task, for an executor without threads. `fsync_takes` returns the simulated duration of each fsync. If
-    /// the simulated machine crashes during that time, the batch is written but not synced.
+    /// Runs the writer as a task, for an executor without threads. `fsync_takes` returns the
+    /// simulated duration of each fsync. If the simulated machine crashes during that time, the
+    /// batch is written but not synced.
     pub async fn run_inline(self, mut fsync_takes: impl FnMut() -> Duration + Send) {
         self.run_inline_with(move || tokio::time::sleep(fsync_takes())).await;
     }
 
     /// Like [`LogWriter::run_inline`], but each fsync lasts until a future completes.
-    pub async fn run_inline_with<F: Future<Output = ()>>(mut self, mut fsync: impl FnMut() -> F + Send) {
+    pub async fn run_inline_with<F: Future<Output = ()>>(
+        mut self,
+        mut fsync: impl FnMut() -> F + Send,
+    ) {
         while let Some(first) = recv_after_turn(&mut self.queue).await {
             let turn = self.write(first);
             fsync().await;
@@ -108,7 +120,8 @@ impl LogWriter {
         }
     }
 
-    /// The first half of a write-and-fsync cycle: writes the pending requests, as many as fit into one log frame, in one write.
+    /// The first half of a write-and-fsync cycle: writes the pending requests, as many as fit into
+    /// one log frame, in one write.
     fn write(&mut self, first: Request) -> Turn {
         let under_way = self.turns.begin();
         let mut bytes = first.size_bytes();
@@ -118,9 +131,11 @@ impl LogWriter {
             bytes += request.size_bytes();
             batch.push(request);
         }
-        let records: Vec<Record> = batch.iter_mut().flat_map(|request| std::mem::take(&mut request.records)).collect();
-        // A full disk leaves the log usable, but the refused records are missing. So keep failing, because reporting a later
-        // request as durable would wrongly imply that those records are durable too.
+        let records: Vec<Record> =
+            batch.iter_mut().flat_map(|request| std::mem::take(&mut request.records)).collect();
+        // A full disk leaves the log usable, but the refused records are missing. So keep failing,
+        // because reporting a later request as durable would wrongly imply that those records are
+        // durable too.
         let earlier = self.progress.borrow().fault.clone();
         let written = match earlier {
             Some(fault) => Err(fault),
@@ -129,7 +144,8 @@ impl LogWriter {
         Turn { batch, written, since: Instant::now(), under_way }
     }
 
-    /// The second half of a write-and-fsync cycle: performs the fsync, then fires the completions in order.
+    /// The second half of a write-and-fsync cycle: performs the fsync, then fires the completions
+    /// in order.
     fn finish(&mut self, turn: Turn) {
         let Turn { batch, written, since, under_way } = turn;
         let durable = batch.last().map_or(0, |request| request.ticket);
@@ -140,7 +156,10 @@ impl LogWriter {
             Ok(()) => self.progress.send_modify(|progress| progress.durable = durable),
             Err(fault) => self.progress.send_modify(|progress| {
                 if progress.fault.is_none() {
-                    tracing::error!(%fault, "the raft log failed: this node stops accepting writes");
+                    tracing::error!(
+                        %fault,
+                        "the raft log failed: this node stops accepting writes"
+                    );
                     progress.fault = Some(fault.clone());
                     self.preallocation.note_fault(fault);
                 }
@@ -150,11 +169,15 @@ impl LogWriter {
 
         for request in batch {
             match request.completion {
-                // Resuming here is safe: the other requests of this batch either came earlier or belong to replicas that have
-                // stopped.
+                // Resuming here is safe: the other requests of this batch either came earlier or
+                // belong to replicas that have stopped.
                 Completion::Resume(done) => drop(done.send(self.resume())),
-                Completion::Shrink(done) => drop(done.send(result.clone().and_then(|()| self.shrink()))),
-                Completion::Relocate(done) => drop(done.send(result.clone().and_then(|()| self.relocate()))),
+                Completion::Shrink(done) => {
+                    drop(done.send(result.clone().and_then(|()| self.shrink())))
+                }
+                Completion::Relocate(done) => {
+                    drop(done.send(result.clone().and_then(|()| self.relocate())))
+                }
                 completion => completion.fire(&result),
             }
         }
@@ -170,7 +193,12 @@ impl LogWriter {
     /// If this poisons the log, the next write reports it.
     fn relocate(&mut self) -> Result<(), Fault> {
         let _under_way = self.turns.begin();
-        self.log.relocate(|fault| tracing::error!(%fault, "a segment of the raft log cannot be read, and is kept as it is"))
+        self.log.relocate(|fault| {
+            tracing::error!(
+                %fault,
+                "a segment of the raft log cannot be read, and is kept as it is"
+            )
+        })
     }
 
     fn resume(&self) -> Result<(), Fault> {
@@ -193,7 +221,8 @@ impl LogWriter {
         if took > FSYNC_SLOW {
             tracing::warn!(
                 took_ms = took.as_millis(),
-                "a slow fsync of the log held up all writes of this node: see what else uses its disk"
+                "a slow fsync of the log held up all writes of this node: see what else uses its \
+                 disk"
             );
         }
         self.fsyncs.note(took);
@@ -202,8 +231,8 @@ impl LogWriter {
 
     pub(super) fn ask_for_spare(&self) {
         if self.preallocation.wanted() {
-            // A full channel means that a request is already pending. A closed one means that this log does not
-            // preallocate.
+            // A full channel means that a request is already pending. A closed one means that this
+            // log does not preallocate.
             let _ = self.spare_wanted.try_send(());
         }
     }

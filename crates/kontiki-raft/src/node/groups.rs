@@ -1,5 +1,5 @@
-//! All Raft groups of a node. They share one worker, one log, one engine and one transport. Each partition on this node has
-//! one replica here.
+//! All Raft groups of a node. They share one worker, one log, one engine and one transport. Each
+//! partition on this node has one replica here.
 
 mod children;
 mod creating;
@@ -17,7 +17,9 @@ use kontiki_storage::disk::Disk;
 use kontiki_storage::engine::{Engine, EngineStats};
 use kontiki_storage::log::{Log, LogOptions, LogReader, Recovered, RecoveredGroup};
 use kontiki_storage::machine::Machine;
-use kontiki_types::{CallError, ClusterId, ClusterLevel, Fault, Lineage, NodeId, PartitionId, StoreId};
+use kontiki_types::{
+    CallError, ClusterId, ClusterLevel, Fault, Lineage, NodeId, PartitionId, StoreId,
+};
 use openraft::Config;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Duration, Instant};
@@ -66,7 +68,8 @@ pub struct GroupsConfig {
     pub had_log: bool,
     /// What the node knows of the other nodes.
     pub members: Arc<dyn Members>,
-    /// The cluster level: the version that all nodes support, which determines the features that may be used.
+    /// The cluster level: the version that all nodes support, which determines the features that
+    /// may be used.
     pub level: ClusterLevel,
     /// The disk that stores the log.
     pub disk: Arc<dyn Disk>,
@@ -76,12 +79,13 @@ pub struct GroupsConfig {
     pub engine: Arc<dyn Engine>,
     /// The transport to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// The wall clock, in ms since the Unix epoch. It is only a hint for choosing versions, and is never trusted.
+    /// The wall clock, in ms since the Unix epoch. It is only a hint for choosing versions, and is
+    /// never trusted.
     pub wall_ms: WallMs,
     /// The executor for blocking work.
     pub exec: Arc<dyn Exec>,
-    /// A callback for the side effects of applied commands, such as a changed descriptor. It runs during apply and must not
-    /// block.
+    /// A callback for the side effects of applied commands, such as a changed descriptor. It runs
+    /// during apply and must not block.
     pub effects: EffectSink,
     /// Raft's timers.
     pub options: RaftOptions,
@@ -108,12 +112,13 @@ pub struct LogStats {
     pub durable_ticket: u64,
     /// How many times a group's log has been trimmed since the node started.
     pub trims: u64,
-    /// The number of engine flushes requested since the node started, for trimming and other purposes.
+    /// The number of engine flushes requested since the node started, for trimming and other
+    /// purposes.
     pub flushes: u64,
     /// How long ago the last successful flush finished, or `None` if there was none.
     pub flushed_ago_ms: Option<u64>,
-    /// The fsync latency in us: the median of the most recent fsyncs, or the age of a stalled disk call. 0 before the first
-    /// fsync.
+    /// The fsync latency in us: the median of the most recent fsyncs, or the age of a stalled disk
+    /// call. 0 before the first fsync.
     pub fsync_us: u64,
 }
 
@@ -160,20 +165,22 @@ pub struct Groups {
     closed: Mutex<Option<Fault>>,
     /// Set if the engine's files are damaged and this node is therefore giving up its replicas.
     damage: Mutex<Option<Fault>>,
-    /// Whether a reset has shown that the engine implements `Engine::damage`, which tells a stale fault from a new one.
+    /// Whether a reset has shown that the engine implements `Engine::damage`, which tells a stale
+    /// fault from a new one.
     engine_tracks_damage: AtomicBool,
     /// The files that mark diverged replicas, by name.
     diverged_marks: Arc<Mutex<BTreeMap<String, diverged::Mark>>>,
 }
 
 impl Groups {
-    /// Recovers the log, starts the log writer, and starts every replica in the engine. A replica that cannot be opened
-    /// stays down without affecting the others ([`Groups::broken`]).
+    /// Recovers the log, starts the log writer, and starts every replica in the engine. A replica
+    /// that cannot be opened stays down without affecting the others ([`Groups::broken`]).
     pub(crate) async fn recover(mut config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         let watch = DiskWatch::new(config.exec.clone());
         config.exec = watch.clone();
         let raft_config = config.options.config(config.cluster_name.clone());
-        let raft_config = raft_config.map_err(|error| Fault::Invariant(format!("unchecked Raft options: {error}")))?;
+        let raft_config = raft_config
+            .map_err(|error| Fault::Invariant(format!("unchecked Raft options: {error}")))?;
         let disk = config.disk.clone();
         let store = config.store;
 
@@ -186,12 +193,16 @@ impl Groups {
             Ok((held, log, diverged::read_marks(disk.as_ref())?, engine.stats()))
         });
 
-        let (held, (log, recovered), diverged_marks, engine_stats): (_, (Log, Recovered), _, _) = opened.await?;
+        let (held, (log, recovered), diverged_marks, engine_stats): (_, (Log, Recovered), _, _) =
+            opened.await?;
         let reader = log.reader();
         let (queue, writer, preallocator) = log_queue(log, config.exec.clone());
         let loops = Loops::default();
         loops.spawn("preallocating log segments", preallocator.run(config.exec.clone()));
-        config.exec.spawn_log_writer(writer).map_err(|error| Fault::io("starting the log writer", error))?;
+        config
+            .exec
+            .spawn_log_writer(writer)
+            .map_err(|error| Fault::io("starting the log writer", error))?;
 
         let identity = Identity {
             cluster: config.cluster,
@@ -208,8 +219,11 @@ impl Groups {
         let log = reader.clone();
         let most_bytes = config.retention.node_bytes;
         let backlog = queue.backlog().clone();
-        let log_load =
-            move || LogLoad { requests: requests(), bytes: backlog.appended_bytes(), is_full: log.needed_bytes() > most_bytes };
+        let log_load = move || LogLoad {
+            requests: requests(),
+            bytes: backlog.appended_bytes(),
+            is_full: log.needed_bytes() > most_bytes,
+        };
         let groups = Arc::new(Self {
             worker: Worker::start(config.options.tick()),
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
@@ -249,7 +263,8 @@ impl Groups {
             config,
         });
 
-        // Make all recovered state durable, including anything that the previous process had not flushed.
+        // Make all recovered state durable, including anything that the previous process had not
+        // flushed.
         groups.flush.flush().await?;
         groups.forget_removed(&held).await?;
         groups.start_all(&held).await?;
@@ -261,8 +276,8 @@ impl Groups {
         let mut broken = BTreeMap::new();
         for partition in held {
             match self.open_machine(*partition).await {
-                // A failure to start fails the whole node. The log is shared and holds the votes of all replicas, so if it fails
-                // for one replica, it cannot be trusted for any.
+                // A failure to start fails the whole node. The log is shared and holds the votes of
+                // all replicas, so if it fails for one replica, it cannot be trusted for any.
                 Ok(Some(machine)) => drop(self.start(machine).await?),
                 Ok(None) => {}
                 Err(fault) => drop(broken.insert(*partition, fault)),
@@ -278,8 +293,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Returns the replicas that could not be opened at startup, with the reasons. Each stays down without affecting the
-    /// others.
+    /// Returns the replicas that could not be opened at startup, with the reasons. Each stays down
+    /// without affecting the others.
     pub fn broken(&self) -> BTreeMap<PartitionId, Fault> {
         self.broken.lock().clone()
     }
@@ -309,14 +324,15 @@ impl Groups {
         self.identity.cluster()
     }
 
-    /// Replaces the provisional cluster id with which a new node was started. Call it before the first replica is created. Only
-    /// the first call has an effect.
+    /// Replaces the provisional cluster id with which a new node was started. Call it before the
+    /// first replica is created. Only the first call has an effect.
     pub fn adopt_cluster(&self, cluster: ClusterId) {
         self.identity.founded.get_or_init(|| cluster);
     }
 
-    /// Makes the leaders on this node send the version of the node's access rules with each read index, so that no follower
-    /// serves a read under older rules. Only the first call has an effect.
+    /// Makes the leaders on this node send the version of the node's access rules with each read
+    /// index, so that no follower serves a read under older rules. Only the first call has an
+    /// effect.
     pub fn report_rules_version(&self, version: tokio::sync::watch::Receiver<u64>) {
         self.rules_version.get_or_init(|| version);
     }
@@ -340,7 +356,8 @@ impl Groups {
         &self.config
     }
 
-    /// Returns the cluster level: the version that all nodes support, which determines the features that may be used.
+    /// Returns the cluster level: the version that all nodes support, which determines the features
+    /// that may be used.
     pub fn level(&self) -> &ClusterLevel {
         &self.identity.level
     }
@@ -384,7 +401,8 @@ impl Groups {
         self.reclaims.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns how many key ranges have been compacted to reclaim the space of old versions since the node started.
+    /// Returns how many key ranges have been compacted to reclaim the space of old versions since
+    /// the node started.
     pub fn reclaims(&self) -> u64 {
         self.reclaims.load(Ordering::Relaxed)
     }
@@ -394,8 +412,8 @@ impl Groups {
         (self.config.wall_ms)()
     }
 
-    /// If a snapshot of the partition is being sent, returns the first log index after the snapshot. The receiver will need the
-    /// log from that index on.
+    /// If a snapshot of the partition is being sent, returns the first log index after the
+    /// snapshot. The receiver will need the log from that index on.
     pub(crate) fn transfer_floor(&self, partition: PartitionId) -> Option<u64> {
         self.get(partition)?.outgoing().floor()
     }
@@ -405,15 +423,16 @@ impl Groups {
         self.open.read().values().filter(|group| group.is_resting()).count()
     }
 
-    /// Limits the total size of the log entries that all groups cache in memory. Entries that are not yet durable are
-    /// always cached.
+    /// Limits the total size of the log entries that all groups cache in memory. Entries that are
+    /// not yet durable are always cached.
     pub fn limit_log_cache(&self, bytes: usize) {
         self.queue.cached.set_bytes_max(bytes);
     }
 
-    /// Limits the memory for the keys that range operations, such as range deletes, hold while they are applied. The limit covers
-    /// the writes that this node proposes. A write waits until enough memory is free, and an etcd transaction that exceeds the
-    /// limit by itself is rejected. Only the first call has an effect.
+    /// Limits the memory for the keys that range operations, such as range deletes, hold while they
+    /// are applied. The limit covers the writes that this node proposes. A write waits until enough
+    /// memory is free, and an etcd transaction that exceeds the limit by itself is rejected. Only
+    /// the first call has an effect.
     pub fn limit_range_memory(&self, bytes: usize) {
         self.range_memory.get_or_init(|| RangeMemory::new(bytes));
     }
@@ -447,34 +466,43 @@ impl Groups {
         *self.engine_stats.lock() = stats;
     }
 
-    /// Returns the current disk hang, if there is one. The node recovers by itself when the hung call returns.
+    /// Returns the current disk hang, if there is one. The node recovers by itself when the hung
+    /// call returns.
     pub fn disk_hang(&self) -> Option<DiskHang> {
         self.disk.hang()
     }
 
-    /// Returns whether a disk call on the given node has lasted half a second or more. For a peer, the answer is based on its
-    /// last report.
+    /// Returns whether a disk call on the given node has lasted half a second or more. For a peer,
+    /// the answer is based on its last report.
     pub fn is_disk_stalled(&self, node: NodeId) -> bool {
-        if node == self.config().node { self.disk.stalled_us() > 0 } else { self.disk.is_stalled(node) }
+        if node == self.config().node {
+            self.disk.stalled_us() > 0
+        } else {
+            self.disk.is_stalled(node)
+        }
     }
 
     pub(crate) fn disk_watch(&self) -> &Arc<DiskWatch> {
         &self.disk
     }
 
-    /// Runs an engine read for a client request on a blocking thread. Returns `Unavailable` if the disk hangs in the meantime.
-    pub async fn read_blocking<T: Send + 'static>(&self, read: impl FnOnce() -> T + Send + 'static) -> Result<T, CallError> {
+    /// Runs an engine read for a client request on a blocking thread. Returns `Unavailable` if the
+    /// disk hangs in the meantime.
+    pub async fn read_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
         self.disk.read(ReadKind::Other, read).await
     }
 
-    /// Returns the base size of the pages that a replica check reads. A check may use a multiple of it. It is 256 KiB, and much
-    /// less in a simulation.
+    /// Returns the base size of the pages that a replica check reads. A check may use a multiple of
+    /// it. It is 256 KiB, and much less in a simulation.
     pub fn check_page_bytes(&self) -> u32 {
         32 * self.disk.keys_per_survey_step().min(1 << 16) as u32
     }
 
-    /// Returns an executor with hang detection, for any other work on this node's disk. If such work takes long, the disk is
-    /// probed.
+    /// Returns an executor with hang detection, for any other work on this node's disk. If such
+    /// work takes long, the disk is probed.
     pub fn watched_exec(&self) -> Arc<dyn Exec> {
         self.config.exec.clone()
     }
@@ -487,7 +515,8 @@ impl Groups {
     /// Opens a replica's state in the engine. Returns `None` if there is none.
     async fn open_machine(&self, partition: PartitionId) -> Result<Option<Machine>, Fault> {
         let engine = self.engine().clone();
-        try_blocking(self.exec(), "opening a replica", move || Machine::open(engine, partition)).await
+        try_blocking(self.exec(), "opening a replica", move || Machine::open(engine, partition))
+            .await
     }
 
     /// Returns the node's background loops.
@@ -525,16 +554,21 @@ impl Groups {
         &self.reader
     }
 
-    /// Returns the fault that prevents this node from serving, if any. Either its log has failed permanently, so that it
-    /// can neither vote nor acknowledge entries, or its engine could not be reopened. A transient fault stops only
-    /// replicas, not the node.
+    /// Returns the fault that prevents this node from serving, if any. Either its log has failed
+    /// permanently, so that it can neither vote nor acknowledge entries, or its engine could not be
+    /// reopened. A transient fault stops only replicas, not the node.
     pub fn fault(&self) -> Option<Fault> {
         self.queue.fault().filter(|_| self.queue.has_ended()).or_else(|| self.closed.lock().clone())
     }
 
     /// Returns statistics of the log.
     pub fn log_stats(&self) -> LogStats {
-        let kept = self.open.read().keys().filter_map(|group| self.reader.footprint(*group)).collect::<Vec<_>>();
+        let kept = self
+            .open
+            .read()
+            .keys()
+            .filter_map(|group| self.reader.footprint(*group))
+            .collect::<Vec<_>>();
         let (flushes, flushed) = self.flush.stats();
         LogStats {
             size_bytes: self.reader.size_bytes(),
@@ -545,13 +579,20 @@ impl Groups {
             trims: self.trims.load(Ordering::Relaxed),
             flushes,
             fsync_us: self.fsync_us(),
-            flushed_ago_ms: flushed.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            flushed_ago_ms: flushed
+                .map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
         }
     }
 
-    /// Returns the largest number of write batches that a leader on this node currently allows in flight, or 0 if none leads.
+    /// Returns the largest number of write batches that a leader on this node currently allows in
+    /// flight, or 0 if none leads.
     pub fn widest_window(&self) -> usize {
-        self.all().iter().filter(|group| group.is_leader()).map(|group| group.shared().proposer.window()).max().unwrap_or(0)
+        self.all()
+            .iter()
+            .filter(|group| group.is_leader())
+            .map(|group| group.shared().proposer.window())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the log's fsync latency in us, as in [`Groups::log_stats`].
@@ -559,25 +600,29 @@ impl Groups {
         self.queue.disk().fsync_us().max(self.disk.stalled_us())
     }
 
-    /// Returns the total duration of the log's fsyncs since the start, and a histogram of them: the upper bound of each
-    /// bucket, and the number of fsyncs above the previous bound. The last bound is [`Duration::MAX`].
+    /// Returns the total duration of the log's fsyncs since the start, and a histogram of them: the
+    /// upper bound of each bucket, and the number of fsyncs above the previous bound. The last
+    /// bound is [`Duration::MAX`].
     pub fn fsync_histogram(&self) -> (Duration, Vec<(Duration, u64)>) {
         self.queue.disk().histogram()
     }
 
-    /// Records the fsync latency of the slowest other node, in us. If it is high, this node's disk is probed more often
-    /// too.
+    /// Records the fsync latency of the slowest other node, in us. If it is high, this node's disk
+    /// is probed more often too.
     pub fn note_other_disks(&self, slowest_us: u64) {
         self.queue.disk().note_others(slowest_us);
     }
 
-    /// Like [`Groups::note_other_disks`], with one latency per other node, or 0 for a node that did not respond. No
-    /// leadership is transferred to a node whose disk is stalled.
+    /// Like [`Groups::note_other_disks`], with one latency per other node, or 0 for a node that did
+    /// not respond. No leadership is transferred to a node whose disk is stalled.
     pub fn note_peer_disks(&self, fsyncs_us: &[(NodeId, u64)]) {
         self.note_other_disks(fsyncs_us.iter().map(|(_, us)| *us).max().unwrap_or(0));
         self.disk.note_peers(fsyncs_us);
-        let absent =
-            fsyncs_us.iter().filter(|(node, us)| *us == 0 || self.disk.is_stalled(*node)).map(|(node, _)| *node).collect();
+        let absent = fsyncs_us
+            .iter()
+            .filter(|(node, us)| *us == 0 || self.disk.is_stalled(*node))
+            .map(|(node, _)| *node)
+            .collect();
         self.laggards.lock().absent = absent;
     }
 
@@ -589,9 +634,10 @@ impl Groups {
     }
 }
 
-/// Opens the log. Fails if the log is missing from a directory that had one, because without its votes and newest entries this
-/// node could cause acknowledged writes to be lost. A directory had a log if `had_log` is set or the engine contains replicas. A
-/// new node's engine contains none, because replicas are recorded only after the log has been created.
+/// Opens the log. Fails if the log is missing from a directory that had one, because without its
+/// votes and newest entries this node could cause acknowledged writes to be lost. A directory had a
+/// log if `had_log` is set or the engine contains replicas. A new node's engine contains none,
+/// because replicas are recorded only after the log has been created.
 pub(crate) fn open_log(
     disk: Arc<dyn Disk>,
     store: StoreId,
@@ -601,8 +647,9 @@ pub(crate) fn open_log(
 ) -> Result<(Log, Recovered), Fault> {
     if (had_log || !replicas.is_empty()) && !Log::exists(disk.as_ref())? {
         let detail = format!(
-            "its segments are missing: it holds none, but this node had a log and has {} replicas, which cannot do without their votes and entries; \
-             put the files back, or replace this node by a new one (the other replicas have the data)",
+            "its segments are missing: it holds none, but this node had a log and has {} replicas, \
+             which cannot do without their votes and entries; put the files back, or replace this \
+             node by a new one (the other replicas have the data)",
             replicas.len()
         );
         return Err(Fault::corrupt(format!("the raft log's directory {}", disk.place("")), detail));

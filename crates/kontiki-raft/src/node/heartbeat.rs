@@ -8,7 +8,9 @@ use tokio::time::{Duration, Instant};
 use crate::base::transport::{Envelope, Refusal, TransportError};
 use crate::base::type_config::{LogId, Vote};
 use crate::node::groups::Groups;
-use crate::node::heartbeat_wire::{HEARTBEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, ListId, Repeat};
+use crate::node::heartbeat_wire::{
+    HEARTBEAT, HEARTBEAT_REPLY, Heartbeat, HeartbeatReply, IdleGroup, ListId, Repeat,
+};
 use crate::replica::group::Group;
 
 impl Groups {
@@ -19,14 +21,27 @@ impl Groups {
 
         let answered_at = self.heartbeats().answered_at(message.from_node, heartbeat.after);
         let quiesces = |idle: &IdleGroup| {
-            self.get(idle.partition).is_some_and(|group| try_quiesce(&group, message.from_node, idle, answered_at))
+            self.get(idle.partition)
+                .is_some_and(|group| try_quiesce(&group, message.from_node, idle, answered_at))
         };
-        let awake = heartbeat.idle.iter().zip(0..).filter(|(idle, _)| !quiesces(idle)).map(|(_, at)| at).collect();
+        let awake = heartbeat
+            .idle
+            .iter()
+            .zip(0..)
+            .filter(|(idle, _)| !quiesces(idle))
+            .map(|(_, at)| at)
+            .collect();
 
-        let number = self.heartbeats().next_answer(message.from_node, self.identity().incarnation.starts << 32);
+        let number = self
+            .heartbeats()
+            .next_answer(message.from_node, self.identity().incarnation.starts << 32);
         let new_id = ListId { nonce: self.identity().incarnation.nonce, number };
         let id = self.heartbeats().keep_list(message.from_node, new_id, heartbeat.idle);
-        let mut reply = self.answer(message, HEARTBEAT_REPLY, encoding::encode(&HeartbeatReply { number, awake }).into());
+        let mut reply = self.answer(
+            message,
+            HEARTBEAT_REPLY,
+            encoding::encode(&HeartbeatReply { number, awake }).into(),
+        );
         reply.attachments.push(encoding::encode(&id).into());
         Ok(reply)
     }
@@ -37,9 +52,12 @@ impl Groups {
             return encoding::decode(&message.payload).map_err(|error| malformed(&error));
         }
 
-        let Repeat { after, list, confirmed_us } = encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
-        let kept =
-            self.heartbeats().kept_list(message.from_node, list).ok_or_else(|| malformed(&"its list is not known here"))?;
+        let Repeat { after, list, confirmed_us } =
+            encoding::decode(&message.payload).map_err(|error| malformed(&error))?;
+        let kept = self
+            .heartbeats()
+            .kept_list(message.from_node, list)
+            .ok_or_else(|| malformed(&"its list is not known here"))?;
         let idle = kept.iter().map(|idle| IdleGroup { confirmed_us, ..idle.clone() }).collect();
         Ok(Heartbeat { after, idle })
     }
@@ -49,9 +67,14 @@ pub(crate) fn malformed(error: &dyn std::fmt::Display) -> TransportError {
     TransportError::refused(Refusal::Malformed, format!("a heartbeat does not parse: {error}"))
 }
 
-/// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The leader is known to have
-/// built its heartbeat after `answered_at`.
-fn try_quiesce(group: &Group, leader_on: NodeId, idle: &IdleGroup, answered_at: Option<Instant>) -> bool {
+/// On a follower: quiesces if it is up to date with its leader, and returns whether it did. The
+/// leader is known to have built its heartbeat after `answered_at`.
+fn try_quiesce(
+    group: &Group,
+    leader_on: NodeId,
+    idle: &IdleGroup,
+    answered_at: Option<Instant>,
+) -> bool {
     let vote = Vote::from(idle.vote);
     let last = LogId::from(idle.last);
     let agrees = {
@@ -69,7 +92,9 @@ fn try_quiesce(group: &Group, leader_on: NodeId, idle: &IdleGroup, answered_at: 
         return false;
     }
     group.quiescence().quiesce();
-    if let Some(at) = answered_at.and_then(|at| at.checked_sub(Duration::from_micros(idle.confirmed_us))) {
+    if let Some(at) =
+        answered_at.and_then(|at| at.checked_sub(Duration::from_micros(idle.confirmed_us)))
+    {
         group.note_complete(at);
     }
     true

@@ -12,7 +12,8 @@ use crate::node::heartbeat_wire::{IdleGroup, ListId, is_same_list};
 /// A list of idle groups that its receiver keeps.
 type KeptList = (ListId, Arc<[IdleGroup]>);
 
-/// The sequence numbers and times of the last replies sent to a node, newest first. A heartbeat names a reply that is a round trip old.
+/// The sequence numbers and times of the last replies sent to a node, newest first. A heartbeat
+/// names a reply that is a round trip old.
 type Answered = [(u64, Option<Instant>); 8];
 
 /// A node's state for the heartbeats that it sends and replies to.
@@ -59,8 +60,8 @@ impl Heartbeats {
         answered.get(&to)?.iter().find(|(known, _)| *known == number)?.1
     }
 
-    /// Assigns the next sequence number to a reply. Numbering begins at `first`, which differs for each start of this node, so
-    /// numbers from before a restart are never mistaken for new ones.
+    /// Assigns the next sequence number to a reply. Numbering begins at `first`, which differs for
+    /// each start of this node, so numbers from before a restart are never mistaken for new ones.
     pub(super) fn next_answer(&self, to: NodeId, first: u64) -> u64 {
         let mut answered = self.answered.lock();
         let last = answered.entry(to).or_default();

@@ -1,7 +1,8 @@
 //! The messages of the heartbeat for quiescent groups.
 //!
-//! A receiver keeps the last list of groups, and attaches a [`ListId`] to its reply. While the list stays the same, the sender
-//! names only that id. Older releases attach no id and ignore one, so no node gets a message that it does not know.
+//! A receiver keeps the last list of groups, and attaches a [`ListId`] to its reply. While the list
+//! stays the same, the sender names only that id. Older releases attach no id and ignore one, so no
+//! node gets a message that it does not know.
 
 use kontiki_types::{PartitionId, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -9,17 +10,18 @@ use serde::{Deserialize, Serialize};
 use crate::base::codec::{WireLogId, WireVote};
 use crate::base::type_config::{LogId, Vote};
 
-/// The message kinds of the requests and the reply. Other kinds are defined in `codec` and `freshness`.
+/// The message kinds of the requests and the reply. Other kinds are defined in `codec` and
+/// `freshness`.
 pub(crate) const HEARTBEAT: u32 = 22;
 pub(crate) const HEARTBEAT_REPLY: u32 = 23;
 pub(crate) const HEARTBEAT_REPEAT: u32 = 24;
 
-/// A heartbeat from one node to another. It covers all idle groups that have their leader on the sender and a follower on the
-/// receiver.
+/// A heartbeat from one node to another. It covers all idle groups that have their leader on the
+/// sender and a follower on the receiver.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
-    /// The sequence number of the destination's last reply that the sender had received when it built this heartbeat, or 0 if
-    /// there was none.
+    /// The sequence number of the destination's last reply that the sender had received when it
+    /// built this heartbeat, or 0 if there was none.
     pub(crate) after: u64,
     pub(crate) idle: Vec<IdleGroup>,
 }
@@ -38,7 +40,9 @@ pub(crate) struct IdleGroup {
 
 /// Returns whether two lists are equal, apart from the times of their confirmations.
 pub(crate) fn is_same_list(one: &[IdleGroup], other: &[IdleGroup]) -> bool {
-    let state = |idle: &IdleGroup| (idle.partition, idle.leader, idle.follower, Vote::from(idle.vote), LogId::from(idle.last));
+    let state = |idle: &IdleGroup| {
+        (idle.partition, idle.leader, idle.follower, Vote::from(idle.vote), LogId::from(idle.last))
+    };
     one.iter().map(state).eq(other.iter().map(state))
 }
 
@@ -65,6 +69,7 @@ pub(crate) struct Repeat {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct HeartbeatReply {
     pub(crate) number: u64,
-    /// The positions in `Heartbeat::idle` of the groups whose replicas on this node are not quiescent.
+    /// The positions in `Heartbeat::idle` of the groups whose replicas on this node are not
+    /// quiescent.
     pub(crate) awake: Vec<u32>,
 }

@@ -1,5 +1,5 @@
-//! Handles messages from other nodes. Every field of the envelope is checked before the payload is decoded and passed to
-//! the group's openraft core. Streams of appends are handled in `appends`.
+//! Handles messages from other nodes. Every field of the envelope is checked before the payload is
+//! decoded and passed to the group's openraft core. Streams of appends are handled in `appends`.
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -39,9 +39,17 @@ impl Groups {
             kind::APPEND => (kind::APPEND_REPLY, self.append_single(&group, message).await?),
             kind::VOTE => {
                 let (request, is_transfer) = codec::decode_vote_request(&message.payload)?;
-                let reply = match group.elections().refuses_to_elect(&self.config().options).filter(|_| !is_transfer) {
+                let reply = match group
+                    .elections()
+                    .refuses_to_elect(&self.config().options)
+                    .filter(|_| !is_transfer)
+                {
                     Some(refusal) => refusal,
-                    None => group.elections().vote(request, is_transfer).await.map_err(|error| stopped(&error))?,
+                    None => group
+                        .elections()
+                        .vote(request, is_transfer)
+                        .await
+                        .map_err(|error| stopped(&error))?,
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
@@ -49,19 +57,27 @@ impl Groups {
                 let (request, _) = codec::decode_vote_request(&message.payload)?;
                 let reply = match group.elections().refuses_to_elect(&self.config().options) {
                     Some(refusal) => refusal,
-                    None => group.raft().pre_vote(request).await.map_err(|error| stopped(&error))?,
+                    None => {
+                        group.raft().pre_vote(request).await.map_err(|error| stopped(&error))?
+                    }
                 };
                 (kind::VOTE_REPLY, codec::encode_vote_reply(&reply))
             }
             kind::TRANSFER_LEADER => {
                 let request = codec::decode_transfer(&message.payload)?;
                 group.elections().note_transfer(request.from_leader().leader_id.term);
-                let reply = group.raft().handle_transfer_leader(request).await.map_err(|error| stopped(&error))?;
+                let reply = group
+                    .raft()
+                    .handle_transfer_leader(request)
+                    .await
+                    .map_err(|error| stopped(&error))?;
                 group.quiescence().note_heard();
                 (kind::TRANSFER_LEADER_REPLY, codec::encode_transfer_reply(&reply))
             }
             kind::VOTED => (kind::VOTED_REPLY, codec::encode_voted(group.log().vote().as_ref())),
-            freshness::PROBE => (freshness::PROBE_REPLY, freshness::encode(group.staleness().probe_reply())),
+            freshness::PROBE => {
+                (freshness::PROBE_REPLY, freshness::encode(group.staleness().probe_reply()))
+            }
             other => {
                 let why = format!("message kind {other} is not known here; upgrade this node");
                 return Err(TransportError::refused(Refusal::Malformed, why));
@@ -70,15 +86,21 @@ impl Groups {
         Ok(self.answer(message, kind, payload))
     }
 
-    /// Answers a ReadIndex leadership check with the replicas' stored votes, without waking a Raft core.
+    /// Answers a ReadIndex leadership check with the replicas' stored votes, without waking a Raft
+    /// core.
     fn answer_votes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
         self.identity().check(message)?;
-        let vote = |address| self.replica_at(message.from_node, address).ok().map(|group| group.log().vote());
-        let votes = batched::encode_votes(batched::decode_addresses(&message.payload)?.into_iter().map(vote));
+        let vote = |address| {
+            self.replica_at(message.from_node, address).ok().map(|group| group.log().vote())
+        };
+        let votes = batched::encode_votes(
+            batched::decode_addresses(&message.payload)?.into_iter().map(vote),
+        );
         Ok(self.answer(message, kind::VOTES_REPLY, votes))
     }
 
-    /// Replies with the read indexes that another node has requested for its followers, without waking a Raft core.
+    /// Replies with the read indexes that another node has requested for its followers, without
+    /// waking a Raft core.
     async fn answer_read_indexes(&self, message: &Envelope) -> Result<Envelope, TransportError> {
         self.identity().check(message)?;
         let indexes = batched::decode_addresses(&message.payload)?.into_iter().map(|address| {
@@ -86,10 +108,15 @@ impl Groups {
             async move { group?.shared().read_index.index_for(address.from).await }
         });
         let indexes = join_all(indexes).await;
-        Ok(self.answer(message, kind::READ_INDEXES_REPLY, batched::encode_indexes(&indexes, self.rules_version())))
+        Ok(self.answer(
+            message,
+            kind::READ_INDEXES_REPLY,
+            batched::encode_indexes(&indexes, self.rules_version()),
+        ))
     }
 
-    /// Returns the replica that a message is addressed to. If there is none, looks up in the engine whether it was removed.
+    /// Returns the replica that a message is addressed to. If there is none, looks up in the engine
+    /// whether it was removed.
     pub(crate) async fn addressee(&self, message: &Envelope) -> Result<Group, TransportError> {
         self.identity().check(message)?;
         let partition = message.partition;
@@ -100,8 +127,15 @@ impl Groups {
         let held = self.get(partition).map(|group| group.replica());
         let engine = self.engine().clone();
         let removed = move || Machine::tombstone(engine.as_ref(), partition).ok().flatten();
-        if held.is_none() && Some(message.to_replica) <= Box::pin(self.read_blocking(removed)).await.ok().flatten() {
-            let why = format!("replica {} of {partition} was removed from {}", message.to_replica, self.node());
+        if held.is_none()
+            && Some(message.to_replica)
+                <= Box::pin(self.read_blocking(removed)).await.ok().flatten()
+        {
+            let why = format!(
+                "replica {} of {partition} was removed from {}",
+                message.to_replica,
+                self.node()
+            );
             return Err(TransportError::refused(Refusal::RemovedReplica, why));
         }
         if Some(message.to_replica) > held {
@@ -111,26 +145,39 @@ impl Groups {
     }
 
     /// Returns the replica at an address in a message from the node `from`.
-    pub(super) fn replica_at(&self, from: NodeId, address: Address) -> Result<Group, TransportError> {
+    pub(super) fn replica_at(
+        &self,
+        from: NodeId,
+        address: Address,
+    ) -> Result<Group, TransportError> {
         let Some(group) = self.get(address.partition) else {
             let why = format!("{} is not open on {}", address.partition, self.node());
             return Err(TransportError::refused(Refusal::UnknownReplica, why));
         };
         if group.replica() != address.to {
-            let why = format!("the message is meant for replica {}, {} holds {}", address.to, self.node(), group.replica());
+            let why = format!(
+                "the message is meant for replica {}, {} holds {}",
+                address.to,
+                self.node(),
+                group.replica()
+            );
             return Err(TransportError::refused(Refusal::UnknownReplica, why));
         }
-        // A stopped Raft core is not enough, because leadership checks are answered from the stored vote.
+        // A stopped Raft core is not enough, because leadership checks are answered from the stored
+        // vote.
         if group.has_diverged() {
             return Err(stopped(&DIVERGED));
         }
         match group.descriptor().node_of(address.from) {
             Some(node) if node != from => {
-                let why = format!("replica {} lives on {node}, but the message comes from {from}", address.from);
+                let why = format!(
+                    "replica {} lives on {node}, but the message comes from {from}",
+                    address.from
+                );
                 Err(TransportError::refused(Refusal::Misdelivered, why))
             }
-            // A sender that is not in this replica's descriptor may have joined more recently, so accept the message. openraft
-            // judges it by its vote and log.
+            // A sender that is not in this replica's descriptor may have joined more recently, so
+            // accept the message. openraft judges it by its vote and log.
             _ => Ok(group),
         }
     }

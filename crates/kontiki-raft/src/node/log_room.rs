@@ -1,16 +1,19 @@
-//! Fits the log to the space that the disk has left for it, which other programs can take at any time.
+//! Fits the log to the space that the disk has left for it, which other programs can take at any
+//! time.
 //!
 //! ```text
 //!   room = free space + the log's own size - the node's reserve        the log's limit = room / 4        a segment = limit / 8
 //! ```
 //!
-//! A user's or group's quota does not show in the free space. Once a write has met one, the room is at most what the log had then.
-//! Nor does it show when the quota is raised or other files are deleted, so that bound doubles while no write meets the quota.
+//! A user's or group's quota does not show in the free space. Once a write has met one, the room is
+//! at most what the log had then. Nor does it show when the quota is raised or other files are
+//! deleted, so that bound doubles while no write meets the quota.
 
 use tokio::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
-/// The log may take this fraction of the room. The rest is for the data, and for what is written between two trims.
+/// The log may take this fraction of the room. The rest is for the data, and for what is written
+/// between two trims.
 const ROOM_PARTS: u64 = 4;
 /// The log shrinks by whole segments, so its limit must hold several.
 const SEGMENTS_PER_LIMIT: u64 = 8;
@@ -19,7 +22,8 @@ const LIMIT_BYTES_MIN: u64 = SEGMENTS_PER_LIMIT * MIB;
 /// The log is checked again before writes at this rate can have added as much as its limit.
 const BYTES_PER_MS: u64 = 128 * 1024;
 const INTERVAL_MS_MIN: u64 = 100;
-/// The time after which the room within a quota doubles. It is long, because writes fail briefly if the quota is met again.
+/// The time after which the room within a quota doubles. It is long, because writes fail briefly if
+/// the quota is met again.
 const QUOTA_DOUBLES_AFTER: Duration = Duration::from_secs(600);
 
 /// The bytes that the log and new data can share, as far as they are known.
@@ -62,7 +66,8 @@ impl LogRoom {
         (self.log_bytes_max() / BYTES_PER_MS).max(INTERVAL_MS_MIN)
     }
 
-    /// Returns the most that a segment should hold. It is a power of two, so that it rarely changes, and segments can be reused.
+    /// Returns the most that a segment should hold. It is a power of two, so that it rarely
+    /// changes, and segments can be reused.
     pub(crate) fn segment_bytes_max(self) -> u64 {
         1 << (self.log_bytes_max() / SEGMENTS_PER_LIMIT).ilog2()
     }
@@ -74,11 +79,15 @@ mod tests {
 
     #[test]
     fn the_log_follows_the_free_space_and_stays_below_a_quota() {
-        let mib = |room: LogRoom| [room.log_bytes_max(), room.segment_bytes_max()].map(|bytes| bytes / MIB);
+        let mib = |room: LogRoom| {
+            [room.log_bytes_max(), room.segment_bytes_max()].map(|bytes| bytes / MIB)
+        };
         let mut room = LogRoom::default();
         assert_eq!(room.log_bytes_max(), u64::MAX);
 
-        for (free, log, expected) in [(288, 0, [40, 4]), (88, 200, [40, 4]), (10, 20, [8, 1]), (8320, 0, [2048, 256])] {
+        for (free, log, expected) in
+            [(288, 0, [40, 4]), (88, 200, [40, 4]), (10, 20, [8, 1]), (8320, 0, [2048, 256])]
+        {
             room.note_disk(free * MIB, 128 * MIB, log * MIB);
             assert_eq!(mib(room), expected, "{free} MiB are free, and the log has {log}");
         }

@@ -1,5 +1,5 @@
-//! All replicas of one node: how they are opened, created, removed and reopened, and how they receive messages from other
-//! nodes.
+//! All replicas of one node: how they are opened, created, removed and reopened, and how they
+//! receive messages from other nodes.
 
 pub(crate) mod appends;
 pub(crate) mod groups;

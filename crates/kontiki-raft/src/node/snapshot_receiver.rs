@@ -1,6 +1,6 @@
-//! The receiving side of a snapshot transfer. It verifies the sender and its leadership, the snapshot's metadata, each
-//! chunk, and finally the totals. Only then is the snapshot passed to openraft, because openraft panics on a snapshot that
-//! contradicts committed entries.
+//! The receiving side of a snapshot transfer. It verifies the sender and its leadership, the
+//! snapshot's metadata, each chunk, and finally the totals. Only then is the snapshot passed to
+//! openraft, because openraft panics on a snapshot that contradicts committed entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,15 +31,16 @@ use crate::snapshot::{PROGRESS_TIMEOUT_MS_MIN, WINDOW_CHUNKS, count, while_progr
 type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
-/// How often the sender is notified that the installation is still in progress. This is a quarter of the shortest timeout
-/// that a sender can have, so one or two messages may be late.
+/// How often the sender is notified that the installation is still in progress. This is a quarter
+/// of the shortest timeout that a sender can have, so one or two messages may be late.
 const INSTALLING_EVERY: Duration = Duration::from_millis(PROGRESS_TIMEOUT_MS_MIN / 4);
-/// The time limit for installing a snapshot. A hung disk here must not make the sender keep its engine snapshot and its transfer
-/// slot indefinitely.
+/// The time limit for installing a snapshot. A hung disk here must not make the sender keep its
+/// engine snapshot and its transfer slot indefinitely.
 const INSTALLING_WITHIN: Duration = Duration::from_secs(600);
 
 impl Groups {
-    /// Receives a snapshot. The stream of replies ends when the snapshot is installed, refused or interrupted.
+    /// Receives a snapshot. The stream of replies ends when the snapshot is installed, refused or
+    /// interrupted.
     pub fn receive_snapshot(
         self: &Arc<Self>,
         messages: BoxStream<'static, Envelope>,
@@ -51,13 +52,17 @@ impl Groups {
             let serving = serve(groups, messages, out.clone());
             let served = tokio::select! {
                 served = serving => served,
-                () = stopping.cancelled() => Err(TransportError::Unreachable("this node is stopping".to_owned())),
+                () = stopping.cancelled() => {
+                    Err(TransportError::Unreachable("this node is stopping".to_owned()))
+                }
             };
             if let Err(error) = served {
                 let _ = out.send(Err(error)).await;
             }
         });
-        let answers = stream::unfold(answers, |mut answers| async move { answers.recv().await.map(|answer| (answer, answers)) });
+        let answers = stream::unfold(answers, |mut answers| async move {
+            answers.recv().await.map(|answer| (answer, answers))
+        });
         answers.boxed()
     }
 }
@@ -90,13 +95,22 @@ async fn serve(
 ) -> Result<(), TransportError> {
     let progress_timeout = groups.snapshots().options.progress_timeout();
     let first = timeout(progress_timeout, messages.next()).await.ok().flatten();
-    let first = first.ok_or_else(|| TransportError::Unreachable("no snapshot was offered".to_owned()))?;
+    let first =
+        first.ok_or_else(|| TransportError::Unreachable("no snapshot was offered".to_owned()))?;
     let group = groups.addressee(&first).await?;
     let template = Envelope { payload: Bytes::new(), attachments: Vec::new(), ..first.clone() };
-    let mut session = Session { groups: groups.clone(), group, template, messages, out, taken_over: CancellationToken::new() };
+    let mut session = Session {
+        groups: groups.clone(),
+        group,
+        template,
+        messages,
+        out,
+        taken_over: CancellationToken::new(),
+    };
     let offer = session.offer(&first)?;
 
-    // Refuse while the disk hangs. Otherwise the sender would wait for this disk while holding one of its transfer slots.
+    // Refuse while the disk hangs. Otherwise the sender would wait for this disk while holding one
+    // of its transfer slots.
     if let Some(hang) = groups.disk_hang() {
         return session.answer(Down::Refused { why: hang.to_string() }).await;
     }
@@ -152,11 +166,13 @@ impl Session {
         if let Some(why) = self.contradiction(offer) {
             return Ok(Some(Down::Refused { why }));
         }
-        // The log may already contain the snapshot's last entry, if the replies to the leader's appends were lost. Log
-        // replication then supplies the rest. openraft would install the snapshot anyway, and fail its assertion that writes
-        // never go backwards.
+        // The log may already contain the snapshot's last entry, if the replies to the leader's
+        // appends were lost. Log replication then supplies the rest. openraft would install the
+        // snapshot anyway, and fail its assertion that writes never go backwards.
         let holds = self.group.log().holds(offer.last).await;
-        let holds = holds.map_err(|fault| TransportError::Unreachable(format!("the log cannot be read: {fault}")))?;
+        let holds = holds.map_err(|fault| {
+            TransportError::Unreachable(format!("the log cannot be read: {fault}"))
+        })?;
         Ok(holds.then(|| Down::Have { vote: self.own_vote() }))
     }
 
@@ -167,9 +183,18 @@ impl Session {
             return Some(format!("it ends at {last}, which the leader of {vote} cannot know"));
         }
 
-        let position = header.position.as_deref().and_then(|bytes| codec::decode_log_id(bytes, "its position").ok());
-        let stored = header.membership.as_deref().map_or(Ok(StoredMembership::default()), codec::decode_stored_membership);
-        if position != Some(*last) || header.applied_index != last.index || stored.ok().as_ref() != Some(membership) {
+        let position = header
+            .position
+            .as_deref()
+            .and_then(|bytes| codec::decode_log_id(bytes, "its position").ok());
+        let stored = header
+            .membership
+            .as_deref()
+            .map_or(Ok(StoredMembership::default()), codec::decode_stored_membership);
+        if position != Some(*last)
+            || header.applied_index != last.index
+            || stored.ok().as_ref() != Some(membership)
+        {
             return Some(format!("it is said to end at {last}, but its header says otherwise"));
         }
 
@@ -183,17 +208,28 @@ impl Session {
             return Some(format!("its epoch is {}, and {} is in force here", new.epoch, own.epoch));
         }
 
-        let is_swallowed = |other: &Group| other.reader().seal().is_some_and(|seal| seal.into.partition == own.id);
-        let others = self.groups.all().into_iter().filter(|group| group.partition() != own.id && !is_swallowed(group));
-        if let Some(other) = others.map(|group| group.descriptor()).find(|other| other.range.overlaps(&new.range)) {
-            return Some(format!("its range overlaps that of {}, which has a replica here; it is tried again", other.id));
+        let is_swallowed =
+            |other: &Group| other.reader().seal().is_some_and(|seal| seal.into.partition == own.id);
+        let others = self
+            .groups
+            .all()
+            .into_iter()
+            .filter(|group| group.partition() != own.id && !is_swallowed(group));
+        if let Some(other) =
+            others.map(|group| group.descriptor()).find(|other| other.range.overlaps(&new.range))
+        {
+            return Some(format!(
+                "its range overlaps that of {}, which has a replica here; it is tried again",
+                other.id
+            ));
         }
 
         let metrics = self.group.raft().metrics();
         let committed = metrics.borrow_watched().local_committed;
-        // A snapshot with a newer log id but no higher index than the local commit means that two different histories were
-        // committed. openraft would panic on such a snapshot.
-        let contradicts = committed.filter(|committed| last > committed && last.index <= committed.index);
+        // A snapshot with a newer log id but no higher index than the local commit means that two
+        // different histories were committed. openraft would panic on such a snapshot.
+        let contradicts =
+            committed.filter(|committed| last > committed && last.index <= committed.index);
         contradicts.map(|committed| format!("it ends at {last}, and {committed} is committed here"))
     }
 
@@ -207,10 +243,15 @@ impl Session {
         (own.leader_id > sender.leader_id).then_some(own)
     }
 
-    /// Receives the missing chunks and finishes the transfer. If the transfer is interrupted, the chunks received so far remain
-    /// in `place`.
-    async fn receive(&mut self, offer: &Offer, place: &mut Option<Staged>) -> Result<(), TransportError> {
-        if let Some(outdated) = place.take_if(|staged| offer.must_restart || staged.id != offer.id) {
+    /// Receives the missing chunks and finishes the transfer. If the transfer is interrupted, the
+    /// chunks received so far remain in `place`.
+    async fn receive(
+        &mut self,
+        offer: &Offer,
+        place: &mut Option<Staged>,
+    ) -> Result<(), TransportError> {
+        if let Some(outdated) = place.take_if(|staged| offer.must_restart || staged.id != offer.id)
+        {
             run_blocking(self.groups.exec(), move || drop(outdated)).await;
         }
 
@@ -221,7 +262,9 @@ impl Session {
             }
         }
 
-        let next = place.as_ref().map(|staged| (staged.totals.chunks, staged.import.next().map(Bytes::copy_from_slice)));
+        let next = place
+            .as_ref()
+            .map(|staged| (staged.totals.chunks, staged.import.next().map(Bytes::copy_from_slice)));
         let (next, from) = next.unwrap_or_default();
         self.answer(Down::Accept { next, from: from.unwrap_or_default() }).await?;
 
@@ -235,7 +278,9 @@ impl Session {
                 Up::Chunk { number, from, to, crc } => {
                     let rows = message.attachments.first().cloned().unwrap_or_default();
                     if chunk_crc(number, &from, &to, &rows) != crc {
-                        return Err(malformed(&format!("chunk {number} of a snapshot was corrupted in transit")));
+                        return Err(malformed(&format!(
+                            "chunk {number} of a snapshot was corrupted in transit"
+                        )));
                     }
                     let rows = Rows::new(rows).map_err(|fault| malformed(&fault))?;
                     let answer = self.chunk(place, number, crc, Chunk { from, to, rows }).await?;
@@ -258,7 +303,13 @@ impl Session {
         let begin = move || room.check().and_then(|()| Import::begin(engine.as_ref(), header));
         let begun = run_blocking(self.groups.exec(), begin).await.ok_or_else(stopping)?;
         let id = offer.id;
-        Ok(begun.map(|import| Staged { id, import, totals: Totals::default(), last_crc: None, used: Instant::now() }))
+        Ok(begun.map(|import| Staged {
+            id,
+            import,
+            totals: Totals::default(),
+            last_crc: None,
+            used: Instant::now(),
+        }))
     }
 
     fn room(&self) -> Room {
@@ -266,10 +317,18 @@ impl Session {
         Room { disk: self.groups.config().disk.clone(), reserve_bytes }
     }
 
-    /// Adds a chunk to the partly received snapshot if it is the next one. A duplicate of the previous chunk is acknowledged
-    /// again. Any other chunk is an error.
-    async fn chunk(&mut self, place: &mut Option<Staged>, number: u64, crc: u32, chunk: Chunk) -> Result<Down, TransportError> {
-        let Some(mut staged) = place.take() else { return Err(malformed(&"there is no snapshot to resume")) };
+    /// Adds a chunk to the partly received snapshot if it is the next one. A duplicate of the
+    /// previous chunk is acknowledged again. Any other chunk is an error.
+    async fn chunk(
+        &mut self,
+        place: &mut Option<Staged>,
+        number: u64,
+        crc: u32,
+        chunk: Chunk,
+    ) -> Result<Down, TransportError> {
+        let Some(mut staged) = place.take() else {
+            return Err(malformed(&"there is no snapshot to resume"));
+        };
         let expected = staged.totals.chunks;
         if expected.checked_sub(1) == Some(number) && staged.last_crc == Some(crc) {
             *place = Some(staged);
@@ -278,7 +337,9 @@ impl Session {
 
         if number != expected {
             *place = Some(staged);
-            return Err(malformed(&format!("chunk {number} of a snapshot came, chunk {expected} was expected")));
+            return Err(malformed(&format!(
+                "chunk {number} of a snapshot came, chunk {expected} was expected"
+            )));
         }
 
         let rows = chunk.rows.len() as u64;
@@ -301,12 +362,14 @@ impl Session {
                 count(&counts.received_bytes, bytes);
                 Ok(Down::Ack { number })
             }
-            // Nothing of this chunk was stored, so keep the earlier chunks: a correct copy may still follow.
+            // Nothing of this chunk was stored, so keep the earlier chunks: a correct copy may
+            // still follow.
             Err(fault @ Fault::Corrupt { .. }) => {
                 *place = Some(staged);
                 Err(malformed(&fault))
             }
-            // The disk is full or broken. Delete the staged chunks to free their space. The node keeps running.
+            // The disk is full or broken. Delete the staged chunks to free their space. The node
+            // keeps running.
             Err(fault) => {
                 run_blocking(self.groups.exec(), move || drop(staged)).await;
                 Ok(refused(&fault))
@@ -315,16 +378,30 @@ impl Session {
     }
 
     /// Verifies the complete snapshot and passes it to openraft.
-    async fn finish(&mut self, offer: &Offer, place: &mut Option<Staged>, totals: Totals) -> Result<(), TransportError> {
-        let Some(staged) = place.take() else { return Err(malformed(&"there is no snapshot to finish")) };
+    async fn finish(
+        &mut self,
+        offer: &Offer,
+        place: &mut Option<Staged>,
+        totals: Totals,
+    ) -> Result<(), TransportError> {
+        let Some(staged) = place.take() else {
+            return Err(malformed(&"there is no snapshot to finish"));
+        };
         if staged.totals != totals || staged.import.next().is_some() {
-            let why = format!("the snapshot should have {totals:?}, but {:?} came; it begins again", staged.totals);
+            let why = format!(
+                "the snapshot should have {totals:?}, but {:?} came; it begins again",
+                staged.totals
+            );
             run_blocking(self.groups.exec(), move || drop(staged)).await;
             return self.answer(Down::Refused { why }).await;
         }
 
         let partition = self.group.partition();
-        tracing::debug!(%partition, rows = totals.rows, "all of a snapshot is here; it is made durable");
+        tracing::debug!(
+            %partition,
+            rows = totals.rows,
+            "all of a snapshot is here; it is made durable"
+        );
         let prepared = self.meanwhile(prepare(self.groups.clone(), staged.import)).await?;
         let received = match prepared.ok_or_else(stopping)? {
             Ok(received) => received,
@@ -336,22 +413,36 @@ impl Session {
             return self.answer(answer).await;
         }
 
-        tracing::debug!(%partition, "a snapshot is durable; it takes the place of what the replica holds");
-        let meta = SnapshotMeta { last_log_id: Some(offer.last), last_membership: offer.membership.clone() };
+        tracing::debug!(
+            %partition,
+            "a snapshot is durable; it takes the place of what the replica holds"
+        );
+        let meta = SnapshotMeta {
+            last_log_id: Some(offer.last),
+            last_membership: offer.membership.clone(),
+        };
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(received) };
         let group = self.group.clone();
         let vote = offer.vote;
         let installing = Box::pin(group.raft().install_full_snapshot(vote, snapshot));
         let installed = self.meanwhile(installing).await?;
-        let response = installed.map_err(|fatal| TransportError::Unreachable(format!("the replica has stopped: {fatal}")))?;
+        let response = installed.map_err(|fatal| {
+            TransportError::Unreachable(format!("the replica has stopped: {fatal}"))
+        })?;
 
         count(&self.groups.snapshots().counts.installed, 1);
-        tracing::info!(%partition, rows = totals.rows, bytes = totals.bytes, last = offer.last.index, "a snapshot was installed");
+        tracing::info!(
+            %partition,
+            rows = totals.rows,
+            bytes = totals.bytes,
+            last = offer.last.index,
+            "a snapshot was installed"
+        );
         self.answer(Down::Installed { vote: response.vote }).await
     }
 
-    /// Waits for slow disk work and sends progress messages to the sender in the meantime. Without them the sender would
-    /// time out and restart from the first chunk.
+    /// Waits for slow disk work and sends progress messages to the sender in the meantime. Without
+    /// them the sender would time out and restart from the first chunk.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Result<T, TransportError> {
         let mut work = std::pin::pin!(work);
         let mut still = interval(INSTALLING_EVERY);
@@ -362,7 +453,9 @@ impl Session {
                 done = &mut work => return Ok(done),
                 _ = still.tick() => {
                     if began.elapsed() > INSTALLING_WITHIN {
-                        return Err(TransportError::Timeout(format!("the disk did not take the snapshot within {INSTALLING_WITHIN:?}")));
+                        return Err(TransportError::Timeout(format!(
+                            "the disk did not take the snapshot within {INSTALLING_WITHIN:?}"
+                        )));
                     }
                     if let Some(hang) = self.groups.disk_hang().filter(DiskHang::is_stuck) {
                         return Err(TransportError::Unreachable(hang.to_string()));
@@ -378,34 +471,54 @@ impl Session {
         let transport = self.groups.config().transport.as_ref();
         let sender = self.template.from_node;
         let message = tokio::select! {
-            message = while_progressing(transport, sender, progress_timeout, self.messages.next()) => message,
-            () = self.taken_over.cancelled() => return Err(TransportError::Unreachable("another attempt has begun".to_owned())),
+            message = while_progressing(
+                transport,
+                sender,
+                progress_timeout,
+                self.messages.next()
+            ) => message,
+            () = self.taken_over.cancelled() => {
+                return Err(TransportError::Unreachable("another attempt has begun".to_owned()));
+            }
         };
-        let message = message.map_err(|_| TransportError::Timeout("nothing more of the snapshot came".to_owned()))?;
-        let message = message.ok_or_else(|| TransportError::Unreachable("the sender has gone".to_owned()))?;
+        let message = message
+            .map_err(|_| TransportError::Timeout("nothing more of the snapshot came".to_owned()))?;
+        let message =
+            message.ok_or_else(|| TransportError::Unreachable("the sender has gone".to_owned()))?;
         self.groups.identity().check(&message)?;
-        let ends =
-            |message: &Envelope| (message.partition, message.from_node, message.from_replica, message.to_replica, message.kind);
+        let ends = |message: &Envelope| {
+            (
+                message.partition,
+                message.from_node,
+                message.from_replica,
+                message.to_replica,
+                message.kind,
+            )
+        };
         if ends(&message) != ends(&self.template) {
             return Err(malformed(&"a stream carries one snapshot between two replicas only"));
         }
         Ok(message)
     }
 
-    /// Sends a reply with a timeout, so that a sender that reads no replies cannot hold its transfer slot indefinitely.
+    /// Sends a reply with a timeout, so that a sender that reads no replies cannot hold its
+    /// transfer slot indefinitely.
     async fn answer(&mut self, answer: Down) -> Result<(), TransportError> {
         let envelope = self.groups.answer(&self.template, kind::SNAPSHOT_REPLY, answer.encode());
         let progress_timeout = self.groups.snapshots().options.progress_timeout();
         match timeout(progress_timeout, self.out.send(Ok(envelope))).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(TransportError::Unreachable("the sender has gone".to_owned())),
-            Err(_) => Err(TransportError::Timeout("the sender does not read the answers".to_owned())),
+            Err(_) => {
+                Err(TransportError::Timeout("the sender does not read the answers".to_owned()))
+            }
         }
     }
 }
 
-/// Runs all steps that need disk space and can fail. This happens before openraft gets the snapshot, because a failure during the
-/// installation itself stops the replica. Returns `None` if the node is shutting down.
+/// Runs all steps that need disk space and can fail. This happens before openraft gets the
+/// snapshot, because a failure during the installation itself stops the replica. Returns `None` if
+/// the node is shutting down.
 async fn prepare(groups: Arc<Groups>, mut import: Import) -> Option<Result<Received, Fault>> {
     let sealed = run_blocking(groups.exec(), move || import.seal().map(|()| import)).await?;
     match sealed {

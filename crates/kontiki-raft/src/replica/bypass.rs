@@ -1,10 +1,12 @@
-//! Redirects callers to other replicas while this replica's disk hangs and it is not the leader. Otherwise, calls that wait
-//! for an apply would hold their admission slots and block their callers until they time out.
+//! Redirects callers to other replicas while this replica's disk hangs and it is not the leader.
+//! Otherwise, calls that wait for an apply would hold their admission slots and block their callers
+//! until they time out.
 
 use kontiki_types::{CallError, PartitionId};
 use tokio::sync::watch;
 
-/// A switch that redirects a replica's callers to other replicas while its disk hangs. Cheap to clone.
+/// A switch that redirects a replica's callers to other replicas while its disk hangs. Cheap to
+/// clone.
 #[derive(Clone, Default)]
 pub(crate) struct Bypass(watch::Sender<bool>);
 
@@ -17,7 +19,8 @@ impl Bypass {
         *self.0.borrow()
     }
 
-    /// Waits for `work`. Returns `None` if the bypass is on, or is turned on, before the work is done.
+    /// Waits for `work`. Returns `None` if the bypass is on, or is turned on, before the work is
+    /// done.
     pub(crate) async fn or<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let turned_on = async { self.0.subscribe().wait_for(|is_on| *is_on).await.is_ok() };
         tokio::select! {
@@ -29,6 +32,8 @@ impl Bypass {
 
     /// Returns the error for a call that was redirected and has changed nothing.
     pub(crate) fn refusal(partition: PartitionId) -> CallError {
-        CallError::unavailable(format!("the disk of this replica of {partition} hangs; ask another node"))
+        CallError::unavailable(format!(
+            "the disk of this replica of {partition} hangs; ask another node"
+        ))
     }
 }

@@ -1,6 +1,7 @@
-//! Tracks the keys that a leader's blocked writers and key expirations are waiting for. Each registers a claim, and new
-//! transactions on the claimed keys wait for its release. Otherwise continuously overlapping locks would starve a writer, or keep
-//! a key from expiring. Claims only delay proposals, so they affect fairness but not correctness.
+//! Tracks the keys that a leader's blocked writers and key expirations are waiting for. Each
+//! registers a claim, and new transactions on the claimed keys wait for its release. Otherwise
+//! continuously overlapping locks would starve a writer, or keep a key from expiring. Claims only
+//! delay proposals, so they affect fairness but not correctness.
 
 use std::collections::VecDeque;
 
@@ -10,11 +11,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant, timeout, timeout_at};
 
-/// The longest time that a transaction waits for a blocked writer to go first. This is enough for the current lock holders to
-/// finish, and short compared with the timeout of the transaction's locks in other partitions.
+/// The longest time that a transaction waits for a blocked writer to go first. This is enough for
+/// the current lock holders to finish, and short compared with the timeout of the transaction's
+/// locks in other partitions.
 const GIVES_WAY_MAX: Duration = Duration::from_millis(200);
 
-/// Marks keys as awaited, so that new transactions wait before locking them. Dropping it releases the claim.
+/// Marks keys as awaited, so that new transactions wait before locking them. Dropping it releases
+/// the claim.
 #[derive(Debug)]
 pub struct Claim(#[expect(dead_code, reason = "it is held, not used")] watch::Receiver<()>);
 
@@ -57,7 +60,8 @@ impl Claims {
         }
     }
 
-    /// Finds the oldest claim that overlaps the keys of a transaction step, or the home keys of the leases that the step uses.
+    /// Finds the oldest claim that overlaps the keys of a transaction step, or the home keys of the
+    /// leases that the step uses.
     fn oldest_overlapping(&self, step: &TxnStep) -> Option<watch::Sender<()>> {
         let part = step.part()?;
         let mut list = self.0.lock();
@@ -69,7 +73,15 @@ impl Claims {
             return None;
         }
         let homes = step.lease_homes().map(|at| KeyRange::of_key(at));
-        let keys = part.conditions().map(Condition::span).chain(part.ops().map(Op::span)).chain(homes).collect();
-        claims.iter().find(|(claimed, ended)| !ended.is_closed() && claimed.overlaps(&keys)).map(|(_, ended)| ended.clone())
+        let keys = part
+            .conditions()
+            .map(Condition::span)
+            .chain(part.ops().map(Op::span))
+            .chain(homes)
+            .collect();
+        claims
+            .iter()
+            .find(|(claimed, ended)| !ended.is_closed() && claimed.overlaps(&keys))
+            .map(|(_, ended)| ended.clone())
     }
 }

@@ -1,7 +1,9 @@
-//! Advances a partition's clock with as few log entries as possible. The watchers of a range all see the same event at about the
-//! same time, and each of them then asks the idle partitions to reach its version.
+//! Advances a partition's clock with as few log entries as possible. The watchers of a range all
+//! see the same event at about the same time, and each of them then asks the idle partitions to
+//! reach its version.
 //!
-//! A call waits only for an entry that covers its own version, so sharing does not add a round trip.
+//! A call waits only for an entry that covers its own version, so sharing does not add a round
+//! trip.
 
 use std::sync::Arc;
 
@@ -23,9 +25,14 @@ impl ClockAdvances {
         Self { shared, latest: Mutex::new(None) }
     }
 
-    /// Returns the clock once it is at least `to`. An applied clock needs no confirmation, because it never goes back.
+    /// Returns the clock once it is at least `to`. An applied clock needs no confirmation, because
+    /// it never goes back.
     pub(super) async fn advance(&self, to: Version) -> Result<Version, CallError> {
-        let covering = self.latest.lock().clone().filter(|(proposed, _)| *proposed >= to && self.shared.reader.clock() < to);
+        let covering = self
+            .latest
+            .lock()
+            .clone()
+            .filter(|(proposed, _)| *proposed >= to && self.shared.reader.clock() < to);
         if let Some((_, mut ended)) = covering {
             // The channel only ever closes. The clock shows whether the proposal has succeeded.
             let _ = ended.changed().await;

@@ -1,5 +1,5 @@
-//! Two additions to openraft's elections: a replica honours its leader's lease in cases that openraft cannot track, and
-//! replicas campaign in a staggered order.
+//! Two additions to openraft's elections: a replica honours its leader's lease in cases that
+//! openraft cannot track, and replicas campaign in a staggered order.
 
 use std::sync::Arc;
 
@@ -23,14 +23,21 @@ impl Elections {
         Self { shared, lease: Lease::default() }
     }
 
-    /// Passes a vote request to openraft. A request that is part of a leadership transfer overrides the leader lease.
-    pub(crate) async fn vote(&self, mut request: VoteRequest, is_transfer: bool) -> Result<VoteReply, RaftError<TypeConfig>> {
+    /// Passes a vote request to openraft. A request that is part of a leadership transfer overrides
+    /// the leader lease.
+    pub(crate) async fn vote(
+        &self,
+        mut request: VoteRequest,
+        is_transfer: bool,
+    ) -> Result<VoteReply, RaftError<TypeConfig>> {
         if is_transfer {
-            // openraft overrides only the lease of the leader that the request names, and the wire format names none. So name
-            // this replica's own leader, but only if its term is older than the request's. A transfer comes from the leader of
-            // the previous term, and a delayed request must not depose a later leader.
+            // openraft overrides only the lease of the leader that the request names, and the wire
+            // format names none. So name this replica's own leader, but only if its term is older
+            // than the request's. A transfer comes from the leader of the previous term, and a
+            // delayed request must not depose a later leader.
             let own = self.shared.raft.with_raft_state(|state| *state.vote_ref()).await?;
-            request.leadership_transfer_from = (own.leader_id.term < request.vote.leader_id.term).then_some(own);
+            request.leadership_transfer_from =
+                (own.leader_id.term < request.vote.leader_id.term).then_some(own);
         } else {
             self.shared.leadership.unplanned.lock().note_campaign(request.vote.leader_id.term);
         }
@@ -44,9 +51,10 @@ impl Elections {
         self.shared.leadership.unplanned.lock().note_transfer(term);
     }
 
-    /// Returns a vote rejection if this replica knows that its leader is alive but openraft does not. openraft lacks that
-    /// knowledge while the replica is quiescent, and after the replica has presumed the leader dead. A quiescent leader also
-    /// wakes, so that the candidate gets its heartbeats.
+    /// Returns a vote rejection if this replica knows that its leader is alive but openraft does
+    /// not. openraft lacks that knowledge while the replica is quiescent, and after the replica has
+    /// presumed the leader dead. A quiescent leader also wakes, so that the candidate gets its
+    /// heartbeats.
     pub(crate) fn refuses_to_elect(&self, options: &RaftOptions) -> Option<VoteReply> {
         let lives = if !self.shared.quiescence.is_quiescent() {
             self.lease.holds(options.lease())
@@ -60,13 +68,18 @@ impl Elections {
         lives.then(|| Some(VoteReply::new(self.shared.log.vote()?, last, false)))?
     }
 
-    /// Returns this replica's position, from 0, in the order in which followers campaign to replace the leader. The order
-    /// differs between groups.
+    /// Returns this replica's position, from 0, in the order in which followers campaign to replace
+    /// the leader. The order differs between groups.
     pub(crate) fn turn(&self) -> u32 {
         let watched = self.shared.raft.metrics();
         let now = watched.borrow_watched();
-        let others: Vec<u64> = now.membership_config.voter_ids().filter(|id| Some(*id) != now.current_leader).collect();
-        let place = others.iter().position(|id| *id == self.shared.replica.0).unwrap_or(others.len());
+        let others: Vec<u64> = now
+            .membership_config
+            .voter_ids()
+            .filter(|id| Some(*id) != now.current_leader)
+            .collect();
+        let place =
+            others.iter().position(|id| *id == self.shared.replica.0).unwrap_or(others.len());
         let first = usize::try_from(self.shared.partition.0).unwrap_or(0);
         u32::try_from((place + first).checked_rem(others.len()).unwrap_or(0)).unwrap_or(u32::MAX)
     }

@@ -1,8 +1,10 @@
-//! One partition's replica on this node, and the entry point for its writes and reads. Writes are batched in the proposer,
-//! and linearizable reads in the read index. Other reads go to the state machine without involving Raft.
+//! One partition's replica on this node, and the entry point for its writes and reads. Writes are
+//! batched in the proposer, and linearizable reads in the read index. Other reads go to the state
+//! machine without involving Raft.
 //!
-//! `Group` has no changing state of its own. Each field of `Inner` is a part that owns its state and the methods that use it. The
-//! files in `group/` hold the public calls, which combine these parts.
+//! `Group` has no changing state of its own. Each field of `Inner` is a part that owns its state
+//! and the methods that use it. The files in `group/` hold the public calls, which combine these
+//! parts.
 
 mod check;
 mod expiry;
@@ -19,8 +21,8 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use kontiki_storage::machine::MachineReader;
 use kontiki_types::{
-    CallError, ClusterLevel, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId, Reply, SessionId, Version,
-    limits,
+    CallError, ClusterLevel, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId,
+    Reply, SessionId, Version, limits,
 };
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -61,12 +63,14 @@ use crate::replica::trimming::Trimmer;
 use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::{Incoming, Outgoing};
 
-/// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger jump would be a mistake or an
-/// attack, and would keep old versions from being collected for that long. A version that another partition has reached
-/// is exempt ([`Group::note_reached`]). Otherwise no scan could span these partitions until real time catches up.
+/// How far ahead of the wall clock a caller may push a partition's clock, in ms (30 days). A larger
+/// jump would be a mistake or an attack, and would keep old versions from being collected for that
+/// long. A version that another partition has reached is exempt ([`Group::note_reached`]).
+/// Otherwise no scan could span these partitions until real time catches up.
 const CLOCK_AHEAD_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// The longest wait for a lock. It is needed because adding a caller's timeout to an instant could overflow.
+/// The longest wait for a lock. It is needed because adding a caller's timeout to an instant could
+/// overflow.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// A handle on one replica. Cheap to clone.
@@ -125,7 +129,20 @@ pub(crate) struct Parts {
 
 impl Group {
     pub(crate) fn start(parts: Parts) -> Self {
-        let Parts { node, partition, replica, raft, reader, applied, acknowledged, log, disk, quiescence, wall_ms, .. } = parts;
+        let Parts {
+            node,
+            partition,
+            replica,
+            raft,
+            reader,
+            applied,
+            acknowledged,
+            log,
+            disk,
+            quiescence,
+            wall_ms,
+            ..
+        } = parts;
         let bypass = Bypass::default();
         let timeline = Arc::new(Timeline::new(acknowledged.clone(), log.clone()));
         let level = parts.level;
@@ -242,7 +259,8 @@ impl Group {
         self.shared().is_leader()
     }
 
-    /// Returns whether this replica is quiescent: the group is idle, and all its responsive replicas have quiesced.
+    /// Returns whether this replica is quiescent: the group is idle, and all its responsive
+    /// replicas have quiesced.
     pub fn is_resting(&self) -> bool {
         self.shared().quiescence.is_quiescent()
     }
@@ -252,7 +270,8 @@ impl Group {
         self.shared().leadership.watch()
     }
 
-    /// Returns the term of the latest unplanned election in which this replica has taken part, and the leader before it.
+    /// Returns the term of the latest unplanned election in which this replica has taken part, and
+    /// the leader before it.
     pub fn unplanned_election(&self) -> Option<(u64, NodeId)> {
         self.shared().leadership.unplanned.lock().latest()
     }
@@ -306,7 +325,8 @@ impl Group {
         &self.shared().acknowledged
     }
 
-    /// Returns whether the replica was stopped by a possibly transient fault, such as a full or unresponsive disk.
+    /// Returns whether the replica was stopped by a possibly transient fault, such as a full or
+    /// unresponsive disk.
     pub(crate) fn is_stopped_by_disk(&self) -> bool {
         let fault = self.inner.progress.stopped_by().or_else(|| self.shared().log.failed_read());
         matches!(fault, Some(Fault::Io { .. }))
@@ -322,22 +342,27 @@ impl Group {
         &self.inner.incoming
     }
 
-    /// Writes the group's first membership entry. Call it on exactly one replica of a new group. Does nothing if the group
-    /// already has a log. Also does nothing if the group was created by a split, because its empty replicas would otherwise start
-    /// a second history without the data.
+    /// Writes the group's first membership entry. Call it on exactly one replica of a new group.
+    /// Does nothing if the group already has a log. Also does nothing if the group was created by a
+    /// split, because its empty replicas would otherwise start a second history without the data.
     pub async fn initialize(&self) -> Result<(), CallError> {
         if self.descriptor().epoch.bounds > 1 { Ok(()) } else { self.initialize_empty().await }
     }
 
-    /// Like [`Group::initialize`], even if a split created the partition. Its former data must have been given up.
+    /// Like [`Group::initialize`], even if a split created the partition. Its former data must have
+    /// been given up.
     #[doc(hidden)]
     pub async fn initialize_empty(&self) -> Result<(), CallError> {
         let descriptor = self.descriptor();
         let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
-        let members: BTreeMap<u64, ReplicaNode> = voters.map(|voter| (voter.id.0, ReplicaNode { node: voter.node.0 })).collect();
+        let members: BTreeMap<u64, ReplicaNode> =
+            voters.map(|voter| (voter.id.0, ReplicaNode { node: voter.node.0 })).collect();
         match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(CallError::unavailable(format!("{} cannot be initialised: {error}", self.shared().partition))),
+            Err(error) => Err(CallError::unavailable(format!(
+                "{} cannot be initialised: {error}",
+                self.shared().partition
+            ))),
         }
     }
 
@@ -357,15 +382,16 @@ impl Group {
         }
     }
 
-    /// Advances the partition's clock to at least `to` and returns the clock. After that, a snapshot at `to` never changes.
+    /// Advances the partition's clock to at least `to` and returns the clock. After that, a
+    /// snapshot at `to` never changes.
     pub async fn advance_clock(&self, to: Version) -> Result<Version, CallError> {
         self.shared().leads().await?;
         self.check_not_far_ahead(to)?;
         self.inner.clock_advances.advance(to).await
     }
 
-    /// Raises the partition's horizon (its oldest readable version), at most to the partition's clock, and returns the new
-    /// horizon. From then on, every replica refuses reads below it.
+    /// Raises the partition's horizon (its oldest readable version), at most to the partition's
+    /// clock, and returns the new horizon. From then on, every replica refuses reads below it.
     pub async fn advance_horizon(&self, to: Version) -> Result<Version, CallError> {
         self.shared().check_leads()?;
         match self.shared().propose(Command::AdvanceHorizon { to }).await? {
@@ -374,8 +400,8 @@ impl Group {
         }
     }
 
-    /// Lets the partition's clock advance to `version`, however far that is ahead of the wall clock. The version must come from
-    /// the cluster itself, and never from a caller alone.
+    /// Lets the partition's clock advance to `version`, however far that is ahead of the wall
+    /// clock. The version must come from the cluster itself, and never from a caller alone.
     pub fn note_reached(&self, version: Version) {
         self.inner.reached.fetch_max(version.0, Ordering::Relaxed);
     }
@@ -397,11 +423,13 @@ impl Group {
         let watched = self.shared().raft.metrics();
         let metrics = watched.borrow_watched();
         let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
-        let nodes: BTreeMap<u64, NodeId> = metrics.membership_config.nodes().map(|(id, node)| (*id, NodeId(node.node))).collect();
+        let nodes: BTreeMap<u64, NodeId> =
+            metrics.membership_config.nodes().map(|(id, node)| (*id, NodeId(node.node))).collect();
         let last_next = next(metrics.last_log_index);
 
         let caught_up = metrics.replication.iter().flatten();
-        let caught_up = caught_up.filter(|(_, matched)| next(matched.as_ref().map(|id| id.index)) >= last_next);
+        let caught_up =
+            caught_up.filter(|(_, matched)| next(matched.as_ref().map(|id| id.index)) >= last_next);
         GroupStatus {
             partition: self.shared().partition,
             replica: self.shared().replica,
@@ -409,14 +437,25 @@ impl Group {
             leader: self.leader(),
             leads: metrics.state.is_leader(),
             applied_next: *self.shared().applied.borrow(),
-            committed_next: next(metrics.cluster_committed.max(metrics.local_committed).map(|id| id.index)),
+            committed_next: next(
+                metrics.cluster_committed.max(metrics.local_committed).map(|id| id.index),
+            ),
             last_next,
             snapshot_next: next(metrics.snapshot.map(|id| id.index)),
             purged_next: next(metrics.purged.map(|id| id.index)),
             clock: self.shared().reader.clock(),
-            voters: metrics.membership_config.voter_ids().filter_map(|id| nodes.get(&id).copied()).collect(),
+            voters: metrics
+                .membership_config
+                .voter_ids()
+                .filter_map(|id| nodes.get(&id).copied())
+                .collect(),
             caught_up: caught_up.filter_map(|(id, _)| nodes.get(id).copied()).collect(),
-            reverted: self.shared().acknowledged.reverted(metrics.current_term).into_iter().collect(),
+            reverted: self
+                .shared()
+                .acknowledged
+                .reverted(metrics.current_term)
+                .into_iter()
+                .collect(),
             fault: self.fault_of(&metrics),
         }
     }
@@ -427,14 +466,19 @@ impl Group {
     }
 
     fn fault_of(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<String> {
-        let told = metrics.running_state.as_ref().err().map(|fatal| match (fatal, self.corruption()) {
-            (Fatal::Stopped, Some(corruption)) => corruption.to_string(),
-            _ => fatal.to_string(),
-        });
-        told.or_else(|| self.has_ended().then(|| "its Raft core has ended, see the node's log; restart the node".to_owned()))
+        let told =
+            metrics.running_state.as_ref().err().map(|fatal| match (fatal, self.corruption()) {
+                (Fatal::Stopped, Some(corruption)) => corruption.to_string(),
+                _ => fatal.to_string(),
+            });
+        told.or_else(|| {
+            self.has_ended()
+                .then(|| "its Raft core has ended, see the node's log; restart the node".to_owned())
+        })
     }
 
-    /// Returns whether the Raft core has exited. A core that panicked cannot report that, but its watches are closed.
+    /// Returns whether the Raft core has exited. A core that panicked cannot report that, but its
+    /// watches are closed.
     pub(crate) fn has_ended(&self) -> bool {
         self.shared().leadership.watch().has_changed().is_err()
     }
@@ -444,12 +488,17 @@ impl Group {
         self.shared().leads().await
     }
 
-    /// Stops the replica. Afterwards it serves no message, write or read, and does not touch the engine. openraft's own
-    /// shutdown waits only for its core, while the state machine may still be applying. This function therefore also waits
-    /// for the watch of the applied index, which closes when the state machine is dropped.
+    /// Stops the replica. Afterwards it serves no message, write or read, and does not touch the
+    /// engine. openraft's own shutdown waits only for its core, while the state machine may still
+    /// be applying. This function therefore also waits for the watch of the applied index, which
+    /// closes when the state machine is dropped.
     pub(crate) async fn shutdown(&self) {
         if let Err(error) = self.shared().raft.shutdown().await {
-            tracing::warn!(partition = %self.shared().partition, %error, "the replica did not stop cleanly");
+            tracing::warn!(
+                partition = %self.shared().partition,
+                %error,
+                "the replica did not stop cleanly"
+            );
         }
         let mut applied = self.shared().applied.clone();
         while applied.changed().await.is_ok() {}

@@ -5,13 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant};
 
-/// The lease of a leader that this replica has presumed dead. Once a lease is revoked, openraft does not honour it again in
-/// the same term. If the leader turns out to be alive, its lease is tracked here.
+/// The lease of a leader that this replica has presumed dead. Once a lease is revoked, openraft
+/// does not honour it again in the same term. If the leader turns out to be alive, its lease is
+/// tracked here.
 #[derive(Default)]
 pub(crate) struct Lease {
     /// Whether this replica has ever revoked a leader's lease. Most replicas never do.
     was_ended: AtomicBool,
-    /// The arrival time of the leader's most recent message, if one has arrived since its lease was revoked.
+    /// The arrival time of the leader's most recent message, if one has arrived since its lease was
+    /// revoked.
     heard: Mutex<Option<Instant>>,
 }
 
@@ -28,8 +30,8 @@ impl Lease {
         }
     }
 
-    /// Returns whether the leader's lease was revoked, but a message from the leader has arrived since then and less than `lease`
-    /// ago.
+    /// Returns whether the leader's lease was revoked, but a message from the leader has arrived
+    /// since then and less than `lease` ago.
     pub(crate) fn holds(&self, lease: Duration) -> bool {
         self.heard.lock().is_some_and(|heard| heard.elapsed() < lease)
     }

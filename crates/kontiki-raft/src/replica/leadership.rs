@@ -1,4 +1,5 @@
-//! Tracks the leader of a group as one replica sees it, and lets callers wait during a leader change.
+//! Tracks the leader of a group as one replica sees it, and lets callers wait during a leader
+//! change.
 //!
 //! ```text
 //!   openraft: leader or follower ──┐
@@ -6,13 +7,13 @@
 //!   transfer in progress ──────────┘
 //! ```
 //!
-//! A replica reports itself as the leader only once a majority has replied to it in its term. openraft accepts no writes
-//! before that, so a caller would just be redirected again. The replica stops reporting itself as soon as it begins a
-//! leadership transfer. Callers wait here until the new leader is known, which takes two round trips and is faster than
-//! trying the other nodes.
+//! A replica reports itself as the leader only once a majority has replied to it in its term.
+//! openraft accepts no writes before that, so a caller would just be redirected again. The replica
+//! stops reporting itself as soon as it begins a leadership transfer. Callers wait here until the
+//! new leader is known, which takes two round trips and is faster than trying the other nodes.
 //!
-//! **Invariant:** correctness never depends on this information. A majority confirms every write and every linearizable
-//! read.
+//! **Invariant:** correctness never depends on this information. A majority confirms every write
+//! and every linearizable read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,8 +30,9 @@ use crate::base::latency::Latency;
 use crate::base::worker;
 use crate::replica::unplanned::Unplanned;
 
-/// How long a call waits for a leader. This is long enough for a leadership transfer on a busy machine. It is far shorter
-/// than the election after a leader fails, during which the caller may try another node.
+/// How long a call waits for a leader. This is long enough for a leadership transfer on a busy
+/// machine. It is far shorter than the election after a leader fails, during which the caller may
+/// try another node.
 pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Carries the new leaders of all of a node's groups.
@@ -41,23 +43,37 @@ pub(crate) struct Leadership {
     known: watch::Receiver<Option<NodeId>>,
     /// Whether `known` names this replica. Every read asks, and the watch would take a lock.
     is_own: Arc<AtomicBool>,
-    /// The term in which this replica has begun to transfer its leadership. Once a transfer has begun, openraft never lets the
-    /// replica resume leading in that term.
+    /// The term in which this replica has begun to transfer its leadership. Once a transfer has
+    /// begun, openraft never lets the replica resume leading in that term.
     handed_over: watch::Sender<Option<u64>>,
     pub(super) unplanned: Arc<Mutex<Unplanned>>,
     latency: Latency,
 }
 
 impl Leadership {
-    /// Tracks the leader until the replica stops, and calls `announce` with each new one. `own` is this replica's id.
-    pub(crate) fn follow(raft: &Raft, own: ReplicaId, latency: Latency, announce: impl Fn(NodeId) + Send + 'static) -> Self {
+    /// Tracks the leader until the replica stops, and calls `announce` with each new one. `own` is
+    /// this replica's id.
+    pub(crate) fn follow(
+        raft: &Raft,
+        own: ReplicaId,
+        latency: Latency,
+        announce: impl Fn(NodeId) + Send + 'static,
+    ) -> Self {
         let (sender, known) = watch::channel(None);
         let (handed_over, hands_over) = watch::channel(None);
         let unplanned = Arc::<Mutex<Unplanned>>::default();
         let is_own = Arc::<AtomicBool>::default();
-        // On a follower, openraft's server metrics change with every append and wake this task. It runs on the Raft worker, where
-        // that wake-up is cheapest.
-        worker::spawn(follow(raft.clone(), own, sender, is_own.clone(), hands_over, unplanned.clone(), announce));
+        // On a follower, openraft's server metrics change with every append and wake this task. It
+        // runs on the Raft worker, where that wake-up is cheapest.
+        worker::spawn(follow(
+            raft.clone(),
+            own,
+            sender,
+            is_own.clone(),
+            hands_over,
+            unplanned.clone(),
+            announce,
+        ));
         Self { known, is_own, handed_over, unplanned, latency }
     }
 
@@ -76,8 +92,8 @@ impl Leadership {
         self.known.clone()
     }
 
-    /// Returns the leader, after waiting briefly if none is known. Use the returned value, because a second lookup may
-    /// again find no leader.
+    /// Returns the leader, after waiting briefly if none is known. Use the returned value, because
+    /// a second lookup may again find no leader.
     pub(crate) async fn settled(&self) -> Option<NodeId> {
         // This is the fast path, which every call takes.
         match self.leader() {
@@ -100,7 +116,8 @@ impl Leadership {
         }
     }
 
-    /// Makes this replica stop reporting itself as the leader of `term`, because a leadership transfer begins.
+    /// Makes this replica stop reporting itself as the leader of `term`, because a leadership
+    /// transfer begins.
     pub(crate) fn hands_over(&self, term: u64) {
         self.handed_over.send_replace(Some(term));
     }
@@ -124,7 +141,11 @@ async fn follow(
             let now = server.borrow_watched();
             let node = |id: u64| now.membership_config.get_node(&id).map(|node| NodeId(node.node));
             let term = now.vote.leader_id.term;
-            (now.current_leader.and_then(node), term, (now.current_leader == Some(own.0)).then_some(term))
+            (
+                now.current_leader.and_then(node),
+                term,
+                (now.current_leader == Some(own.0)).then_some(term),
+            )
         };
         let confirmed = leads_in.is_none_or(|term| {
             let now = metrics.borrow_watched();
@@ -136,7 +157,8 @@ async fn follow(
             unplanned.lock().note_leader(term, leader, leads_in.is_some());
         }
         is_own.store(leads_in.is_some() && serves.is_some(), Ordering::Release);
-        let has_changed = sender.send_if_modified(|known| std::mem::replace(known, serves) != serves);
+        let has_changed =
+            sender.send_if_modified(|known| std::mem::replace(known, serves) != serves);
         if has_changed && let Some(leader) = serves {
             announce(leader);
         }

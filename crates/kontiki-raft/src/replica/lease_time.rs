@@ -12,7 +12,8 @@ use crate::replica::shared::Shared;
 
 /// Renewals wait for the next multiple of this interval, so that they share log entries.
 const RENEWALS_EVERY: Duration = Duration::from_millis(50);
-/// How often a new leader polls whether it has applied its first entry. No single event signals that.
+/// How often a new leader polls whether it has applied its first entry. No single event signals
+/// that.
 const POLL_EVERY: Duration = Duration::from_millis(5);
 
 /// The time by which the leases and TTLs of one replica are measured.
@@ -43,8 +44,8 @@ impl LeaseTime {
         self.clock.note_heard();
     }
 
-    /// Returns the current timestamp of the lease clock. A new leader has none until it has applied the timestamps that
-    /// previous leaders logged.
+    /// Returns the current timestamp of the lease clock. A new leader has none until it has applied
+    /// the timestamps that previous leaders logged.
     pub(super) async fn timestamp(&self) -> Result<LeaseTimestamp, CallError> {
         let timestamp = async {
             loop {
@@ -55,9 +56,9 @@ impl LeaseTime {
                 sleep(POLL_EVERY).await;
             }
         };
-        timeout(2 * SETTLE_TIMEOUT, timestamp)
-            .await
-            .map_err(|_| self.shared.late("the leader has not applied its log", 2 * SETTLE_TIMEOUT))?
+        timeout(2 * SETTLE_TIMEOUT, timestamp).await.map_err(|_| {
+            self.shared.late("the leader has not applied its log", 2 * SETTLE_TIMEOUT)
+        })?
     }
 
     /// Returns whether this replica is a follower whose clock may differ from its leader's.
@@ -65,13 +66,15 @@ impl LeaseTime {
         self.clock.to_compare(self.term()).is_some()
     }
 
-    /// On a follower: has the leader compare the two clocks through `ask`, and returns whether they agree.
+    /// On a follower: has the leader compare the two clocks through `ask`, and returns whether they
+    /// agree.
     pub(super) async fn check<F: Future<Output = Result<bool, CallError>>>(
         &self,
         ask: impl FnOnce(u64, u64) -> F,
     ) -> Result<bool, CallError> {
         let term = self.term();
-        // Read the index first, so that the clock value reflects every timestamp in the log up to that index.
+        // Read the index first, so that the clock value reflects every timestamp in the log up to
+        // that index.
         let applied_index = self.shared.reader.applied_index();
         self.tick();
         let Some(lease_clock_ms) = self.clock.to_compare(term) else { return Ok(true) };
@@ -82,7 +85,8 @@ impl LeaseTime {
         Ok(is_agreed)
     }
 
-    /// On the leader: compares its clock with the value that a follower read after it had applied `applied_index`.
+    /// On the leader: compares its clock with the value that a follower read after it had applied
+    /// `applied_index`.
     pub(super) fn compare(&self, applied_index: u64, lease_clock_ms: u64) -> Comparison {
         self.clock.compare(|| self.input(), applied_index, lease_clock_ms)
     }
@@ -96,7 +100,8 @@ impl LeaseTime {
         let now_ms = self.tick().unwrap_or(0);
         let expiry = self.shared.reader.ends();
         let table = expiry.lock();
-        table.has_deadlines() && Duration::from_millis(now_ms.saturating_sub(table.led_ms())) > TOLERANCE
+        table.has_deadlines()
+            && Duration::from_millis(now_ms.saturating_sub(table.led_ms())) > TOLERANCE
     }
 
     /// Waits until the next batch of renewals is due.
@@ -116,7 +121,14 @@ impl LeaseTime {
         let awaited = self.shared.log.last_index().is_some_and(|last| last >= next).then_some(next);
         let disk_hangs = self.shared.disk.hang().is_some();
         let table = expiry.lock();
-        TickInput { leads, applied_ms: table.led_ms(), applied_at: table.read_at_index(), is_sealed, awaited, disk_hangs }
+        TickInput {
+            leads,
+            applied_ms: table.led_ms(),
+            applied_at: table.read_at_index(),
+            is_sealed,
+            awaited,
+            disk_hangs,
+        }
     }
 
     fn term(&self) -> u64 {

@@ -1,4 +1,5 @@
-//! Lets reads, writes and expirations wait for the locks of transactions, and keeps new transactions from overtaking them.
+//! Lets reads, writes and expirations wait for the locks of transactions, and keeps new
+//! transactions from overtaking them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +17,8 @@ use tokio::time::{Duration, Instant, timeout_at};
 use crate::replica::claims::{Claim, Claims};
 use crate::replica::shared::Shared;
 
-/// How long a `Prepare` waits for expiring keys to be deleted. This is half of the timeout of the transaction's locks in other
-/// partitions.
+/// How long a `Prepare` waits for expiring keys to be deleted. This is half of the timeout of the
+/// transaction's locks in other partitions.
 const EXPIRY_TIMEOUT: Duration = Duration::from_millis(limits::LOCK_PATIENCE_MS / 2);
 
 /// The calls that wait for locks on one replica.
@@ -60,13 +61,20 @@ pub(super) struct Turn {
 impl LockWaits {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         let queues = Mutex::default();
-        Self { shared, count: AtomicU64::new(0), claims: Claims::default(), expiry_claims: Claims::default(), queues }
+        Self {
+            shared,
+            count: AtomicU64::new(0),
+            claims: Claims::default(),
+            expiry_claims: Claims::default(),
+            queues,
+        }
     }
 
     /// Waits until a step that has run into the locks of `holder` is worth proposing again.
     ///
-    /// Of the transactions that wait to lock one key, only the first can succeed, so they queue for it. The caller keeps its `turn`
-    /// until its step is applied. All other steps are proposed together, because one log entry can answer them all.
+    /// Of the transactions that wait to lock one key, only the first can succeed, so they queue for
+    /// it. The caller keeps its `turn` until its step is applied. All other steps are proposed
+    /// together, because one log entry can answer them all.
     pub(super) async fn wait_for_turn(
         &self,
         step: &Step<Bytes>,
@@ -75,7 +83,11 @@ impl LockWaits {
         until: Instant,
     ) -> Result<(), CallError> {
         let keys: Spans = match step {
-            Step::Txn(_, step) => step.part().into_iter().flat_map(|part| blind_writes(part.conditions(), part.ops())).collect(),
+            Step::Txn(_, step) => step
+                .part()
+                .into_iter()
+                .flat_map(|part| blind_writes(part.conditions(), part.ops()))
+                .collect(),
             Step::Write(_) | Step::Ends(..) | Step::Pinned(_) => Spans::default(),
         };
 
@@ -83,10 +95,12 @@ impl LockWaits {
             let locked = self.shared.reader.locks().first_locked(&keys);
             match locked {
                 Some((key, _)) if turn.as_ref().is_none_or(|turn| turn.key != key) => {
-                    // Leave the former queue first, so that two steps never wait for each other's turns.
+                    // Leave the former queue first, so that two steps never wait for each other's
+                    // turns.
                     *turn = None;
                     let queue = self.queues.lock().of(key.clone());
-                    let head = timeout_at(until, queue.lock_owned()).await.map_err(|_| self.locked())?;
+                    let head =
+                        timeout_at(until, queue.lock_owned()).await.map_err(|_| self.locked())?;
                     *turn = Some(Turn { key, _head: head });
                 }
                 Some((_, txn)) => self.wait(until, |locks| locks.get(&txn).is_none()).await?,
@@ -100,11 +114,20 @@ impl LockWaits {
     }
 
     /// Waits until `is_free` returns true for the lock table.
-    pub(super) async fn wait(&self, until: Instant, is_free: impl Fn(&Locks) -> bool) -> Result<(), CallError> {
+    pub(super) async fn wait(
+        &self,
+        until: Instant,
+        is_free: impl Fn(&Locks) -> bool,
+    ) -> Result<(), CallError> {
         self.count.fetch_add(1, Ordering::Relaxed);
         self.shared.proposer.hurry();
         let mut applied = self.shared.applied.clone();
-        match blocked(None, timeout_at(until, applied.wait_for(|_| is_free(&self.shared.reader.locks())))).await {
+        match blocked(
+            None,
+            timeout_at(until, applied.wait_for(|_| is_free(&self.shared.reader.locks()))),
+        )
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(self.shared.stopped(&"it was shut down")),
             Err(_) => Err(self.locked()),
@@ -131,14 +154,20 @@ impl LockWaits {
         self.expiry_claims.add(keys)
     }
 
-    /// Delays a `Prepare` that would lock expiring keys, or keys of a partition that is about to be frozen for a merge. Every
-    /// attempt is delayed, even after it has waited for a lock. Otherwise it would take the lock that the expiry or the merge is
-    /// waiting for.
+    /// Delays a `Prepare` that would lock expiring keys, or keys of a partition that is about to be
+    /// frozen for a merge. Every attempt is delayed, even after it has waited for a lock. Otherwise
+    /// it would take the lock that the expiry or the merge is waiting for.
     pub(super) async fn yield_to_expiry(&self, step: &TxnStep) {
-        if let TxnStep::Prepare { txn, .. } | TxnStep::PrepareBranches { txn, .. } | TxnStep::PreparePage { txn, .. } = step
+        if let TxnStep::Prepare { txn, .. }
+        | TxnStep::PrepareBranches { txn, .. }
+        | TxnStep::PreparePage { txn, .. } = step
             && self.shared.reader.locks().get(txn).is_none()
         {
-            blocked(None, Box::pin(self.expiry_claims.outwait(step, Instant::now() + EXPIRY_TIMEOUT))).await;
+            blocked(
+                None,
+                Box::pin(self.expiry_claims.outwait(step, Instant::now() + EXPIRY_TIMEOUT)),
+            )
+            .await;
         }
     }
 

@@ -1,4 +1,5 @@
-//! One replica: how its writes and reads enter Raft, its leadership, its membership changes and its quiescence.
+//! One replica: how its writes and reads enter Raft, its leadership, its membership changes and its
+//! quiescence.
 //!
 //! **Invariant:** a replica knows nothing about the other replicas on its node.
 

@@ -1,6 +1,6 @@
-//! Quiescence of one replica: openraft's heartbeat and election timers are turned off while the group is idle. The code
-//! calls a quiescent replica "resting". These timers and the messages that they cause would be the main cost of hundreds of
-//! idle groups.
+//! Quiescence of one replica: openraft's heartbeat and election timers are turned off while the
+//! group is idle. The code calls a quiescent replica "resting". These timers and the messages that
+//! they cause would be the main cost of hundreds of idle groups.
 //!
 //! ```text
 //!             the leader and its followers are idle              a write, a membership change, a silent leader
@@ -12,8 +12,8 @@
 //!
 //! `upkeep/heartbeat.rs` decides which replicas may quiesce.
 //!
-//! **Invariant:** safety does not depend on quiescence. openraft still owns the votes, terms and logs, and a quiescent
-//! replica handles messages about them as usual.
+//! **Invariant:** safety does not depend on quiescence. openraft still owns the votes, terms and
+//! logs, and a quiescent replica handles messages about them as usual.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ use crate::adapter::raft::Raft;
 use crate::base::options::RaftOptions;
 use crate::base::type_config::LogId;
 
-/// How long a leader that wakes from quiescence waits for a majority to reply. After that, its writes are refused for lack of a
-/// majority.
+/// How long a leader that wakes from quiescence waits for a majority to reply. After that, its
+/// writes are refused for lack of a majority.
 const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether openraft's timers are on. The diagram in the module documentation shows the transitions.
@@ -39,8 +39,8 @@ enum State {
     Active,
     /// The timers are off.
     Resting,
-    /// The timers are on again, but a leader is still waiting for replies from a majority. openraft accepts no write before
-    /// that.
+    /// The timers are on again, but a leader is still waiting for replies from a majority. openraft
+    /// accepts no write before that.
     Waking,
 }
 
@@ -59,11 +59,13 @@ pub(crate) struct Quiescence {
     elects_after: Duration,
     /// Locked while openraft's timers are switched on or off.
     state: Mutex<State>,
-    /// Whether the state is not `Active`. It lets writes and appends check the state without a lock.
+    /// Whether the state is not `Active`. It lets writes and appends check the state without a
+    /// lock.
     is_quiescent: AtomicBool,
     /// Whether any activity has needed openraft's timers since the last call of `idle_for`.
     was_needed: AtomicBool,
-    /// Held by the task that wakes a leader. Other tasks wait on this lock, and so share that task's wait for a majority.
+    /// Held by the task that wakes a leader. Other tasks wait on this lock, and so share that
+    /// task's wait for a majority.
     waking: tokio::sync::Mutex<()>,
     seen: Mutex<Seen>,
 }
@@ -72,7 +74,8 @@ pub(crate) struct Quiescence {
 struct Seen {
     /// On a leader: the end of its log, and since when it has been idle.
     idle: Option<(LogId, Instant)>,
-    /// On a leader: for each follower, the send time of the last heartbeat whose reply reported that follower as quiescent.
+    /// On a leader: for each follower, the send time of the last heartbeat whose reply reported
+    /// that follower as quiescent.
     quiescent: HashMap<ReplicaId, Instant>,
     /// On a quiescent follower: when it last received a heartbeat.
     heard: Option<Instant>,
@@ -100,8 +103,8 @@ impl Quiescence {
         self.is_quiescent.load(Ordering::Acquire)
     }
 
-    /// Wakes the replica if it is quiescent. On a leader, waits for a majority to reply, because openraft accepts no write
-    /// before that.
+    /// Wakes the replica if it is quiescent. On a leader, waits for a majority to reply, because
+    /// openraft accepts no write before that.
     pub(crate) async fn ensure_active(self: &Arc<Self>) {
         self.was_needed.store(true, Ordering::Relaxed);
         if !self.is_quiescent() {
@@ -111,7 +114,8 @@ impl Quiescence {
         if self.is_quiescent() {
             self.begin_waking();
             if self.leads() {
-                // If no majority replies, openraft refuses the write, and the caller gets the reason.
+                // If no majority replies, openraft refuses the write, and the caller gets the
+                // reason.
                 let _ = timeout(WAKE_TIMEOUT, self.renew_lease()).await;
             }
             let mut seen = self.seen.lock();
@@ -127,7 +131,8 @@ impl Quiescence {
         tokio::spawn(async move { this.ensure_active().await });
     }
 
-    /// Records that openraft received a message from another replica, and therefore needs its timers.
+    /// Records that openraft received a message from another replica, and therefore needs its
+    /// timers.
     pub(crate) fn note_heard(self: &Arc<Self>) {
         match self.is_quiescent() {
             true if self.leads() => self.wake(),
@@ -141,22 +146,30 @@ impl Quiescence {
         let now = Instant::now();
         let was_needed = self.was_needed.swap(false, Ordering::Relaxed);
         let mut seen = self.seen.lock();
-        let idle = seen.idle.filter(|(ended, _)| *ended == last && !was_needed).unwrap_or((last, now));
+        let idle =
+            seen.idle.filter(|(ended, _)| *ended == last && !was_needed).unwrap_or((last, now));
         seen.idle = Some(idle);
         now.saturating_duration_since(idle.1)
     }
 
-    /// On a leader: records that a follower is quiescent, according to its reply to a heartbeat sent at `sent_at`.
+    /// On a leader: records that a follower is quiescent, according to its reply to a heartbeat
+    /// sent at `sent_at`.
     pub(crate) fn note_quiescent(&self, follower: ReplicaId, sent_at: Instant) {
         self.seen.lock().quiescent.insert(follower, sent_at);
     }
 
-    /// On an idle leader: quiesces if all these followers were reported quiescent within `silent_after`, and wakes
-    /// otherwise.
-    pub(crate) fn quiesce_with(self: &Arc<Self>, mut followers: impl Iterator<Item = ReplicaId>, silent_after: Duration) {
+    /// On an idle leader: quiesces if all these followers were reported quiescent within
+    /// `silent_after`, and wakes otherwise.
+    pub(crate) fn quiesce_with(
+        self: &Arc<Self>,
+        mut followers: impl Iterator<Item = ReplicaId>,
+        silent_after: Duration,
+    ) {
         let all_quiescent = {
             let seen = self.seen.lock();
-            followers.all(|follower| seen.quiescent.get(&follower).is_some_and(|at| at.elapsed() < silent_after))
+            followers.all(|follower| {
+                seen.quiescent.get(&follower).is_some_and(|at| at.elapsed() < silent_after)
+            })
         };
         if !all_quiescent {
             if self.is_quiescent() {
@@ -207,12 +220,16 @@ impl Quiescence {
             {
                 let now = metrics.borrow_watched();
                 let is_alone = now.membership_config.voter_ids().eq([now.id]);
-                let is_fresh = now.last_quorum_acked.is_some_and(|at| openraft::Instant::elapsed(&*at) < self.lease / 2);
+                let is_fresh = now
+                    .last_quorum_acked
+                    .is_some_and(|at| openraft::Instant::elapsed(&*at) < self.lease / 2);
                 if is_alone || is_fresh || !now.state.is_leader() {
                     return;
                 }
             }
-            if !std::mem::replace(&mut was_asked, true) && self.raft.trigger().heartbeat().await.is_err() {
+            if !std::mem::replace(&mut was_asked, true)
+                && self.raft.trigger().heartbeat().await.is_err()
+            {
                 return;
             }
             if metrics.changed().await.is_err() {
@@ -243,9 +260,10 @@ impl Quiescence {
         *state = next;
     }
 
-    /// Turns on the heartbeat timer now, and the election timer after `elects_after`. openraft does not see the heartbeats of a
-    /// quiescent group, so its election deadline has usually passed. Without the delay, this replica would campaign at once,
-    /// competing with the target of a leadership transfer or with the next candidate in a fast failover.
+    /// Turns on the heartbeat timer now, and the election timer after `elects_after`. openraft does
+    /// not see the heartbeats of a quiescent group, so its election deadline has usually passed.
+    /// Without the delay, this replica would campaign at once, competing with the target of a
+    /// leadership transfer or with the next candidate in a fast failover.
     fn start_timers(self: &Arc<Self>) {
         self.raft.runtime_config().tick(true);
         let this = Arc::downgrade(self);

@@ -1,7 +1,9 @@
-//! What all parts of a replica share: its identity, its Raft core, log and state machine, and the two queues through which writes
-//! and reads reach Raft. The methods answer what every part needs to know: who leads, and whether a majority still responds.
+//! What all parts of a replica share: its identity, its Raft core, log and state machine, and the
+//! two queues through which writes and reads reach Raft. The methods answer what every part needs
+//! to know: who leads, and whether a majority still responds.
 //!
-//! **Invariant:** state that only one part uses belongs to that part, and no part refers to the `Group` that contains it.
+//! **Invariant:** state that only one part uses belongs to that part, and no part refers to the
+//! `Group` that contains it.
 
 use std::sync::Arc;
 
@@ -31,8 +33,8 @@ use crate::replica::read_index::{ReadIndex, is_quorum};
 
 /// A majority that takes longer than this to answer an append counts as lost, not as slow.
 const SLOW_MAJORITY_WITHIN: Duration = Duration::from_secs(4);
-/// How long the leader waits for a leadership check before it refuses a write. The wait is short, because it delays the callers
-/// of an isolated leader in finding the new leader.
+/// How long the leader waits for a leadership check before it refuses a write. The wait is short,
+/// because it delays the callers of an isolated leader in finding the new leader.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The handles that the parts of one replica share.
@@ -87,14 +89,18 @@ impl Shared {
     /// Returns the leader. Waits briefly first if none is known.
     pub(super) async fn settled(&self) -> Option<NodeId> {
         match self.leader() {
-            // A replica with a hung disk cannot learn of a new leader, because it cannot save its vote.
-            None if !self.bypass.is_on() => waiting(Stage::Routing, Box::pin(self.leadership.settled())).await,
+            // A replica with a hung disk cannot learn of a new leader, because it cannot save its
+            // vote.
+            None if !self.bypass.is_on() => {
+                waiting(Stage::Routing, Box::pin(self.leadership.settled())).await
+            }
             leader => leader,
         }
     }
 
-    /// Replaces openraft's leader hint in a `NotLeader` error with the confirmed leader. The hint may name the target of a
-    /// leadership transfer that does not lead yet and would redirect callers back.
+    /// Replaces openraft's leader hint in a `NotLeader` error with the confirmed leader. The hint
+    /// may name the target of a leadership transfer that does not lead yet and would redirect
+    /// callers back.
     pub(super) async fn named(&self, error: CallError) -> CallError {
         let CallError::Retry(Retry::NotLeader { .. }) = error else { return error };
         let leader = if self.bypass.is_on() {
@@ -102,7 +108,8 @@ impl Shared {
         } else {
             waiting(Stage::Routing, Box::pin(self.leadership.led_by_another(self.node))).await
         };
-        // This node may still believe that it is the leader, but the caller must not be redirected back to it.
+        // This node may still believe that it is the leader, but the caller must not be redirected
+        // back to it.
         let leader = leader.filter(|leader| *leader != self.node);
         Retry::NotLeader { partition: self.partition, leader }.into()
     }
@@ -120,8 +127,8 @@ impl Shared {
         self.confirmed_ago().is_some_and(|ago| ago <= time)
     }
 
-    /// Returns how long ago a majority last confirmed this leader. Returns `None` unless this replica is a leader that has
-    /// applied all acknowledged entries.
+    /// Returns how long ago a majority last confirmed this leader. Returns `None` unless this
+    /// replica is a leader that has applied all acknowledged entries.
     pub(crate) fn confirmed_ago(&self) -> Option<Duration> {
         if !self.is_leader() {
             return None;
@@ -130,8 +137,8 @@ impl Shared {
         let metrics = watched.borrow_watched();
         let applied = metrics.last_applied.map(|applied| applied.leader_id.term);
         let led_ago = self.led_ago(&metrics);
-        // This replica counts toward its own quorum, but it may have voted for another replica since, which openraft's
-        // metrics do not show yet.
+        // This replica counts toward its own quorum, but it may have voted for another replica
+        // since, which openraft's metrics do not show yet.
         if self.log.vote().is_some_and(|vote| vote.leader_id != metrics.vote.leader_id) {
             return None;
         }
@@ -151,28 +158,36 @@ impl Shared {
         self.propose_as(None, command).await
     }
 
-    /// Like [`Self::propose`]. If `leader` is given, the command is appended only in that leader's term.
-    pub(super) async fn propose_as(&self, leader: Option<LeaderId>, command: Command<Bytes>) -> Result<Reply, CallError> {
+    /// Like [`Self::propose`]. If `leader` is given, the command is appended only in that leader's
+    /// term.
+    pub(super) async fn propose_as(
+        &self,
+        leader: Option<LeaderId>,
+        command: Command<Bytes>,
+    ) -> Result<Reply, CallError> {
         match self.proposer.command(command, leader).await {
-            Err(error @ CallError::Retry(Retry::Overloaded { .. })) => Err(Box::pin(self.refusal(error)).await),
+            Err(error @ CallError::Retry(Retry::Overloaded { .. })) => {
+                Err(Box::pin(self.refusal(error)).await)
+            }
             result => result,
         }
     }
 
-    /// Returns the error for a write that could not be proposed: `overloaded`, unless there is an [outage](Self::outage).
+    /// Returns the error for a write that could not be proposed: `overloaded`, unless there is an
+    /// [outage](Self::outage).
     pub(super) async fn refusal(&self, overloaded: CallError) -> CallError {
-        // A follower answers appends only once it has stored them, but it answers a leadership check at once. So the check
-        // distinguishes a slow majority from a lost one. Its result is ignored, because the check records the followers' replies,
-        // which `outage` then examines.
+        // A follower answers appends only once it has stored them, but it answers a leadership
+        // check at once. So the check distinguishes a slow majority from a lost one. Its result is
+        // ignored, because the check records the followers' replies, which `outage` then examines.
         if self.disk.hang().is_none() && self.has_working_majority() && !self.is_confirmed() {
             let _ = timeout(self.latency.allow(CHECK_TIMEOUT, 1), self.read_index.wait()).await;
         }
         self.outage().unwrap_or(overloaded)
     }
 
-    /// Returns an `Unavailable` error if no write can be proposed because the disk hangs or the quorum is lost. That error
-    /// replaces `Overloaded`, because a caller retries `Overloaded` on the same node and would never find the successor of an
-    /// isolated leader.
+    /// Returns an `Unavailable` error if no write can be proposed because the disk hangs or the
+    /// quorum is lost. That error replaces `Overloaded`, because a caller retries `Overloaded` on
+    /// the same node and would never find the successor of an isolated leader.
     pub(super) fn outage(&self) -> Option<CallError> {
         if let Some(hang) = self.disk.hang() {
             return Some(CallError::unavailable(hang.to_string()));
@@ -181,7 +196,10 @@ impl Shared {
             return None;
         }
         let why = "nodes are down, or their disks or the network are stalled";
-        Some(CallError::unavailable(format!("no majority of {} answers its leader: {why}", self.partition)))
+        Some(CallError::unavailable(format!(
+            "no majority of {} answers its leader: {why}",
+            self.partition
+        )))
     }
 
     /// Returns whether a majority has confirmed this leader within its lease.
@@ -190,12 +208,18 @@ impl Shared {
             .is_some_and(|ago| ago <= self.latency.allow(self.quiescence.lease(), 1))
     }
 
-    /// Returns whether this replica is the leader, and a majority has answered its appends or heartbeats lately.
+    /// Returns whether this replica is the leader, and a majority has answered its appends or
+    /// heartbeats lately.
     fn has_working_majority(&self) -> bool {
         let watched = self.raft.metrics();
         let now = watched.borrow_watched();
         let since = Instant::now().checked_sub(SLOW_MAJORITY_WITHIN.max(self.quiescence.lease()));
-        let alive: Vec<_> = self.acknowledged.alive_since(now.current_term, since).iter().map(|replica| replica.0).collect();
+        let alive: Vec<_> = self
+            .acknowledged
+            .alive_since(now.current_term, since)
+            .iter()
+            .map(|replica| replica.0)
+            .collect();
         now.state.is_leader() && is_quorum(&now.membership_config, self.replica, &alive)
     }
 

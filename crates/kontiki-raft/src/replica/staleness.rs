@@ -1,5 +1,5 @@
-//! The staleness of a replica in either role. A leader measures it from the last confirmation by a majority, and a follower from
-//! its last probe of the leader (`freshness.rs`).
+//! The staleness of a replica in either role. A leader measures it from the last confirmation by a
+//! majority, and a follower from its last probe of the leader (`freshness.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -13,8 +13,8 @@ use tokio::time::{Duration, Instant, timeout};
 use crate::replica::freshness::{Freshness, ProbeReply, REFRESH_TIMEOUT};
 use crate::replica::shared::Shared;
 
-/// A follower whose staleness exceeds this limit is cut off or far behind, because a healthy one refreshes its staleness every
-/// second.
+/// A follower whose staleness exceeds this limit is cut off or far behind, because a healthy one
+/// refreshes its staleness every second.
 const FOLLOWING_STALENESS_MAX: Duration = Duration::from_millis(2500);
 
 /// How far the state of one replica may lag behind the acknowledged writes.
@@ -35,25 +35,32 @@ impl Staleness {
         self.complete_ago().or_else(|| self.freshness.age())
     }
 
-    /// Returns the staleness in ms, after refreshing it if it exceeds `age_ms_max`. Fails if it still exceeds that bound.
+    /// Returns the staleness in ms, after refreshing it if it exceeds `age_ms_max`. Fails if it
+    /// still exceeds that bound.
     pub(super) async fn within(&self, age_ms_max: u64, wait: Duration) -> Result<u64, CallError> {
         if self.age_ms().is_none_or(|age_ms| age_ms > age_ms_max) {
             match self.shared.followed() {
-                // A probe's reply has only an index, which a replica of another history may have passed. An append would show that.
+                // A probe's reply has only an index, which a replica of another history may have
+                // passed. An append would show that.
                 Some(_) if self.age().is_none() && !self.has_accepted.load(Relaxed) => {}
                 Some(leader) => waiting(Stage::Confirm, self.freshness.renew(leader, wait)).await,
-                // The leader refreshes its staleness by confirming its leadership with a quorum. The staleness check
-                // below shows whether that succeeded.
+                // The leader refreshes its staleness by confirming its leadership with a quorum.
+                // The staleness check below shows whether that succeeded.
                 None if self.shared.is_leader() => {
                     let wait = wait.min(self.shared.latency.allow(REFRESH_TIMEOUT, 1));
-                    drop(waiting(Stage::Confirm, timeout(wait, self.shared.read_index.wait())).await)
+                    drop(
+                        waiting(Stage::Confirm, timeout(wait, self.shared.read_index.wait())).await,
+                    )
                 }
                 None => {}
             }
         }
         let age_ms = self.age_ms().ok_or_else(|| CallError::unavailable(self.unheard()))?;
         if age_ms > age_ms_max {
-            let why = format!("this replica of {} is {age_ms} ms stale, the bound is {age_ms_max} ms", self.shared.partition);
+            let why = format!(
+                "this replica of {} is {age_ms} ms stale, the bound is {age_ms_max} ms",
+                self.shared.partition
+            );
             return Err(CallError::unavailable(why));
         }
         Ok(age_ms)
@@ -66,14 +73,17 @@ impl Staleness {
             && self.freshness.age().is_some_and(|age| age <= FOLLOWING_STALENESS_MAX)
     }
 
-    /// Returns the reply to a follower's staleness probe, or `None` if this replica is not the leader or has not applied all
-    /// acknowledged entries yet.
+    /// Returns the reply to a follower's staleness probe, or `None` if this replica is not the
+    /// leader or has not applied all acknowledged entries yet.
     pub(crate) fn probe_reply(&self) -> Option<ProbeReply> {
-        // Read the applied index after the confirmation time, so that the index covers everything that was acknowledged when the
-        // majority confirmed this leader.
+        // Read the applied index after the confirmation time, so that the index covers everything
+        // that was acknowledged when the majority confirmed this leader.
         let confirmed = self.complete_ago()?;
         let next = *self.shared.applied.borrow();
-        Some(ProbeReply { next, confirmed_us: u64::try_from(confirmed.as_nanos().div_ceil(1000)).ok()? })
+        Some(ProbeReply {
+            next,
+            confirmed_us: u64::try_from(confirmed.as_nanos().div_ceil(1000)).ok()?,
+        })
     }
 
     /// Records that this replica has accepted an append from its leader.
@@ -87,8 +97,9 @@ impl Staleness {
         self.freshness.complete(at);
     }
 
-    /// Like [`Shared::confirmed_ago`], but returns `None` while a split is in flight. Followers may apply the split before this
-    /// leader does, and the new partition then acknowledges writes that this replica does not know about.
+    /// Like [`Shared::confirmed_ago`], but returns `None` while a split is in flight. Followers may
+    /// apply the split before this leader does, and the new partition then acknowledges writes that
+    /// this replica does not know about.
     fn complete_ago(&self) -> Option<Duration> {
         self.shared.confirmed_ago().filter(|_| !self.shared.acknowledged.is_splitting())
     }
@@ -99,6 +110,9 @@ impl Staleness {
     }
 
     fn unheard(&self) -> String {
-        format!("this replica of {} has not heard from a leader since it started", self.shared.partition)
+        format!(
+            "this replica of {} has not heard from a leader since it started",
+            self.shared.partition
+        )
     }
 }

@@ -13,8 +13,8 @@ pub struct GroupStatus {
     pub term: u64,
     /// The leader's node, as far as this replica knows.
     pub leader: Option<NodeId>,
-    /// Whether this replica is the leader of the current term according to its own Raft core. `leader` is updated a moment
-    /// later.
+    /// Whether this replica is the leader of the current term according to its own Raft core.
+    /// `leader` is updated a moment later.
     pub leads: bool,
     /// The next index to apply.
     pub applied_next: u64,
@@ -32,8 +32,9 @@ pub struct GroupStatus {
     pub voters: Vec<NodeId>,
     /// On the leader: the nodes that have the leader's whole log.
     pub caught_up: Vec<NodeId>,
-    /// On the leader: the nodes whose replicas have lost acknowledged entries, each with the evidence. Such a node is
-    /// running on an older copy of its data directory. It gets no entries from this leader until it is replaced.
+    /// On the leader: the nodes whose replicas have lost acknowledged entries, each with the
+    /// evidence. Such a node is running on an older copy of its data directory. It gets no entries
+    /// from this leader until it is replaced.
     pub reverted: Vec<(NodeId, String)>,
     /// Why the replica has stopped, if it has.
     pub fault: Option<String>,

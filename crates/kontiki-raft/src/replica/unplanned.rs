@@ -1,5 +1,6 @@
-//! Tells unplanned elections from leadership transfers. A replica knows the difference only if it won or was asked to vote, so
-//! it ignores the elections that it has missed. A group's first election replaces no leader, and is ignored too.
+//! Tells unplanned elections from leadership transfers. A replica knows the difference only if it
+//! won or was asked to vote, so it ignores the elections that it has missed. A group's first
+//! election replaces no leader, and is ignored too.
 
 use kontiki_types::NodeId;
 
@@ -26,8 +27,13 @@ impl Unplanned {
     }
 
     pub(super) fn note_leader(&mut self, term: u64, leader: NodeId, is_own: bool) {
-        let Some((_, former)) = self.led.replace((term, leader)).filter(|(before, _)| *before < term) else { return };
-        let is_unplanned = if is_own { self.handed_over != Some(term - 1) } else { self.contested == Some(term) };
+        let Some((_, former)) =
+            self.led.replace((term, leader)).filter(|(before, _)| *before < term)
+        else {
+            return;
+        };
+        let is_unplanned =
+            if is_own { self.handed_over != Some(term - 1) } else { self.contested == Some(term) };
         if is_unplanned {
             self.latest = Some((term, former));
         }

@@ -1,4 +1,5 @@
-//! The point-in-time view of the engine that a replica keeps during a replica check, which compares a partition's replicas.
+//! The point-in-time view of the engine that a replica keeps during a replica check, which compares
+//! a partition's replicas.
 
 use std::sync::Arc;
 
@@ -8,12 +9,12 @@ use tokio::time::{Duration, sleep};
 
 use crate::log::exec::{Exec, discard};
 
-/// An engine snapshot (view) is released after this long even if its check has not ended, because a view keeps overwritten data
-/// on disk.
+/// An engine snapshot (view) is released after this long even if its check has not ended, because a
+/// view keeps overwritten data on disk.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The engine snapshot (view) of the newest replica check, and the log index at which it was taken. The state machine owns it, so
-/// it is released when the replica stops.
+/// The engine snapshot (view) of the newest replica check, and the log index at which it was taken.
+/// The state machine owns it, so it is released when the replica stops.
 pub(crate) struct CheckView {
     kept: Mutex<Option<(u64, Arc<dyn View>)>>,
     exec: Arc<dyn Exec>,
@@ -48,7 +49,8 @@ impl CheckView {
 
     fn release_if(&self, is_meant: impl Fn(u64) -> bool) {
         let released = self.kept.lock().take_if(|(begun, _)| is_meant(*begun));
-        // Drop the view on a blocking thread. Releasing it takes an engine lock, which may be held for as long as the disk hangs.
+        // Drop the view on a blocking thread. Releasing it takes an engine lock, which may be held
+        // for as long as the disk hangs.
         released.into_iter().for_each(|(_, view)| discard(self.exec.as_ref(), view));
     }
 }

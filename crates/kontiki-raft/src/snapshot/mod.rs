@@ -1,5 +1,6 @@
-//! Snapshot transfers, which catch up a replica that needs entries the log no longer has. The leader sends a point-in-time
-//! view of its state, range by range. The receiver stages it next to its own data and then switches to it atomically.
+//! Snapshot transfers, which catch up a replica that needs entries the log no longer has. The
+//! leader sends a point-in-time view of its state, range by range. The receiver stages it next to
+//! its own data and then switches to it atomically.
 //!
 //! ```text
 //!   sender                                             receiver
@@ -12,16 +13,16 @@
 //!               <────── Installed(vote) ─────────────
 //! ```
 //!
-//! Snapshots use a separate connection, so that neither heartbeats nor entries wait behind them. Each side needs memory for
-//! only one window of chunks, whatever the size of the partition. All groups of a node share one rate limit and a few
-//! transfer slots.
+//! Snapshots use a separate connection, so that neither heartbeats nor entries wait behind them.
+//! Each side needs memory for only one window of chunks, whatever the size of the partition. All
+//! groups of a node share one rate limit and a few transfer slots.
 //!
-//! - `wire` defines the messages. `registry` keeps an interrupted transfer for a minute. `rate` limits the network
-//!   bandwidth, and `room` the disk space.
+//! - `wire` defines the messages. `registry` keeps an interrupted transfer for a minute. `rate`
+//!   limits the network bandwidth, and `room` the disk space.
 //! - The sender is in `adapter/snapshot_sender.rs` and the receiver in `node/snapshot_receiver.rs`.
 //!
-//! **Invariant:** a replica is not modified until the whole snapshot has been received and verified. A crash at any point
-//! leaves either the old state or the new one.
+//! **Invariant:** a replica is not modified until the whole snapshot has been received and
+//! verified. A crash at any point leaves either the old state or the new one.
 
 pub(crate) mod check_view;
 pub(crate) mod rate;
@@ -44,23 +45,25 @@ use crate::base::transport::Transport;
 /// Limits for sending and receiving snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
-    /// The maximum bytes per second that this node sends over all transfers. While clients write, the limit is a quarter of this.
-    /// Default 64 MiB/s, minimum 256 KiB/s. If the default is left unchanged, the node may exceed the limit in order to send four
-    /// times as fast as the log grows.
+    /// The maximum bytes per second that this node sends over all transfers. While clients write,
+    /// the limit is a quarter of this. Default 64 MiB/s, minimum 256 KiB/s. If the default is left
+    /// unchanged, the node may exceed the limit in order to send four times as fast as the log
+    /// grows.
     pub bytes_per_second: u64,
-    /// The maximum number of concurrent snapshot transfers in each direction. Default 2, because more would only share the same
-    /// rate.
+    /// The maximum number of concurrent snapshot transfers in each direction. Default 2, because
+    /// more would only share the same rate.
     pub concurrent: usize,
-    /// The total size of the rows in one chunk, in bytes. The default and maximum is 1 MiB. A chunk always holds at least one
-    /// row.
+    /// The total size of the rows in one chunk, in bytes. The default and maximum is 1 MiB. A chunk
+    /// always holds at least one row.
     pub chunk_bytes: usize,
-    /// The disk space in bytes that is left free while a snapshot is received. Default 256 MiB. This space is reserved for the
-    /// Raft log, because a log that cannot be written stops the whole node, whereas a snapshot without space is simply retried.
+    /// The disk space in bytes that is left free while a snapshot is received. Default 256 MiB.
+    /// This space is reserved for the Raft log, because a log that cannot be written stops the
+    /// whole node, whereas a snapshot without space is simply retried.
     pub disk_reserve_bytes: u64,
     /// A snapshot transfer is aborted if it makes no progress for this long, in ms. Default 10 s.
     pub progress_timeout_ms: u64,
-    /// How long an interrupted snapshot transfer can be resumed, in ms. The sender's engine snapshot and the received chunks are
-    /// kept for that long. Default 60 s.
+    /// How long an interrupted snapshot transfer can be resumed, in ms. The sender's engine
+    /// snapshot and the received chunks are kept for that long. Default 60 s.
     pub resume_within_ms: u64,
 }
 
@@ -78,18 +81,21 @@ impl Default for SnapshotOptions {
     }
 }
 
-/// The maximum chunk size. A chunk, its envelope and one row of the maximum size must fit in a message between nodes.
+/// The maximum chunk size. A chunk, its envelope and one row of the maximum size must fit in a
+/// message between nodes.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// The minimum send rate, even while clients write. One row of the maximum size must arrive before the receiver times out.
+/// The minimum send rate, even while clients write. One row of the maximum size must arrive before
+/// the receiver times out.
 const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
 /// The minimum of `progress_timeout_ms`.
 pub(crate) const PROGRESS_TIMEOUT_MS_MIN: u64 = 100;
-/// The maximum number of unacknowledged chunks. It is enough to keep the connection busy while the receiver writes.
+/// The maximum number of unacknowledged chunks. It is enough to keep the connection busy while the
+/// receiver writes.
 pub(crate) const WINDOW_CHUNKS: usize = 4;
 
 impl SnapshotOptions {
-    /// Checks that each value is within its allowed range. If not, returns an `ErrorKind::Config` error that names the
-    /// setting.
+    /// Checks that each value is within its allowed range. If not, returns an `ErrorKind::Config`
+    /// error that names the setting.
     pub fn check(&self) -> Result<(), Error> {
         let within = |name: &str, value: u64, least: u64, most: u64| {
             if (least..=most).contains(&value) {
@@ -101,7 +107,12 @@ impl SnapshotOptions {
         within("bytes_per_second", self.bytes_per_second, BYTES_PER_SECOND_MIN, u64::MAX)?;
         within("concurrent", self.concurrent as u64, 1, 64)?;
         within("chunk_bytes", self.chunk_bytes as u64, 1, CHUNK_BYTES_MAX as u64)?;
-        within("progress_timeout_ms", self.progress_timeout_ms, PROGRESS_TIMEOUT_MS_MIN, 3_600_000)?;
+        within(
+            "progress_timeout_ms",
+            self.progress_timeout_ms,
+            PROGRESS_TIMEOUT_MS_MIN,
+            3_600_000,
+        )?;
         within("resume_within_ms", self.resume_within_ms, 0, 3_600_000)
     }
 
@@ -113,15 +124,18 @@ impl SnapshotOptions {
         Duration::from_millis(self.resume_within_ms)
     }
 
-    /// Returns the effective chunk size. A chunk takes at most a quarter of a second at the configured rate, even while
-    /// clients write, so that a slow transfer does not look like a broken one.
+    /// Returns the effective chunk size. A chunk takes at most a quarter of a second at the
+    /// configured rate, even while clients write, so that a slow transfer does not look like a
+    /// broken one.
     pub(crate) fn chunk_bytes(&self) -> usize {
-        let quarter = usize::try_from(self.bytes_per_second / u64::from(4 * BESIDE_WRITES)).unwrap_or(CHUNK_BYTES_MAX);
+        let quarter = usize::try_from(self.bytes_per_second / u64::from(4 * BESIDE_WRITES))
+            .unwrap_or(CHUNK_BYTES_MAX);
         self.chunk_bytes.min(quarter)
     }
 }
 
-/// Awaits one step of a snapshot transfer with a peer. Times out once no bytes have moved for the duration of `progress_timeout`.
+/// Awaits one step of a snapshot transfer with a peer. Times out once no bytes have moved for the
+/// duration of `progress_timeout`.
 pub(crate) async fn while_progressing<T>(
     transport: &dyn Transport,
     peer: NodeId,
@@ -135,8 +149,9 @@ pub(crate) async fn while_progressing<T>(
         if result.is_ok() {
             return result;
         }
-        wait =
-            transport.last_snapshot_transfer(peer).map_or(Duration::ZERO, |last| progress_timeout.saturating_sub(last.elapsed()));
+        wait = transport
+            .last_snapshot_transfer(peer)
+            .map_or(Duration::ZERO, |last| progress_timeout.saturating_sub(last.elapsed()));
         if wait.is_zero() {
             return result;
         }
@@ -202,7 +217,9 @@ impl Shared {
     }
 
     pub(crate) fn stats(&self) -> SnapshotStats {
-        let busy = |places: &Semaphore| self.options.concurrent.saturating_sub(places.available_permits()) as u64;
+        let busy = |places: &Semaphore| {
+            self.options.concurrent.saturating_sub(places.available_permits()) as u64
+        };
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SnapshotStats {
             sending: busy(&self.sending),

@@ -1,13 +1,16 @@
-//! The rate limit for sending snapshots, in bytes per second over all snapshot transfers of a node. The limit drops to a quarter
-//! while clients write. Each sender waits until the bytes reserved before its own have had time to be sent at that rate.
+//! The rate limit for sending snapshots, in bytes per second over all snapshot transfers of a node.
+//! The limit drops to a quarter while clients write. Each sender waits until the bytes reserved
+//! before its own have had time to be sent at that rate.
 //!
-//! The limit protects the CPU more than the network, because all data that is sent must be read, checksummed and encoded
-//! here. Client writes are detected from the load of the log, which receives the writes of all groups, including those that
-//! this node only follows. However, a log that grows too large is trimmed, which makes a snapshot that is still in transit
-//! useless. While the log is too large, snapshots therefore get the full rate.
+//! The limit protects the CPU more than the network, because all data that is sent must be read,
+//! checksummed and encoded here. Client writes are detected from the load of the log, which
+//! receives the writes of all groups, including those that this node only follows. However, a log
+//! that grows too large is trimmed, which makes a snapshot that is still in transit useless. While
+//! the log is too large, snapshots therefore get the full rate.
 //!
-//! A transfer must also outrun the writers, or its receiver would never catch up. The rate is therefore at least four times
-//! the log's growth rate, unless an operator has configured a rate, which is then a hard cap.
+//! A transfer must also outrun the writers, or its receiver would never catch up. The rate is
+//! therefore at least four times the log's growth rate, unless an operator has configured a rate,
+//! which is then a hard cap.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,14 +23,16 @@ use super::BYTES_PER_SECOND_MIN;
 
 /// The snapshot send rate is divided by this while clients write.
 pub(crate) const BESIDE_WRITES: u32 = 4;
-/// Unless an operator has capped it, the snapshot send rate is at least this many times the log's growth rate.
+/// Unless an operator has capped it, the snapshot send rate is at least this many times the log's
+/// growth rate.
 const TIMES_GROWTH: u64 = 4;
 /// How often the log's load is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
-/// The longest pause after one chunk. A chunk with a very large row would otherwise silence the sender until the receiver gives up.
+/// The longest pause after one chunk. A chunk with a very large row would otherwise silence the
+/// sender until the receiver gives up.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
-/// Clients count as writing if the log receives more than this many requests per `SAMPLE_EVERY`, that is, more than a hundred
-/// per second. Membership changes alone stay far below that.
+/// Clients count as writing if the log receives more than this many requests per `SAMPLE_EVERY`,
+/// that is, more than a hundred per second. Membership changes alone stay far below that.
 const QUIET_REQUESTS: u64 = 25;
 
 /// The load of the log.
@@ -59,7 +64,8 @@ struct RateState {
     free_at: Option<Instant>,
     /// The time and the result of the last sample.
     sampled: Option<(Instant, LogLoad)>,
-    /// The log's growth rate in bytes per second. It is a moving average, because writes come in bursts.
+    /// The log's growth rate in bytes per second. It is a moving average, because writes come in
+    /// bursts.
     growth: u64,
     /// Whether the reduced rate applies: clients are writing, and the log is within its size limit.
     gives_way: bool,
@@ -87,10 +93,14 @@ impl Rate {
         state.sample(now, &self.log);
         let part = (self.bytes_per_second / u64::from(BESIDE_WRITES)).max(BYTES_PER_SECOND_MIN);
         let rate = if state.gives_way { part } else { self.bytes_per_second };
-        let rate =
-            if self.is_capped.load(Ordering::Relaxed) { rate } else { rate.max(state.growth.saturating_mul(TIMES_GROWTH)) };
+        let rate = if self.is_capped.load(Ordering::Relaxed) {
+            rate
+        } else {
+            rate.max(state.growth.saturating_mul(TIMES_GROWTH))
+        };
         let at = state.free_at.map_or(now, |free| free.max(now));
-        state.free_at = Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX));
+        state.free_at =
+            Some(at + Duration::from_secs_f64(bytes as f64 / rate as f64).min(PAUSE_MAX));
         at
     }
 }
@@ -102,9 +112,11 @@ impl RateState {
         }
         let load = log();
         if let Some((at, before)) = self.sampled {
-            let quiet = QUIET_REQUESTS as f64 * now.duration_since(at).as_secs_f64() / SAMPLE_EVERY.as_secs_f64();
+            let quiet = QUIET_REQUESTS as f64 * now.duration_since(at).as_secs_f64()
+                / SAMPLE_EVERY.as_secs_f64();
             self.gives_way = (load.requests - before.requests) as f64 > quiet && !load.is_full;
-            let per_second = u128::from(load.bytes - before.bytes) * 1000 / now.duration_since(at).as_millis().max(1);
+            let per_second = u128::from(load.bytes - before.bytes) * 1000
+                / now.duration_since(at).as_millis().max(1);
             self.growth = self.growth.midpoint(u64::try_from(per_second).unwrap_or(u64::MAX));
         }
         self.sampled = Some((now, load));
@@ -137,11 +149,14 @@ mod tests {
             let log = log.clone();
             Rate::new(most, true, Arc::new(move || *log.lock()))
         };
-        // Reserves a tenth of a second's worth of bytes on an idle limiter, and returns how long the limiter then stays busy.
+        // Reserves a tenth of a second's worth of bytes on an idle limiter, and returns how long
+        // the limiter then stays busy.
         let lasts = |rate: &Rate, after_s: u64, requests_per_s: u64, is_full: bool| {
             *log.lock() = LogLoad { requests: 1000 + after_s * requests_per_s, bytes: 0, is_full };
             let now = start + Duration::from_secs(after_s);
-            (rate.book(now, (rate.bytes_per_second / 10) as usize), rate.book(now, 0) - now).1.as_millis()
+            (rate.book(now, (rate.bytes_per_second / 10) as usize), rate.book(now, 0) - now)
+                .1
+                .as_millis()
         };
         let fast = rate(RATE);
         assert_eq!(lasts(&fast, 0, 0, false), 99, "nothing is known yet");
@@ -165,7 +180,8 @@ mod tests {
                 rate.cap();
             }
             for second in 0..=30 {
-                *log.lock() = LogLoad { requests: 1000 * second, bytes: RATE * second, is_full: false };
+                *log.lock() =
+                    LogLoad { requests: 1000 * second, bytes: RATE * second, is_full: false };
                 rate.book(start + Duration::from_secs(second), 0);
             }
             let now = start + Duration::from_secs(30);

@@ -1,14 +1,15 @@
-//! Keeps interrupted snapshot transfers for about a minute, so that they can be resumed. The sender keeps the engine snapshot
-//! (called a view), and the receiver keeps the chunks that have arrived. Neither is kept longer, because a view retains
-//! overwritten data on disk and the chunks take extra space.
+//! Keeps interrupted snapshot transfers for about a minute, so that they can be resumed. The sender
+//! keeps the engine snapshot (called a view), and the receiver keeps the chunks that have arrived.
+//! Neither is kept longer, because a view retains overwritten data on disk and the chunks take
+//! extra space.
 //!
-//! **Invariant:** a view is released if no target makes progress with it, no matter how often a target accepts it. A receiver
-//! with a full disk keeps accepting and then failing, and the view would otherwise retain the log and the overwritten data
-//! indefinitely.
+//! **Invariant:** a view is released if no target makes progress with it, no matter how often a
+//! target accepts it. A receiver with a full disk keeps accepting and then failing, and the view
+//! would otherwise retain the log and the overwritten data indefinitely.
 //!
-//! openraft requests a snapshot again at every attempt, and assumes afterwards that the target has that snapshot's log
-//! position. The state machine therefore returns the retained view again, for any target. Each target has its own position
-//! in the view.
+//! openraft requests a snapshot again at every attempt, and assumes afterwards that the target has
+//! that snapshot's log position. The state machine therefore returns the retained view again, for
+//! any target. Each target has its own position in the view.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use tokio_util::sync::CancellationToken;
 use super::wire::{Totals, TransferId};
 use crate::base::type_config::{LogId, StoredMembership};
 
-/// A point-in-time view of a replica that is retained for sending as a snapshot, and each target's progress through it.
+/// A point-in-time view of a replica that is retained for sending as a snapshot, and each target's
+/// progress through it.
 pub(crate) struct Pin {
     pub(crate) id: TransferId,
     pub(crate) export: Export,
@@ -36,9 +38,11 @@ pub(crate) struct Pin {
 
 #[derive(Default)]
 struct Target {
-    /// The start position of each chunk, from the first unacknowledged one up to and including the next one to send.
+    /// The start position of each chunk, from the first unacknowledged one up to and including the
+    /// next one to send.
     starts: VecDeque<ChunkStart>,
-    /// Whether the receiver must restart from the beginning, because it requested a chunk that is unknown here.
+    /// Whether the receiver must restart from the beginning, because it requested a chunk that is
+    /// unknown here.
     must_restart: bool,
     /// The highest number of chunks that the target has acknowledged in any attempt.
     furthest: u64,
@@ -52,7 +56,12 @@ pub(crate) struct ChunkStart {
 }
 
 impl Pin {
-    pub(crate) fn new(id: TransferId, export: Export, last: LogId, membership: StoredMembership) -> Arc<Self> {
+    pub(crate) fn new(
+        id: TransferId,
+        export: Export,
+        last: LogId,
+        membership: StoredMembership,
+    ) -> Arc<Self> {
         Arc::new(Self { id, export, last, membership, targets: Mutex::default() })
     }
 
@@ -61,8 +70,8 @@ impl Pin {
         self.targets.lock().get(&target.0).is_some_and(|target| target.must_restart)
     }
 
-    /// Returns where to resume when the receiver requests chunk `next`, which begins at `from`. Returns `None` if that
-    /// chunk is unknown here.
+    /// Returns where to resume when the receiver requests chunk `next`, which begins at `from`.
+    /// Returns `None` if that chunk is unknown here.
     pub(crate) fn resume(&self, target: ReplicaId, next: u64, from: &Bytes) -> Option<ChunkStart> {
         let mut targets = self.targets.lock();
         let target = targets.entry(target.0).or_default();
@@ -71,7 +80,11 @@ impl Pin {
             target.starts.push_back(ChunkStart::default());
             return Some(ChunkStart::default());
         }
-        let start = target.starts.iter().find(|start| start.before.chunks == next && start.from == *from).cloned();
+        let start = target
+            .starts
+            .iter()
+            .find(|start| start.before.chunks == next && start.from == *from)
+            .cloned();
         target.must_restart = start.is_none();
         start
     }
@@ -84,8 +97,8 @@ impl Pin {
         starts.push_back(next.clone());
     }
 
-    /// Records that the receiver has stored a chunk. Returns whether the receiver has now got further than in any earlier
-    /// attempt.
+    /// Records that the receiver has stored a chunk. Returns whether the receiver has now got
+    /// further than in any earlier attempt.
     pub(crate) fn acknowledged(&self, target: ReplicaId, number: u64) -> bool {
         let mut targets = self.targets.lock();
         let target = targets.entry(target.0).or_default();
@@ -96,7 +109,8 @@ impl Pin {
     }
 }
 
-/// Holds the engine snapshot (view) that a group's snapshot transfers read from, while any of them is unfinished.
+/// Holds the engine snapshot (view) that a group's snapshot transfers read from, while any of them
+/// is unfinished.
 #[derive(Default)]
 pub(crate) struct Outgoing {
     held: Mutex<Option<Held>>,
@@ -115,25 +129,33 @@ impl Outgoing {
         self.views.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the retained snapshot view if it is still usable. The entries after it must still be in the log (`purged` is the
-    /// last purged index). The view must also have the partition's current epoch, because a replica that joined later knows the
-    /// newer descriptor and refuses an older state.
+    /// Returns the retained snapshot view if it is still usable. The entries after it must still be
+    /// in the log (`purged` is the last purged index). The view must also have the partition's
+    /// current epoch, because a replica that joined later knows the newer descriptor and refuses an
+    /// older state.
     pub(crate) fn held(&self, purged: Option<u64>, epoch: Epoch) -> Option<Arc<Pin>> {
         let mut held = self.held.lock();
-        let is_of_use =
-            |pin: &Pin| purged.is_none_or(|purged| pin.last.index >= purged) && pin.export.header().descriptor.epoch == epoch;
+        let is_of_use = |pin: &Pin| {
+            purged.is_none_or(|purged| pin.last.index >= purged)
+                && pin.export.header().descriptor.epoch == epoch
+        };
         if held.as_ref().is_some_and(|held| !is_of_use(&held.pin)) {
             *held = None;
         }
         held.as_ref().map(|held| held.pin.clone())
     }
 
-    /// Records that a target has accepted a snapshot, and retains its view. If another view is already retained, that one is kept
-    /// instead, and this view lives only as long as its transfer attempt. Do not call this before the target accepts: openraft
-    /// retries a down target indefinitely, and a retained view blocks log trimming.
+    /// Records that a target has accepted a snapshot, and retains its view. If another view is
+    /// already retained, that one is kept instead, and this view lives only as long as its transfer
+    /// attempt. Do not call this before the target accepts: openraft retries a down target
+    /// indefinitely, and a retained view blocks log trimming.
     pub(crate) fn begin(&self, pin: &Arc<Pin>, target: ReplicaId) {
         let mut held = self.held.lock();
-        let held = held.get_or_insert_with(|| Held { pin: pin.clone(), used: Instant::now(), unfinished: HashSet::new() });
+        let held = held.get_or_insert_with(|| Held {
+            pin: pin.clone(),
+            used: Instant::now(),
+            unfinished: HashSet::new(),
+        });
         if Arc::ptr_eq(&held.pin, pin) && held.unfinished.insert(target.0) {
             held.used = Instant::now();
         }
@@ -167,7 +189,8 @@ impl Outgoing {
         *self.held.lock() = None;
     }
 
-    /// Releases the retained engine snapshot if no target has made progress with it for the duration of `after`.
+    /// Releases the retained engine snapshot if no target has made progress with it for the
+    /// duration of `after`.
     pub(crate) fn sweep(&self, after: Duration) {
         let mut held = self.held.lock();
         if held.as_ref().is_some_and(|held| held.used.elapsed() >= after) {
@@ -186,7 +209,8 @@ pub(crate) struct Staged {
     pub(crate) used: Instant,
 }
 
-/// Holds the partly received snapshot of a group, one at a time. A later valid transfer attempt takes over from the current one.
+/// Holds the partly received snapshot of a group, one at a time. A later valid transfer attempt
+/// takes over from the current one.
 #[derive(Default)]
 pub(crate) struct Incoming {
     present: Mutex<CancellationToken>,
@@ -201,14 +225,15 @@ impl Incoming {
         token
     }
 
-    /// Cancels the current transfer attempt and returns the received chunks, which must be dropped on a blocking thread.
+    /// Cancels the current transfer attempt and returns the received chunks, which must be dropped
+    /// on a blocking thread.
     pub(crate) async fn clear(&self) -> Option<Staged> {
         self.take_over();
         self.staged.lock().await.take()
     }
 
-    /// Removes and returns the received chunks if none has been added for the duration of `after`. The chunks must be dropped on
-    /// a blocking thread.
+    /// Removes and returns the received chunks if none has been added for the duration of `after`.
+    /// The chunks must be dropped on a blocking thread.
     pub(crate) fn sweep(&self, after: Duration) -> Option<Staged> {
         self.staged.try_lock().ok()?.take_if(|staged| staged.used.elapsed() >= after)
     }

@@ -1,5 +1,5 @@
-//! Reserves the last free space of the disk for the Raft log. If the log cannot be written, the node stops with all its
-//! replicas, whereas a refused snapshot only has to be retried.
+//! Reserves the last free space of the disk for the Raft log. If the log cannot be written, the
+//! node stops with all its replicas, whereas a refused snapshot only has to be retried.
 
 use std::io;
 use std::sync::Arc;
@@ -16,15 +16,25 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// Fails if less than the reserve is free. It queries the disk, so call it on a blocking thread. A chunk or two may be
-    /// written between two checks, which is small compared with the reserve.
+    /// Fails if less than the reserve is free. It queries the disk, so call it on a blocking
+    /// thread. A chunk or two may be written between two checks, which is small compared with the
+    /// reserve.
     pub(crate) fn check(&self) -> Result<(), Fault> {
-        let free = self.disk.free_bytes().map_err(|error| Fault::io("asking how much room the disk has", error))?;
+        let free = self
+            .disk
+            .free_bytes()
+            .map_err(|error| Fault::io("asking how much room the disk has", error))?;
         let Some(free) = free.filter(|free| *free < self.reserve_bytes) else { return Ok(()) };
         let at = self.disk.place("");
         let kept = self.reserve_bytes;
-        let why = format!("{free} bytes are free at {at}, and the last {kept} are kept for the raft log; make room on that disk");
-        Err(Fault::io("looking for room on the disk", io::Error::new(io::ErrorKind::StorageFull, why)))
+        let why = format!(
+            "{free} bytes are free at {at}, and the last {kept} are kept for the raft log; make \
+             room on that disk"
+        );
+        Err(Fault::io(
+            "looking for room on the disk",
+            io::Error::new(io::ErrorKind::StorageFull, why),
+        ))
     }
 }
 
@@ -42,10 +52,17 @@ mod tests {
         let room = |reserve_bytes| Room { disk: disk.clone(), reserve_bytes };
         room(0).check().expect("nothing is kept");
         let why = room(u64::MAX).check().expect_err("everything is kept").to_string();
-        for word in [&folder.path().display().to_string(), "bytes are free", "kept for the raft log", "make room"] {
+        for word in [
+            &folder.path().display().to_string(),
+            "bytes are free",
+            "kept for the raft log",
+            "make room",
+        ] {
             assert!(why.contains(word), "`{word}` is missing in: {why}");
         }
         let unbounded: Arc<dyn Disk> = Arc::new(SimulatedDisk::new(1));
-        Room { disk: unbounded, reserve_bytes: u64::MAX }.check().expect("it says nothing of its size");
+        Room { disk: unbounded, reserve_bytes: u64::MAX }
+            .check()
+            .expect("it says nothing of its size");
     }
 }

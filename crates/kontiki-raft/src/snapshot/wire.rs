@@ -1,5 +1,6 @@
-//! The messages between the sender and the receiver of a snapshot. The header is the envelope's payload, and the rows of a
-//! chunk are its attachment. The payload's first byte is the encoding's format.
+//! The messages between the sender and the receiver of a snapshot. The header is the envelope's
+//! payload, and the rows of a chunk are its attachment. The payload's first byte is the encoding's
+//! format.
 
 use bytes::Bytes;
 use kontiki_types::encoding;
@@ -9,14 +10,14 @@ use crate::base::codec::{self, WireLogId, WireVote};
 use crate::base::transport::{Refusal, TransportError};
 use crate::base::type_config::{LogId, StoredMembership, Vote};
 
-/// Identifies the transfer of one snapshot of a replica to a target. The sender chooses the id, which is only compared for
-/// equality.
+/// Identifies the transfer of one snapshot of a replica to a target. The sender chooses the id,
+/// which is only compared for equality.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct TransferId {
     /// Distinguishes the starts (incarnations) of the sender's node.
     pub(crate) start: u64,
-    /// `term`, `leader` and `index` form the snapshot's log position. Two snapshots of a replica have the same position only if
-    /// they hold the same state.
+    /// `term`, `leader` and `index` form the snapshot's log position. Two snapshots of a replica
+    /// have the same position only if they hold the same state.
     pub(crate) term: u64,
     pub(crate) leader: u64,
     pub(crate) index: u64,
@@ -28,7 +29,14 @@ pub(crate) struct TransferId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Up {
     /// Offers a snapshot.
-    Offer { id: TransferId, vote: Vote, last: LogId, membership: StoredMembership, header: Bytes, must_restart: bool },
+    Offer {
+        id: TransferId,
+        vote: Vote,
+        last: LogId,
+        membership: StoredMembership,
+        header: Bytes,
+        must_restart: bool,
+    },
     /// All rows of a sub-range. The rows are sent as the attachment.
     Chunk { number: u64, from: Bytes, to: Bytes, crc: u32 },
     /// All chunks have been sent.
@@ -40,7 +48,8 @@ pub(crate) enum Up {
 pub(crate) enum Down {
     /// The sender should continue with chunk `next`, which begins at `from`.
     Accept { next: u64, from: Bytes },
-    /// The snapshot is not needed, because its entries are already applied or in the receiver's log.
+    /// The snapshot is not needed, because its entries are already applied or in the receiver's
+    /// log.
     Have { vote: Vote },
     /// The sender is no longer the leader.
     HigherVote { vote: Vote },
@@ -74,12 +83,17 @@ impl Totals {
     pub(crate) fn plus(self, rows: u64, bytes: u64, crc: u32) -> Self {
         let mut digest = crc32fast::Hasher::new_with_initial(self.digest);
         digest.update(&crc.to_le_bytes());
-        Self { chunks: self.chunks + 1, rows: self.rows + rows, bytes: self.bytes + bytes, digest: digest.finalize() }
+        Self {
+            chunks: self.chunks + 1,
+            rows: self.rows + rows,
+            bytes: self.bytes + bytes,
+            digest: digest.finalize(),
+        }
     }
 }
 
-/// Returns the CRC of a chunk. It covers the chunk's number, key range and rows, so that none of them can be swapped
-/// undetected.
+/// Returns the CRC of a chunk. It covers the chunk's number, key range and rows, so that none of
+/// them can be swapped undetected.
 pub(crate) fn chunk_crc(number: u64, from: &[u8], to: &[u8], rows: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&number.to_le_bytes());
@@ -93,9 +107,23 @@ pub(crate) fn chunk_crc(number: u64, from: &[u8], to: &[u8], rows: &[u8]) -> u32
 
 #[derive(Serialize, Deserialize)]
 enum WireUp {
-    Offer { id: TransferId, vote: WireVote, last: WireLogId, membership: Bytes, header: Bytes, must_restart: bool },
-    Chunk { number: u64, from: Bytes, to: Bytes, crc: u32 },
-    Finish { totals: Totals },
+    Offer {
+        id: TransferId,
+        vote: WireVote,
+        last: WireLogId,
+        membership: Bytes,
+        header: Bytes,
+        must_restart: bool,
+    },
+    Chunk {
+        number: u64,
+        from: Bytes,
+        to: Bytes,
+        crc: u32,
+    },
+    Finish {
+        totals: Totals,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -131,8 +159,16 @@ impl Up {
         let wire: WireUp = encoding::decode(payload).map_err(|error| unreadable(&error))?;
         Ok(match wire {
             WireUp::Offer { id, vote, last, membership, header, must_restart } => {
-                let membership = codec::decode_stored_membership(&membership).map_err(|fault| unreadable(&fault))?;
-                Self::Offer { id, vote: vote.into(), last: last.into(), membership, header, must_restart }
+                let membership = codec::decode_stored_membership(&membership)
+                    .map_err(|fault| unreadable(&fault))?;
+                Self::Offer {
+                    id,
+                    vote: vote.into(),
+                    last: last.into(),
+                    membership,
+                    header,
+                    must_restart,
+                }
             }
             WireUp::Chunk { number, from, to, crc } => Self::Chunk { number, from, to, crc },
             WireUp::Finish { totals } => Self::Finish { totals },
@@ -171,7 +207,10 @@ impl Down {
 }
 
 fn unreadable(error: &dyn std::fmt::Display) -> TransportError {
-    TransportError::refused(Refusal::Malformed, format!("a message about a snapshot does not parse: {error}"))
+    TransportError::refused(
+        Refusal::Malformed,
+        format!("a message about a snapshot does not parse: {error}"),
+    )
 }
 
 #[cfg(test)]
@@ -185,7 +224,8 @@ mod tests {
         let vote = Vote { leader_id, committed: true };
         let last = LogId { leader_id, index: 9 };
         let id = TransferId { start: 1, term: 3, leader: 2, index: 9, view: 4 };
-        let membership = StoredMembership::new(Some(last), crate::base::type_config::Membership::default());
+        let membership =
+            StoredMembership::new(Some(last), crate::base::type_config::Membership::default());
         let totals = Totals::default().plus(3, 100, 7).plus(1, 10, 8);
         let ups = [
             Up::Offer { id, vote, last, membership, header: "header".into(), must_restart: true },
@@ -214,13 +254,21 @@ mod tests {
 
         assert!(Up::decode(b"\x01junk").is_err() && Down::decode(b"").is_err());
         assert_eq!((totals.chunks, totals.rows, totals.bytes), (2, 4, 110));
-        assert_ne!(totals.digest, Totals::default().plus(1, 10, 8).plus(3, 100, 7).digest, "order counts");
+        assert_ne!(
+            totals.digest,
+            Totals::default().plus(1, 10, 8).plus(3, 100, 7).digest,
+            "order counts"
+        );
     }
 
     #[test]
     fn a_chunks_crc_covers_its_place_too() {
         let good = chunk_crc(1, b"a", b"b", b"rows");
-        for other in [chunk_crc(2, b"a", b"b", b"rows"), chunk_crc(1, b"ab", b"", b"rows"), chunk_crc(1, b"a", b"b", b"rowz")] {
+        for other in [
+            chunk_crc(2, b"a", b"b", b"rows"),
+            chunk_crc(1, b"ab", b"", b"rows"),
+            chunk_crc(1, b"a", b"b", b"rowz"),
+        ] {
             assert_ne!(good, other);
         }
     }

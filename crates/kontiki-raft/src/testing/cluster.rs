@@ -1,5 +1,5 @@
-//! A cluster in one process: the real log on real files, the real state machine on an in-memory engine, openraft, and a
-//! network whose links can be cut.
+//! A cluster in one process: the real log on real files, the real state machine on an in-memory
+//! engine, openraft, and a network whose links can be cut.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,17 @@ use kontiki_types::command::OwnedWrite;
 use kontiki_types::partition::{Incarnation, Replica, Role};
 use kontiki_types::read::ReadData;
 use kontiki_types::{
-    CallError, ClusterId, ClusterLevel, Descriptor, KeyRange, Level, Lineage, NamespaceId, NodeId, Op, PartitionId, Read,
-    ReadLevel, ReplicaId, RequestId, StoreId, Token, Version, Write, WriteReply, key,
+    CallError, ClusterId, ClusterLevel, Descriptor, KeyRange, Level, Lineage, NamespaceId, NodeId,
+    Op, PartitionId, Read, ReadLevel, ReplicaId, RequestId, StoreId, Token, Version, Write,
+    WriteReply, key,
 };
 use tempfile::TempDir;
 
 use crate::testing::full::{Fillable, FillableDisk, Troubles};
 use crate::testing::{Acquaintance, Threads, Wires, copy_files};
-use crate::{Group, Groups, GroupsConfig, HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
+use crate::{
+    Group, Groups, GroupsConfig, HistoryOptions, LogRetention, RaftOptions, SnapshotOptions,
+};
 
 pub(crate) const PARTITION: PartitionId = PartitionId(2);
 pub(crate) const WAIT: Duration = Duration::from_secs(10);
@@ -73,7 +76,8 @@ pub(crate) struct Cluster {
 }
 
 pub(crate) fn config(node: &TestNode, wires: &Wires) -> GroupsConfig {
-    let engine: Arc<dyn Engine> = Arc::new(Fillable { engine: node.engine.clone(), troubles: node.troubles.clone() });
+    let engine: Arc<dyn Engine> =
+        Arc::new(Fillable { engine: node.engine.clone(), troubles: node.troubles.clone() });
     GroupsConfig {
         cluster: ClusterId([7; 16]),
         cluster_name: "test".into(),
@@ -100,7 +104,8 @@ pub(crate) fn config(node: &TestNode, wires: &Wires) -> GroupsConfig {
     }
 }
 
-/// Makes groups quiesce as early as possible, because every property must also hold for quiescent groups.
+/// Makes groups quiesce as early as possible, because every property must also hold for quiescent
+/// groups.
 fn options() -> RaftOptions {
     RaftOptions { rest_after_ms: 100, ..RaftOptions::default() }
 }
@@ -127,13 +132,22 @@ impl Cluster {
     }
 
     /// Like `start_with`, with the given snapshot options.
-    pub(crate) async fn start_as(voters: u64, retention: LogRetention, snapshots: SnapshotOptions) -> Self {
+    pub(crate) async fn start_as(
+        voters: u64,
+        retention: LogRetention,
+        snapshots: SnapshotOptions,
+    ) -> Self {
         Self { retention, snapshots, ..Self::empty() }.filled(voters).await
     }
 
     /// Starts three nodes, all voters, with an election timeout of an hour.
     pub(crate) async fn start_patient() -> Self {
-        Self::start_timed(RaftOptions { election_min_ms: 3_600_000, election_max_ms: 3_600_001, ..options() }).await
+        Self::start_timed(RaftOptions {
+            election_min_ms: 3_600_000,
+            election_max_ms: 3_600_001,
+            ..options()
+        })
+        .await
     }
 
     /// Starts three nodes, all voters, with the given Raft timers.
@@ -144,7 +158,14 @@ impl Cluster {
     pub(crate) fn empty() -> Self {
         let retention = LogRetention::default();
         let snapshots = SnapshotOptions::default();
-        Self { wires: Wires::default(), nodes: vec![], groups: vec![], retention, snapshots, options: options() }
+        Self {
+            wires: Wires::default(),
+            nodes: vec![],
+            groups: vec![],
+            retention,
+            snapshots,
+            options: options(),
+        }
     }
 
     /// Adds `voters` nodes to an empty cluster and starts them, all as voters.
@@ -215,7 +236,9 @@ impl Cluster {
 
     /// Returns the index of the node that holds a replica.
     pub(crate) fn place_of(&self, group: &Group) -> usize {
-        let holds = |groups: &Arc<Groups>| groups.get(PARTITION).is_some_and(|held| held.replica() == group.replica());
+        let holds = |groups: &Arc<Groups>| {
+            groups.get(PARTITION).is_some_and(|held| held.replica() == group.replica())
+        };
         self.groups.iter().position(|groups| groups.as_ref().is_some_and(holds)).expect("running")
     }
 
@@ -225,22 +248,33 @@ impl Cluster {
             loop {
                 for group in self.running() {
                     if group.is_leader()
-                        && group.read(&ReadLevel::Linearizable, &Read::Clock, Duration::from_secs(1)).await.is_ok()
+                        && group
+                            .read(&ReadLevel::Linearizable, &Read::Clock, Duration::from_secs(1))
+                            .await
+                            .is_ok()
                     {
                         return group;
                     }
                 }
                 let mut watches: Vec<_> = self.running().map(|group| group.leadership()).collect();
                 let changes = watches.iter_mut().map(|watch| Box::pin(watch.changed()));
-                let _ = tokio::time::timeout(Duration::from_millis(100), futures::future::select_all(changes)).await;
+                let _ = tokio::time::timeout(
+                    Duration::from_millis(100),
+                    futures::future::select_all(changes),
+                )
+                .await;
             }
         };
         tokio::time::timeout(WAIT, search).await.expect("a leader in time")
     }
 
-    /// Retries an operation on the leader until it succeeds. The leader may change, and the operation may have to wait for an
-    /// earlier one to finish.
-    pub(crate) async fn on_leader<T>(&self, what: &str, mut step: impl AsyncFnMut(&Group) -> Result<T, CallError>) -> T {
+    /// Retries an operation on the leader until it succeeds. The leader may change, and the
+    /// operation may have to wait for an earlier one to finish.
+    pub(crate) async fn on_leader<T>(
+        &self,
+        what: &str,
+        mut step: impl AsyncFnMut(&Group) -> Result<T, CallError>,
+    ) -> T {
         let trying = async {
             loop {
                 let leader = self.leader().await;
@@ -251,14 +285,20 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(3 * WAIT, trying).await.unwrap_or_else(|_| panic!("{what}: not in time"))
+        tokio::time::timeout(3 * WAIT, trying)
+            .await
+            .unwrap_or_else(|_| panic!("{what}: not in time"))
     }
 
     /// Adds a replica on a node to the descriptor and opens it there. It is not a learner yet.
     pub(crate) async fn join(&self, leader: &Group, at: usize) -> ReplicaId {
         let mut descriptor = leader.descriptor().as_ref().clone();
         let replica = descriptor.next_replica;
-        descriptor.replicas.push(Replica { id: replica, node: self.nodes[at].id, role: Role::Joining });
+        descriptor.replicas.push(Replica {
+            id: replica,
+            node: self.nodes[at].id,
+            role: Role::Joining,
+        });
         descriptor.next_replica = ReplicaId(replica.0 + 1);
         descriptor.epoch.conf += 1;
         leader.set_descriptor(descriptor.clone()).await.expect("announced");
@@ -268,12 +308,18 @@ impl Cluster {
 
     /// Adds an opened replica to the group as a learner.
     pub(crate) async fn add_learner(&self, replica: ReplicaId, node: NodeId) {
-        self.on_leader("the learner", async |leader| leader.add_learner(replica, node, leader.membership().seen).await).await;
+        self.on_leader("the learner", async |leader| {
+            leader.add_learner(replica, node, leader.membership().seen).await
+        })
+        .await;
     }
 
     /// Waits until a replica has (nearly) the whole log.
     pub(crate) async fn caught_up(&self, replica: ReplicaId) {
-        eventually("it catches up", async || self.leader().await.membership().lag(replica).is_some_and(|lag| lag < 8)).await;
+        eventually("it catches up", async || {
+            self.leader().await.membership().lag(replica).is_some_and(|lag| lag < 8)
+        })
+        .await;
     }
 
     /// Writes on the leader, and retries until the write is acknowledged.
@@ -301,8 +347,13 @@ pub(crate) fn put(name: &str, value: &str, request: Option<RequestId>) -> OwnedW
     Write { epoch: descriptor().epoch, request, conditions: vec![], ops: vec![op] }
 }
 
-pub(crate) async fn get(group: &Group, level: &ReadLevel, name: &str) -> Result<Option<Bytes>, CallError> {
-    let reply = group.read(level, &Read::Get { keys: vec![user(name)] }, Duration::from_secs(2)).await?;
+pub(crate) async fn get(
+    group: &Group,
+    level: &ReadLevel,
+    name: &str,
+) -> Result<Option<Bytes>, CallError> {
+    let reply =
+        group.read(level, &Read::Get { keys: vec![user(name)] }, Duration::from_secs(2)).await?;
     let ReadData::Values(values) = reply.data else { panic!("asked for values") };
     Ok(values.into_iter().next().flatten().map(|row| row.value))
 }

@@ -1,5 +1,5 @@
-//! An in-memory engine with injectable disk faults. It can run out of space just for incoming snapshots, be slow, or get stuck so
-//! that it must be reopened.
+//! An in-memory engine with injectable disk faults. It can run out of space just for incoming
+//! snapshots, be slow, or get stuck so that it must be reopened.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_storage::disk::{Disk, DiskFile, FileDisk};
 use kontiki_storage::engine::{
-    Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample, Stage, View,
+    Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample,
+    Stage, View,
 };
 use kontiki_types::Fault;
 
@@ -51,7 +52,8 @@ fn wait(slow_ms: u64) {
     std::thread::sleep(Duration::from_millis(slow_ms));
 }
 
-/// The longest injected write stall, in ms. A test that ends the stall itself does so well before this.
+/// The longest injected write stall, in ms. A test that ends the stall itself does so well before
+/// this.
 const HELD_BACK_MS_MAX: u64 = 20_000;
 
 impl Fillable {
@@ -82,7 +84,8 @@ impl Engine for Fillable {
     }
 
     fn write_now(&self, batch: &Batch) -> Result<bool, Fault> {
-        let waits = self.troubles.held_back.load(Ordering::SeqCst) || self.troubles.applies_ms.load(Ordering::SeqCst) > 0;
+        let waits = self.troubles.held_back.load(Ordering::SeqCst)
+            || self.troubles.applies_ms.load(Ordering::SeqCst) > 0;
         if waits { Ok(false) } else { self.write(batch).map(|()| true) }
     }
 
@@ -168,7 +171,10 @@ impl Disk for FillableDisk {
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
         match create && self.is_full() {
             true => Err(io::ErrorKind::StorageFull.into()),
-            false => Ok(Arc::new(LogFile { file: self.disk.open(name, create)?, troubles: self.troubles.clone() })),
+            false => Ok(Arc::new(LogFile {
+                file: self.disk.open(name, create)?,
+                troubles: self.troubles.clone(),
+            })),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Tests that the log is kept for a lagging replica only as long as that is cheaper than a snapshot.
+//! Tests that the log is kept for a lagging replica only as long as that is cheaper than a
+//! snapshot.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,14 +28,22 @@ struct Absence {
 impl Absence {
     async fn begin(away_max: Duration) -> Self {
         let bytes_per_group = 2 * KEPT * VALUE_BYTES as u64;
-        let retention = LogRetention { bytes_per_group, entries_per_group: KEPT, every_ms: 5, ..LogRetention::default() };
+        let retention = LogRetention {
+            bytes_per_group,
+            entries_per_group: KEPT,
+            every_ms: 5,
+            ..LogRetention::default()
+        };
         let cluster = Cluster::start_with(3, retention).await;
         let leader = cluster.leader().await;
         let stays = (cluster.place_of(&leader) + 1) % 3;
         let away = (cluster.place_of(&leader) + 2) % 3;
         write(&leader, "old", 10 * KEPT).await;
         let lacks = leader.status().last_next;
-        eventually("all have everything", async || leader.status().caught_up.contains(&cluster.nodes[away].id)).await;
+        eventually("all have everything", async || {
+            leader.status().caught_up.contains(&cluster.nodes[away].id)
+        })
+        .await;
         for groups in cluster.groups.iter().flatten() {
             groups.flush().await.expect("flushes");
             groups.keep_log_for_catch_up(away_max);
@@ -48,18 +57,27 @@ impl Absence {
         self.cluster.nodes[self.away].id
     }
 
-    /// Writes five times as many entries as the retention keeps, and waits until both connected nodes keep their logs beyond the
-    /// retention limit.
+    /// Writes five times as many entries as the retention keeps, and waits until both connected
+    /// nodes keep their logs beyond the retention limit.
     async fn write_on(&self) {
         write(&self.leader, "new", 5 * KEPT).await;
         for at in [self.cluster.place_of(&self.leader), self.stays] {
-            eventually("it keeps its log", async || self.cluster.groups(at).laggards().lock().raised_bytes.is_some()).await;
-            assert!(self.cluster.group(at).log().first_index() <= self.lacks, "node {at} has trimmed");
+            eventually("it keeps its log", async || {
+                self.cluster.groups(at).laggards().lock().raised_bytes.is_some()
+            })
+            .await;
+            assert!(
+                self.cluster.group(at).log().first_index() <= self.lacks,
+                "node {at} has trimmed"
+            );
         }
     }
 
     async fn is_given_up_at(&self, at: usize) {
-        eventually("the log is trimmed", async || self.cluster.group(at).log().first_index() > self.lacks).await;
+        eventually("the log is trimmed", async || {
+            self.cluster.group(at).log().first_index() > self.lacks
+        })
+        .await;
     }
 
     /// Reconnects the node, and returns how many snapshot chunks it has received.
@@ -67,14 +85,18 @@ impl Absence {
         self.cluster.wires.cut(self.node(), false);
         let version = self.cluster.write("last", "v").await.version;
         let returned = self.cluster.group(self.away);
-        eventually("it catches up", async || get(&returned, &seen(version), "last").await.is_ok()).await;
+        eventually("it catches up", async || get(&returned, &seen(version), "last").await.is_ok())
+            .await;
         self.cluster.groups(self.away).snapshot_stats().received_chunks
     }
 }
 
 async fn write(leader: &Group, prefix: &str, count: u64) {
     for i in 0..count {
-        leader.write(put(&format!("{prefix}{i}"), &"v".repeat(VALUE_BYTES), None)).await.expect("writes");
+        leader
+            .write(put(&format!("{prefix}{i}"), &"v".repeat(VALUE_BYTES), None))
+            .await
+            .expect("writes");
     }
 }
 
@@ -84,7 +106,9 @@ async fn a_short_absence_needs_no_snapshot_even_under_a_new_leader() {
     absence.write_on().await;
     let cluster = &absence.cluster;
     let successor = absence.cluster.nodes[absence.stays].id;
-    cluster.on_leader("the hand-over", async |leader| leader.transfer_leader(successor).await).await;
+    cluster
+        .on_leader("the hand-over", async |leader| leader.transfer_leader(successor).await)
+        .await;
     assert_eq!(absence.end().await, 0);
     absence.is_given_up_at(absence.stays).await;
 }
@@ -121,7 +145,8 @@ async fn the_log_is_not_kept_for_a_node_that_stays_away() {
     absence.is_given_up_at(absence.stays).await;
 }
 
-/// Starts a single voter whose log always exceeds its size limit, and begins a two-second snapshot transfer to a learner.
+/// Starts a single voter whose log always exceeds its size limit, and begins a two-second snapshot
+/// transfer to a learner.
 async fn slow_transfer(keeps_log: bool) -> (Cluster, Group, ReplicaId) {
     slow_transfer_within(1024, keeps_log).await
 }
@@ -131,7 +156,8 @@ async fn slow_transfer_within(node_bytes: u64, keeps_log: bool) -> (Cluster, Gro
     let snapshots = SnapshotOptions { bytes_per_second: 256 * 1024, ..SnapshotOptions::default() };
     let mut cluster = Cluster::start_as(1, retention, snapshots).await;
     let leader = cluster.leader().await;
-    // Write more than `LAG_MAX_PRESSED` entries, because the log is kept anyway for a learner that lacks fewer.
+    // Write more than `LAG_MAX_PRESSED` entries, because the log is kept anyway for a learner that
+    // lacks fewer.
     for i in 0..1100 {
         leader.write(put(&format!("k{i}"), &"v".repeat(512), None)).await.expect("writes");
     }
@@ -151,7 +177,8 @@ async fn begin_transfer(cluster: &mut Cluster, leader: &Group, node: u64) -> Rep
     replica
 }
 
-/// Fills more than four log segments with writes that are rejected during apply, so that the partition does not grow.
+/// Fills more than four log segments with writes that are rejected during apply, so that the
+/// partition does not grow.
 async fn outgrow_log(leader: &Group) {
     for _ in 0..12 {
         let mut rejected = put("k", &"v".repeat(512 * VALUE_BYTES), None);
@@ -160,13 +187,17 @@ async fn outgrow_log(leader: &Group) {
     }
 }
 
-/// Writes a little during a transfer, and checks that the transfer completes without a further attempt.
+/// Writes a little during a transfer, and checks that the transfer completes without a further
+/// attempt.
 async fn assert_transfer_survives_writes(cluster: &Cluster, leader: &Group, replica: ReplicaId) {
     let failed = cluster.groups(0).snapshot_stats().failed;
     write(leader, "new", 2).await;
     cluster.caught_up(replica).await;
     assert_eq!(
-        (cluster.groups(0).snapshot_stats().failed, cluster.groups(cluster.nodes.len() - 1).snapshot_stats().installed),
+        (
+            cluster.groups(0).snapshot_stats().failed,
+            cluster.groups(cluster.nodes.len() - 1).snapshot_stats().installed
+        ),
         (failed, 1)
     );
 }
@@ -179,26 +210,38 @@ async fn a_size_limit_below_one_segment_does_not_abandon_a_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn segments_that_wait_to_be_recycled_do_not_abandon_a_transfer() {
-    // The first transfer keeps the log from being trimmed during a burst of writes. When the transfer ends, all segments of that
-    // burst become unneeded at once.
+    // The first transfer keeps the log from being trimmed during a burst of writes. When the
+    // transfer ends, all segments of that burst become unneeded at once.
     let (mut cluster, leader, first) = slow_transfer(true).await;
     outgrow_log(&leader).await;
     cluster.caught_up(first).await;
-    eventually("the burst is purged", async || cluster.groups(0).log_reader().needed_bytes() <= 1 << 20).await;
+    eventually("the burst is purged", async || {
+        cluster.groups(0).log_reader().needed_bytes() <= 1 << 20
+    })
+    .await;
     cluster.groups(0).laggards().lock().away_max = None;
     let second = begin_transfer(&mut cluster, &leader, 3).await;
     assert_transfer_survives_writes(&cluster, &leader, second).await;
-    assert!(cluster.groups(0).log_reader().segments() > 4, "the segments were recycled, so this test shows nothing");
+    assert!(
+        cluster.groups(0).log_reader().segments() > 4,
+        "the segments were recycled, so this test shows nothing"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_keeps_the_log_that_follows_it() {
     let (cluster, leader, replica) = slow_transfer(true).await;
     outgrow_log(&leader).await;
-    eventually("it keeps its log", async || cluster.groups(0).laggards().lock().raised_bytes.is_some()).await;
+    eventually("it keeps its log", async || {
+        cluster.groups(0).laggards().lock().raised_bytes.is_some()
+    })
+    .await;
     let failed = cluster.groups(0).snapshot_stats().failed;
     cluster.caught_up(replica).await;
-    assert_eq!((cluster.groups(0).snapshot_stats().failed, cluster.groups(1).snapshot_stats().installed), (failed, 1));
+    assert_eq!(
+        (cluster.groups(0).snapshot_stats().failed, cluster.groups(1).snapshot_stats().installed),
+        (failed, 1)
+    );
 }
 
 /// A relocation holds up all writes of the node, which a healthy one must be spared.
@@ -212,12 +255,28 @@ async fn the_entries_that_a_transfer_keeps_are_not_relocated() {
     // Another group takes the log beyond its limit, and leaves no live entry.
     let group = PartitionId(9);
     for index in 0..10 {
-        let entry = Record::Entry { group, index, head: Bytes::new(), body: vec![0; 500 * VALUE_BYTES].into() };
-        groups.log_queue().push_and_wait(vec![entry, Record::Forget { group }]).await.expect("writes");
+        let entry = Record::Entry {
+            group,
+            index,
+            head: Bytes::new(),
+            body: vec![0; 500 * VALUE_BYTES].into(),
+        };
+        groups
+            .log_queue()
+            .push_and_wait(vec![entry, Record::Forget { group }])
+            .await
+            .expect("writes");
     }
 
-    eventually("the log is within its limit", async || groups.log_reader().needed_bytes() <= 2 << 20).await;
-    assert_eq!(groups.log_reader().segment_of(leader.partition(), newest), None, "the entry was moved, not purged");
+    eventually("the log is within its limit", async || {
+        groups.log_reader().needed_bytes() <= 2 << 20
+    })
+    .await;
+    assert_eq!(
+        groups.log_reader().segment_of(leader.partition(), newest),
+        None,
+        "the entry was moved, not purged"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -226,5 +285,9 @@ async fn a_transfer_whose_log_is_gone_is_not_finished() {
     outgrow_log(&leader).await;
     cluster.caught_up(replica).await;
     assert!(cluster.groups(0).snapshot_stats().failed > 0);
-    assert_eq!(cluster.groups(1).snapshot_stats().installed, 1, "the outdated snapshot was installed too");
+    assert_eq!(
+        cluster.groups(1).snapshot_stats().installed,
+        1,
+        "the outdated snapshot was installed too"
+    );
 }

@@ -6,14 +6,16 @@ use bytes::Bytes;
 use futures::StreamExt;
 use kontiki_types::partition::Incarnation;
 use kontiki_types::{
-    CallError, ClusterId, Descriptor, KeyRange, Level, NodeId, PartitionId, Read, ReadLevel, Reject, ReplicaId, RequestId, Retry,
-    StoreId, Token, Version,
+    CallError, ClusterId, Descriptor, KeyRange, Level, NodeId, PartitionId, Read, ReadLevel,
+    Reject, ReplicaId, RequestId, Retry, StoreId, Token, Version,
 };
 use tokio::time::Instant;
 
 use crate::base::codec;
 use crate::testing::Wires;
-use crate::testing::cluster::{Cluster, PARTITION, TestNode, WAIT, config, eventually, get, put, seen};
+use crate::testing::cluster::{
+    Cluster, PARTITION, TestNode, WAIT, config, eventually, get, put, seen,
+};
 use crate::{Envelope, Group, Groups, LogRetention, TransportError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,10 +28,17 @@ async fn writes_are_read_everywhere_at_their_level() {
     let mut token = Token::default();
     token.observe(PARTITION, written.version);
     for group in cluster.running() {
-        assert_eq!(get(&group, &ReadLevel::AtLeast(token.clone()), "k").await.expect("reads"), Some("v".into()));
+        assert_eq!(
+            get(&group, &ReadLevel::AtLeast(token.clone()), "k").await.expect("reads"),
+            Some("v".into())
+        );
         if !group.is_leader() {
-            let error = get(&group, &ReadLevel::Linearizable, "k").await.expect_err("only the leader");
-            assert!(matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. })), "{error:?}");
+            let error =
+                get(&group, &ReadLevel::Linearizable, "k").await.expect_err("only the leader");
+            assert!(
+                matches!(error, CallError::Retry(Retry::NotLeader { leader: Some(_), .. })),
+                "{error:?}"
+            );
             let error = group.write(put("k", "w", None)).await.expect_err("only the leader");
             assert!(matches!(error, CallError::Retry(Retry::NotLeader { .. })), "{error:?}");
         }
@@ -39,17 +48,22 @@ async fn writes_are_read_everywhere_at_their_level() {
     leader.write(put("k", "later", None)).await.expect("writes");
     assert_eq!(get(&leader, &snapshot, "k").await.expect("reads"), Some("v".into()));
 
-    // The partition's clock will not reach this version by itself, because the caller has to advance it. So the read must fail
-    // with `VersionInFuture` before the caller's timeout.
+    // The partition's clock will not reach this version by itself, because the caller has to
+    // advance it. So the read must fail with `VersionInFuture` before the caller's timeout.
     let ahead = Version(written.version.0 + (1_000 << 16));
     for group in cluster.running() {
-        let error = get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect_err("the clock was not moved");
+        let error = get(&group, &ReadLevel::Snapshot(ahead), "k")
+            .await
+            .expect_err("the clock was not moved");
         assert!(matches!(error, CallError::Reject(Reject::VersionInFuture { .. })), "{error:?}");
     }
 
     leader.advance_clock(ahead).await.expect("moves");
     for group in cluster.running() {
-        assert_eq!(get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect("reads"), Some("later".into()));
+        assert_eq!(
+            get(&group, &ReadLevel::Snapshot(ahead), "k").await.expect("reads"),
+            Some("later".into())
+        );
     }
 }
 
@@ -85,7 +99,10 @@ async fn a_retry_after_fail_over_gets_the_first_reply() {
     let back = cluster.group(at);
     let mut token = Token::default();
     token.observe(PARTITION, next.write(put("x", "y", None)).await.expect("writes").version);
-    assert_eq!(get(&back, &ReadLevel::AtLeast(token), "k").await.expect("caught up"), Some("v".into()));
+    assert_eq!(
+        get(&back, &ReadLevel::AtLeast(token), "k").await.expect("caught up"),
+        Some("v".into())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,7 +121,11 @@ async fn every_acknowledged_write_survives_a_crash_of_all_nodes() {
     }
     let leader = cluster.leader().await;
     for i in 0..50 {
-        assert_eq!(get(&leader, &ReadLevel::Linearizable, &format!("k{i}")).await.expect("reads"), Some("v".into()), "k{i}");
+        assert_eq!(
+            get(&leader, &ReadLevel::Linearizable, &format!("k{i}")).await.expect("reads"),
+            Some("v".into()),
+            "k{i}"
+        );
     }
 }
 
@@ -116,33 +137,53 @@ async fn a_leader_that_is_cut_off_serves_no_linearizable_read() {
     let node = old.leader().expect("known");
     cluster.wires.cut(node, true);
 
-    let others: Vec<Group> = cluster.running().filter(|group| group.replica() != old.replica()).collect();
+    let others: Vec<Group> =
+        cluster.running().filter(|group| group.replica() != old.replica()).collect();
     let mut watch = others[0].leadership();
-    let new = tokio::time::timeout(WAIT, watch.wait_for(|leader| leader.is_some_and(|leader| leader != node))).await;
+    let new = tokio::time::timeout(
+        WAIT,
+        watch.wait_for(|leader| leader.is_some_and(|leader| leader != node)),
+    )
+    .await;
     let new = new.expect("in time").expect("open").expect("a leader");
-    let new = others.iter().find(|group| cluster.nodes[cluster.place_of(group)].id == new).expect("one of the others");
+    let new = others
+        .iter()
+        .find(|group| cluster.nodes[cluster.place_of(group)].id == new)
+        .expect("one of the others");
 
     // A new leader accepts no write until a majority has replied to it once.
     let confirmed = new.read(&ReadLevel::Linearizable, &Read::Clock, WAIT).await;
     confirmed.expect("confirmed");
     new.write(put("k", "new", None)).await.expect("writes");
-    assert!(get(&old, &ReadLevel::Linearizable, "k").await.is_err(), "the old leader must not answer");
+    assert!(
+        get(&old, &ReadLevel::Linearizable, "k").await.is_err(),
+        "the old leader must not answer"
+    );
 
     let refused = old.write(put("k", "lost", None)).await.expect_err("it has no followers");
-    assert!(refused.to_string().contains("no majority of p"), "the caller is told what is wrong: {refused}");
+    assert!(
+        refused.to_string().contains("no majority of p"),
+        "the caller is told what is wrong: {refused}"
+    );
 
     let stale = ReadLevel::BoundedStale { age_ms_max: 600_000 };
     assert_eq!(get(&old, &stale, "k").await.expect("answers in a minority"), Some("old".into()));
-    assert!(get(&old, &ReadLevel::BoundedStale { age_ms_max: 0 }, "k").await.is_err(), "but not beyond its bound");
+    assert!(
+        get(&old, &ReadLevel::BoundedStale { age_ms_max: 0 }, "k").await.is_err(),
+        "but not beyond its bound"
+    );
 
     cluster.wires.cut(node, false);
     let mut token = Token::default();
     token.observe(PARTITION, new.reader().clock());
-    assert_eq!(get(&old, &ReadLevel::AtLeast(token), "k").await.expect("healed"), Some("new".into()));
+    assert_eq!(
+        get(&old, &ReadLevel::AtLeast(token), "k").await.expect("healed"),
+        Some("new".into())
+    );
 }
 
-/// After SIGSTOP or a network partition, the leader's earlier messages wait in a socket and are read when they are long out
-/// of date.
+/// After SIGSTOP or a network partition, the leader's earlier messages wait in a socket and are
+/// read when they are long out of date.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
     let cluster = Cluster::start().await;
@@ -150,13 +191,20 @@ async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
     cluster.write("k", "old").await;
 
     let leader = cluster.leader().await;
-    let follower = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
+    let follower =
+        cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     let groups = cluster.groups(cluster.place_of(&follower));
-    eventually("it is young", async || get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("old".into()))).await;
+    eventually("it is young", async || {
+        get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("old".into()))
+    })
+    .await;
     cluster.wires.keep();
 
-    let is_append = |(to, message): &(NodeId, Envelope)| *to == groups.node() && message.kind == codec::kind::APPEND;
-    eventually("a heartbeat is on its way", async || cluster.wires.kept().iter().any(is_append)).await;
+    let is_append = |(to, message): &(NodeId, Envelope)| {
+        *to == groups.node() && message.kind == codec::kind::APPEND
+    };
+    eventually("a heartbeat is on its way", async || cluster.wires.kept().iter().any(is_append))
+        .await;
     cluster.wires.cut(groups.node(), true);
     let late: Vec<_> = cluster.wires.kept().into_iter().filter(is_append).collect();
     cluster.write("k", "new").await;
@@ -165,19 +213,24 @@ async fn what_was_long_on_its_way_does_not_make_a_follower_look_fresh() {
     tokio::time::sleep(Duration::from_millis(400)).await;
     for (_, message) in late {
         groups.receive(message.clone()).await.expect("it is from the leader");
-        let answers: Vec<_> = groups.receive_stream(futures::stream::iter([message]).boxed()).collect().await;
+        let answers: Vec<_> =
+            groups.receive_stream(futures::stream::iter([message]).boxed()).collect().await;
         assert!(matches!(answers[..], [Ok(_)]), "the same, by stream");
-        let error = get(&follower, &bound, "k").await.expect_err("it cannot know what was written meanwhile");
+        let error = get(&follower, &bound, "k")
+            .await
+            .expect_err("it cannot know what was written meanwhile");
         assert!(error.to_string().contains("ms stale"), "{error}");
     }
 
     cluster.wires.cut(groups.node(), false);
-    eventually("it is young again", async || get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("new".into())))
-        .await;
+    eventually("it is young again", async || {
+        get(&follower, &bound, "k").await.is_ok_and(|value| value == Some("new".into()))
+    })
+    .await;
 }
 
-/// A leader without a majority cannot vouch for a follower's freshness, because the other replicas may have elected another
-/// leader long ago.
+/// A leader without a majority cannot vouch for a follower's freshness, because the other replicas
+/// may have elected another leader long ago.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_without_a_majority_keeps_no_follower_fresh() {
     let cluster = Cluster::start_with(5, LogRetention::default()).await;
@@ -191,14 +244,19 @@ async fn a_leader_without_a_majority_keeps_no_follower_fresh() {
     let bound = ReadLevel::BoundedStale { age_ms_max: 2000 };
     get(&follower, &bound, "k").await.expect("it is young enough for a while");
     tokio::time::sleep(Duration::from_millis(2200)).await;
-    // The leader keeps trying to reach the other replicas, so this follower keeps receiving its messages.
+    // The leader keeps trying to reach the other replicas, so this follower keeps receiving its
+    // messages.
     let until = Instant::now() + Duration::from_millis(1500);
     while Instant::now() < until {
         get(&follower, &bound, "k").await.expect_err("this node does not know what the others do");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let any = ReadLevel::BoundedStale { age_ms_max: 600_000 };
-    assert_eq!(get(&follower, &any, "k").await.expect("reads"), Some("v".into()), "a read without a bound is answered");
+    assert_eq!(
+        get(&follower, &any, "k").await.expect("reads"),
+        Some("v".into()),
+        "a read without a bound is answered"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,7 +283,12 @@ async fn leadership_is_handed_over_on_request() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     leader.write(put("k", "v", None)).await.expect("writes");
-    let to = cluster.nodes.iter().map(|node| node.id).find(|node| Some(*node) != leader.leader()).expect("another");
+    let to = cluster
+        .nodes
+        .iter()
+        .map(|node| node.id)
+        .find(|node| Some(*node) != leader.leader())
+        .expect("another");
     leader.transfer_leader(to).await.expect("hands over");
     let now = cluster.leader().await;
     assert_eq!(now.leader(), Some(to));
@@ -237,13 +300,16 @@ async fn leadership_is_handed_over_on_request() {
 async fn a_clock_follows_another_one_that_is_wrong_by_days_but_not_by_years() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    // The wall clock reads `1_700_000_000_000`. Another partition's leader may briefly have been days ahead, and scans must
-    // span both partitions.
+    // The wall clock reads `1_700_000_000_000`. Another partition's leader may briefly have been
+    // days ahead, and scans must span both partitions.
     for ahead_ms in [1_000, 20 * 24 * 3_600_000] {
         let to = Version::from_ms(1_700_000_000_000 + ahead_ms);
         assert!(leader.advance_clock(to).await.expect("advances") >= to);
     }
-    let error = leader.advance_clock(Version::from_ms(1_700_000_000_000 + 365 * 24 * 3_600_000)).await.expect_err("absurd");
+    let error = leader
+        .advance_clock(Version::from_ms(1_700_000_000_000 + 365 * 24 * 3_600_000))
+        .await
+        .expect_err("absurd");
     assert!(error.to_string().contains("lies in the future"), "{error}");
 }
 
@@ -251,9 +317,15 @@ async fn a_clock_follows_another_one_that_is_wrong_by_days_but_not_by_years() {
 async fn an_idle_lone_voter_is_never_stale() {
     let node = TestNode::new(1);
     let groups = Groups::open(config(&node, &Wires::default())).await.expect("opens");
-    let lone = groups.create(Descriptor::new(PARTITION, KeyRange::all(), &[NodeId(1)])).await.expect("creates");
+    let lone = groups
+        .create(Descriptor::new(PARTITION, KeyRange::all(), &[NodeId(1)]))
+        .await
+        .expect("creates");
     lone.initialize().await.expect("initialises");
-    tokio::time::timeout(WAIT, lone.leadership().wait_for(Option::is_some)).await.expect("in time").expect("runs");
+    tokio::time::timeout(WAIT, lone.leadership().wait_for(Option::is_some))
+        .await
+        .expect("in time")
+        .expect("runs");
     lone.write(put("k", "v", None)).await.expect("writes");
     // Let some idle time pass, which must not make the replica look stale.
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -266,9 +338,15 @@ async fn an_idle_lone_voter_is_never_stale() {
 async fn a_log_that_ends_before_what_was_applied_is_refused() {
     let node = TestNode::new(1);
     let groups = Groups::open(config(&node, &Wires::default())).await.expect("opens");
-    let lone = groups.create(Descriptor::new(PARTITION, KeyRange::all(), &[NodeId(1)])).await.expect("creates");
+    let lone = groups
+        .create(Descriptor::new(PARTITION, KeyRange::all(), &[NodeId(1)]))
+        .await
+        .expect("creates");
     lone.initialize().await.expect("initialises");
-    tokio::time::timeout(WAIT, lone.leadership().wait_for(Option::is_some)).await.expect("in time").expect("runs");
+    tokio::time::timeout(WAIT, lone.leadership().wait_for(Option::is_some))
+        .await
+        .expect("in time")
+        .expect("runs");
     lone.write(put("k", "v", None)).await.expect("writes");
     groups.flush().await.expect("flushes");
     groups.shutdown().await;
@@ -276,7 +354,9 @@ async fn a_log_that_ends_before_what_was_applied_is_refused() {
     let other = TestNode { engine: node.engine.clone(), ..TestNode::new(1) };
     let begun = config(&other, &Wires::default());
     drop(kontiki_storage::log::Log::open(begun.disk, begun.store, begun.log).expect("begins"));
-    let Err(fault) = Groups::open(config(&other, &Wires::default())).await else { panic!("opened without its log's end") };
+    let Err(fault) = Groups::open(config(&other, &Wires::default())).await else {
+        panic!("opened without its log's end")
+    };
     assert!(fault.to_string().contains("it ends at nothing, but entry"), "{fault}");
 }
 
@@ -284,7 +364,10 @@ async fn a_log_that_ends_before_what_was_applied_is_refused() {
 async fn a_peer_that_is_gone_is_dialled_at_a_measured_pace() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let gone = [NodeId(1), NodeId(2), NodeId(3)].into_iter().find(|node| leader.leader() != Some(*node)).expect("two follow");
+    let gone = [NodeId(1), NodeId(2), NodeId(3)]
+        .into_iter()
+        .find(|node| leader.leader() != Some(*node))
+        .expect("two follow");
     cluster.wires.cut(gone, true);
     let before = cluster.wires.dialled(gone);
     let since = tokio::time::Instant::now();
@@ -308,11 +391,16 @@ async fn messages_for_others_are_refused() {
         (Envelope { partition: PartitionId(77), ..good.clone() }, "p77 is not open"),
         (Envelope { to_replica: ReplicaId(9), ..good.clone() }, "meant for replica r9"),
         (Envelope { from_node: NodeId(3), ..good.clone() }, "lives on n2"),
-        (Envelope { kind: 1, payload: Bytes::from_static(b"\x01junk"), ..good.clone() }, "does not parse"),
+        (
+            Envelope { kind: 1, payload: Bytes::from_static(b"\x01junk"), ..good.clone() },
+            "does not parse",
+        ),
         (good, "message kind 99"),
     ];
     for (message, expected) in wrong {
-        let Err(TransportError::Rejected { why, .. }) = groups.receive(message).await else { panic!("{expected}: not refused") };
+        let Err(TransportError::Rejected { why, .. }) = groups.receive(message).await else {
+            panic!("{expected}: not refused")
+        };
         assert!(why.contains(expected), "{why}");
     }
 }
@@ -320,24 +408,29 @@ async fn messages_for_others_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_that_lost_what_it_acknowledged_is_reported_and_harms_no_other() {
     let mut cluster = Cluster::start().await;
-    // On a busy machine the leader may change, so several attempts may be needed. A new leader probes each follower's log afresh,
-    // and does not notice the lost entries.
+    // On a busy machine the leader may change, so several attempts may be needed. A new leader
+    // probes each follower's log afresh, and does not notice the lost entries.
     for _ in 0..5 {
         let leader = cluster.leader().await;
-        let Some((node, why)) = lose_what_was_acknowledged(&mut cluster, &leader).await else { continue };
+        let Some((node, why)) = lose_what_was_acknowledged(&mut cluster, &leader).await else {
+            continue;
+        };
         assert!(why.contains("older copy") && why.contains(&node.to_string()), "{why}");
         let fault = leader.status().fault;
         assert!(fault.is_none(), "the leader's replica lives: {fault:?}");
         cluster.write("k", "newest").await;
         let leader = cluster.leader().await;
-        assert_eq!(get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads"), Some("newest".into()));
+        assert_eq!(
+            get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads"),
+            Some("newest".into())
+        );
         return;
     }
     panic!("the leader changed each time");
 }
 
-/// A connection never duplicates messages, but a sender that reconnects resends the unanswered ones. Any message may
-/// therefore arrive again, and late.
+/// A connection never duplicates messages, but a sender that reconnects resends the unanswered
+/// ones. Any message may therefore arrive again, and late.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_that_come_once_more_and_late_change_nothing() {
     let mut cluster = Cluster::start().await;
@@ -360,7 +453,10 @@ async fn messages_that_come_once_more_and_late_change_nothing() {
     let messages = cluster.wires.kept();
     let kinds = [codec::kind::APPENDS, codec::kind::VOTE];
     for kind in kinds {
-        assert!(messages.iter().any(|(_, message)| message.kind == kind), "no message of kind {kind} was sent");
+        assert!(
+            messages.iter().any(|(_, message)| message.kind == kind),
+            "no message of kind {kind} was sent"
+        );
     }
 
     // Replay the messages in their original order, then in reverse.
@@ -378,27 +474,41 @@ async fn messages_that_come_once_more_and_late_change_nothing() {
         assert!(group.status().fault.is_none(), "{:?}", group.status().fault);
         assert_eq!(get(&group, &seen(last), "last").await.expect("reads"), Some("written".into()));
         for number in 0..10 {
-            assert_eq!(get(&group, &seen(last), &format!("k{number}")).await.expect("reads"), Some("2".into()));
+            assert_eq!(
+                get(&group, &seen(last), &format!("k{number}")).await.expect("reads"),
+                Some("2".into())
+            );
         }
     }
     cluster.write("after", "v").await;
 }
 
-/// Restores an older copy of a follower's directory and waits until the leader reports it. Returns `None` if the leader
-/// loses its leadership.
-async fn lose_what_was_acknowledged(cluster: &mut Cluster, leader: &Group) -> Option<(NodeId, String)> {
-    let at = cluster.nodes.iter().position(|node| Some(node.id) != leader.leader()).expect("a follower");
+/// Restores an older copy of a follower's directory and waits until the leader reports it. Returns
+/// `None` if the leader loses its leadership.
+async fn lose_what_was_acknowledged(
+    cluster: &mut Cluster,
+    leader: &Group,
+) -> Option<(NodeId, String)> {
+    let at =
+        cluster.nodes.iter().position(|node| Some(node.id) != leader.leader()).expect("a follower");
     cluster.stop(at).await;
     let backup = cluster.nodes[at].copy();
     cluster.open(at).await;
 
     // The follower itself acknowledges an entry that the backup lacks.
     let written = leader.write(put("k", "new", None)).await.ok()?.version;
-    assert_eq!(get(&cluster.group(at), &seen(written), "k").await.expect("there"), Some("new".into()));
+    assert_eq!(
+        get(&cluster.group(at), &seen(written), "k").await.expect("there"),
+        Some("new".into())
+    );
 
-    // Wait until the leader has the acknowledgement, because an unacknowledged entry does not count as lost.
+    // Wait until the leader has the acknowledgement, because an unacknowledged entry does not count
+    // as lost.
     let replica = cluster.group(at).replica();
-    eventually("it is acknowledged", async || !leader.is_leader() || leader.membership().lag(replica) == Some(0)).await;
+    eventually("it is acknowledged", async || {
+        !leader.is_leader() || leader.membership().lag(replica) == Some(0)
+    })
+    .await;
     cluster.stop(at).await;
     cluster.nodes[at] = backup;
     cluster.open(at).await;
@@ -419,7 +529,12 @@ async fn lose_what_was_acknowledged(cluster: &mut Cluster, leader: &Group) -> Op
 }
 
 /// Builds a message of an unknown kind between two replicas.
-pub(crate) fn envelope(from_node: NodeId, from_replica: ReplicaId, to_node: NodeId, to_replica: ReplicaId) -> Envelope {
+pub(crate) fn envelope(
+    from_node: NodeId,
+    from_replica: ReplicaId,
+    to_node: NodeId,
+    to_replica: ReplicaId,
+) -> Envelope {
     Envelope {
         cluster: ClusterId([7; 16]),
         from_node,

@@ -1,4 +1,5 @@
-//! Tests which messages a replica takes for a second history, and which it refuses before they can reach an assertion of openraft.
+//! Tests which messages a replica takes for a second history, and which it refuses before they can
+//! reach an assertion of openraft.
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -14,10 +15,22 @@ fn id(term: u64, index: u64) -> LogId {
     LogId { leader_id: LeaderId { term, node_id: 1 }, index }
 }
 
-fn append(leader_id: LeaderId, previous: Option<LogId>, ids: &[LogId], committed: Option<LogId>) -> AppendRequest {
-    let entry = |id: &LogId| Entry::new(*id, EntryPayload::Normal(Payload(Bytes::from_static(b"another command"))));
+fn append(
+    leader_id: LeaderId,
+    previous: Option<LogId>,
+    ids: &[LogId],
+    committed: Option<LogId>,
+) -> AppendRequest {
+    let entry = |id: &LogId| {
+        Entry::new(*id, EntryPayload::Normal(Payload(Bytes::from_static(b"another command"))))
+    };
     let entries = ids.iter().map(entry).collect();
-    AppendRequest { vote: Vote { leader_id, committed: true }, prev_log_id: previous, entries, leader_commit: committed }
+    AppendRequest {
+        vote: Vote { leader_id, committed: true },
+        prev_log_id: previous,
+        entries,
+        leader_commit: committed,
+    }
 }
 
 #[test]
@@ -40,7 +53,9 @@ fn ids_conflict_if_no_log_can_hold_both() {
 #[test]
 fn an_append_that_no_leader_can_send_is_refused() {
     let leader = id(5, 0).leader_id;
-    let is_accepted = |previous, ids: &[LogId]| check_well_formed(&append(leader, previous, ids, None), 1).is_ok();
+    let is_accepted = |previous, ids: &[LogId]| {
+        check_well_formed(&append(leader, previous, ids, None), 1).is_ok()
+    };
     assert!(is_accepted(None, &[id(1, 0), id(5, 1)]));
     assert!(is_accepted(Some(id(4, 7)), &[]));
     assert!(!is_accepted(None, &[id(1, 1)]), "it does not begin at the beginning");
@@ -48,7 +63,10 @@ fn an_append_that_no_leader_can_send_is_refused() {
     assert!(!is_accepted(Some(id(4, 7)), &[id(3, 8)]), "the term falls");
     assert!(!is_accepted(Some(id(4, 7)), &[id(6, 8)]), "an entry of a later leader");
     assert!(!is_accepted(Some(id(4, u64::MAX)), &[]), "no index can follow");
-    assert!(check_well_formed(&append(leader, None, &[], None), 2).is_err(), "another replica's vote");
+    assert!(
+        check_well_formed(&append(leader, None, &[], None), 2).is_err(),
+        "another replica's vote"
+    );
 }
 
 #[test]
@@ -74,10 +92,14 @@ async fn a_replica_finds_each_kind_of_contradiction() {
     cluster.stop(cluster.place_of(&old)).await;
     cluster.write("third", "3").await;
     let log = cluster.leader().await.log().clone();
-    eventually("all is committed", async || log.committed().map(|id| id.index) == log.last_index()).await;
+    eventually("all is committed", async || log.committed().map(|id| id.index) == log.last_index())
+        .await;
     let own = log.committed().expect("it has written");
 
-    let check = async |request: AppendRequest| match Divergence::new(log.clone()).check_append(&request).await {
+    let check = async |request: AppendRequest| match Divergence::new(log.clone())
+        .check_append(&request)
+        .await
+    {
         Ok(()) => "fits",
         Err(Contradiction::Undecided(_)) => "undecided",
         Err(Contradiction::Diverged(_)) => "diverged",
@@ -89,17 +111,50 @@ async fn a_replica_finds_each_kind_of_contradiction() {
     let beyond = own.index + 1;
 
     assert_eq!(check(append(next, Some(own), &[at(next, beyond)], Some(older))).await, "fits");
-    assert_eq!(check(append(next, Some(older), &[], Some(at(next, beyond)))).await, "fits", "a probe");
-    assert_eq!(check(append(deposed, Some(older), &[at(deposed, older.index + 1)], Some(older))).await, "fits", "deposed");
-    assert_eq!(check(append(next, None, &[], Some(at(next, own.index)))).await, "diverged", "another commit at the index");
-    assert_eq!(check(append(deposed, None, &[], Some(at(deposed, beyond)))).await, "diverged", "a majority in an older term");
-    assert_eq!(check(append(next, Some(at(unknown, older.index)), &[], None)).await, "undecided", "the log has another id");
+    assert_eq!(
+        check(append(next, Some(older), &[], Some(at(next, beyond)))).await,
+        "fits",
+        "a probe"
+    );
+    assert_eq!(
+        check(append(deposed, Some(older), &[at(deposed, older.index + 1)], Some(older))).await,
+        "fits",
+        "deposed"
+    );
+    assert_eq!(
+        check(append(next, None, &[], Some(at(next, own.index)))).await,
+        "diverged",
+        "another commit at the index"
+    );
+    assert_eq!(
+        check(append(deposed, None, &[], Some(at(deposed, beyond)))).await,
+        "diverged",
+        "a majority in an older term"
+    );
+    assert_eq!(
+        check(append(next, Some(at(unknown, older.index)), &[], None)).await,
+        "undecided",
+        "the log has another id"
+    );
     let before = at(own.leader_id, own.index - 1);
-    assert_eq!(check(append(own.leader_id, Some(before), &[own], Some(before))).await, "diverged", "the same id");
+    assert_eq!(
+        check(append(own.leader_id, Some(before), &[own], Some(before))).await,
+        "diverged",
+        "the same id"
+    );
 
     let divergence = Divergence::new(log.clone());
-    divergence.check_snapshot(&Vote { leader_id: next, committed: true }, at(next, own.index)).await.expect_err("it conflicts");
+    divergence
+        .check_snapshot(&Vote { leader_id: next, committed: true }, at(next, own.index))
+        .await
+        .expect_err("it conflicts");
     let heartbeat = |committed| append(next, None, &[], committed);
-    assert!(matches!(divergence.check_append(&heartbeat(None)).await, Err(Contradiction::Undecided(_))));
-    assert!(matches!(divergence.check_append(&heartbeat(Some(at(next, beyond)))).await, Err(Contradiction::Diverged(_))));
+    assert!(matches!(
+        divergence.check_append(&heartbeat(None)).await,
+        Err(Contradiction::Undecided(_))
+    ));
+    assert!(matches!(
+        divergence.check_append(&heartbeat(Some(at(next, beyond)))).await,
+        Err(Contradiction::Diverged(_))
+    ));
 }

@@ -1,4 +1,5 @@
-//! Tests that slowly applying followers throttle their leader, and that callers get errors that say so.
+//! Tests that slowly applying followers throttle their leader, and that callers get errors that say
+//! so.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,8 +18,11 @@ const WRITES: usize = 40;
 
 /// Starts three voters, and returns the cluster, the leader and the node indexes of the followers.
 async fn cluster() -> (Cluster, Group, Vec<usize>) {
-    let cluster =
-        Cluster::start_with(3, LogRetention { bytes_per_group: 4 * BACKLOG_BYTES_MAX, ..LogRetention::default() }).await;
+    let cluster = Cluster::start_with(
+        3,
+        LogRetention { bytes_per_group: 4 * BACKLOG_BYTES_MAX, ..LogRetention::default() },
+    )
+    .await;
     let leader = cluster.leader().await;
     let followers = (0..3).filter(|at| *at != cluster.place_of(&leader)).collect();
     (cluster, leader, followers)
@@ -39,12 +43,18 @@ fn import(leader: &Group) -> JoinHandle<()> {
     })
 }
 
-/// Writes until a write is refused, and returns its key and the error. Earlier writes may remain in flight.
+/// Writes until a write is refused, and returns its key and the error. Earlier writes may remain in
+/// flight.
 async fn first_refusal(leader: &Group) -> (String, CallError) {
     for i in 0..10 {
         let key = format!("impatient{i}");
         let patience = Duration::from_millis(100);
-        if let Ok(Err(error)) = timeout(10 * patience, leader.write_after(put(&key, "v", None), Version::ZERO, patience)).await {
+        if let Ok(Err(error)) = timeout(
+            10 * patience,
+            leader.write_after(put(&key, "v", None), Version::ZERO, patience),
+        )
+        .await
+        {
             return (key, error);
         }
     }
@@ -58,11 +68,15 @@ async fn a_majority_that_does_not_apply_holds_writes_back_without_an_election() 
     stall_apply(&cluster, &followers, true);
     let importing = import(&leader);
     let backlog = |at: &usize| cluster.groups(*at).log_queue().backlog().bytes();
-    eventually("the backlogs are full", async || followers.iter().all(|at| backlog(at) > BACKLOG_BYTES_MAX)).await;
+    eventually("the backlogs are full", async || {
+        followers.iter().all(|at| backlog(at) > BACKLOG_BYTES_MAX)
+    })
+    .await;
 
     let (refused, error) = first_refusal(&leader).await;
     assert!(matches!(error, CallError::Retry(Retry::Overloaded { limit: 100, .. })), "{error}");
-    // This sleep and the wait for the write that stayed in flight together exceed an election timeout.
+    // This sleep and the wait for the write that stayed in flight together exceed an election
+    // timeout.
     tokio::time::sleep(Duration::from_millis(cluster.options.election_max_ms)).await;
     assert!(!importing.is_finished());
     assert!(followers.iter().all(|at| backlog(at) <= BACKLOG_BYTES_MAX + 3 * VALUE_BYTES as u64));
@@ -73,7 +87,11 @@ async fn a_majority_that_does_not_apply_holds_writes_back_without_an_election() 
     timeout(WAIT, importing).await.expect("the import goes on").expect("no write fails");
     stall_apply(&cluster, &followers, false);
     eventually("all backlogs drain", async || (0..3).all(|at| backlog(&at) == 0)).await;
-    assert_eq!(get(&leader, &ReadLevel::Linearizable, &refused).await.expect("reads"), None, "it was refused");
+    assert_eq!(
+        get(&leader, &ReadLevel::Linearizable, &refused).await.expect("reads"),
+        None,
+        "it was refused"
+    );
     assert!(cluster.running().all(|group| group.status().term == term), "there was an election");
 }
 
@@ -86,13 +104,19 @@ async fn an_overloaded_leader_answers_the_retry_of_a_write_that_it_has_applied()
     let logged = leader.log().last_index();
     stall_apply(&cluster, &at_leader, true);
     tokio::select! {
-        early = leader.write(write.clone()) => panic!("the leader does not apply, but replied {early:?}"),
-        () = eventually("the write is in the log", async || leader.log().last_index() > logged) => {}
+        early = leader.write(write.clone()) => {
+            panic!("the leader does not apply, but replied {early:?}")
+        }
+        () = eventually("the write is in the log", async || leader.log().last_index() > logged) => {
+        }
     }
     stall_apply(&cluster, &at_leader, false);
 
     let _held = leader.shared().proposer.hold().await;
-    let retried = leader.write_after(write, Version::ZERO, Duration::from_millis(100)).await.expect("the outcome is known");
+    let retried = leader
+        .write_after(write, Version::ZERO, Duration::from_millis(100))
+        .await
+        .expect("the outcome is known");
     let row = get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads");
     assert!(row.is_some() && retried.results.len() == 1, "{row:?} {retried:?}");
 }

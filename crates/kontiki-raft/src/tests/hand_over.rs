@@ -1,5 +1,5 @@
-//! Tests leadership transfers during writes and reads. No caller is redirected to a node that cannot serve yet, every
-//! caller gets a reply, and a voter that is down is never chosen.
+//! Tests leadership transfers during writes and reads. No caller is redirected to a node that
+//! cannot serve yet, every caller gets a reply, and a voter that is down is never chosen.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,8 +14,8 @@ use crate::{Group, RaftOptions};
 
 /// The number of consecutive redirects that a client follows without backing off.
 const REDIRECTS_MAX: u64 = 3;
-/// The number of writers. It exceeds the limit of entries in flight, so some writes are always in flight and some are
-/// queued.
+/// The number of writers. It exceeds the limit of entries in flight, so some writes are always in
+/// flight and some are queued.
 const WRITERS: u64 = 16;
 /// The number of leadership transfers during the writes.
 const HAND_OVERS: usize = 12;
@@ -31,8 +31,8 @@ impl Caller {
         groups.iter().position(Group::is_leader).unwrap_or(0)
     }
 
-    /// Performs a write or, with `None`, a read, and retries until it succeeds. Returns the number of redirects. Any error
-    /// other than a redirect fails the test.
+    /// Performs a write or, with `None`, a read, and retries until it succeeds. Returns the number
+    /// of redirects. Any error other than a redirect fails the test.
     async fn call(&mut self, writes: Option<&str>) -> u64 {
         let mut redirects = 0;
         loop {
@@ -46,14 +46,23 @@ impl Caller {
                 Ok(()) => return redirects,
                 Err(CallError::Retry(Retry::NotLeader { leader: Some(leader), .. })) => {
                     redirects += 1;
-                    self.at = self.groups.iter().position(|group| group.node() == leader).expect("a voter");
+                    self.at = self
+                        .groups
+                        .iter()
+                        .position(|group| group.node() == leader)
+                        .expect("a voter");
                 }
-                // On a very busy machine, the transfer can outlast the wait for a leader. A call that was refused
-                // immediately did not wait, and still fails the test.
-                Err(CallError::Retry(Retry::NotLeader { leader: None, .. })) if asked.elapsed() >= SETTLE_TIMEOUT => {
+                // On a very busy machine, the transfer can outlast the wait for a leader. A call
+                // that was refused immediately did not wait, and still fails the test.
+                Err(CallError::Retry(Retry::NotLeader { leader: None, .. }))
+                    if asked.elapsed() >= SETTLE_TIMEOUT =>
+                {
                     redirects = 0
                 }
-                Err(error) => panic!("n{} did not name its successor: {error:?}", self.groups[self.at].node().0),
+                Err(error) => panic!(
+                    "n{} did not name its successor: {error:?}",
+                    self.groups[self.at].node().0
+                ),
             }
         }
     }
@@ -110,7 +119,8 @@ async fn a_voter_that_is_down_is_never_chosen() {
     let cluster = Cluster::start().await;
     for turn in 0..4 {
         let leader = cluster.leader().await;
-        let others: Vec<Group> = cluster.running().filter(|group| group.replica() != leader.replica()).collect();
+        let others: Vec<Group> =
+            cluster.running().filter(|group| group.replica() != leader.replica()).collect();
         // Let the followers become idle and caught up, as far as the leader knows.
         let written = leader.write(put("k", "v", None)).await.expect("writes");
         for other in &others {
@@ -131,12 +141,17 @@ async fn a_voter_that_is_down_is_never_chosen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_leader_with_rare_heartbeats_transfers_its_leadership() {
-    let timers = RaftOptions { heartbeat_ms: 5000, election_min_ms: 17_500, election_max_ms: 30_000, rest_after_ms: 250_000 };
+    let timers = RaftOptions {
+        heartbeat_ms: 5000,
+        election_min_ms: 17_500,
+        election_max_ms: 30_000,
+        rest_after_ms: 250_000,
+    };
     let cluster = Cluster::start_timed(timers).await;
     cluster.write("k", "v").await;
     let leader = cluster.leader().await;
-    // The followers' last replies would by now count as too old under the default timers, but they are recent enough to suppress
-    // a heartbeat.
+    // The followers' last replies would by now count as too old under the default timers, but they
+    // are recent enough to suppress a heartbeat.
     tokio::time::sleep(5 * crate::replica::hand_over::HEARD_BEFORE).await;
     leader.hand_over(|_| true, 0).await.expect("another voter takes over");
     assert_ne!(cluster.leader().await.node(), leader.node());
@@ -158,10 +173,15 @@ async fn a_leader_without_a_fit_successor_goes_on_leading() {
 async fn who_votes_can_take_over_also_while_the_descriptor_says_that_it_joins() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let successor = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
+    let successor =
+        cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     let mut descriptor = Descriptor::clone(&leader.descriptor());
     descriptor.epoch.conf += 1;
-    let joins = descriptor.replicas.iter_mut().find(|replica| replica.id == successor.replica()).expect("named");
+    let joins = descriptor
+        .replicas
+        .iter_mut()
+        .find(|replica| replica.id == successor.replica())
+        .expect("named");
     joins.role = Role::Joining;
     leader.set_descriptor(descriptor).await.expect("newer");
     leader.transfer_leader(successor.node()).await.expect("it votes");

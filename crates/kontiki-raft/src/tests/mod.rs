@@ -1,5 +1,5 @@
-//! Tests of whole groups, with several nodes in one process over an in-memory transport. Also runs openraft's own test
-//! suite against the log and the state machine.
+//! Tests of whole groups, with several nodes in one process over an in-memory transport. Also runs
+//! openraft's own test suite against the log and the state machine.
 
 mod catch_up;
 mod cluster;

@@ -1,4 +1,5 @@
-//! openraft's own conformance suite, on the real log (real files, real fsync) and the real state machine.
+//! openraft's own conformance suite, on the real log (real files, real fsync) and the real state
+//! machine.
 
 use std::sync::Arc;
 
@@ -36,7 +37,8 @@ fn open(dir: &TempDir) -> (GroupLog, StateMachine) {
     let exec = Arc::new(Threads);
     crate::Exec::spawn_log_writer(exec.as_ref(), writer).expect("a thread");
 
-    let group_log = GroupLog::open(GROUP, queue, reader, recovered.groups.get(&GROUP)).expect("opens");
+    let group_log =
+        GroupLog::open(GROUP, queue, reader, recovered.groups.get(&GROUP)).expect("opens");
     let engine: Arc<dyn Engine> = MemoryEngine::new();
     let descriptor = Descriptor::new(GROUP, KeyRange::all(), &[NodeId(1)]);
     let machine = Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
@@ -77,7 +79,10 @@ fn log_id(term: u64, index: u64) -> LogId {
 }
 
 fn entry(term: u64, index: u64, body: &str) -> Entry {
-    Entry::new(log_id(term, index), openraft::EntryPayload::Normal(Payload(Bytes::copy_from_slice(body.as_bytes()))))
+    Entry::new(
+        log_id(term, index),
+        openraft::EntryPayload::Normal(Payload(Bytes::copy_from_slice(body.as_bytes()))),
+    )
 }
 
 async fn append(log: &mut GroupLog, entries: Vec<Entry>) {
@@ -109,7 +114,10 @@ async fn a_reopened_log_has_its_entries_vote_and_purge_point() {
     let terms: Vec<u64> = entries.iter().map(|entry| entry.log_id.leader_id.term).collect();
     assert_eq!(terms, [1, 1, 1, 1, 3, 3]);
     append(&mut log, vec![entry(3, 9, "after")]).await;
-    assert_eq!(log.try_get_log_entries(8..10).await.expect("one from disk, one from memory").len(), 2);
+    assert_eq!(
+        log.try_get_log_entries(8..10).await.expect("one from disk, one from memory").len(),
+        2
+    );
 }
 
 #[tokio::test]
@@ -117,7 +125,8 @@ async fn only_a_vote_for_a_new_leader_waits_for_the_disk() {
     use futures::FutureExt;
     use kontiki_storage::disk::SimulatedDisk;
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
-    let (log, _) = Log::open(Arc::new(SimulatedDisk::new(7)), StoreId::default(), options).expect("opens");
+    let (log, _) =
+        Log::open(Arc::new(SimulatedDisk::new(7)), StoreId::default(), options).expect("opens");
     let reader = log.reader();
     let (queue, writer, _spares) = log_queue(log, Arc::new(Threads));
     let mut log = GroupLog::open(GROUP, queue, reader, None).expect("opens");
@@ -130,7 +139,10 @@ async fn only_a_vote_for_a_new_leader_waits_for_the_disk() {
         () = &mut writing => panic!("the writer has ended"),
     }
     for other in [vote(2, 2, false), vote(2, 2, true), vote(3, 1, true)] {
-        assert!(log.save_vote(&other).now_or_never().is_none(), "{other} took effect before it was durable");
+        assert!(
+            log.save_vote(&other).now_or_never().is_none(),
+            "{other} took effect before it was durable"
+        );
     }
     log.save_vote(&vote(2, 1, true)).now_or_never().expect("it does not wait").expect("queued");
     assert_eq!(log.vote(), Some(vote(2, 1, true)));
@@ -140,8 +152,12 @@ async fn only_a_vote_for_a_new_leader_waits_for_the_disk() {
 async fn a_failed_fsync_fails_every_append_and_vote_from_then_on() {
     use kontiki_storage::disk::SimulatedDisk;
     let disk = Arc::new(SimulatedDisk::new(7));
-    let (log, _) = Log::open(disk.clone(), StoreId::default(), LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() })
-        .expect("opens");
+    let (log, _) = Log::open(
+        disk.clone(),
+        StoreId::default(),
+        LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() },
+    )
+    .expect("opens");
     let reader = log.reader();
     let (queue, writer, _spares) = log_queue(log, Arc::new(Threads));
     crate::Exec::spawn_log_writer(&Threads, writer).expect("a thread");
@@ -161,13 +177,18 @@ async fn a_failed_fsync_fails_every_append_and_vote_from_then_on() {
 async fn after_a_full_disk_nothing_is_reported_durable_even_when_there_is_room_again() {
     use kontiki_storage::disk::SimulatedDisk;
     let disk = Arc::new(SimulatedDisk::new(7));
-    let (log, _) = Log::open(disk.clone(), StoreId::default(), LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() })
-        .expect("opens");
+    let (log, _) = Log::open(
+        disk.clone(),
+        StoreId::default(),
+        LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() },
+    )
+    .expect("opens");
     let reader = log.reader();
     let (queue, writer, _spares) = log_queue(log, Arc::new(Threads));
     crate::Exec::spawn_log_writer(&Threads, writer).expect("a thread");
     let mut log = GroupLog::open(GROUP, queue.clone(), reader.clone(), None).expect("opens");
-    let mut other = GroupLog::open(PartitionId(GROUP.0 + 1), queue.clone(), reader, None).expect("opens");
+    let mut other =
+        GroupLog::open(PartitionId(GROUP.0 + 1), queue.clone(), reader, None).expect("opens");
     let large = "x".repeat(600 * 1024);
     append(&mut log, vec![entry(1, 0, &large)]).await;
     disk.full(Some(disk.used_bytes()));
@@ -177,7 +198,10 @@ async fn after_a_full_disk_nothing_is_reported_durable_even_when_there_is_room_a
     disk.full(None);
     let vote = Vote { leader_id: LeaderId { term: 2, node_id: 1 }, committed: false };
     other.save_vote(&vote).await.expect_err("the log has ended, for every group");
-    assert!(log.wait_durable(1).await.is_err(), "what was refused is not durable because something later is");
+    assert!(
+        log.wait_durable(1).await.is_err(),
+        "what was refused is not durable because something later is"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -187,8 +211,16 @@ async fn a_stream_that_is_behind_a_purge_gets_nothing_rather_than_a_gap() {
     append(&mut log, (1..=9).map(|index| entry(1, index, "entry")).collect()).await;
     log.purge(log_id(1, 5)).await.expect("purges");
     let stream = log.limited_get_log_entries(3, 10).await.expect("reads");
-    assert!(stream.is_empty(), "entries from {:?} on would be taken for those from 3 on", stream.first());
+    assert!(
+        stream.is_empty(),
+        "entries from {:?} on would be taken for those from 3 on",
+        stream.first()
+    );
     assert_eq!(log.limited_get_log_entries(6, 10).await.expect("reads").len(), 4);
     let tolerant = log.try_get_log_entries(3..10).await.expect("reads");
-    assert_eq!(tolerant.first().map(|first| first.log_id.index), Some(6), "others are told what is left");
+    assert_eq!(
+        tolerant.first().map(|first| first.log_id.index),
+        Some(6),
+        "others are told what is left"
+    );
 }

@@ -39,7 +39,10 @@ async fn an_idle_group_rests_and_answers_as_ever() {
     // Read for longer than any election would take. The reads must not wake any replica.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
-        assert_eq!(get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads"), Some("v".into()));
+        assert_eq!(
+            get(&leader, &ReadLevel::Linearizable, "k").await.expect("reads"),
+            Some("v".into())
+        );
         for group in cluster.running() {
             let young = ReadLevel::BoundedStale { age_ms_max: YOUNG_MS };
             assert_eq!(get(&group, &young, "k").await.expect("young enough"), Some("v".into()));
@@ -64,17 +67,23 @@ async fn an_unchanged_list_of_idle_groups_is_only_named() {
     let cluster = Cluster::start().await;
     cluster.wires.keep();
     cluster.write("k", "v").await;
-    let last_repeat = || cluster.wires.kept().into_iter().rfind(|(_, message)| message.kind == HEARTBEAT_REPEAT);
+    let last_repeat =
+        || cluster.wires.kept().into_iter().rfind(|(_, message)| message.kind == HEARTBEAT_REPEAT);
     eventually("a list is named", async || last_repeat().is_some()).await;
     let (to, repeat) = last_repeat().expect("just seen");
 
     cluster.write("k", "w").await;
-    let receiver = cluster.groups.iter().flatten().find(|groups| groups.node() == to).expect("it runs");
-    eventually("the former list is refused", async || receiver.receive(repeat.clone()).await.is_err()).await;
+    let receiver =
+        cluster.groups.iter().flatten().find(|groups| groups.node() == to).expect("it runs");
+    eventually("the former list is refused", async || {
+        receiver.receive(repeat.clone()).await.is_err()
+    })
+    .await;
     all_rest(&cluster).await;
 }
 
-/// A Raft core publishes its metrics each time it runs, so unchanged metrics show that nothing has woken it.
+/// A Raft core publishes its metrics each time it runs, so unchanged metrics show that nothing has
+/// woken it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cores_of_a_resting_group_do_not_run() {
     let cluster = Cluster::start().await;
@@ -105,7 +114,10 @@ async fn a_leader_that_dies_while_all_rest_is_replaced() {
         let begun = Instant::now();
         let next = cluster.leader().await;
         assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-        assert_eq!(get(&next, &ReadLevel::Linearizable, "k").await.expect("reads"), Some("v".into()));
+        assert_eq!(
+            get(&next, &ReadLevel::Linearizable, "k").await.expect("reads"),
+            Some("v".into())
+        );
         cluster.open(at).await;
         assert!(cluster.groups(at).get(PARTITION).is_some());
     }
@@ -124,7 +136,9 @@ async fn a_follower_that_was_away_disturbs_no_resting_replica() {
     for writes in [true, false] {
         cluster.wires.cut(node, true);
         eventually("the leader wakes", async || !leader.is_resting()).await;
-        let rest_without = async || cluster.running().filter(|group| group.node() != node).all(|group| group.is_resting());
+        let rest_without = async || {
+            cluster.running().filter(|group| group.node() != node).all(|group| group.is_resting())
+        };
         eventually("the others rest without it", rest_without).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(rest_without().await, "there is no election while the leader lives");
@@ -150,8 +164,9 @@ async fn a_lone_replica_rests_and_wakes_at_once() {
     }
 }
 
-/// There are five voters, and one is down. The leader reaches only one follower, which reaches all the others. The leader must
-/// not keep these three followers, a majority, from electing a new leader.
+/// There are five voters, and one is down. The leader reaches only one follower, which reaches all
+/// the others. The leader must not keep these three followers, a majority, from electing a new
+/// leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_reaches_a_minority_gives_way() {
     let mut cluster = Cluster::start_with(5, LogRetention::default()).await;

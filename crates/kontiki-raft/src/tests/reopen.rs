@@ -1,4 +1,5 @@
-//! Tests transient disk faults. Stopped replicas recover by themselves, and no acknowledged write is lost.
+//! Tests transient disk faults. Stopped replicas recover by themselves, and no acknowledged write
+//! is lost.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,7 +7,9 @@ use std::time::Duration;
 use kontiki_types::{ReadLevel, ReplicaId};
 use tokio::time::timeout;
 
-use crate::testing::cluster::{Cluster, PARTITION, WAIT, descriptor_on, eventually, get, put, seen};
+use crate::testing::cluster::{
+    Cluster, PARTITION, WAIT, descriptor_on, eventually, get, put, seen,
+};
 use crate::{Group, LogRetention};
 
 /// Starts a single voter, so that all recovered data must come from its own disk.
@@ -18,7 +21,8 @@ async fn alone() -> (Cluster, Group) {
 
 /// Waits until the replica has been reopened.
 async fn reopened(cluster: &Cluster) -> Group {
-    eventually("it is open again", async || !cluster.groups(0).reopen_stopped().await.is_empty()).await;
+    eventually("it is open again", async || !cluster.groups(0).reopen_stopped().await.is_empty())
+        .await;
     let group = cluster.group(0);
     group.elect().await.expect("runs");
     cluster.leader().await
@@ -39,17 +43,26 @@ async fn an_engine_that_takes_no_writes_any_more_is_reopened() {
     eventually("it says so", async || leader.status().fault.is_some()).await;
     let again = reopened(&cluster).await;
     for (key, value) in [("flushed", "1"), ("in memory", "2")] {
-        assert_eq!(get(&again, &seen(last), key).await.expect("reads"), Some(value.into()), "{key}");
+        assert_eq!(
+            get(&again, &seen(last), key).await.expect("reads"),
+            Some(value.into()),
+            "{key}"
+        );
     }
     again.write(put("later", "4", None)).await.expect("it takes writes");
     assert!(again.status().fault.is_none());
     // The old reader has seen versions that the engine lacks until the log is replayed.
     let read = kontiki_types::Read::Clock;
-    assert!(old.read(&read, None).expect_err("it is closed").to_string().contains("is being opened again"));
+    assert!(
+        old.read(&read, None)
+            .expect_err("it is closed")
+            .to_string()
+            .contains("is being opened again")
+    );
 }
 
-/// The engine must be reopened even without writes. A replica that applies nothing does not notice that the engine cannot flush,
-/// and its log would never be trimmed again.
+/// The engine must be reopened even without writes. A replica that applies nothing does not notice
+/// that the engine cannot flush, and its log would never be trimmed again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_engine_is_reopened_before_a_write_meets_its_fault() {
     let (cluster, leader) = alone().await;
@@ -67,7 +80,8 @@ async fn a_replica_that_could_not_read_its_log_is_reopened() {
     let mut cluster = Cluster::start().await;
     let lagging = cluster.group(2).replica();
     cluster.stop(2).await;
-    // Write more than the log cache holds, so that the leader must read from disk for the lagging replica.
+    // Write more than the log cache holds, so that the leader must read from disk for the lagging
+    // replica.
     let value = "v".repeat(512 * 1024);
     for _ in 0..12 {
         cluster.write("k", &value).await;
@@ -113,7 +127,10 @@ async fn a_log_without_room_ends_no_replica_before_there_is_some() {
     cluster.nodes[0].log_full.store(false, Ordering::SeqCst);
     let again = reopened(&cluster).await;
     let last = format!("k{}", written - 1);
-    assert_eq!(get(&again, &ReadLevel::Linearizable, &last).await.expect("reads"), Some(value.into()));
+    assert_eq!(
+        get(&again, &ReadLevel::Linearizable, &last).await.expect("reads"),
+        Some(value.into())
+    );
     again.write(put("later", "4", None)).await.expect("it takes writes");
 }
 
@@ -121,15 +138,30 @@ async fn a_log_without_room_ends_no_replica_before_there_is_some() {
 async fn a_new_replica_does_not_find_the_log_of_one_that_was_removed_while_the_log_failed() {
     let (mut cluster, old) = alone().await;
     cluster.nodes[0].log_full.store(true, Ordering::SeqCst);
-    eventually("the log is full", async || old.write(put("k", &"v".repeat(100_000), None)).await.is_err()).await;
-    cluster.groups(0).destroy(PARTITION, old.replica()).await.expect_err("the log cannot forget it");
+    eventually("the log is full", async || {
+        old.write(put("k", &"v".repeat(100_000), None)).await.is_err()
+    })
+    .await;
+    cluster
+        .groups(0)
+        .destroy(PARTITION, old.replica())
+        .await
+        .expect_err("the log cannot forget it");
     let during = cluster.groups(0).create_empty(descriptor_on(1), ReplicaId(2)).await.map(drop);
     drop(old);
     cluster.crash(0).await;
     cluster.nodes[0].log_full.store(false, Ordering::SeqCst);
     cluster.open(0).await;
-    let new = cluster.groups(0).create_empty(descriptor_on(1), ReplicaId(2)).await.expect("there is room");
-    assert_eq!((new.status().last_next, new.status().term), (0, 0), "while the log failed: {during:?}");
+    let new = cluster
+        .groups(0)
+        .create_empty(descriptor_on(1), ReplicaId(2))
+        .await
+        .expect("there is room");
+    assert_eq!(
+        (new.status().last_next, new.status().term),
+        (0, 0),
+        "while the log failed: {during:?}"
+    );
     assert!(during.is_err());
 }
 
@@ -145,8 +177,18 @@ async fn writers_that_are_held_back_hold_nothing_else_up() {
     });
     let waits = eventually("it waits", async || node.waiting.load(Ordering::SeqCst) == 1);
     timeout(WAIT, waits).await.expect("the runtime goes on meanwhile");
-    assert_eq!(get(&leader, &ReadLevel::AtLeast(kontiki_types::Token::default()), "k").await.expect("reads"), None);
+    assert_eq!(
+        get(&leader, &ReadLevel::AtLeast(kontiki_types::Token::default()), "k")
+            .await
+            .expect("reads"),
+        None
+    );
     node.held_back.store(false, Ordering::SeqCst);
-    let written = timeout(Duration::from_secs(10), writing).await.expect("in time").expect("ends").expect("written").version;
+    let written = timeout(Duration::from_secs(10), writing)
+        .await
+        .expect("in time")
+        .expect("ends")
+        .expect("written")
+        .version;
     assert_eq!(get(&leader, &seen(written), "k").await.expect("reads"), Some("v".into()));
 }

@@ -1,4 +1,5 @@
-//! Tests catching up replicas by snapshots, over streams that break or corrupt data, on nodes that crash.
+//! Tests catching up replicas by snapshots, over streams that break or corrupt data, on nodes that
+//! crash.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ fn key(i: u64) -> String {
     format!("key-{i:05}")
 }
 
-/// Starts a single voter with some rows, and a second node with an empty replica that is about to join.
+/// Starts a single voter with some rows, and a second node with an empty replica that is about to
+/// join.
 pub(crate) async fn lone_and_joining() -> (Cluster, ReplicaId) {
     lone_and_joining_with(small()).await
 }
@@ -76,7 +78,10 @@ async fn a_group_grows_from_one_to_three_voters_under_writes() {
         async move {
             let mut written = ROWS;
             while !stop.is_cancelled() {
-                leader.write(put(&key(written), &format!("value {written}"), None)).await.expect("writes go on");
+                leader
+                    .write(put(&key(written), &format!("value {written}"), None))
+                    .await
+                    .expect("writes go on");
                 written += 1;
             }
             written
@@ -89,14 +94,18 @@ async fn a_group_grows_from_one_to_three_voters_under_writes() {
     }
 
     let add: BTreeSet<_> = [second, third].into();
-    let voting = cluster
-        .on_leader("the votes", async |leader| leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await);
+    let voting = cluster.on_leader("the votes", async |leader| {
+        leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await
+    });
     voting.await;
     stop.cancel();
 
     let written = writer.await.expect("ran");
     for groups in cluster.groups.iter().flatten().skip(1) {
-        assert!(groups.snapshot_stats().installed > 0, "a replica that was created empty begins with a snapshot");
+        assert!(
+            groups.snapshot_stats().installed > 0,
+            "a replica that was created empty begins with a snapshot"
+        );
     }
 
     let first = cluster.place_of(&leader);
@@ -110,7 +119,10 @@ async fn a_group_grows_from_one_to_three_voters_under_writes() {
     drop(leader);
     cluster.crash_keeping(0, 0).await;
     let next = cluster.leader().await;
-    assert_eq!(get(&next, &ReadLevel::Linearizable, &key(0)).await.expect("reads"), Some("value 0".into()));
+    assert_eq!(
+        get(&next, &ReadLevel::Linearizable, &key(0)).await.expect("reads"),
+        Some("value 0".into())
+    );
     cluster.write("after", "it goes on").await;
 }
 
@@ -118,14 +130,18 @@ async fn a_group_grows_from_one_to_three_voters_under_writes() {
 async fn a_follower_that_was_away_for_too_long_is_caught_up() {
     let cluster = Cluster::start_as(3, eager(), small()).await;
     let leader = cluster.leader().await;
-    let away = cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
+    let away =
+        cluster.running().find(|group| group.replica() != leader.replica()).expect("a follower");
     let at = cluster.place_of(&away);
     let node = cluster.nodes[at].id;
     cluster.wires.cut(node, true);
     for i in 0..ROWS {
         leader.write(put(&key(i), &format!("value {i}"), None)).await.expect("two are enough");
     }
-    eventually("its entries are gone", async || leader.membership().trimmed && leader.transfer_begins_after(&away)).await;
+    eventually("its entries are gone", async || {
+        leader.membership().trimmed && leader.transfer_begins_after(&away)
+    })
+    .await;
     cluster.wires.cut(node, false);
     eventually("it catches up", async || away.reader().clock() >= leader.reader().clock()).await;
     holds_everything(&cluster, &away, ROWS).await;
@@ -174,7 +190,10 @@ async fn a_line_that_breaks_is_taken_up_where_it_broke() {
     assert!(stats.failed > 2, "{stats:?}");
 
     let breaks = cluster.groups(0).snapshot_stats().failed;
-    assert!(chunks.load(Ordering::SeqCst) <= total + breaks * 4, "at most a window of chunks is sent again after each break");
+    assert!(
+        chunks.load(Ordering::SeqCst) <= total + breaks * 4,
+        "at most a window of chunks is sent again after each break"
+    );
     assert_eq!(cluster.group(0).outgoing().floor(), None, "the view is let go when it is done");
 }
 
@@ -185,7 +204,9 @@ async fn chunks_that_were_changed_repeated_exchanged_or_cut_do_no_harm() {
     let counted = seen_chunks.clone();
     let mut held_back = None;
     cluster.wires.tamper(move |mut message| {
-        let Up::Chunk { number, from, to, crc } = peek(&message) else { return vec![Some(message)] };
+        let Up::Chunk { number, from, to, crc } = peek(&message) else {
+            return vec![Some(message)];
+        };
         let rows = message.attachments[0].clone();
         match counted.fetch_add(1, Ordering::SeqCst) {
             // A bit is flipped.
@@ -228,7 +249,11 @@ async fn chunks_that_were_changed_repeated_exchanged_or_cut_do_no_harm() {
     assert!(seen_chunks.load(Ordering::SeqCst) > 16, "all of them happened");
 
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
-    assert!(cluster.groups(1).snapshot_stats().failed >= 4, "{:?}", cluster.groups(1).snapshot_stats());
+    assert!(
+        cluster.groups(1).snapshot_stats().failed >= 4,
+        "{:?}",
+        cluster.groups(1).snapshot_stats()
+    );
     assert!(cluster.running().all(|group| group.status().fault.is_none()), "no replica was harmed");
 }
 
@@ -246,7 +271,8 @@ async fn a_sender_is_never_more_than_a_window_ahead() {
         _ => vec![Some(message)],
     });
     cluster.add_learner(replica, NodeId(2)).await;
-    eventually("the attempt is given up", async || cluster.groups(0).snapshot_stats().failed > 0).await;
+    eventually("the attempt is given up", async || cluster.groups(0).snapshot_stats().failed > 0)
+        .await;
     assert_eq!(chunks.load(Ordering::SeqCst), 4);
     cluster.wires.tamper(|message| vec![Some(message)]);
     cluster.caught_up(replica).await;
@@ -259,8 +285,14 @@ async fn a_full_disk_at_the_receiver_costs_the_attempt_and_nothing_else() {
     cluster.nodes[1].full.store(true, Ordering::SeqCst);
     cluster.add_learner(replica, NodeId(2)).await;
     eventually("it is refused", async || cluster.groups(0).snapshot_stats().failed > 1).await;
-    assert!(cluster.group(1).status().fault.is_none() && cluster.groups(1).fault().is_none(), "the node lives");
-    assert!(cluster.group(1).incoming().staged.lock().await.is_none(), "what was staged gave its room back");
+    assert!(
+        cluster.group(1).status().fault.is_none() && cluster.groups(1).fault().is_none(),
+        "the node lives"
+    );
+    assert!(
+        cluster.group(1).incoming().staged.lock().await.is_none(),
+        "what was staged gave its room back"
+    );
     cluster.nodes[1].full.store(false, Ordering::SeqCst);
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
@@ -268,10 +300,14 @@ async fn a_full_disk_at_the_receiver_costs_the_attempt_and_nothing_else() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_left_of_the_disk_is_the_logs() {
-    let (mut cluster, replica) = lone_and_joining_with(SnapshotOptions { disk_reserve_bytes: u64::MAX, ..small() }).await;
+    let (mut cluster, replica) =
+        lone_and_joining_with(SnapshotOptions { disk_reserve_bytes: u64::MAX, ..small() }).await;
     cluster.add_learner(replica, NodeId(2)).await;
     eventually("it is refused", async || cluster.groups(0).snapshot_stats().failed > 1).await;
-    assert!(cluster.group(1).status().fault.is_none() && cluster.groups(1).fault().is_none(), "the node lives");
+    assert!(
+        cluster.group(1).status().fault.is_none() && cluster.groups(1).fault().is_none(),
+        "the node lives"
+    );
     assert_eq!(cluster.groups(1).snapshot_stats().received_chunks, 0);
     let lag = cluster.leader().await.membership().lag(replica);
     assert_eq!(lag, None, "it has nothing yet, however short the log is: it must not vote");
@@ -289,7 +325,8 @@ async fn a_disk_that_is_full_at_the_end_of_a_transfer_is_found_before_anything_i
     let finished = Arc::new(AtomicU64::new(0));
     let ends = finished.clone();
     cluster.wires.tamper(move |message| {
-        // When the transfer first completes, the flush before the installation fails with a full disk.
+        // When the transfer first completes, the flush before the installation fails with a full
+        // disk.
         if matches!(peek(&message), Up::Finish { .. }) && ends.fetch_add(1, Ordering::SeqCst) == 0 {
             engine.fail_next(std::io::ErrorKind::StorageFull);
         }
@@ -297,7 +334,10 @@ async fn a_disk_that_is_full_at_the_end_of_a_transfer_is_found_before_anything_i
     });
     cluster.add_learner(replica, NodeId(2)).await;
     cluster.caught_up(replica).await;
-    assert!(finished.load(Ordering::SeqCst) > 1 && cluster.groups(0).snapshot_stats().failed > 0, "it was refused once");
+    assert!(
+        finished.load(Ordering::SeqCst) > 1 && cluster.groups(0).snapshot_stats().failed > 0,
+        "it was refused once"
+    );
     assert!(!cluster.group(1).is_stopped_by_disk(), "the replica was not harmed");
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
 }
@@ -358,7 +398,8 @@ async fn a_replica_whose_installation_failed_is_opened_again_and_gets_it() {
     .await;
     cluster.write("k", "the other one goes on").await;
     cluster.nodes[1].uninstallable.store(false, Ordering::SeqCst);
-    eventually("it is open again", async || !cluster.groups(1).reopen_stopped().await.is_empty()).await;
+    eventually("it is open again", async || !cluster.groups(1).reopen_stopped().await.is_empty())
+        .await;
     assert!(cluster.group(1).status().fault.is_none());
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
@@ -369,19 +410,25 @@ async fn a_receiver_that_goes_on_failing_keeps_no_other_waiting() {
     let (mut cluster, full) = lone_and_joining().await;
     cluster.nodes[1].full.store(true, Ordering::SeqCst);
     cluster.add_learner(full, NodeId(2)).await;
-    eventually("it accepts and fails", async || cluster.groups(0).snapshot_stats().failed > 1).await;
-    // Another replica joins in the meantime under a newer descriptor, so it cannot use the snapshot retained for the first one.
+    eventually("it accepts and fails", async || cluster.groups(0).snapshot_stats().failed > 1)
+        .await;
+    // Another replica joins in the meantime under a newer descriptor, so it cannot use the snapshot
+    // retained for the first one.
     let at = cluster.add_node(3).await;
     let third = cluster.join(&cluster.leader().await, at).await;
     cluster.add_learner(third, NodeId(3)).await;
     cluster.caught_up(third).await;
     holds_everything(&cluster, &cluster.group(at), ROWS).await;
-    assert!(cluster.nodes[1].full.load(Ordering::SeqCst) && cluster.groups(1).snapshot_stats().installed == 0);
+    assert!(
+        cluster.nodes[1].full.load(Ordering::SeqCst)
+            && cluster.groups(1).snapshot_stats().installed == 0
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_view_without_progress_is_let_go() {
-    // This exceeds the longest pause between two transfer attempts. Otherwise the snapshot's view would be released between them.
+    // This exceeds the longest pause between two transfer attempts. Otherwise the snapshot's view
+    // would be released between them.
     let snapshots = SnapshotOptions { resume_within_ms: 4000, ..small() };
     let (cluster, replica) = lone_and_joining_with(snapshots).await;
     cluster.nodes[1].full.store(true, Ordering::SeqCst);
@@ -389,11 +436,16 @@ async fn a_view_without_progress_is_let_go() {
     eventually("a view is held", async || cluster.group(0).outgoing().floor().is_some()).await;
     let first = cluster.group(0).outgoing().floor().expect("held");
     cluster.write("k", "v").await;
-    // The receiver keeps accepting offers and failing. The next view contains the writes made in the meantime.
-    eventually("a newer view is held", async || cluster.group(0).outgoing().floor().is_some_and(|floor| floor > first)).await;
+    // The receiver keeps accepting offers and failing. The next view contains the writes made in
+    // the meantime.
+    eventually("a newer view is held", async || {
+        cluster.group(0).outgoing().floor().is_some_and(|floor| floor > first)
+    })
+    .await;
 }
 
-/// Runs a transfer up to its `Finish` message, which is dropped. Returns the `Offer` and `Finish` messages.
+/// Runs a transfer up to its `Finish` message, which is dropped. Returns the `Offer` and `Finish`
+/// messages.
 async fn caught_transfer(cluster: &Cluster, replica: ReplicaId) -> (Envelope, Envelope) {
     let offered = Arc::new(Mutex::new(None));
     let finished = Arc::new(Mutex::new(None));
@@ -423,8 +475,9 @@ async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing(
 
     // Resume the transfer with all chunks staged, and remove the replica before `Finish` arrives.
     let (lines, messages) = tokio::sync::mpsc::channel(4);
-    let messages =
-        futures::stream::unfold(messages, |mut messages| async move { messages.recv().await.map(|one| (one, messages)) });
+    let messages = futures::stream::unfold(messages, |mut messages| async move {
+        messages.recv().await.map(|one| (one, messages))
+    });
     let mut answers = cluster.groups(1).receive_snapshot(messages.boxed());
     lines.send(offer.clone()).await.expect("listens");
     let accepted = answers.next().await.expect("an answer").expect("accepted");
@@ -433,16 +486,23 @@ async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing(
     cluster.groups(1).destroy(PARTITION, replica).await.expect("removed");
     lines.send(end).await.expect("listens");
     while let Some(answer) = answers.next().await {
-        let installed = answer.is_ok_and(|answer| matches!(Down::decode(&answer.payload), Ok(Down::Installed { .. })));
+        let installed = answer.is_ok_and(|answer| {
+            matches!(Down::decode(&answer.payload), Ok(Down::Installed { .. }))
+        });
         assert!(!installed, "there is nothing that it could be installed in");
     }
 
     let engine = cluster.nodes[1].engine.clone();
-    assert!(kontiki_storage::machine::Machine::open(engine, PARTITION).expect("readable").is_none(), "nothing of it came back");
+    assert!(
+        kontiki_storage::machine::Machine::open(engine, PARTITION).expect("readable").is_none(),
+        "nothing of it came back"
+    );
 
-    // A repeated offer is refused because of its replica id, even if the node has a newer replica of the partition.
+    // A repeated offer is refused because of its replica id, even if the node has a newer replica
+    // of the partition.
     let refusal = async || {
-        let mut answers = cluster.groups(1).receive_snapshot(futures::stream::iter([offer.clone()]).boxed());
+        let mut answers =
+            cluster.groups(1).receive_snapshot(futures::stream::iter([offer.clone()]).boxed());
         answers.next().await.expect("an answer").expect_err("refused").to_string()
     };
     let why = refusal().await;
@@ -450,7 +510,11 @@ async fn a_snapshot_for_a_replica_that_was_moved_away_meanwhile_changes_nothing(
 
     cluster.wires.tamper(|message| vec![Some(message)]);
     cluster.wires.cut(NodeId(2), false);
-    cluster.on_leader("the removal", async |leader| leader.remove_nodes(&[replica].into(), leader.membership().seen).await).await;
+    cluster
+        .on_leader("the removal", async |leader| {
+            leader.remove_nodes(&[replica].into(), leader.membership().seen).await
+        })
+        .await;
 
     let next = cluster.join(&cluster.leader().await, 1).await;
     let why = refusal().await;
@@ -480,23 +544,29 @@ async fn a_receiver_that_crashes_at_any_step_is_caught_up_in_the_end() {
     });
     cluster.add_learner(replica, NodeId(2)).await;
 
-    // Crash at the offer, at the first chunks, and in the middle. Each time the node restarts with nothing staged, and the
-    // transfer starts over.
+    // Crash at the offer, at the first chunks, and in the middle. Each time the node restarts with
+    // nothing staged, and the transfer starts over.
     for step in [0, 1, 2, 5, 11, 23] {
         crash_at.store(messages.load(Ordering::SeqCst) + step, Ordering::SeqCst);
-        eventually("that step", async || messages.load(Ordering::SeqCst) > crash_at.load(Ordering::SeqCst)).await;
+        eventually("that step", async || {
+            messages.load(Ordering::SeqCst) > crash_at.load(Ordering::SeqCst)
+        })
+        .await;
         cluster.crash_keeping(1, step).await;
         cluster.open(1).await;
         let group = cluster.group(1);
-        assert!(group.progress().applied().0.is_none() || finished.load(Ordering::SeqCst) > 0, "the old state or the new one");
+        assert!(
+            group.progress().applied().0.is_none() || finished.load(Ordering::SeqCst) > 0,
+            "the old state or the new one"
+        );
     }
 
     crash_at.store(u64::MAX, Ordering::SeqCst);
     cluster.caught_up(replica).await;
     holds_everything(&cluster, &cluster.group(1), ROWS).await;
 
-    // Crash after the installation too, with nothing flushed since. The engine has stored the snapshot's last index (`floor`),
-    // which allows the log to begin there.
+    // Crash after the installation too, with nothing flushed since. The engine has stored the
+    // snapshot's last index (`floor`), which allows the log to begin there.
     cluster.crash_keeping(1, 0).await;
     cluster.open(1).await;
     cluster.caught_up(replica).await;
@@ -513,11 +583,13 @@ async fn a_crash_between_the_installation_and_the_logs_purge_is_repaired() {
     cluster.open(1).await;
     cluster.add_learner(replica, NodeId(2)).await;
     eventually("it is installed", async || cluster.groups(1).snapshot_stats().installed > 0).await;
-    // Isolate and crash the node at once, so that the engine has only the snapshot, which the installation flushed.
+    // Isolate and crash the node at once, so that the engine has only the snapshot, which the
+    // installation flushed.
     cluster.wires.cut(NodeId(2), true);
     cluster.crash_keeping(1, 0).await;
-    let floor =
-        kontiki_storage::machine::Machine::open(cluster.nodes[1].engine.clone(), PARTITION).expect("opens").expect("there");
+    let floor = kontiki_storage::machine::Machine::open(cluster.nodes[1].engine.clone(), PARTITION)
+        .expect("opens")
+        .expect("there");
     assert_eq!(floor.floor(), Some(floor.applied_index()), "nothing was flushed since");
     drop(floor);
     cluster.nodes[1].dir = before.dir;
@@ -533,8 +605,13 @@ async fn a_removed_replica_leaves_nothing_but_its_tombstone() {
     let (mut cluster, replica) = lone_and_joining().await;
     cluster.add_learner(replica, NodeId(2)).await;
     cluster.caught_up(replica).await;
-    cluster.on_leader("the removal", async |leader| leader.remove_nodes(&[replica].into(), leader.membership().seen).await).await;
-    let error = cluster.groups(1).destroy(PARTITION, ReplicaId(77)).await.expect_err("another one is here");
+    cluster
+        .on_leader("the removal", async |leader| {
+            leader.remove_nodes(&[replica].into(), leader.membership().seen).await
+        })
+        .await;
+    let error =
+        cluster.groups(1).destroy(PARTITION, ReplicaId(77)).await.expect_err("another one is here");
     assert!(error.to_string().contains("holds replica"), "{error}");
 
     let descriptor = cluster.group(1).descriptor().as_ref().clone();
@@ -542,7 +619,9 @@ async fn a_removed_replica_leaves_nothing_but_its_tombstone() {
     let keys = vec![user(&key(0))];
     let newest = reader.clock();
     let read = || reader.read(&Read::Get { keys: keys.clone() }, Some(newest));
-    assert!(matches!(read().expect("still here").data, ReadData::Values(rows) if rows[0].is_some()));
+    assert!(
+        matches!(read().expect("still here").data, ReadData::Values(rows) if rows[0].is_some())
+    );
 
     cluster.nodes[1].uninstallable.store(true, Ordering::SeqCst);
     cluster.groups(1).destroy(PARTITION, replica).await.expect_err("the disk takes nothing");
@@ -555,17 +634,31 @@ async fn a_removed_replica_leaves_nothing_but_its_tombstone() {
 
     cluster.groups(1).destroy(PARTITION, replica).await.expect("once more does nothing");
     assert!(cluster.groups(1).get(PARTITION).is_none());
-    assert!(cluster.groups(1).log_reader().footprint(PARTITION).is_none(), "the log has forgotten it");
+    assert!(
+        cluster.groups(1).log_reader().footprint(PARTITION).is_none(),
+        "the log has forgotten it"
+    );
 
-    let error = cluster.groups(1).create_empty(descriptor.clone(), replica).await.err().expect("never again");
+    let error = cluster
+        .groups(1)
+        .create_empty(descriptor.clone(), replica)
+        .await
+        .err()
+        .expect("never again");
     assert!(error.to_string().contains("was removed"), "{error}");
     let late = cluster.group(0).raft().clone();
     drop(late);
 
-    let message = Envelope { kind: kind::VOTE, ..crate::tests::cluster::envelope(NodeId(1), ReplicaId(1), NodeId(2), replica) };
+    let message = Envelope {
+        kind: kind::VOTE,
+        ..crate::tests::cluster::envelope(NodeId(1), ReplicaId(1), NodeId(2), replica)
+    };
     let refused = cluster.groups(1).receive(message).await.expect_err("refused");
     let removed = crate::Refusal::RemovedReplica;
-    assert!(matches!(refused, crate::TransportError::Rejected { refusal, .. } if refusal == removed), "{refused}");
+    assert!(
+        matches!(refused, crate::TransportError::Rejected { refusal, .. } if refusal == removed),
+        "{refused}"
+    );
 
     // A newer replica of the same partition can be created, even after a restart.
     cluster.stop(1).await;

@@ -1,12 +1,13 @@
-//! Cuts the power of a snapshot's receiver at each of its disk operations in turn, from the offer until it applies the log
-//! again.
+//! Cuts the power of a snapshot's receiver at each of its disk operations in turn, from the offer
+//! until it applies the log again.
 //!
 //! ```text
 //!   begin ── stage each chunk ── seal ── flush ── install ── purge the log ── append ── apply
 //!   └───────────────── the old state ──────────┘  └─────────────── the new state ───────────┘
 //! ```
 //!
-//! All nodes run on one thread with a paused clock, so the log and the engine are captured at the same instant.
+//! All nodes run on one thread with a paused clock, so the log and the engine are captured at the
+//! same instant.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,14 +22,18 @@ use kontiki_storage::engine::{Engine as _, MemoryEngine};
 use kontiki_storage::log::{Log, LogOptions, Record};
 use kontiki_storage::machine::Machine;
 use kontiki_types::read::ReadData;
-use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReadLevel, Write, key};
+use kontiki_types::{
+    Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Read, ReadLevel, Write, key,
+};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::base::codec;
 use crate::base::type_config::{Entry, LeaderId, LogId, Vote};
 use crate::testing::Wires;
-use crate::testing::cluster::{Cluster, PARTITION, TestNode, WAIT, config, descriptor, eventually, user};
+use crate::testing::cluster::{
+    Cluster, PARTITION, TestNode, WAIT, config, descriptor, eventually, user,
+};
 use crate::{Exec, Groups, GroupsConfig, LogRetention, LogWriter, SnapshotOptions};
 
 /// The index of the node that receives the snapshot.
@@ -73,8 +78,8 @@ struct Power {
     disks: Disks,
     /// The number of operations that may still complete, if a cut is scheduled.
     cut: Mutex<Option<(u64, Unsynced)>>,
-    /// The disk contents that have survived the power cut. The old process keeps running in isolation, and no longer affects
-    /// them.
+    /// The disk contents that have survived the power cut. The old process keeps running in
+    /// isolation, and no longer affects them.
     survivors: Mutex<Option<Disks>>,
 }
 
@@ -100,8 +105,8 @@ impl Power {
     }
 }
 
-/// Runs disk operations as tasks, and counts them as steps at which the power can be cut. Each piece of blocking work is one
-/// step, and so is each log write before its sync.
+/// Runs disk operations as tasks, and counts them as steps at which the power can be cut. Each
+/// piece of blocking work is one step, and so is each log write before its sync.
 struct Stepwise(Arc<Power>);
 
 impl Exec for Stepwise {
@@ -134,12 +139,17 @@ async fn open(cluster: &mut Cluster, at: usize, disks: Disks) -> Arc<Power> {
     let node = cluster.nodes[at].id;
     let wires = cluster.wires.clone();
     let disk = Arc::new(disks.log.clone());
-    let power = Arc::new(Power { node, wires, disks, cut: Mutex::default(), survivors: Mutex::default() });
+    let power =
+        Arc::new(Power { node, wires, disks, cut: Mutex::default(), survivors: Mutex::default() });
     let config = GroupsConfig {
         disk,
         log: log_options(),
         exec: Arc::new(Stepwise(power.clone())),
-        retention: LogRetention { entries_per_group: KEPT, every_ms: 20, ..LogRetention::default() },
+        retention: LogRetention {
+            entries_per_group: KEPT,
+            every_ms: 20,
+            ..LogRetention::default()
+        },
         snapshots: SnapshotOptions { chunk_bytes: 1024, ..SnapshotOptions::default() },
         ..config(&cluster.nodes[at], &cluster.wires)
     };
@@ -162,7 +172,8 @@ async fn write(cluster: &Cluster, partition: PartitionId, keys: Vec<Bytes>, valu
     let ops = keys.into_iter().map(|key| Op::Put { key, value: Bytes::from(value) }).collect();
     let write = Write { epoch: descriptor().epoch, request: None, conditions: vec![], ops };
     eventually("a write is acknowledged", async || {
-        let mut replicas = cluster.groups.iter().flatten().filter_map(|groups| groups.get(partition));
+        let mut replicas =
+            cluster.groups.iter().flatten().filter_map(|groups| groups.get(partition));
         let Some(leader) = replicas.find(|replica| replica.is_leader()) else { return false };
         leader.write(write.clone()).await.is_ok()
     })
@@ -181,13 +192,17 @@ fn only(value: &'static str) -> BTreeSet<Option<Bytes>> {
 
 fn are_equal(cluster: &Cluster) -> bool {
     let hash = |node: &TestNode| {
-        Machine::export(node.engine.view(), PARTITION).expect("reads").expect("a replica").content_hash().expect("reads")
+        Machine::export(node.engine.view(), PARTITION)
+            .expect("reads")
+            .expect("a replica")
+            .content_hash()
+            .expect("reads")
     };
     cluster.nodes.iter().map(hash).collect::<BTreeSet<_>>().len() == 1
 }
 
-/// Starts three nodes and isolates the receiver until it needs a snapshot. Returns its power supply, and the first index
-/// that it lacks.
+/// Starts three nodes and isolates the receiver until it needs a snapshot. Returns its power
+/// supply, and the first index that it lacks.
 async fn fall_behind() -> (Cluster, Arc<Power>, u64) {
     let mut cluster = Cluster::empty();
     let mut powers = Vec::new();
@@ -206,9 +221,18 @@ async fn fall_behind() -> (Cluster, Arc<Power>, u64) {
     eventually("all have the old state", async || are_equal(&cluster)).await;
     cluster.wires.cut(power.node, true);
 
-    // Creating a replica flushes the engine, so the old state is durable. The neighbour's write is only in the log.
-    let neighbour = Descriptor::new(NEIGHBOUR, KeyRange::namespace(NEIGHBOUR_NAMESPACE), &[power.node]);
-    cluster.groups(RECEIVER).create(neighbour).await.expect("creates").initialize().await.expect("initialises");
+    // Creating a replica flushes the engine, so the old state is durable. The neighbour's write is
+    // only in the log.
+    let neighbour =
+        Descriptor::new(NEIGHBOUR, KeyRange::namespace(NEIGHBOUR_NAMESPACE), &[power.node]);
+    cluster
+        .groups(RECEIVER)
+        .create(neighbour)
+        .await
+        .expect("creates")
+        .initialize()
+        .await
+        .expect("initialises");
     write(&cluster, NEIGHBOUR, neighbour_rows(), "stays").await;
 
     let lacks = cluster.group(RECEIVER).log().last_index().expect("it has entries") + 1;
@@ -216,17 +240,24 @@ async fn fall_behind() -> (Cluster, Arc<Power>, u64) {
     for _ in 0..2 * KEPT {
         write(&cluster, PARTITION, vec![user("filler")], "v").await;
     }
-    eventually("its entries are gone", async || (0..RECEIVER).all(|at| cluster.group(at).log().first_index() > lacks)).await;
+    eventually("its entries are gone", async || {
+        (0..RECEIVER).all(|at| cluster.group(at).log().first_index() > lacks)
+    })
+    .await;
     (cluster, power, lacks)
 }
 
 /// Checks that the rows and the applied position are all old or all new.
 fn examine(cluster: &Cluster, survivors: &Disks, lacks: u64, case: &str) -> Left {
-    let machine = Machine::open(survivors.engine.reopened(), PARTITION).expect("opens").expect("a replica");
+    let machine =
+        Machine::open(survivors.engine.reopened(), PARTITION).expect("opens").expect("a replica");
     let is_new = machine.applied_index() >= lacks;
-    let found = values(machine.reader().read(&Read::Get { keys: rows() }, None).expect("reads").data);
+    let found =
+        values(machine.reader().read(&Read::Get { keys: rows() }, None).expect("reads").data);
     assert_eq!(found, only(if is_new { "new" } else { "old" }), "{case}");
-    let (_, log) = Log::open(Arc::new(survivors.log.copy()), cluster.groups(RECEIVER).store(), log_options()).expect("opens");
+    let (_, log) =
+        Log::open(Arc::new(survivors.log.copy()), cluster.groups(RECEIVER).store(), log_options())
+            .expect("opens");
     match (is_new, log.groups[&PARTITION].purged.is_some()) {
         (false, false) => Left::Old,
         (false, true) => panic!("{case}: the log was purged before the snapshot was durable"),
@@ -235,20 +266,28 @@ fn examine(cluster: &Cluster, survivors: &Disks, lacks: u64, case: &str) -> Left
     }
 }
 
-/// Appends an entry at `index`. It comes from a leader that was elected after the snapshot's last entry and that never committed
-/// anything.
+/// Appends an entry at `index`. It comes from a leader that was elected after the snapshot's last
+/// entry and that never committed anything.
 fn append_uncommitted(cluster: &Cluster, survivors: &Disks, index: u64) {
     let leader_id = LeaderId { term: 1000, node_id: 1 };
-    let (head, body) = codec::encode_entry(&Entry { log_id: LogId { leader_id, index }, payload: openraft::EntryPayload::Blank });
+    let (head, body) = codec::encode_entry(&Entry {
+        log_id: LogId { leader_id, index },
+        payload: openraft::EntryPayload::Blank,
+    });
     let vote = codec::encode_vote(&Vote { leader_id, committed: true });
     let (mut log, _) =
-        Log::open(Arc::new(survivors.log.clone()), cluster.groups(RECEIVER).store(), log_options()).expect("opens");
-    log.write(&[Record::Vote { group: PARTITION, vote }, Record::Entry { group: PARTITION, index, head, body }]).expect("writes");
+        Log::open(Arc::new(survivors.log.clone()), cluster.groups(RECEIVER).store(), log_options())
+            .expect("opens");
+    log.write(&[
+        Record::Vote { group: PARTITION, vote },
+        Record::Entry { group: PARTITION, index, head, body },
+    ])
+    .expect("writes");
     log.sync().expect("syncs");
 }
 
-/// Cuts the receiver's power after `steps` disk operations, and checks that it recovers. Returns `None` if it catches up before
-/// the cut.
+/// Cuts the receiver's power after `steps` disk operations, and checks that it recovers. Returns
+/// `None` if it catches up before the cut.
 async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     let case = format!("a power cut after {steps} steps, with unsynced writes {unsynced:?}");
     let (mut cluster, power, lacks) = fall_behind().await;
@@ -262,7 +301,10 @@ async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
         vec![Some(message)]
     });
     cluster.wires.cut(power.node, false);
-    eventually(&case, async || power.has_failed() || cluster.groups(RECEIVER).snapshot_stats().installed > 0).await;
+    eventually(&case, async || {
+        power.has_failed() || cluster.groups(RECEIVER).snapshot_stats().installed > 0
+    })
+    .await;
     write(&cluster, PARTITION, vec![user("after")], "v").await;
     eventually(&case, async || power.has_failed() || are_equal(&cluster)).await;
     let survivors = power.survivors.lock().clone()?;
@@ -276,7 +318,8 @@ async fn cut_after(steps: u64, unsynced: Unsynced) -> Option<Left> {
     assert_eq!(cluster.group(RECEIVER).log().first_index() > lacks, left != Left::Old, "{case}");
     let neighbour = cluster.groups(RECEIVER).get(NEIGHBOUR).expect("open");
     let read = Read::Get { keys: neighbour_rows() };
-    eventually(&case, async || neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.is_ok()).await;
+    eventually(&case, async || neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.is_ok())
+        .await;
     let found = neighbour.read(&ReadLevel::Linearizable, &read, WAIT).await.expect("reads");
     assert_eq!(values(found.data), only("stays"), "{case}");
 
@@ -299,7 +342,11 @@ async fn cut_at_every_step(unsynced: Unsynced) {
         reached.insert(left);
         steps += 1;
     }
-    assert_eq!(reached, BTreeSet::from([Left::Old, Left::Installed, Left::Purged]), "in {steps} steps");
+    assert_eq!(
+        reached,
+        BTreeSet::from([Left::Old, Left::Installed, Left::Purged]),
+        "in {steps} steps"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
-//! Tests how a replica replies to a snapshot offer: it accepts, reports that it does not need the snapshot, or refuses with
-//! a reason.
+//! Tests how a replica replies to a snapshot offer: it accepts, reports that it does not need the
+//! snapshot, or refuses with a reason.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,10 +40,13 @@ async fn answer_to(cluster: &Cluster, message: Envelope) -> Down {
 }
 
 fn changed(message: &Envelope, change: impl FnOnce(&mut Vote, &mut Header)) -> Envelope {
-    let Up::Offer { id, mut vote, last, membership, header, must_restart } = peek(message) else { panic!("an offer") };
+    let Up::Offer { id, mut vote, last, membership, header, must_restart } = peek(message) else {
+        panic!("an offer")
+    };
     let mut header = Header::decode(&header).expect("readable");
     change(&mut vote, &mut header);
-    let offer = Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
+    let offer =
+        Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     Envelope { payload: offer.encode(), ..message.clone() }
 }
 
@@ -51,7 +54,10 @@ fn changed(message: &Envelope, change: impl FnOnce(&mut Vote, &mut Header)) -> E
 async fn what_a_receiver_does_not_want_it_refuses_by_name() {
     let (cluster, replica) = lone_and_joining().await;
     let offer = caught_offer(&cluster, replica).await;
-    assert!(matches!(answer_to(&cluster, offer.clone()).await, Down::Accept { next: 0, .. }), "as it is, it is wanted");
+    assert!(
+        matches!(answer_to(&cluster, offer.clone()).await, Down::Accept { next: 0, .. }),
+        "as it is, it is wanted"
+    );
 
     let refused = async |message: Envelope| match answer_to(&cluster, message).await {
         Down::Refused { why } => why,
@@ -88,12 +94,17 @@ async fn what_a_receiver_does_not_want_it_refuses_by_name() {
 
     // The sender is a deposed leader, and the receiver knows of a newer one.
     let older = changed(&offer, |vote, _| vote.leader_id.term = 0);
-    let knows = async || matches!(answer_to(&cluster, older.clone()).await, Down::HigherVote { vote } if vote.leader_id.term > 0);
+    let knows = async || {
+        matches!(
+            answer_to(&cluster, older.clone()).await,
+            Down::HigherVote { vote } if vote.leader_id.term > 0
+        )
+    };
     eventually("it knows of the newer leader", knows).await;
 }
 
-/// Entries arrive, but their replies are lost. The leader assumes that the follower lacks them, and sends a snapshot whose
-/// position lies within the follower's log.
+/// Entries arrive, but their replies are lost. The leader assumes that the follower lacks them, and
+/// sends a snapshot whose position lies within the follower's log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     let (cluster, replica) = lone_and_joining().await;
@@ -102,8 +113,9 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     cluster.caught_up(replica).await;
 
     let add: BTreeSet<_> = [replica].into();
-    let voting = cluster
-        .on_leader("the vote", async |leader| leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await);
+    let voting = cluster.on_leader("the vote", async |leader| {
+        leader.change_voters(&add, &BTreeSet::new(), leader.membership().seen).await
+    });
     voting.await;
 
     let leader = cluster.group(0);
@@ -118,17 +130,23 @@ async fn a_snapshot_of_what_is_in_the_log_is_not_needed() {
     });
 
     eventually("the entry is there", async || follower.status().last_next > before).await;
-    let Up::Offer { id, vote, membership, header, must_restart, .. } = peek(&offer) else { panic!("an offer") };
+    let Up::Offer { id, vote, membership, header, must_restart, .. } = peek(&offer) else {
+        panic!("an offer")
+    };
     let last = LogId { leader_id: vote.leader_id, index: follower.status().last_next - 1 };
     let mut header = Header::decode(&header).expect("readable");
     header.descriptor = Descriptor::clone(&follower.descriptor());
     header.applied_index = last.index;
     header.position = Some(codec::encode_log_id(&last));
 
-    let asked = Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
+    let asked =
+        Up::Offer { id, vote, last, membership, header: header.encode().into(), must_restart };
     let answer = answer_to(&cluster, Envelope { payload: asked.encode(), ..offer }).await;
     assert!(matches!(answer, Down::Have { .. }), "{answer:?}");
-    assert!(follower.progress().applied().0 < Some(last), "no majority has acknowledged it, so that it cannot be applied");
+    assert!(
+        follower.progress().applied().0 < Some(last),
+        "no majority has acknowledged it, so that it cannot be applied"
+    );
 
     cluster.wires.hold(way, false);
     writing.await.expect("ends").expect("written");

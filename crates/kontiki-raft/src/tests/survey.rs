@@ -15,13 +15,19 @@ fn write_of(ops: Vec<Op<Bytes>>) -> OwnedWrite {
     OwnedWrite { ops, ..put("unused", "", None) }
 }
 
-/// Creates many tombstones, followed by one live key. The scan that precedes a range delete needs several rounds to pass them.
-/// Returns a write that deletes the whole range.
+/// Creates many tombstones, followed by one live key. The scan that precedes a range delete needs
+/// several rounds to pass them. Returns a write that deletes the whole range.
 async fn delete_one_by_one(leader: &Group) -> OwnedWrite {
     for thousand in 0..20 {
         let keys = || (0..1000).map(|number| user(&format!("k{thousand:02}{number:03}")));
-        leader.write(write_of(keys().map(|key| Op::Put { key, value: "v".into() }).collect())).await.expect("puts");
-        leader.write(write_of(keys().map(|key| Op::Delete { key }).collect())).await.expect("deletes");
+        leader
+            .write(write_of(keys().map(|key| Op::Put { key, value: "v".into() }).collect()))
+            .await
+            .expect("puts");
+        leader
+            .write(write_of(keys().map(|key| Op::Delete { key }).collect()))
+            .await
+            .expect("deletes");
     }
     leader.write(put("kz", "v", None)).await.expect("puts");
     write_of(vec![Op::DeleteRange { start: user("k"), end: user("l") }])
@@ -32,7 +38,8 @@ async fn a_put_overtakes_a_range_delete_over_many_deleted_keys() {
     let cluster = Cluster::start_patient().await;
     let leader = cluster.leader().await;
     let delete = delete_one_by_one(&leader).await;
-    let (deleted, other) = tokio::join!(biased; leader.write(delete), leader.write(put("other", "v", None)));
+    let (deleted, other) =
+        tokio::join!(biased; leader.write(delete), leader.write(put("other", "v", None)));
     let deleted = deleted.expect("deletes");
     let other = other.expect("puts");
     assert!(other.version < deleted.version, "the put has waited for the range delete");
@@ -50,18 +57,25 @@ async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together(
     cluster.groups(cluster.place_of(&leader)).limit_range_memory(1);
 
     for first in ["a", "b"] {
-        let puts = (0..200).map(|number| Op::Put { key: user(&format!("{first}{number}")), value: "v".into() });
+        let puts = (0..200)
+            .map(|number| Op::Put { key: user(&format!("{first}{number}")), value: "v".into() });
         leader.write(write_of(puts.collect())).await.expect("puts");
     }
 
-    let delete = |start, end| write_of(vec![Op::DeleteRange { start: user(start), end: user(end) }]);
+    let delete =
+        |start, end| write_of(vec![Op::DeleteRange { start: user(start), end: user(end) }]);
     let paused = leader.shared().proposer.hold().await;
 
     // The first delete keeps its memory reservation while it is queued.
     let mut first = pin!(leader.write(delete("a", "b")));
     let waits_for_memory = async || {
-        let second = leader.write_after(delete("b", "c"), Version::ZERO, Duration::from_millis(100)).await;
-        matches!(second, Err(CallError::Retry(Retry::Overloaded { what, .. })) if what.contains("other range deletes"))
+        let second =
+            leader.write_after(delete("b", "c"), Version::ZERO, Duration::from_millis(100)).await;
+        matches!(
+            second,
+            Err(CallError::Retry(Retry::Overloaded { what, .. }))
+                if what.contains("other range deletes")
+        )
     };
     tokio::select! {
         biased;
@@ -71,7 +85,10 @@ async fn range_deletes_take_turns_when_their_keys_do_not_fit_in_memory_together(
     drop(paused);
 
     for deleted in [first.await, leader.write(delete("b", "c")).await] {
-        assert_eq!(deleted.expect("deletes").results, [OpResult::DeletedRange { count: 200, resume: None }]);
+        assert_eq!(
+            deleted.expect("deletes").results,
+            [OpResult::DeletedRange { count: 200, resume: None }]
+        );
     }
 }
 
@@ -84,11 +101,25 @@ async fn a_write_whose_survey_outlasts_its_caller_is_refused() {
     let applied = leader.reader().applied_index();
     held_back.store(true, Ordering::SeqCst);
     tokio::select! {
-        early = leader.write(put("other", "v", None)) => panic!("the leader does not apply, but replied {early:?}"),
-        () = eventually("the put is committed", async || leader.status().committed_next > applied + 1) => {}
+        early = leader.write(put("other", "v", None)) => {
+            panic!("the leader does not apply, but replied {early:?}")
+        }
+        () = eventually(
+            "the put is committed",
+            async || leader.status().committed_next > applied + 1
+        ) => {}
     }
-    let error = leader.write_after(delete, Version::ZERO, Duration::from_millis(100)).await.expect_err("is refused");
-    assert!(matches!(&error, CallError::Retry(Retry::Overloaded { what, .. }) if what.contains("deleted keys")), "{error}");
+    let error = leader
+        .write_after(delete, Version::ZERO, Duration::from_millis(100))
+        .await
+        .expect_err("is refused");
+    assert!(
+        matches!(
+            &error,
+            CallError::Retry(Retry::Overloaded { what, .. }) if what.contains("deleted keys")
+        ),
+        "{error}"
+    );
     held_back.store(false, Ordering::SeqCst);
     assert!(get(&leader, &ReadLevel::Linearizable, "kz").await.expect("reads").is_some());
 }
@@ -100,7 +131,8 @@ async fn touches_fill_log_entries_as_puts_of_their_values_would() {
     leader.write(put("large", &"v".repeat(600_000), None)).await.expect("puts");
 
     let before = leader.reader().applied_index();
-    let touch = |_| leader.write(write_of(vec![Op::Touch { key: user("large"), ttl_ms: 3_600_000 }]));
+    let touch =
+        |_| leader.write(write_of(vec![Op::Touch { key: user("large"), ttl_ms: 3_600_000 }]));
     futures::future::try_join_all((0..8).map(touch)).await.expect("touches");
     assert!(leader.reader().applied_index() >= before + 8, "two touches have shared an entry");
 }

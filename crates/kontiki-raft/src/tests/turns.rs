@@ -13,7 +13,8 @@ use crate::{Envelope, Group, RaftOptions};
 
 const GROUPS: usize = 16;
 
-/// Starts three nodes and one group for each set of voters. The first node leads all groups permanently.
+/// Starts three nodes and one group for each set of voters. The first node leads all groups
+/// permanently.
 async fn start(voters: &[&[u64]]) -> (Cluster, Vec<Group>) {
     let options = RaftOptions {
         election_min_ms: 3_600_000,
@@ -28,7 +29,11 @@ async fn start(voters: &[&[u64]]) -> (Cluster, Vec<Group>) {
 
     for (id, voters) in (10..).zip(voters) {
         let range = KeyRange::new(user(&id.to_string()), user(&(id + 1).to_string()));
-        let descriptor = Descriptor::new(PartitionId(id), range, &voters.iter().copied().map(NodeId).collect::<Vec<_>>());
+        let descriptor = Descriptor::new(
+            PartitionId(id),
+            range,
+            &voters.iter().copied().map(NodeId).collect::<Vec<_>>(),
+        );
         for voter in *voters {
             cluster.groups(*voter as usize - 1).create(descriptor.clone()).await.expect("creates");
         }
@@ -54,22 +59,40 @@ async fn read(group: &Group) -> Option<bytes::Bytes> {
 }
 
 async fn write_and_read(leaders: &[Group], value: &str) {
-    try_join_all(leaders.iter().map(|group| group.write(put(&key(group), value, None)))).await.expect("writes");
-    assert!(join_all(leaders.iter().map(read)).await.iter().all(|found| found.as_deref() == Some(value.as_bytes())));
+    try_join_all(leaders.iter().map(|group| group.write(put(&key(group), value, None))))
+        .await
+        .expect("writes");
+    assert!(
+        join_all(leaders.iter().map(read))
+            .await
+            .iter()
+            .all(|found| found.as_deref() == Some(value.as_bytes()))
+    );
 }
 
 fn sent(cluster: &Cluster, kind: u32) -> Vec<Envelope> {
-    cluster.wires.kept().into_iter().map(|(_, message)| message).filter(|message| message.kind == kind).collect()
+    cluster
+        .wires
+        .kept()
+        .into_iter()
+        .map(|(_, message)| message)
+        .filter(|message| message.kind == kind)
+        .collect()
 }
 
 #[tokio::test]
 async fn one_message_carries_the_entries_of_all_groups_and_one_their_reads() {
     let (cluster, leaders) = start(&[&[1, 2, 3][..]; GROUPS]).await;
     write_and_read(&leaders, "second").await;
-    let entries = sent(&cluster, kind::APPENDS).iter().map(|message| message.attachments.len()).max();
+    let entries =
+        sent(&cluster, kind::APPENDS).iter().map(|message| message.attachments.len()).max();
     assert_eq!(entries, Some(GROUPS));
-    let asked = |message: &Envelope| batched::decode_addresses(&message.payload).expect("parses").len();
-    assert_eq!(sent(&cluster, kind::VOTES).iter().map(asked).collect::<BTreeSet<_>>(), [GROUPS].into());
+    let asked =
+        |message: &Envelope| batched::decode_addresses(&message.payload).expect("parses").len();
+    assert_eq!(
+        sent(&cluster, kind::VOTES).iter().map(asked).collect::<BTreeSet<_>>(),
+        [GROUPS].into()
+    );
     assert_eq!(cluster.wires.dialled(NodeId(2)), 1, "one stream");
 }
 
@@ -111,16 +134,37 @@ async fn a_group_without_a_majority_holds_up_no_read_of_another() {
 async fn a_damaged_message_is_refused_or_read_and_never_panics() {
     let (cluster, leaders) = start(&[&[1, 2][..]; 3]).await;
     write_and_read(&leaders, "second").await;
-    let whole = sent(&cluster, kind::APPENDS).into_iter().find(|message| !message.attachments.is_empty()).expect("entries");
-    assert!(batched::decode_appends(&Envelope { attachments: Vec::new(), ..whole.clone() }).is_err(), "bodies are missing");
+    let whole = sent(&cluster, kind::APPENDS)
+        .into_iter()
+        .find(|message| !message.attachments.is_empty())
+        .expect("entries");
+    assert!(
+        batched::decode_appends(&Envelope { attachments: Vec::new(), ..whole.clone() }).is_err(),
+        "bodies are missing"
+    );
     for at in 0..whole.payload.len() {
-        assert!(batched::decode_appends(&Envelope { payload: whole.payload.slice(..at), ..whole.clone() }).is_err());
+        assert!(
+            batched::decode_appends(&Envelope {
+                payload: whole.payload.slice(..at),
+                ..whole.clone()
+            })
+            .is_err()
+        );
         for byte in 0..=u8::MAX {
             let mut payload = whole.payload.to_vec();
             payload[at] = byte;
-            let _ = (batched::decode_answers(&payload), batched::decode_addresses(&payload), batched::decode_votes(&payload, 3));
-            if let Ok(appends) = batched::decode_appends(&Envelope { payload: payload.into(), ..whole.clone() }) {
-                assert_eq!(appends.iter().map(|append| append.request.entries.len()).sum::<usize>(), whole.attachments.len());
+            let _ = (
+                batched::decode_answers(&payload),
+                batched::decode_addresses(&payload),
+                batched::decode_votes(&payload, 3),
+            );
+            if let Ok(appends) =
+                batched::decode_appends(&Envelope { payload: payload.into(), ..whole.clone() })
+            {
+                assert_eq!(
+                    appends.iter().map(|append| append.request.entries.len()).sum::<usize>(),
+                    whole.attachments.len()
+                );
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Tests the window of rounds in flight with whole groups. Time is simulated, so the durations are exact.
+//! Tests the window of rounds in flight with whole groups. Time is simulated, so the durations are
+//! exact.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,9 @@ struct Timed {
 impl Exec for Timed {
     fn spawn_log_writer(&self, writer: LogWriter) -> std::io::Result<()> {
         let fsync_ms = self.fsync_ms.clone();
-        tokio::spawn(writer.run_inline(move || Duration::from_millis(fsync_ms.load(Ordering::Relaxed))));
+        tokio::spawn(
+            writer.run_inline(move || Duration::from_millis(fsync_ms.load(Ordering::Relaxed))),
+        );
         Ok(())
     }
 
@@ -37,13 +40,16 @@ impl Exec for Timed {
     }
 }
 
-/// Starts three voters, and writes until the window has settled. Returns the leader, and the duration of all nodes' fsyncs.
+/// Starts three voters, and writes until the window has settled. Returns the leader, and the
+/// duration of all nodes' fsyncs.
 async fn start(apply_ms: u64) -> (Cluster, Group, Arc<AtomicU64>) {
     let mut cluster = Cluster::empty();
     let fsync_ms = Arc::new(AtomicU64::new(FSYNC_MS));
     for node in (1..=3).map(TestNode::new) {
         let exec = Arc::new(Timed { fsync_ms: fsync_ms.clone(), apply_ms });
-        let groups = Groups::open(GroupsConfig { exec, ..config(&node, &cluster.wires) }).await.expect("opens");
+        let groups = Groups::open(GroupsConfig { exec, ..config(&node, &cluster.wires) })
+            .await
+            .expect("opens");
         cluster.wires.plug(&groups);
         groups.create(descriptor()).await.expect("creates");
         cluster.nodes.push(node);
@@ -55,7 +61,8 @@ async fn start(apply_ms: u64) -> (Cluster, Group, Arc<AtomicU64>) {
     (cluster, leader, fsync_ms)
 }
 
-/// Runs callers whose writes arrive at different times. Each stops at its first error, and these errors are returned.
+/// Runs callers whose writes arrive at different times. Each stops at its first error, and these
+/// errors are returned.
 async fn load(leader: &Group) -> Vec<CallError> {
     let callers = (1..=CALLERS).map(async |caller| {
         for _ in 0..WRITES {
@@ -90,11 +97,14 @@ async fn writes_are_refused_when_the_disks_are_throttled_under_a_wide_window() {
     let patience = Duration::from_millis(50);
     let writes = (0..6).map(async |number: u64| {
         sleep(Duration::from_millis(60 * number)).await;
-        timeout(3 * patience, leader.write_after(put("k", "v", None), Version::ZERO, patience)).await
+        timeout(3 * patience, leader.write_after(put("k", "v", None), Version::ZERO, patience))
+            .await
     });
     let results = join_all(writes).await;
     assert!(
-        results[2..].iter().all(|result| matches!(result, Ok(Err(CallError::Retry(Retry::Overloaded { .. }))))),
+        results[2..]
+            .iter()
+            .all(|result| matches!(result, Ok(Err(CallError::Retry(Retry::Overloaded { .. }))))),
         "{results:?}"
     );
     drop(leader.shared().proposer.hold().await);
@@ -112,5 +122,8 @@ async fn a_leadership_transfer_drains_a_wide_window() {
     };
     let (errors, ()) = tokio::join!(load(&leader), transfer);
     assert_eq!(errors.len() as u64, CALLERS);
-    assert!(errors.iter().all(|error| matches!(error, CallError::Retry(Retry::NotLeader { .. }))), "{errors:?}");
+    assert!(
+        errors.iter().all(|error| matches!(error, CallError::Retry(Retry::NotLeader { .. }))),
+        "{errors:?}"
+    );
 }

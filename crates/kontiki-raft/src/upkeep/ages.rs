@@ -1,4 +1,5 @@
-//! Estimates the age of positions in a growing sequence, such as a group's log, from periodic samples.
+//! Estimates the age of positions in a growing sequence, such as a group's log, from periodic
+//! samples.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,13 @@ pub(crate) struct Ages {
 
 impl Ages {
     /// Returns roughly where the log ended at least `age` ago, or 0 if that is unknown.
-    pub(crate) fn older_than(&mut self, partition: PartitionId, next: u64, now: Instant, age: Duration) -> u64 {
+    pub(crate) fn older_than(
+        &mut self,
+        partition: PartitionId,
+        next: u64,
+        now: Instant,
+        age: Duration,
+    ) -> u64 {
         let (since, mark) = *self.marks.entry(partition).or_insert((now, next));
         if now.saturating_duration_since(since) < age {
             return 0;
@@ -40,7 +47,8 @@ mod tests {
         let age = Duration::from_secs(10);
         let p = PartitionId(2);
         let start = Instant::now();
-        let mut at = |seconds, next| ages.older_than(p, next, start + Duration::from_secs(seconds), age);
+        let mut at =
+            |seconds, next| ages.older_than(p, next, start + Duration::from_secs(seconds), age);
         assert_eq!(at(0, 50), 0);
         assert_eq!(at(9, 80), 0);
         assert_eq!(at(10, 90), 50, "what was there ten seconds ago");

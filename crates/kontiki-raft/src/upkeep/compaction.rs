@@ -1,5 +1,6 @@
-//! Log compaction. An entry can be purged once all replicas have it or will get it through a snapshot, and this node's
-//! engine has flushed it so that it need not be replayed. Each node trims its own log, for leaders and followers alike.
+//! Log compaction. An entry can be purged once all replicas have it or will get it through a
+//! snapshot, and this node's engine has flushed it so that it need not be replayed. Each node trims
+//! its own log, for leaders and followers alike.
 //!
 //! ```text
 //!   every second, for each group: over its byte, entry or age limit? pinning an old segment of an oversized log?
@@ -7,14 +8,17 @@
 //!             ONE engine flush for all groups ──> openraft registers a snapshot ──> openraft purges up to `upto`
 //! ```
 //!
-//! `catch_up.rs` may keep entries beyond these limits for a lagging replica, and a lack of disk space lowers them (`log_room.rs`).
-//! `relocation.rs` bounds the log while a group cannot be trimmed.
+//! `catch_up.rs` may keep entries beyond these limits for a lagging replica, and a lack of disk
+//! space lowers them (`log_room.rs`). `relocation.rs` bounds the log while a group cannot be
+//! trimmed.
 //!
-//! **Invariant:** an entry is purged only if it is both applied and flushed here (`purged <= durable <= applied`), so a
-//! restart can replay from the log whatever the engine has lost.
+//! **Invariant:** an entry is purged only if it is both applied and flushed here
+//! (`purged <= durable <= applied`), so a restart can replay from the log whatever the engine has
+//! lost.
 //!
-//! **Invariant:** an idle group does not prevent the node's log segments from being recycled. Its entries are trimmed when a
-//! busy group gives up their segment, or when that segment is among the oldest of a log that is growing too large.
+//! **Invariant:** an idle group does not prevent the node's log segments from being recycled. Its
+//! entries are trimmed when a busy group gives up their segment, or when that segment is among the
+//! oldest of a log that is growing too large.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -39,13 +43,15 @@ use crate::upkeep::relocation::Relocation;
 
 /// A log that exceeds a limit is trimmed to that limit divided by this number.
 const KEEP_FRACTION: u64 = 4;
-/// Once the node's log exceeds its size limit, entries are not kept for a follower that lags by more entries than this.
+/// Once the node's log exceeds its size limit, entries are not kept for a follower that lags by
+/// more entries than this.
 const LAG_MAX_PRESSED: u64 = 1024;
-/// The entries that follow a snapshot in transit are kept until the node's log exceeds this many times its size limit.
-/// Without them, the snapshot would be useless.
+/// The entries that follow a snapshot in transit are kept until the node's log exceeds this many
+/// times its size limit. Without them, the snapshot would be useless.
 const TRANSFER_LOG_FACTOR: u64 = 4;
 
-/// How full the node's log is. Segments that only wait to be recycled do not count, because trimming cannot free them.
+/// How full the node's log is. Segments that only wait to be recycled do not count, because
+/// trimming cannot free them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pressure {
     size_bytes: u64,
@@ -54,12 +60,14 @@ struct Pressure {
 }
 
 impl Pressure {
-    /// Returns whether the entries that follow a snapshot in transit may be kept. The log shrinks only by whole segments, so a
-    /// size limit below one segment counts as one segment. Otherwise even an empty log could be too large, and a single write
-    /// during each transfer would keep a replica from ever catching up.
+    /// Returns whether the entries that follow a snapshot in transit may be kept. The log shrinks
+    /// only by whole segments, so a size limit below one segment counts as one segment. Otherwise
+    /// even an empty log could be too large, and a single write during each transfer would keep a
+    /// replica from ever catching up.
     fn has_room_for_transfer(self, retention: &LogRetention) -> bool {
         let (oldest, newest) = self.segments;
-        self.size_bytes <= retention.node_bytes.saturating_mul(TRANSFER_LOG_FACTOR) || newest - oldest < TRANSFER_LOG_FACTOR
+        self.size_bytes <= retention.node_bytes.saturating_mul(TRANSFER_LOG_FACTOR)
+            || newest - oldest < TRANSFER_LOG_FACTOR
     }
 }
 
@@ -67,7 +75,8 @@ impl Pressure {
 struct Kept {
     group: Group,
     footprint: Footprint,
-    /// The entries before this index are older than the retention's age limit, or in segments that should be recycled.
+    /// The entries before this index are older than the retention's age limit, or in segments that
+    /// should be recycled.
     old: u64,
 }
 
@@ -92,12 +101,22 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     }
 }
 
-async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocation: &mut Relocation) {
+async fn tick(
+    groups: &Groups,
+    ages: &mut Ages,
+    catch_up: &mut CatchUp,
+    relocation: &mut Relocation,
+) {
     let mut retention = groups.fit_log().await;
     let look = |group: Group| {
         let footprint = groups.log_reader().footprint(group.partition())?;
         let next = footprint.first + footprint.entries;
-        let old = ages.older_than(group.partition(), next, Instant::now(), Duration::from_millis(retention.age_ms));
+        let old = ages.older_than(
+            group.partition(),
+            next,
+            Instant::now(),
+            Duration::from_millis(retention.age_ms),
+        );
         Some(Kept { group, footprint, old })
     };
     let running = groups.all().into_iter().filter(|group| group.fault().is_none());
@@ -109,8 +128,8 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocati
     groups.laggards().lock().raised_bytes = holds.as_ref().map(|holds| holds.node_bytes);
 
     if let Some(holds) = holds {
-        // Plan again with the raised size limit, so that the segments kept for one group do not make all other groups trim at
-        // every check.
+        // Plan again with the raised size limit, so that the segments kept for one group do not
+        // make all other groups trim at every check.
         retention.node_bytes = holds.node_bytes;
         floors = holds.floors;
         trims = plan(groups, &logs, &retention, &floors);
@@ -127,13 +146,21 @@ async fn tick(groups: &Groups, ages: &mut Ages, catch_up: &mut CatchUp, relocati
     let resume_within = groups.snapshots().options.resume_within();
     for group in groups.all() {
         group.outgoing().sweep(resume_within);
-        group.incoming().sweep(resume_within).into_iter().for_each(|staged| discard(groups.exec(), staged));
+        group
+            .incoming()
+            .sweep(resume_within)
+            .into_iter()
+            .for_each(|staged| discard(groups.exec(), staged));
     }
 
     let trimmed = trim_and_report(groups, trims).await;
-    let Some(oldest) = groups.log_reader().pinned_by().filter(|oldest| !trimmed.contains(oldest)) else { return };
+    let Some(oldest) = groups.log_reader().pinned_by().filter(|oldest| !trimmed.contains(oldest))
+    else {
+        return;
+    };
 
-    // A replica that could purge its first entry keeps it for another replica, which is about to catch up.
+    // A replica that could purge its first entry keeps it for another replica, which is about to
+    // catch up.
     let factor = if has_applied_first_entry(groups, oldest) { TRANSFER_LOG_FACTOR } else { 1 };
     if needed_bytes > retention.node_bytes.saturating_mul(factor) {
         relocation.free_segments(groups, oldest).await;
@@ -164,7 +191,8 @@ async fn trim_and_report(groups: &Groups, trims: Vec<Trim>) -> BTreeSet<Partitio
     trimmed
 }
 
-/// Trims all logs to their ends, and removes the segments that this frees. Use it only if no other replica needs the entries.
+/// Trims all logs to their ends, and removes the segments that this frees. Use it only if no other
+/// replica needs the entries.
 pub(super) async fn trim_all(groups: &Groups) -> Result<(), CallError> {
     let look = |group: Group| {
         let footprint = groups.log_reader().footprint(group.partition())?;
@@ -184,20 +212,30 @@ pub(super) async fn trim_all(groups: &Groups) -> Result<(), CallError> {
     Ok(groups.log_queue().shrink().await?)
 }
 
-/// Returns the oldest segment that the groups which are trimmed for their own size still need, if there are such groups.
-fn oldest_of_busy(groups: &Groups, logs: &[Kept], retention: &LogRetention, trims: &[Trim]) -> Option<u64> {
+/// Returns the oldest segment that the groups which are trimmed for their own size still need, if
+/// there are such groups.
+fn oldest_of_busy(
+    groups: &Groups,
+    logs: &[Kept],
+    retention: &LogRetention,
+    trims: &[Trim],
+) -> Option<u64> {
     let log = groups.log_reader();
     let (_, newest) = log.segment_range()?;
-    let is_busy =
-        |kept: &&Kept| kept.footprint.bytes > retention.bytes_per_group || kept.footprint.entries > retention.entries_per_group;
-    let busy: BTreeSet<_> = logs.iter().filter(is_busy).map(|kept| kept.group.partition()).collect();
+    let is_busy = |kept: &&Kept| {
+        kept.footprint.bytes > retention.bytes_per_group
+            || kept.footprint.entries > retention.entries_per_group
+    };
+    let busy: BTreeSet<_> =
+        logs.iter().filter(is_busy).map(|kept| kept.group.partition()).collect();
 
     let of_busy = trims.iter().filter(|trim| busy.contains(&trim.group.partition()));
     of_busy.map(|trim| log.segment_of(trim.group.partition(), trim.upto).unwrap_or(newest)).min()
 }
 
-/// Marks the entries in the segments before `segment` as old. A group with an absent replica keeps them, because that replica
-/// would otherwise need a snapshot of a partition that has hardly changed.
+/// Marks the entries in the segments before `segment` as old. A group with an absent replica keeps
+/// them, because that replica would otherwise need a snapshot of a partition that has hardly
+/// changed.
 fn give_up_before(groups: &Groups, logs: &mut [Kept], segment: u64) {
     let absent = groups.laggards().lock().absent.clone();
     for Kept { group, old, .. } in logs {
@@ -208,9 +246,14 @@ fn give_up_before(groups: &Groups, logs: &mut [Kept], segment: u64) {
     }
 }
 
-/// Returns the logs that should be trimmed, and how far. A group with an index in `floors` keeps its entries from that
-/// index on.
-fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTreeMap<PartitionId, u64>) -> Vec<Trim> {
+/// Returns the logs that should be trimmed, and how far. A group with an index in `floors` keeps
+/// its entries from that index on.
+fn plan(
+    groups: &Groups,
+    logs: &[Kept],
+    retention: &LogRetention,
+    floors: &BTreeMap<PartitionId, u64>,
+) -> Vec<Trim> {
     let log = groups.log_reader();
     let (_, newest) = log.segment_range().unwrap_or_default();
     let oldest = logs.iter().map(|kept| kept.footprint.segment).fold(newest, u64::min);
@@ -219,25 +262,34 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
 
     for Kept { group, footprint: kept, old } in logs {
         let partition = group.partition();
-        let tail = || log.tail_start(partition, retention.bytes_per_group / KEEP_FRACTION).unwrap_or(kept.first);
-        let wanted = wanted(retention, pressure, kept, *old, tail).min(floors.get(&partition).copied().unwrap_or(u64::MAX));
+        let tail = || {
+            log.tail_start(partition, retention.bytes_per_group / KEEP_FRACTION)
+                .unwrap_or(kept.first)
+        };
+        let wanted = wanted(retention, pressure, kept, *old, tail)
+            .min(floors.get(&partition).copied().unwrap_or(u64::MAX));
 
-        // A joining replica must start from a snapshot. The leader that added it trimmed its own log to force that, but
-        // this replica may have become the leader since. A founding member that is opened only after a split must start
-        // from a snapshot too.
+        // A joining replica must start from a snapshot. The leader that added it trimmed its own
+        // log to force that, but this replica may have become the leader since. A founding member
+        // that is opened only after a split must start from a snapshot too.
         let has_latecomer = || {
             let now = group.membership();
-            let is_unheard = |replica: &ReplicaId| *replica != group.replica() && !now.next.contains_key(replica);
-            !now.learners().is_empty() || (group.descriptor().epoch.bounds > 1 && now.nodes.keys().any(is_unheard))
+            let is_unheard = |replica: &ReplicaId| {
+                *replica != group.replica() && !now.next.contains_key(replica)
+            };
+            !now.learners().is_empty()
+                || (group.descriptor().epoch.bounds > 1 && now.nodes.keys().any(is_unheard))
         };
         let least = u64::from(kept.first == 0 && group.is_leader() && has_latecomer());
         if wanted.max(least) <= kept.first {
             continue;
         }
 
-        let upto = wanted.min(needed_from(group, retention, pressure, groups.transfer_floor(partition)));
-        // A split's new partition (child) is first unopened, and then open without a committed entry. Check for the first state
-        // now and for the second afterwards, so that no child is missed.
+        let upto =
+            wanted.min(needed_from(group, retention, pressure, groups.transfer_floor(partition)));
+        // A split's new partition (child) is first unopened, and then open without a committed
+        // entry. Check for the first state now and for the second afterwards, so that no child is
+        // missed.
         due.push((group, kept, upto, least, group.progress().has_unopened_child()));
     }
 
@@ -246,8 +298,11 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
     for (group, kept, upto, least, has_unopened_child) in due {
         let own = &group.descriptor().range;
         let is_beside = |child: &KeyRange| child.start == own.end || child.end == own.start;
-        let may_be_parent = has_unopened_child || (group.descriptor().epoch.bounds > 1 && unconfirmed.iter().any(is_beside));
-        let upto = if may_be_parent && pressure.size_bytes <= retention.node_bytes { 0 } else { upto }.max(least);
+        let may_be_parent = has_unopened_child
+            || (group.descriptor().epoch.bounds > 1 && unconfirmed.iter().any(is_beside));
+        let upto =
+            if may_be_parent && pressure.size_bytes <= retention.node_bytes { 0 } else { upto }
+                .max(least);
         if upto > kept.first {
             trims.push(Trim { group: group.clone(), upto });
         }
@@ -255,21 +310,34 @@ fn plan(groups: &Groups, logs: &[Kept], retention: &LogRetention, floors: &BTree
     trims
 }
 
-/// Returns the ranges of this node's partitions that a split has created and that have committed nothing yet, so they may not
-/// exist on a majority. Their parents' logs are not trimmed unless the node's log exceeds its size limit. Trimming could force a
-/// snapshot, and a follower that skips the split by installing a snapshot of the parent drops its copy of the new partition's
-/// data.
+/// Returns the ranges of this node's partitions that a split has created and that have committed
+/// nothing yet, so they may not exist on a majority. Their parents' logs are not trimmed unless the
+/// node's log exceeds its size limit. Trimming could force a snapshot, and a follower that skips
+/// the split by installing a snapshot of the parent drops its copy of the new partition's data.
 fn unconfirmed_children(groups: &Groups) -> Vec<KeyRange> {
     let is_new_child = |group: &Group| group.progress().applied().0 == Some(child_start_position());
-    groups.all().into_iter().filter(is_new_child).map(|group| group.descriptor().range.clone()).collect()
+    groups
+        .all()
+        .into_iter()
+        .filter(is_new_child)
+        .map(|group| group.descriptor().range.clone())
+        .collect()
 }
 
 /// Returns the first index that a group's log should keep, considering only the retention limits.
-fn wanted(retention: &LogRetention, pressure: Pressure, kept: &Footprint, old: u64, tail: impl FnOnce() -> u64) -> u64 {
+fn wanted(
+    retention: &LogRetention,
+    pressure: Pressure,
+    kept: &Footprint,
+    old: u64,
+    tail: impl FnOnce() -> u64,
+) -> u64 {
     let next = kept.first + kept.entries;
     let (oldest, newest) = pressure.segments;
     let among_oldest = kept.segment <= oldest + (newest - oldest) / 2 && kept.segment < newest;
-    if pressure.size_bytes > retention.node_bytes || (pressure.size_bytes > retention.node_bytes / 2 && among_oldest) {
+    if pressure.size_bytes > retention.node_bytes
+        || (pressure.size_bytes > retention.node_bytes / 2 && among_oldest)
+    {
         return next;
     }
     let mut wanted = old;
@@ -282,9 +350,14 @@ fn wanted(retention: &LogRetention, pressure: Pressure, kept: &Footprint, old: u
     wanted
 }
 
-/// Returns the first index of a group's log that is still needed, whether by this replica to apply it, by a nearly
-/// caught-up follower, or by a snapshot in transit.
-fn needed_from(group: &Group, retention: &LogRetention, pressure: Pressure, transfer: Option<u64>) -> u64 {
+/// Returns the first index of a group's log that is still needed, whether by this replica to apply
+/// it, by a nearly caught-up follower, or by a snapshot in transit.
+fn needed_from(
+    group: &Group,
+    retention: &LogRetention,
+    pressure: Pressure,
+    transfer: Option<u64>,
+) -> u64 {
     let applied_next = group.progress().applied().0.map_or(0, |id| id.index + 1);
     let mut needed = applied_next;
     if pressure.has_room_for_transfer(retention) {
@@ -294,7 +367,9 @@ fn needed_from(group: &Group, retention: &LogRetention, pressure: Pressure, tran
     let lag_max = if pressed { LAG_MAX_PRESSED } else { retention.entries_per_group };
     let watched = group.raft().metrics();
     let metrics = watched.borrow_watched();
-    let alive = group.acknowledged().alive_since(metrics.current_term, Instant::now().checked_sub(SILENT_AFTER));
+    let alive = group
+        .acknowledged()
+        .alive_since(metrics.current_term, Instant::now().checked_sub(SILENT_AFTER));
     for (id, matched) in metrics.replication.iter().flatten() {
         let alive = alive.contains(&ReplicaId(*id));
         let follower_next = matched.as_ref().map_or(0, |id| id.index + 1);
@@ -305,14 +380,17 @@ fn needed_from(group: &Group, retention: &LogRetention, pressure: Pressure, tran
     needed
 }
 
-/// Trims several logs with a single flush. Returns one result per log, in order, or a single error if the flush fails.
+/// Trims several logs with a single flush. Returns one result per log, in order, or a single error
+/// if the flush fails.
 async fn trim(groups: &Groups, trims: Vec<Trim>) -> Vec<Result<(), CallError>> {
     if trims.is_empty() {
         return Vec::new();
     }
     let applied: Vec<_> = trims.iter().map(|trim| trim.group.progress().applied()).collect();
     if let Err(fault) = groups.flush().await {
-        return vec![Err(CallError::unavailable(format!("the engine could not be flushed: {fault}")))];
+        return vec![Err(CallError::unavailable(format!(
+            "the engine could not be flushed: {fault}"
+        )))];
     }
     let told = trims.iter().zip(applied).map(async |(Trim { group, upto }, applied)| {
         group.progress().set_durable(applied);
@@ -328,7 +406,13 @@ mod tests {
     const KEPT: Footprint = Footprint { first: 100, entries: 50, bytes: 5000, segment: 7 };
 
     fn retention() -> LogRetention {
-        LogRetention { bytes_per_group: 10_000, entries_per_group: 100, age_ms: 1000, node_bytes: 100_000, every_ms: 10 }
+        LogRetention {
+            bytes_per_group: 10_000,
+            entries_per_group: 100,
+            age_ms: 1000,
+            node_bytes: 100_000,
+            every_ms: 10,
+        }
     }
 
     fn pressure(size_bytes: u64) -> Pressure {
@@ -341,10 +425,30 @@ mod tests {
         let want = |pressure, kept: &Footprint, old| wanted(&bounds, pressure, kept, old, || 140);
         assert_eq!(want(pressure(1000), &KEPT, 0), 0, "nothing is over");
         assert_eq!(want(pressure(1000), &KEPT, 120), 120, "too old");
-        assert_eq!(want(pressure(1000), &Footprint { bytes: 10_001, ..KEPT }, 120), 140, "too large: the tail stays");
-        assert_eq!(want(pressure(1000), &Footprint { entries: 101, ..KEPT }, 0), 201 - 25, "too many");
-        assert_eq!(want(pressure(50_001), &KEPT, 0), 150, "among the oldest of a log that is half full");
-        assert_eq!(want(pressure(50_001), &Footprint { segment: 10, ..KEPT }, 0), 0, "not among the oldest");
-        assert_eq!(want(pressure(100_001), &Footprint { segment: 12, ..KEPT }, 0), 150, "the log is over its size");
+        assert_eq!(
+            want(pressure(1000), &Footprint { bytes: 10_001, ..KEPT }, 120),
+            140,
+            "too large: the tail stays"
+        );
+        assert_eq!(
+            want(pressure(1000), &Footprint { entries: 101, ..KEPT }, 0),
+            201 - 25,
+            "too many"
+        );
+        assert_eq!(
+            want(pressure(50_001), &KEPT, 0),
+            150,
+            "among the oldest of a log that is half full"
+        );
+        assert_eq!(
+            want(pressure(50_001), &Footprint { segment: 10, ..KEPT }, 0),
+            0,
+            "not among the oldest"
+        );
+        assert_eq!(
+            want(pressure(100_001), &Footprint { segment: 12, ..KEPT }, 0),
+            150,
+            "the log is over its size"
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Measures the latency of the log's disk while no group writes to it.
 //!
-//! An idle node performs no fsyncs, so its latency measurement would never be updated. That matters for a disk that was slow, and
-//! for the disks that it is compared with. While any disk in the cluster is slow, each idle node therefore writes and syncs a
-//! no-op record every second. At other times it does so only every few seconds, to detect a hung disk.
+//! An idle node performs no fsyncs, so its latency measurement would never be updated. That matters
+//! for a disk that was slow, and for the disks that it is compared with. While any disk in the
+//! cluster is slow, each idle node therefore writes and syncs a no-op record every second. At other
+//! times it does so only every few seconds, to detect a hung disk.
 
 use std::sync::Weak;
 
@@ -13,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::groups::Groups;
 
-/// How often an idle disk is probed. A disk is judged by its median latency, which changes only once half of the samples have
-/// been replaced.
+/// How often an idle disk is probed. A disk is judged by its median latency, which changes only
+/// once half of the samples have been replaced.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 /// While all disks are fast, a disk is probed only when it has been idle for this many intervals.
@@ -27,7 +28,9 @@ const NO_PARTITION: PartitionId = PartitionId(u64::MAX);
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut idle = 0;
     loop {
-        let Some(durable) = groups.upgrade().map(|groups| groups.log_queue().durable()) else { return };
+        let Some(durable) = groups.upgrade().map(|groups| groups.log_queue().durable()) else {
+            return;
+        };
         tokio::select! {
             () = sleep(PROBE_EVERY) => {}
             () = stopping.cancelled() => return,
@@ -39,7 +42,9 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             idle = 0;
             let no_change = vec![Record::Forget { group: NO_PARTITION }];
             tokio::select! {
-                synced = queue.push_and_wait(no_change) => if synced.is_err() && queue.has_ended() { return },
+                synced = queue.push_and_wait(no_change) => {
+                    if synced.is_err() && queue.has_ended() { return }
+                }
                 () = stopping.cancelled() => return,
             }
         }

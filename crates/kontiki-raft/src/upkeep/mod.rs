@@ -1,5 +1,5 @@
-//! The background loops that a node runs for all its groups. A loop decides when to act, and the replica implements the
-//! action.
+//! The background loops that a node runs for all its groups. A loop decides when to act, and the
+//! replica implements the action.
 
 mod ages;
 mod catch_up;
@@ -23,14 +23,15 @@ use kontiki_types::Fault;
 use crate::node::groups::{Groups, GroupsConfig};
 
 impl Groups {
-    /// Recovers the log, and starts the log writer, every replica in the engine, and the background loops. A replica that
-    /// cannot be opened stays down without affecting the others ([`Groups::broken`]).
+    /// Recovers the log, and starts the log writer, every replica in the engine, and the background
+    /// loops. A replica that cannot be opened stays down without affecting the others
+    /// ([`Groups::broken`]).
     pub async fn open(config: GroupsConfig) -> Result<Arc<Self>, Fault> {
         Self::boxed_open(config).await
     }
 
-    /// Boxes the future, so that the background loops are compiled only here. An `async fn` is compiled in each crate that awaits
-    /// it.
+    /// Boxes the future, so that the background loops are compiled only here. An `async fn` is
+    /// compiled in each crate that awaits it.
     #[inline(never)]
     fn boxed_open(config: GroupsConfig) -> BoxFuture<'static, Result<Arc<Self>, Fault>> {
         Box::pin(Self::recover_and_run(config))

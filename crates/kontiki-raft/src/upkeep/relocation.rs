@@ -1,5 +1,6 @@
-//! Bounds the log while some groups cannot be trimmed: their replicas have stopped or cannot be opened, or their entries are not
-//! committed for lack of a majority. The log then frees the segments after theirs.
+//! Bounds the log while some groups cannot be trimmed: their replicas have stopped or cannot be
+//! opened, or their entries are not committed for lack of a majority. The log then frees the
+//! segments after theirs.
 //!
 //! **Invariant:** no entry is given up, because it may be the only copy of an acknowledged write.
 
@@ -18,7 +19,8 @@ pub(super) struct Relocation {
 }
 
 impl Relocation {
-    /// Frees segments after the oldest one, which `partition` holds although the log exceeds its size limit.
+    /// Frees segments after the oldest one, which `partition` holds although the log exceeds its
+    /// size limit.
     pub(super) async fn free_segments(&mut self, groups: &Groups, partition: PartitionId) {
         if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return;
@@ -26,7 +28,12 @@ impl Relocation {
 
         let relocated = groups.log_queue().relocate().await;
         if let Some(fault) = groups.failures().first("relocating", None, &relocated) {
-            tracing::warn!(%partition, %fault, "the raft log grows, because a replica cannot be trimmed and no other entry can be moved");
+            tracing::warn!(
+                %partition,
+                %fault,
+                "the raft log grows, because a replica cannot be trimmed and no other entry can be \
+                 moved"
+            );
         }
         self.failed_at = relocated.is_err().then(Instant::now);
     }

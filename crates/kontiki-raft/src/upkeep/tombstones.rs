@@ -1,8 +1,10 @@
-//! Removes the tombstones of deleted keys once they are below the horizon (the oldest readable version), so that scans over their
-//! range become fast again. The engine learns which ranges have many tombstones from range deletes, from readers, and by scanning
-//! around a sample of the deleted keys.
+//! Removes the tombstones of deleted keys once they are below the horizon (the oldest readable
+//! version), so that scans over their range become fast again. The engine learns which ranges have
+//! many tombstones from range deletes, from readers, and by scanning around a sample of the deleted
+//! keys.
 //!
-//! **Invariant:** this loop changes nothing that can be read, so each node runs it on its own schedule.
+//! **Invariant:** this loop changes nothing that can be read, so each node runs it on its own
+//! schedule.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -15,12 +17,14 @@ use super::garbage::PART_BYTES;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
-/// How often the engine is polled for a range to check for tombstones or to compact. The poll does not touch the disk.
+/// How often the engine is polled for a range to check for tombstones or to compact. The poll does
+/// not touch the disk.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The pause after compacting a range, as a multiple of the time that the compaction took. Each compaction rewrites whole SST
-/// files, and the next range may be due immediately.
+/// The pause after compacting a range, as a multiple of the time that the compaction took. Each
+/// compaction rewrites whole SST files, and the next range may be due immediately.
 const PAUSE_FACTOR: u32 = 4;
-/// The longest pause after compacting a range. It is capped because a hung disk may have prolonged the compaction.
+/// The longest pause after compacting a range. It is capped because a hung disk may have prolonged
+/// the compaction.
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 /// The pause after a fault.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -41,7 +45,10 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             () = stopping.cancelled() => return,
         };
         if let Some(fault) = groups.failures().first("sweeping", None, &swept) {
-            tracing::warn!(%fault, "deleted keys were not removed from disk; it is tried again every minute");
+            tracing::warn!(
+                %fault,
+                "deleted keys were not removed from disk; it is tried again every minute"
+            );
         }
         wait = match swept {
             Ok(()) => (began.elapsed() * PAUSE_FACTOR).clamp(ASK_EVERY, PAUSE_MAX),
@@ -54,8 +61,8 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
 pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     let horizons = groups.engine().horizons();
 
-    // Look for more tombstone ranges only while none is due for compaction, so that newly found ranges do not displace waiting
-    // ones.
+    // Look for more tombstone ranges only while none is due for compaction, so that newly found
+    // ranges do not displace waiting ones.
     if horizons.due_sweep().is_none() && horizons.is_probe_due() {
         let engine = groups.engine().clone();
         try_blocking(groups.exec(), REMOVING, move || engine.horizons().probe(&*engine)).await?;
@@ -65,15 +72,21 @@ pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
         return Ok(());
     }
 
-    // Flush first, because compactions use only durable horizons. An engine snapshot that is created before the flush finishes
-    // still pins the old horizons, so check again afterwards.
+    // Flush first, because compactions use only durable horizons. An engine snapshot that is
+    // created before the flush finishes still pins the old horizons, so check again afterwards.
     groups.flush().await?;
     let Some(sweep) = horizons.due_sweep() else { return Ok(()) };
     let engine = groups.engine().clone();
     let range = sweep.clone();
-    for part in try_blocking(groups.exec(), REMOVING, move || engine.parts(&range.from, &range.to, PART_BYTES)).await? {
+    for part in try_blocking(groups.exec(), REMOVING, move || {
+        engine.parts(&range.from, &range.to, PART_BYTES)
+    })
+    .await?
+    {
         let engine = groups.engine().clone();
-        let compacted = try_blocking(groups.exec(), REMOVING, move || engine.compact(&part.from, &part.to)).await;
+        let compacted =
+            try_blocking(groups.exec(), REMOVING, move || engine.compact(&part.from, &part.to))
+                .await;
         compacted.inspect_err(|fault| groups.note_fault(fault))?;
         groups.note_reclaim();
     }
@@ -96,10 +109,20 @@ mod tests {
     async fn deleted_keys_that_nobody_reads_are_removed_once_the_horizon_has_passed_them() {
         let cluster = Cluster::start_with(1, LogRetention::default()).await;
         let leader = cluster.leader().await;
-        let keys = || (0..3000).map(|number| key::internal(NamespaceId::DEFAULT, format!("k{number:05}").as_bytes()));
+        let keys = || {
+            (0..3000).map(|number| {
+                key::internal(NamespaceId::DEFAULT, format!("k{number:05}").as_bytes())
+            })
+        };
         let write = |ops| Write { ops, ..put("k", "v", None) };
-        leader.write(write(keys().map(|key| Op::Put { key, value: "v".into() }).collect())).await.expect("writes");
-        let deleted = leader.write(write(keys().map(|key| Op::Delete { key }).collect())).await.expect("deletes");
+        leader
+            .write(write(keys().map(|key| Op::Put { key, value: "v".into() }).collect()))
+            .await
+            .expect("writes");
+        let deleted = leader
+            .write(write(keys().map(|key| Op::Delete { key }).collect()))
+            .await
+            .expect("deletes");
         let (from, to) = schema::data(&leader.descriptor().range);
         let has_records = || {
             let mut cursor = cluster.nodes[0].engine.cursor(&from, &to).expect("a cursor");

@@ -1,4 +1,5 @@
-//! A shop made of several identical processes, which uses four recipes together. `scripts/shop up` starts three such processes.
+//! A shop made of several identical processes, which uses four recipes together. `scripts/shop up`
+//! starts three such processes.
 //!
 //! ```text
 //!   election       the leader takes orders ----> queue: each process works on its share
@@ -8,7 +9,11 @@
 //!
 //!     shop NAME GRPC_ADDRESS HTTP_ADDRESS STORE_ADDRESS...
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program reads its command line and takes its ports")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a program reads its command line and takes its ports"
+)]
 
 mod page;
 mod till;
@@ -61,24 +66,41 @@ struct Shop {
 }
 
 impl Shop {
-    /// Numbers the orders and queues them. Each write is conditional on `term`, so a former leader cannot assign a number twice.
+    /// Numbers the orders and queues them. Each write is conditional on `term`, so a former leader
+    /// cannot assign a number twice.
     async fn take_orders(&self, term: &Term) -> Result<(), JobError> {
         for order in taken(&self.client).await? + 1.. {
-            let push =
-                self.orders.pushing(CUSTOMERS[order as usize % CUSTOMERS.len()], serde_json::to_vec(&(order, &self.name))?)?;
-            self.client.write(WriteBatch::new().guard(term).put(TAKEN, order.to_string()).and(push)).await?;
+            let push = self.orders.pushing(
+                CUSTOMERS[order as usize % CUSTOMERS.len()],
+                serde_json::to_vec(&(order, &self.name))?,
+            )?;
+            self.client
+                .write(WriteBatch::new().guard(term).put(TAKEN, order.to_string()).and(push))
+                .await?;
             sleep(Duration::from_secs(1) / self.menu.get().orders_per_second.max(1)).await;
         }
         Ok(())
     }
 
-    /// Serves one order. If the till (the billing service) fails during the call, the queue retries the job.
+    /// Serves one order. If the till (the billing service) fails during the call, the queue retries
+    /// the job.
     async fn serve(&self, job: Job) -> Result<WriteBatch, JobError> {
         let (order, taken_by) = serde_json::from_slice(&job.body)?;
         let customer = String::from_utf8_lossy(&job.order_key).into_owned();
         let bill = till::ask(self.tills.clone()).await?;
-        let receipt = Receipt { order, customer, taken_by, served_by: self.name.clone(), bill, failures: job.failures };
-        Ok(WriteBatch::new().put_for(Duration::from_secs(60), format!("{SERVED}{order:012}"), serde_json::to_vec(&receipt)?))
+        let receipt = Receipt {
+            order,
+            customer,
+            taken_by,
+            served_by: self.name.clone(),
+            bill,
+            failures: job.failures,
+        };
+        Ok(WriteBatch::new().put_for(
+            Duration::from_secs(60),
+            format!("{SERVED}{order:012}"),
+            serde_json::to_vec(&receipt)?,
+        ))
     }
 }
 

@@ -1,5 +1,5 @@
-//! The shop's web page, and the state that it displays. Every process serves both, and the page switches to another process
-//! when one fails.
+//! The shop's web page, and the state that it displays. Every process serves both, and the page
+//! switches to another process when one fails.
 
 use std::sync::Arc;
 
@@ -25,7 +25,11 @@ struct Page {
     pages: Live<Vec<Instance>>,
 }
 
-pub(crate) async fn serve(port: TcpListener, shop: &Shop, registry: &Registry) -> Result<(), JobError> {
+pub(crate) async fn serve(
+    port: TcpListener,
+    shop: &Shop,
+    registry: &Registry,
+) -> Result<(), JobError> {
     let page = Page {
         name: shop.name.clone(),
         client: shop.client.clone(),
@@ -34,23 +38,33 @@ pub(crate) async fn serve(port: TcpListener, shop: &Shop, registry: &Registry) -
         tills: registry.resolve("till").await?,
         pages: registry.resolve("shop-page").await?,
     };
-    let routes = Router::new().route("/", get(Html(include_str!("page.html")))).route("/state", get(state));
+    let routes =
+        Router::new().route("/", get(Html(include_str!("page.html")))).route("/state", get(state));
     Ok(axum::serve(port, routes.with_state(Arc::new(page))).await?)
 }
 
 async fn state(State(page): State<Arc<Page>>) -> impl IntoResponse {
     let json = page.state().await.map(|json| ([(CONTENT_TYPE, "application/json")], json));
-    ([(ACCESS_CONTROL_ALLOW_ORIGIN, "*")], json.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string())))
+    (
+        [(ACCESS_CONTROL_ALLOW_ORIGIN, "*")],
+        json.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+    )
 }
 
 impl Page {
     async fn state(&self) -> Result<String, JobError> {
-        let rows = self.client.scan(ScanOptions::prefix(SERVED).reverse().limit(20)).fetch().await?;
-        let served: Vec<Receipt> = rows.iter().filter_map(|row| serde_json::from_slice(&row.value).ok()).collect();
+        let rows =
+            self.client.scan(ScanOptions::prefix(SERVED).reverse().limit(20)).fetch().await?;
+        let served: Vec<Receipt> =
+            rows.iter().filter_map(|row| serde_json::from_slice(&row.value).ok()).collect();
         let taken = taken(&self.client).await?;
         // Sent as a string, because a term number is too large for a JavaScript number.
-        let leader =
-            |leader: Leader| json!({ "name": String::from_utf8_lossy(&leader.value), "term": leader.number.to_string() });
+        let leader = |leader: Leader| {
+            json!({
+                "name": String::from_utf8_lossy(&leader.value),
+                "term": leader.number.to_string(),
+            })
+        };
         let state = json!({
             "from": self.name,
             "leader": self.leader.now().map(leader),

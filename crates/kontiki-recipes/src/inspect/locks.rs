@@ -1,4 +1,5 @@
-//! Lists locks and elections. Each candidate has a lease whose home key names its wait queue, so no other key is read to find them.
+//! Lists locks and elections. Each candidate has a lease whose home key names its wait queue, so no
+//! other key is read to find them.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ const READS_AT_ONCE: usize = 32;
 pub struct LockEntry {
     /// The stored key.
     pub key: Bytes,
-    /// The label of a lock's candidate, or the value of an election's. It is empty for a lock of Kontiki 0.1.12.
+    /// The label of a lock's candidate, or the value of an election's. It is empty for a lock of
+    /// Kontiki 0.1.12.
     pub label: Bytes,
     /// The fencing token. Its `ms` is the time at which the candidate joined the wait queue.
     pub version: Version,
@@ -49,8 +51,14 @@ pub struct LockPage {
     pub next: Option<Bytes>,
 }
 
-/// Lists up to `limit` of the locks and elections that the caller may read, whose names start with `prefix` and follow `after`.
-pub async fn locks(client: &Client, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Result<LockPage, Error> {
+/// Lists up to `limit` of the locks and elections that the caller may read, whose names start with
+/// `prefix` and follow `after`.
+pub async fn locks(
+    client: &Client,
+    prefix: &[u8],
+    after: Option<&[u8]>,
+    limit: usize,
+) -> Result<LockPage, Error> {
     let mut candidates = BTreeMap::<Bytes, u64>::new();
     let mut has_more = false;
     let mut from = Some(0);
@@ -60,7 +68,10 @@ pub async fn locks(client: &Client, prefix: &[u8], after: Option<&[u8]>, limit: 
 
         for lease in leases.iter().filter(|lease| lease.ttl_ms > 0 && lease.key_count > 0) {
             let Some(name) = lease.at.strip_suffix(LOCK_MARKER.as_bytes()) else { continue };
-            if name.starts_with(prefix) && after.is_none_or(|after| name > after) && home(name, LOCK_MARKER).is_ok() {
+            if name.starts_with(prefix)
+                && after.is_none_or(|after| name > after)
+                && home(name, LOCK_MARKER).is_ok()
+            {
                 *candidates.entry(Bytes::copy_from_slice(name)).or_default() += 1;
             }
             if candidates.len() > limit {
@@ -71,20 +82,31 @@ pub async fn locks(client: &Client, prefix: &[u8], after: Option<&[u8]>, limit: 
     }
 
     let next = candidates.keys().next_back().filter(|_| has_more).cloned();
-    let reads: Vec<_> = candidates.into_iter().map(|(name, count)| summary(client, name, count)).collect();
+    let reads: Vec<_> =
+        candidates.into_iter().map(|(name, count)| summary(client, name, count)).collect();
     let found: Vec<_> = stream::iter(reads).buffered(READS_AT_ONCE).try_collect().await?;
     Ok(LockPage { locks: found.into_iter().flatten().collect(), next })
 }
 
 /// Returns `None` if the lock has become free since its leases were listed.
-async fn summary(client: &Client, name: Bytes, candidates: u64) -> Result<Option<LockSummary>, Error> {
+async fn summary(
+    client: &Client,
+    name: Bytes,
+    candidates: u64,
+) -> Result<Option<LockSummary>, Error> {
     let holder = lock_entries(client, &name, 1)?.try_next().await?;
     Ok(holder.map(|holder| LockSummary { name, holder, waiters: candidates - 1 }))
 }
 
-/// Streams up to `limit` entries of a lock or an election: the holder, and then the waiters in their order.
-pub fn lock_entries(client: &Client, name: &[u8], limit: u64) -> Result<BoxStream<'static, Result<LockEntry, Error>>, Error> {
-    let rows = client.scan(ScanOptions::prefix(home(name, LOCK_MARKER)?).limit(limit).not_resumable());
+/// Streams up to `limit` entries of a lock or an election: the holder, and then the waiters in
+/// their order.
+pub fn lock_entries(
+    client: &Client,
+    name: &[u8],
+    limit: u64,
+) -> Result<BoxStream<'static, Result<LockEntry, Error>>, Error> {
+    let rows =
+        client.scan(ScanOptions::prefix(home(name, LOCK_MARKER)?).limit(limit).not_resumable());
     let entries = rows.map_ok(|row| {
         let start = if row.value.starts_with(LABEL_MARKER) { LABEL_MARKER.len() } else { 0 };
         LockEntry { key: row.key, label: row.value.slice(start..), version: row.version }

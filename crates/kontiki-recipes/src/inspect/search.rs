@@ -1,7 +1,8 @@
 //! Finds the tables and queues of a namespace. Nothing lists them, so only their keys tell of them.
 //!
-//! The search reads the keys at both ends of a range, and skips the rest of each table or queue that it meets there. It then cuts
-//! what is left at the first byte in which the two ends differ, and takes all such ranges in turn:
+//! The search reads the keys at both ends of a range, and skips the rest of each table or queue
+//! that it meets there. It then cuts what is left at the first byte in which the two ends differ,
+//! and takes all such ranges in turn:
 //!
 //! ```text
 //!   events/0000001 ........................................ visits/9999999
@@ -9,8 +10,9 @@
 //!                                    ^ found by the second round
 //! ```
 //!
-//! A name that stands apart from the bulk of the keys is thus found after a few reads, however many keys there are. To be sure that
-//! it has found all names, the search must still read every key that belongs to no table or queue.
+//! A name that stands apart from the bulk of the keys is thus found after a few reads, however many
+//! keys there are. To be sure that it has found all names, the search must still read every key
+//! that belongs to no table or queue.
 //!
 //! **Invariant:** the pending ranges cover every key that has been neither read nor skipped.
 
@@ -33,7 +35,8 @@ pub const QUEUE_MARKER: &str = "/.queue/";
 const RANGES_AT_ONCE: usize = 8;
 /// The number of keys that are read at each end of a range that will be cut.
 const PROBE_KEYS: u64 = 32;
-/// After this many cuts, the search reads its ranges through, in whole pages. The limit also bounds its memory.
+/// After this many cuts, the search reads its ranges through, in whole pages. The limit also bounds
+/// its memory.
 const CUTS_MAX: usize = 1024;
 
 /// What a name belongs to.
@@ -59,7 +62,8 @@ pub struct Found {
 pub struct Search {
     client: Client,
     prefix: Bytes,
-    /// Ranges of user keys, each within one partition. A scan across several would first write to their Raft logs.
+    /// Ranges of user keys, each within one partition. A scan across several would first write to
+    /// their Raft logs.
     pending: VecDeque<KeyRange>,
     cuts: usize,
     seen: BTreeSet<Found>,
@@ -79,7 +83,14 @@ impl Search {
     pub fn new(client: &Client, prefix: &[u8]) -> Self {
         let prefix = Bytes::copy_from_slice(prefix);
         let pending = by_partition(client, &prefix).into();
-        Self { client: client.clone(), prefix, pending, cuts: 0, seen: BTreeSet::new(), is_narrowed: false }
+        Self {
+            client: client.clone(),
+            prefix,
+            pending,
+            cuts: 0,
+            seen: BTreeSet::new(),
+            is_narrowed: false,
+        }
     }
 
     /// Returns whether all names have been returned.
@@ -87,14 +98,16 @@ impl Search {
         self.pending.is_empty()
     }
 
-    /// Searches until it is complete, or for about `budget`. Returns the names that no earlier call has returned, sorted. After an
-    /// error or a cancellation, start a new search.
+    /// Searches until it is complete, or for about `budget`. Returns the names that no earlier call
+    /// has returned, sorted. After an error or a cancellation, start a new search.
     pub async fn next_within(&mut self, budget: Duration) -> Result<Vec<Found>, Error> {
         let started = Instant::now();
         let mut new = Vec::new();
         while !self.is_complete() {
             match self.round(&mut new).await {
-                Err(error) if error.kind() == ErrorKind::Denied && !self.is_narrowed => self.narrow(error).await?,
+                Err(error) if error.kind() == ErrorKind::Denied && !self.is_narrowed => {
+                    self.narrow(error).await?
+                }
                 Err(error) => return Err(error),
                 Ok(()) if started.elapsed() >= budget => break,
                 Ok(()) => {}
@@ -119,13 +132,17 @@ impl Search {
 
     /// Starts again with only the keys that the caller may read.
     async fn narrow(&mut self, denied: Error) -> Result<(), Error> {
-        let narrower = |granted: &Bytes| granted.len() > self.prefix.len() && granted.starts_with(&self.prefix);
-        let prefixes: Vec<_> = readable_prefixes(&self.client).await?.into_iter().filter(narrower).collect();
+        let narrower = |granted: &Bytes| {
+            granted.len() > self.prefix.len() && granted.starts_with(&self.prefix)
+        };
+        let prefixes: Vec<_> =
+            readable_prefixes(&self.client).await?.into_iter().filter(narrower).collect();
         if prefixes.is_empty() {
             return Err(denied);
         }
 
-        self.pending = prefixes.iter().flat_map(|prefix| by_partition(&self.client, prefix)).collect();
+        self.pending =
+            prefixes.iter().flat_map(|prefix| by_partition(&self.client, prefix)).collect();
         self.is_narrowed = true;
         Ok(())
     }
@@ -137,20 +154,28 @@ pub async fn queue_exists(client: &Client, name: &[u8]) -> Result<bool, Error> {
     Ok(client.scan(keys).try_next().await?.is_some())
 }
 
-/// Returns the prefixes that the grants of a caller who is no administrator let it read in the client's namespace, sorted. None lies
-/// within another. Call it after a refusal, because the result means nothing for a caller who may read everything.
+/// Returns the prefixes that the grants of a caller who is no administrator let it read in the
+/// client's namespace, sorted. None lies within another. Call it after a refusal, because the
+/// result means nothing for a caller who may read everything.
 pub async fn readable_prefixes(client: &Client) -> Result<Vec<Bytes>, Error> {
     let users = client.users().await?.users;
-    let grants = users.values().flat_map(|user| &user.grants).filter(|grant| matches!(grant.right(), Right::Read | Right::Admin));
-    let grants = grants.filter(|grant| grant.namespace().is_none_or(|namespace| namespace == client.namespace_id()));
+    let grants = users
+        .values()
+        .flat_map(|user| &user.grants)
+        .filter(|grant| matches!(grant.right(), Right::Read | Right::Admin));
+    let grants = grants.filter(|grant| {
+        grant.namespace().is_none_or(|namespace| namespace == client.namespace_id())
+    });
 
-    let mut prefixes: Vec<Bytes> = grants.map(|grant| grant.prefix().cloned().unwrap_or_default()).collect();
+    let mut prefixes: Vec<Bytes> =
+        grants.map(|grant| grant.prefix().cloned().unwrap_or_default()).collect();
     prefixes.sort();
     prefixes.dedup_by(|next, outer| next.starts_with(outer));
     Ok(prefixes)
 }
 
-/// Divides a prefix at the partition boundaries. An outdated map does no harm, because the ranges cover the prefix anyway.
+/// Divides a prefix at the partition boundaries. An outdated map does no harm, because the ranges
+/// cover the prefix anyway.
 fn by_partition(client: &Client, prefix: &Bytes) -> Vec<KeyRange> {
     let end = key::prefix_end(prefix);
     let whole = KeyRange::in_namespace(client.namespace_id(), prefix, &end);
@@ -166,10 +191,16 @@ fn by_partition(client: &Client, prefix: &Bytes) -> Vec<KeyRange> {
 async fn probe(client: &Client, mut range: KeyRange, may_cut: bool) -> Result<Probe, Error> {
     let mut probe = Probe::default();
     let keys = if may_cut { PROBE_KEYS } else { limits::SCAN_ROWS_MAX.into() };
-    let options =
-        |range: &KeyRange| ScanOptions::range(range.start.clone(), range.end.clone()).keys_only().limit(keys).not_resumable();
+    let options = |range: &KeyRange| {
+        ScanOptions::range(range.start.clone(), range.end.clone())
+            .keys_only()
+            .limit(keys)
+            .not_resumable()
+    };
 
-    let Some(front) = client.scan_pages(options(&range)).try_next().await? else { return Ok(probe) };
+    let Some(front) = client.scan_pages(options(&range)).try_next().await? else {
+        return Ok(probe);
+    };
     let area = probe.take(&front);
     let Some(resume) = front.resume else { return Ok(probe) };
     range.start = area.map_or(resume.clone(), |area| key::prefix_end(&area).max(resume));
@@ -183,7 +214,9 @@ async fn probe(client: &Client, mut range: KeyRange, may_cut: bool) -> Result<Pr
         return Ok(probe);
     }
 
-    let Some(back) = client.scan_pages(options(&range).reverse()).try_next().await? else { return Ok(probe) };
+    let Some(back) = client.scan_pages(options(&range).reverse()).try_next().await? else {
+        return Ok(probe);
+    };
     let area = probe.take(&back);
     let Some(resume) = back.resume else { return Ok(probe) };
     range.end = Bytes::copy_from_slice(&area.map_or(resume.clone(), |area| area.min(resume)));
@@ -194,7 +227,8 @@ async fn probe(client: &Client, mut range: KeyRange, may_cut: bool) -> Result<Pr
 }
 
 impl Probe {
-    /// Notes the names in a page. If its last key has one, returns a prefix of that key below which there is no other name.
+    /// Notes the names in a page. If its last key has one, returns a prefix of that key below which
+    /// there is no other name.
     fn take(&mut self, page: &Page) -> Option<Bytes> {
         let mut area: Option<Bytes> = None;
         for row in &page.rows {
@@ -209,14 +243,19 @@ impl Probe {
     }
 }
 
-/// Returns the table or queue that a key belongs to, and the prefix of the key's siblings if it has any.
+/// Returns the table or queue that a key belongs to, and the prefix of the key's siblings if it has
+/// any.
 fn owner(key: &Bytes) -> Option<(Found, Option<Bytes>)> {
     if let Some(TableKey { table, part, tuple }) = TableKey::parse(key) {
         let found = Found { name: Bytes::copy_from_slice(table.as_bytes()), kind: Kind::Table };
-        return Some((found, (part != TablePart::Record).then(|| key.slice(..key.len() - tuple.len()))));
+        return Some((
+            found,
+            (part != TablePart::Record).then(|| key.slice(..key.len() - tuple.len())),
+        ));
     }
 
-    let name = &key[..key.windows(QUEUE_MARKER.len()).position(|part| part == QUEUE_MARKER.as_bytes())?];
+    let name =
+        &key[..key.windows(QUEUE_MARKER.len()).position(|part| part == QUEUE_MARKER.as_bytes())?];
     let prefix = home(name, QUEUE_MARKER).ok()?;
     Some((Found { name: Bytes::copy_from_slice(name), kind: Kind::Queue }, Some(prefix)))
 }
@@ -250,7 +289,10 @@ mod tests {
 
             prop_assert!(pieces.iter().all(|piece| piece.start < piece.end));
             prop_assert!(pieces.windows(2).all(|pair| pair[0].end == pair[1].start));
-            prop_assert_eq!((&pieces[0].start, &pieces[pieces.len() - 1].end), (&range.start, &range.end));
+            prop_assert_eq!(
+                (&pieces[0].start, &pieces[pieces.len() - 1].end),
+                (&range.start, &range.end)
+            );
         }
     }
 }

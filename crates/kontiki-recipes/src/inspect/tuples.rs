@@ -1,4 +1,5 @@
-//! The keys of rows and the values of indexes as text. Each element of a tuple carries its type, so no Rust type is needed.
+//! The keys of rows and the values of indexes as text. Each element of a tuple carries its type, so
+//! no Rust type is needed.
 //!
 //! | element | text |
 //! |---|---|
@@ -9,7 +10,8 @@
 //!
 //! A single element stands by itself, and any other number of them is an array.
 //!
-//! **Invariant:** every byte string has a text, which is JSON without hidden characters, and which parses to the same bytes.
+//! **Invariant:** every byte string has a text, which is JSON without hidden characters, and which
+//! parses to the same bytes.
 
 use kontiki_client::{DecodeKey, EncodeKey};
 use kontiki_types::{Error, Reject, key};
@@ -34,7 +36,9 @@ pub fn format_tuple(mut encoded: &[u8]) -> String {
     let mut elements = Vec::new();
     while !encoded.is_empty() {
         let element = format_element(&mut encoded);
-        elements.push(element.unwrap_or_else(|| tagged("raw", &hex::encode(std::mem::take(&mut encoded)))));
+        elements.push(
+            element.unwrap_or_else(|| tagged("raw", &hex::encode(std::mem::take(&mut encoded)))),
+        );
     }
     if elements.len() == 1 { elements.remove(0) } else { format!("[{}]", elements.join(", ")) }
 }
@@ -49,7 +53,11 @@ fn format_element(input: &mut &[u8]) -> Option<String> {
             let (bytes, rest) = rest.split_at_checked(16)?;
             *input = rest;
             let digits = hex::encode(bytes);
-            Some(tagged("uuid", &[&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")))
+            Some(tagged(
+                "uuid",
+                &[&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]]
+                    .join("-"),
+            ))
         }
         // These ranges of type codes only spare the decoders that would fail.
         [0x01, ..] => take::<Vec<u8>>(input).map(|bytes| tagged("hex", &hex::encode(bytes))),
@@ -84,8 +92,8 @@ fn quoted(text: &str) -> String {
     json
 }
 
-/// Encodes what [`format_tuple`] has printed. A string that cannot be mistaken for anything else needs no quotes, and a shell removes
-/// them anyway.
+/// Encodes what [`format_tuple`] has printed. A string that cannot be mistaken for anything else
+/// needs no quotes, and a shell removes them anyway.
 pub fn parse_tuple(text: &str) -> Result<Vec<u8>, Error> {
     let mut encoded = Vec::new();
     if parse_whole(text.trim(), &mut encoded).is_some() {
@@ -136,7 +144,9 @@ fn parse_element(text: &mut &str, encoded: &mut Vec<u8>) -> Option<()> {
             Tagged::Raw(digits) => encoded.extend(hex::decode(digits).ok()?),
             Tagged::Uuid(digits) => {
                 encoded.push(UUID);
-                encoded.extend(hex::decode(digits.replace('-', "")).ok().filter(|bytes| bytes.len() == 16)?);
+                encoded.extend(
+                    hex::decode(digits.replace('-', "")).ok().filter(|bytes| bytes.len() == 16)?,
+                );
             }
         }
         return Some(());
@@ -154,7 +164,8 @@ fn parse_element(text: &mut &str, encoded: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Accepts only the form in which an integer is printed. A postcode such as `0150` or a phone number such as `+4722` is a string.
+/// Accepts only the form in which an integer is printed. A postcode such as `0150` or a phone
+/// number such as `+4722` is a string.
 fn integer<T: std::str::FromStr + ToString>(word: &str) -> Option<T> {
     word.parse().ok().filter(|number: &T| number.to_string() == word)
 }
@@ -183,7 +194,10 @@ mod tests {
             (Key::tuple("7\n\u{9b}"), r#""7\n\u009b""#),
             (Key::tuple((-3, true, None::<u8>, b"\xff")), r#"[-3, true, null, {"hex":"ff"}]"#),
             (Key::tuple(u128::MAX), "340282366920938463463374607431768211455"),
-            (Key::new([&[UUID][..], &[0xab; 16]].concat()), r#"{"uuid":"abababab-abab-abab-abab-abababababab"}"#),
+            (
+                Key::new([&[UUID][..], &[0xab; 16]].concat()),
+                r#"{"uuid":"abababab-abab-abab-abab-abababababab"}"#,
+            ),
             (Key::new(b"\x15\x07plain"), r#"[7, {"raw":"706c61696e"}]"#),
         ] {
             assert_eq!(format_tuple(key.as_ref()), text);
@@ -203,7 +217,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_can_be_typed_as_they_are_shown(tuple: (i64, String, Option<Vec<u8>>, u128), rest: Vec<u8>) {
+        fn any_bytes_can_be_typed_as_they_are_shown(
+            tuple: (i64, String, Option<Vec<u8>>, u128),
+            rest: Vec<u8>,
+        ) {
             for encoded in [[Key::tuple(&tuple).as_ref(), &rest].concat(), rest] {
                 let text = format_tuple(&encoded);
                 prop_assert!(!text.contains(key::is_hidden));

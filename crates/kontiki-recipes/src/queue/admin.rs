@@ -10,11 +10,13 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key, limits};
 
 use super::job::Job;
 use super::stored::{
-    HINTS, Keys, LINES, NEVER, PUSHED, Place, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored, foreign, lane_of, version_in,
+    HINTS, Keys, LINES, NEVER, PUSHED, Place, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored,
+    foreign, lane_of, version_in,
 };
 use super::{Queue, adopter, clock, io};
 
-/// `stats` counts this many rows, or rows of this size. Of the other rows of each kind and lane, it counts only the first few.
+/// `stats` counts this many rows, or rows of this size. Of the other rows of each kind and lane, it
+/// counts only the first few.
 const COUNTED_ROWS_MAX: usize = 50_000;
 const COUNTED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const SAMPLE_ROWS: u32 = 32;
@@ -28,7 +30,8 @@ pub enum JobState {
     Due,
     /// It waits for its delay, its time or its next retry.
     Delayed,
-    /// A worker has started it. If that worker has gone, the job keeps this state until another one notices.
+    /// A worker has started it. If that worker has gone, the job keeps this state until another one
+    /// notices.
     Running,
     /// It is a dead letter.
     Dead,
@@ -38,19 +41,22 @@ pub enum JobState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ListedJob {
-    /// The key under which the job is stored now. Pass the last one of a page to [`Queue::jobs`] for the next page.
+    /// The key under which the job is stored now. Pass the last one of a page to [`Queue::jobs`]
+    /// for the next page.
     pub key: Bytes,
     /// The job.
     pub job: Job,
     /// The job's state.
     pub state: JobState,
-    /// When a due or delayed job may start, when a running one started, or when a dead one was pushed.
+    /// When a due or delayed job may start, when a running one started, or when a dead one was
+    /// pushed.
     pub at: SystemTime,
     /// The first 1024 bytes of the job's last error message. Empty if it has not failed.
     pub error: String,
 }
 
-/// A job that has failed for good. It is kept until it is retried or cancelled, or its key is deleted.
+/// A job that has failed for good. It is kept until it is retried or cancelled, or its key is
+/// deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetter {
@@ -87,7 +93,9 @@ impl QueueStats {
         match job.state {
             JobState::Due => {
                 self.due += 1;
-                self.oldest_due = self.oldest_due.max(Some(time_of(now).duration_since(job.at).unwrap_or_default()));
+                self.oldest_due = self
+                    .oldest_due
+                    .max(Some(time_of(now).duration_since(job.at).unwrap_or_default()));
             }
             JobState::Delayed => self.delayed += 1,
             JobState::Running => self.running += 1,
@@ -101,42 +109,63 @@ fn from_key(keys: &Keys, from: Bytes) -> ScanOptions {
     ScanOptions::range(from, key::prefix_end(&keys.below("jobs/")))
 }
 
-/// Returns the end of the section that has a key, and the states that the jobs of this section can have.
+/// Returns the end of the section that has a key, and the states that the jobs of this section can
+/// have.
 fn section_of(keys: &Keys, key: &[u8]) -> (Bytes, &'static [JobState]) {
     const WAITING: &[JobState] = &[JobState::Due, JobState::Delayed];
     let mut sections: Vec<(Bytes, &[JobState])> =
         vec![(keys.below("dead/"), &[JobState::Dead]), (keys.below("delayed/"), WAITING)];
     if let Some((lane, _)) = keys.lane_at(key) {
-        let of_lane: [(&str, &[JobState]); 5] =
-            [(RUNNING, &[JobState::Running]), (LINES, WAITING), (HINTS, &[]), (SCHEDULED, WAITING), (PUSHED, &[JobState::Due])];
-        sections.extend(of_lane.map(|(section, states)| (keys.in_lane(lane, section, &[]), states)));
+        let of_lane: [(&str, &[JobState]); 5] = [
+            (RUNNING, &[JobState::Running]),
+            (LINES, WAITING),
+            (HINTS, &[]),
+            (SCHEDULED, WAITING),
+            (PUSHED, &[JobState::Due]),
+        ];
+        sections
+            .extend(of_lane.map(|(section, states)| (keys.in_lane(lane, section, &[]), states)));
     }
     let section = sections.into_iter().find(|(prefix, _)| key.starts_with(prefix));
-    section.map_or_else(|| (key::successor(key), WAITING), |(prefix, states)| (key::prefix_end(&prefix), states))
+    section.map_or_else(
+        || (key::successor(key), WAITING),
+        |(prefix, states)| (key::prefix_end(&prefix), states),
+    )
 }
 
-/// Decodes a row. Returns its job and that job's state if it does not wait, or `None` for a hint or a timer.
+/// Decodes a row. Returns its job and that job's state if it does not wait, or `None` for a hint or
+/// a timer.
 fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Option<JobState>)>, Error> {
     if keys.lane_at(&row.key).is_some() {
         return Ok(match keys.slot(&row.key)? {
             Slot::Hint { .. } => None,
-            slot => Some((Stored::read(keys, row)?, matches!(slot, Slot::Running { .. }).then_some(JobState::Running))),
+            slot => Some((
+                Stored::read(keys, row)?,
+                matches!(slot, Slot::Running { .. }).then_some(JobState::Running),
+            )),
         });
     }
     let Some(number) = row.key.strip_prefix(&keys.below("dead/")[..]) else {
         return Ok(adopter::read(keys, row)?.map(|(stored, _)| (stored, None)));
     };
-    let letter =
-        number.try_into().ok().and_then(|number| Stored::plain(row, Place::pushed(u128::from_be_bytes(number)), &row.value));
+    let letter = number.try_into().ok().and_then(|number| {
+        Stored::plain(row, Place::pushed(u128::from_be_bytes(number)), &row.value)
+    });
     Ok(Some((letter.ok_or_else(|| foreign(&row.key))?, Some(JobState::Dead))))
 }
 
 /// Returns the job in a row, unless the row is a hint, a timer or the stand-in of a dead letter.
 fn listed(keys: &Keys, row: &Row, now: Version) -> Option<ListedJob> {
-    let found = read(keys, row).inspect_err(|error| tracing::warn!(%error, "a row of a queue is not listed")).ok()?;
+    let found = read(keys, row)
+        .inspect_err(|error| tracing::warn!(%error, "a row of a queue is not listed"))
+        .ok()?;
     let (stored, state) = found.filter(|(stored, _)| stored.pause_ms != NEVER)?;
     let due_ms = stored.due_ms();
-    let state = state.unwrap_or(if due_ms > now.max(row.version).ms() { JobState::Delayed } else { JobState::Due });
+    let state = state.unwrap_or(if due_ms > now.max(row.version).ms() {
+        JobState::Delayed
+    } else {
+        JobState::Due
+    });
     let Stored { key, job, error, .. } = stored;
     Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error })
 }
@@ -159,12 +188,16 @@ struct Found {
 
 /// Inspection and repair. `stats` and the lists need only the permission to read the queue's keys.
 impl Queue {
-    /// Counts the jobs. The figures are exact and of one version, unless the queue has more than about 50,000 rows or 16 MiB: see
-    /// [`QueueStats::is_partial`]. A delayed job has two rows. Take frequent figures from [`Queue::on_report`] instead.
+    /// Counts the jobs. The figures are exact and of one version, unless the queue has more than
+    /// about 50,000 rows or 16 MiB: see [`QueueStats::is_partial`]. A delayed job has two rows.
+    /// Take frequent figures from [`Queue::on_report`] instead.
     pub async fn stats(&self) -> Result<QueueStats, Error> {
         let keys = self.keys()?;
         let now = clock::read(&self.client, &keys.below("jobs/")).boxed().await?;
-        let mut stats = QueueStats { is_paused: self.client.get(keys.paused()).boxed().await?.is_some(), ..Default::default() };
+        let mut stats = QueueStats {
+            is_paused: self.client.get(keys.paused()).boxed().await?.is_some(),
+            ..Default::default()
+        };
 
         let mut rows = 0;
         let mut size_bytes = 0;
@@ -176,24 +209,39 @@ impl Queue {
             }
             rows += page.rows.len();
 
-            // The oldest jobs of each lane come first in its inbox, so a sample of each section still shows who waits longest.
-            if let Some(last) = page.rows.last().filter(|_| rows >= COUNTED_ROWS_MAX || size_bytes >= COUNTED_BYTES_MAX) {
+            // The oldest jobs of each lane come first in its inbox, so a sample of each section
+            // still shows who waits longest.
+            if let Some(last) = page
+                .rows
+                .last()
+                .filter(|_| rows >= COUNTED_ROWS_MAX || size_bytes >= COUNTED_BYTES_MAX)
+            {
                 stats.is_partial = true;
                 let rest = from_key(&keys, section_of(&keys, &last.key).0);
-                pages = self.client.scan_pages(rest.page(SAMPLE_ROWS, SAMPLE_BYTES).not_resumable());
+                pages =
+                    self.client.scan_pages(rest.page(SAMPLE_ROWS, SAMPLE_BYTES).not_resumable());
             }
         }
         Ok(stats)
     }
 
-    /// Returns up to `limit` jobs in a state, from the beginning or after the [`ListedJob::key`] that ended the previous page. Dead
-    /// letters come oldest first, and other jobs by lane. A job that workers move between two pages may be missed or repeated.
-    /// To find the due jobs that others hold back, the call reads the keys of the delayed ones.
-    pub async fn jobs(&self, state: JobState, after: Option<&[u8]>, limit: u64) -> Result<Vec<ListedJob>, Error> {
+    /// Returns up to `limit` jobs in a state, from the beginning or after the [`ListedJob::key`]
+    /// that ended the previous page. Dead letters come oldest first, and other jobs by lane. A job
+    /// that workers move between two pages may be missed or repeated. To find the due jobs that
+    /// others hold back, the call reads the keys of the delayed ones.
+    pub async fn jobs(
+        &self,
+        state: JobState,
+        after: Option<&[u8]>,
+        limit: u64,
+    ) -> Result<Vec<ListedJob>, Error> {
         let keys = self.keys()?;
         let (mut range, now) = match state {
             JobState::Dead => (ScanOptions::prefix(keys.below("dead/")), Version::ZERO),
-            _ => (from_key(&keys, keys.below("delayed/")), clock::read(&self.client, &keys.below("jobs/")).boxed().await?),
+            _ => (
+                from_key(&keys, keys.below("delayed/")),
+                clock::read(&self.client, &keys.below("jobs/")).boxed().await?,
+            ),
         };
         if let Some(after) = after {
             range = range.after(after);
@@ -202,7 +250,8 @@ impl Queue {
         let mut jobs = Vec::new();
         let mut page_rows = SAMPLE_ROWS;
         while (jobs.len() as u64) < limit {
-            let (rows, is_cut) = io::first_rows(&self.client, range.clone(), page_rows as usize).boxed().await?;
+            let (rows, is_cut) =
+                io::first_rows(&self.client, range.clone(), page_rows as usize).boxed().await?;
             for row in &rows {
                 jobs.extend(listed(&keys, row, now).filter(|job| job.state == state));
             }
@@ -213,7 +262,10 @@ impl Queue {
                 (from_key(&keys, end), SAMPLE_ROWS)
             } else if state == JobState::Due && is_filed_for_later(&keys, &last.key, now) {
                 let later = ScanOptions::range(last.key.clone(), end.clone()).keys_only();
-                let mut due = self.client.scan(later).try_filter(|row| ready(!is_filed_for_later(&keys, &row.key, now)));
+                let mut due = self
+                    .client
+                    .scan(later)
+                    .try_filter(|row| ready(!is_filed_for_later(&keys, &row.key, now)));
                 (from_key(&keys, due.try_next().await?.map_or(end, |row| row.key)), page_rows)
             } else {
                 (range.after(&last.key), (8 * page_rows).min(limits::SCAN_ROWS_MAX))
@@ -226,17 +278,25 @@ impl Queue {
     /// Returns up to `limit` dead letters, oldest first.
     pub async fn dead_letters(&self, limit: u64) -> Result<Vec<DeadLetter>, Error> {
         let jobs = self.jobs(JobState::Dead, None, limit).await?;
-        Ok(jobs.into_iter().map(|ListedJob { key, job, error, .. }| DeadLetter { key, job, error }).collect())
+        Ok(jobs
+            .into_iter()
+            .map(|ListedJob { key, job, error, .. }| DeadLetter { key, job, error })
+            .collect())
     }
 
-    /// Makes a failed job due now. A dead letter gets all its attempts again, and runs before the waiting jobs of its order key.
-    /// Returns `false` if the job is neither dead nor waiting for a retry, or if its dead letter only reports a mistake.
+    /// Makes a failed job due now. A dead letter gets all its attempts again, and runs before the
+    /// waiting jobs of its order key. Returns `false` if the job is neither dead nor waiting for a
+    /// retry, or if its dead letter only reports a mistake.
     pub async fn retry(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
         let retry = |keys: &Keys, Found { mut stored, is_dead, is_blocking }| {
             if is_dead && stored.job.failures > 0 {
                 stored.job.failures = 0;
                 let place = if is_blocking { Place::started(number) } else { stored.place };
-                return Some(stored.removal().put(keys.filed(&stored.job.order_key, place), stored.filed_value(0)));
+                return Some(
+                    stored
+                        .removal()
+                        .put(keys.filed(&stored.job.order_key, place), stored.filed_value(0)),
+                );
             }
             let unchanged = WriteBatch::new().if_version(stored.key.clone(), stored.version);
             (stored.pause_ms > 0).then(|| unchanged.put(stored.key.clone(), stored.filed_value(0)))
@@ -244,17 +304,23 @@ impl Queue {
         self.change(order_key.as_ref(), number, retry).boxed().await
     }
 
-    /// Removes a job or a dead letter, so that its successors can run. Returns `false` if there is no such job. An attempt that is
-    /// already running goes on, but its batch and its `complete_in` are refused.
+    /// Removes a job or a dead letter, so that its successors can run. Returns `false` if there is
+    /// no such job. An attempt that is already running goes on, but its batch and its `complete_in`
+    /// are refused.
     pub async fn cancel(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
         let cancel = |keys: &Keys, Found { stored, is_blocking, .. }| {
             let batch = stored.removal();
-            Some(if is_blocking { batch.delete(keys.filed(&stored.job.order_key, Place::started(number))) } else { batch })
+            Some(if is_blocking {
+                batch.delete(keys.filed(&stored.job.order_key, Place::started(number)))
+            } else {
+                batch
+            })
         };
         self.change(order_key.as_ref(), number, cancel).boxed().await
     }
 
-    /// Keeps all workers from starting jobs, until [`Queue::resume`]. Running jobs finish, and pushes are accepted.
+    /// Keeps all workers from starting jobs, until [`Queue::resume`]. Running jobs finish, and
+    /// pushes are accepted.
     pub async fn pause(&self) -> Result<(), Error> {
         self.client.put(self.keys()?.paused(), "").boxed().await.map(drop)
     }
@@ -264,7 +330,8 @@ impl Queue {
         self.client.delete(self.keys()?.paused()).boxed().await.map(drop)
     }
 
-    /// Applies a conditional change to a job, wherever a worker moves it meanwhile, and has its order key looked at.
+    /// Applies a conditional change to a job, wherever a worker moves it meanwhile, and has its
+    /// order key looked at.
     async fn change(
         &self,
         order_key: &[u8],
@@ -282,8 +349,14 @@ impl Queue {
         }
     }
 
-    /// Looks for a job wherever it can be. Workers move jobs back and forth, so all reads are at one version.
-    async fn find(&self, keys: &Keys, order_key: &[u8], number: u128) -> Result<Option<Found>, Error> {
+    /// Looks for a job wherever it can be. Workers move jobs back and forth, so all reads are at
+    /// one version.
+    async fn find(
+        &self,
+        keys: &Keys,
+        order_key: &[u8],
+        number: u128,
+    ) -> Result<Option<Found>, Error> {
         let lane = lane_of(order_key);
         let is_scheduled = number & SCHEDULED_BIT != 0;
         let (version, index) = (version_in(number), (number >> 8) as u16);
@@ -293,18 +366,28 @@ impl Queue {
         };
         let stand_in = keys.filed(order_key, Place::started(number));
         let letter = keys.dead_letter(number);
-        let mut places =
-            vec![letter, stand_in, keys.filed(order_key, Place::pushed(number)), WriteBatch::appended(inbox, version, index)];
+        let mut places = vec![
+            letter,
+            stand_in,
+            keys.filed(order_key, Place::pushed(number)),
+            WriteBatch::appended(inbox, version, index),
+        ];
         let mut any = self.client.scan(from_key(keys, keys.below("dead/")).keys_only().limit(1));
         let Some((_, version)) = any.try_next().await?.zip(any.version()) else { return Ok(None) };
         let level = ReadLevel::Snapshot(version);
 
         // The key of a running job has its worker, and that of a scheduled one its due time.
         let running = keys.in_lane(lane, RUNNING, &[&number.to_be_bytes()]);
-        for prefix in [Some(running), is_scheduled.then(|| keys.line(order_key))].into_iter().flatten() {
-            let mut rows = self.client.scan(ScanOptions::prefix(prefix).keys_only().level(level.clone()));
+        for prefix in
+            [Some(running), is_scheduled.then(|| keys.line(order_key))].into_iter().flatten()
+        {
+            let mut rows =
+                self.client.scan(ScanOptions::prefix(prefix).keys_only().level(level.clone()));
             while let Some(row) = rows.try_next().await? {
-                if !matches!(keys.slot(&row.key)?, Slot::Filed { place, .. } if place.number != number) {
+                if !matches!(
+                    keys.slot(&row.key)?,
+                    Slot::Filed { place, .. } if place.number != number
+                ) {
                     places.push(row.key);
                     break;
                 }
@@ -314,8 +397,13 @@ impl Queue {
         let rows = self.client.batch_get(places, level).await?;
         let is_blocking = rows[0].is_some() && rows[1].is_some();
         let Some(row) = rows.iter().flatten().next() else { return Ok(None) };
-        let found = read(keys, row)?.filter(|(stored, _)| stored.job.order_key == order_key && stored.job.number == number);
+        let found = read(keys, row)?
+            .filter(|(stored, _)| stored.job.order_key == order_key && stored.job.number == number);
         let found = found.filter(|(stored, _)| stored.pause_ms != NEVER);
-        Ok(found.map(|(stored, state)| Found { stored, is_dead: state == Some(JobState::Dead), is_blocking }))
+        Ok(found.map(|(stored, state)| Found {
+            stored,
+            is_dead: state == Some(JobState::Dead),
+            is_blocking,
+        }))
     }
 }

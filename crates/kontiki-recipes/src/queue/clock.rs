@@ -1,7 +1,8 @@
 //! The cluster's time, as a worker knows it from the versions of its own writes.
 //!
-//! Versions never decrease. After a node's clock has been far ahead, they therefore stand still until the others have caught up.
-//! So that delays and backoffs go on meanwhile, a wait is measured from the first reading after its row was written.
+//! Versions never decrease. After a node's clock has been far ahead, they therefore stand still
+//! until the others have caught up. So that delays and backoffs go on meanwhile, a wait is measured
+//! from the first reading after its row was written.
 
 use std::time::Duration;
 
@@ -10,10 +11,12 @@ use kontiki_types::{Error, Version};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// While versions stand still, readings are thinned out, which lengthens a wait by at most one part in this many.
+/// While versions stand still, readings are thinned out, which lengthens a wait by at most one part
+/// in this many.
 const PRECISION: u32 = 8;
 
-/// Returns a version from the present of a key's partition. The clock of an idle partition advances only with a write.
+/// Returns a version from the present of a key's partition. The clock of an idle partition advances
+/// only with a write.
 pub(super) async fn read(client: &Client, key: &[u8]) -> Result<Version, Error> {
     Ok(client.write(WriteBatch::moving_clock_at(key)).await?.version)
 }
@@ -36,7 +39,9 @@ impl Clock {
         }
 
         let now = Instant::now();
-        let has_run = |(last, at): &mut (Version, Instant)| 2 * Duration::from_millis(version.ms() - last.ms()) >= now - *at;
+        let has_run = |(last, at): &mut (Version, Instant)| {
+            2 * Duration::from_millis(version.ms() - last.ms()) >= now - *at
+        };
         while readings.pop_if(has_run).is_some() {}
         readings.push((version, now));
 
@@ -50,17 +55,24 @@ impl Clock {
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        self.0.lock().last().map_or(0, |(version, at)| version.ms() + at.elapsed().as_millis() as u64)
+        self.0
+            .lock()
+            .last()
+            .map_or(0, |(version, at)| version.ms() + at.elapsed().as_millis() as u64)
     }
 
-    /// Returns how long after `since` a time in a row with the given version comes, or `None` if that needs a newer reading.
+    /// Returns how long after `since` a time in a row with the given version comes, or `None` if
+    /// that needs a newer reading.
     pub(super) fn until(&self, due_ms: u64, written: Version, since: Instant) -> Option<Duration> {
         if due_ms <= written.ms() {
             return Some(Duration::ZERO);
         }
-        let (version, at) = self.0.lock().iter().copied().find(|(version, _)| *version >= written)?;
-        let ahead = Duration::from_millis(due_ms.saturating_sub(version.ms())) + at.saturating_duration_since(since);
-        let behind = Duration::from_millis(version.ms().saturating_sub(due_ms)) + since.saturating_duration_since(at);
+        let (version, at) =
+            self.0.lock().iter().copied().find(|(version, _)| *version >= written)?;
+        let ahead = Duration::from_millis(due_ms.saturating_sub(version.ms()))
+            + at.saturating_duration_since(since);
+        let behind = Duration::from_millis(version.ms().saturating_sub(due_ms))
+            + since.saturating_duration_since(at);
         Some(ahead.saturating_sub(behind))
     }
 
@@ -83,7 +95,8 @@ mod tests {
         }
 
         // The row was written 500 s ago.
-        let has_passed = |wait_ms: u64| clock.had_reached(1000 + wait_ms, version(5000), Instant::now());
+        let has_passed =
+            |wait_ms: u64| clock.had_reached(1000 + wait_ms, version(5000), Instant::now());
         assert!(has_passed(430_000) && !has_passed(501_000));
         assert_eq!(clock.until(2000, version(10_000), Instant::now()), None);
         assert!(clock.0.lock().len() < 200);

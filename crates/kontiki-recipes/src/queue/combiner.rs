@@ -1,5 +1,6 @@
-//! Sends the small writes of concurrent callers as one write. It has no task and no timer: each caller joins the open group and yields
-//! to the runtime once, and then any of them drives the write.
+//! Sends the small writes of concurrent callers as one write. It has no task and no timer: each
+//! caller joins the open group and yields to the runtime once, and then any of them drives the
+//! write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +30,9 @@ struct Group {
 pub(super) struct Combiner(Mutex<BTreeMap<Option<PartitionId>, Group>>);
 
 impl Combiner {
-    /// Writes a batch for the partition of `key`. Returns the version of the write, and the index in it of the batch's first operation.
-    /// No batch may change a key on which another one has a condition.
+    /// Writes a batch for the partition of `key`. Returns the version of the write, and the index
+    /// in it of the batch's first operation. No batch may change a key on which another one has a
+    /// condition.
     pub(super) async fn write(
         &self,
         client: &Client,
@@ -51,8 +53,17 @@ impl Combiner {
         Ok((client.write(batch).boxed().await?.version, 0))
     }
 
-    fn join(&self, client: &Client, key: &[u8], own: WriteBatch, size_bytes: usize) -> (Shared<Writing>, u16) {
-        let partition = client.map().lookup(&key::internal(client.namespace_id(), key)).map(|partition| partition.id);
+    fn join(
+        &self,
+        client: &Client,
+        key: &[u8],
+        own: WriteBatch,
+        size_bytes: usize,
+    ) -> (Shared<Writing>, u16) {
+        let partition = client
+            .map()
+            .lookup(&key::internal(client.namespace_id(), key))
+            .map(|partition| partition.id);
         let mut open = self.0.lock();
         if let Some(group) = open.get_mut(&partition)
             && group.size_bytes + size_bytes <= GROUP_BYTES_MAX
@@ -73,7 +84,9 @@ impl Combiner {
             Ok(client.write(batch).await?.version)
         };
         let writing = writing.boxed().shared();
-        open.extend(writing.downgrade().map(|writing| (partition, Group { batch, size_bytes, writing })));
+        open.extend(
+            writing.downgrade().map(|writing| (partition, Group { batch, size_bytes, writing })),
+        );
         (writing, 0)
     }
 }

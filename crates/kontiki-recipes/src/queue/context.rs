@@ -1,4 +1,5 @@
-//! What the parts of a worker share for the lifetime of one lease, and how a worker joins and leaves.
+//! What the parts of a worker share for the lifetime of one lease, and how a worker joins and
+//! leaves.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -23,7 +24,8 @@ use crate::lease_guard::LeaseGuard;
 
 /// The value of a worker's key until it stops.
 pub(super) const SERVING: &str = "serving";
-/// How long a clean stop is remembered. If no worker has looked at its jobs by then, their attempts count.
+/// How long a clean stop is remembered. If no worker has looked at its jobs by then, their attempts
+/// count.
 const STOP_KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Returns the error with which a worker cancels its jobs, and joins again.
@@ -45,23 +47,34 @@ pub(super) struct Context<'a> {
     /// A bit for each lane that this worker serves, and a signal to each that it may have work.
     pub(super) lanes: AtomicU64,
     pub(super) wakes: [Notify; LANES],
-    /// By lane, the order keys of the jobs that the worker has begun to start, and whose attempts have not ended.
+    /// By lane, the order keys of the jobs that the worker has begun to start, and whose attempts
+    /// have not ended.
     pub(super) jobs: [Mutex<BTreeSet<Bytes>>; LANES],
     slots: Semaphore,
-    /// Held by the one lane that waits for a slot. The slots of jobs that end together thus go to one step.
+    /// Held by the one lane that waits for a slot. The slots of jobs that end together thus go to
+    /// one step.
     next_for_slots: tokio::sync::Mutex<()>,
-    /// A worker runs one suspect at a time, so that a job which kills workers does not use up the attempts of others.
+    /// A worker runs one suspect at a time, so that a job which kills workers does not use up the
+    /// attempts of others.
     pub(super) suspects: Semaphore,
 }
 
 impl<'a> Context<'a> {
-    pub(super) async fn join(queue: &'a Queue, reporter: &'a Reporter, concurrency: usize) -> Result<Self, Error> {
+    pub(super) async fn join(
+        queue: &'a Queue,
+        reporter: &'a Reporter,
+        concurrency: usize,
+    ) -> Result<Self, Error> {
         let Queue { client, policy, .. } = queue;
         let keys = queue.keys()?;
         let lease = client.new_lease(keys.below("crew/"), policy.ttl);
         let id = lease.id().to_string();
-        let (guard, _) =
-            LeaseGuard::begin(client, lease.clone(), WriteBatch::new().put_with(&lease, keys.member(&id), SERVING)).await?;
+        let (guard, _) = LeaseGuard::begin(
+            client,
+            lease.clone(),
+            WriteBatch::new().put_with(&lease, keys.member(&id), SERVING),
+        )
+        .await?;
 
         Ok(Self {
             client,
@@ -91,24 +104,31 @@ impl<'a> Context<'a> {
         WriteBatch::new().if_exists(self.keys.member(&self.id)).and(batch)
     }
 
-    /// Waits for a slot, and takes the free ones, up to `wanted` in all. Lanes get their slots in FIFO order.
+    /// Waits for a slot, and takes the free ones, up to `wanted` in all. Lanes get their slots in
+    /// FIFO order.
     pub(super) async fn take_slots(&self, wanted: usize) -> Vec<SemaphorePermit<'_>> {
         let _next = self.next_for_slots.lock().await;
         let others = std::iter::from_fn(|| self.slots.try_acquire().ok());
         self.slots.acquire().await.into_iter().chain(others).take(wanted).collect()
     }
 
-    /// Gives back the attempts of all unfinished jobs, including those whose start is still on its way, and revokes the lease. The
-    /// attempts count if that fails, or if the lease may have expired.
+    /// Gives back the attempts of all unfinished jobs, including those whose start is still on its
+    /// way, and revokes the lease. The attempts count if that fails, or if the lease may have
+    /// expired.
     pub(super) fn leave(&self) -> BoxFuture<'static, ()> {
-        let note = self.guarded(WriteBatch::new().put_for(STOP_KEPT_FOR, self.keys.stopped(&self.id), ""));
-        let gives_back = self.jobs.iter().any(|jobs| !jobs.lock().is_empty()) && !self.lease.is_in_doubt();
+        let note =
+            self.guarded(WriteBatch::new().put_for(STOP_KEPT_FOR, self.keys.stopped(&self.id), ""));
+        let gives_back =
+            self.jobs.iter().any(|jobs| !jobs.lock().is_empty()) && !self.lease.is_in_doubt();
         let (client, guard) = (self.client.clone(), self.guard.lock().take());
         let leave = async move {
             let Some(guard) = guard else { return };
             let given_back = if gives_back { client.write(note).await.map(drop) } else { Ok(()) };
             if let Err(error) = given_back.and(guard.end().await) {
-                tracing::debug!(%error, "a worker could not stop cleanly, so its unfinished attempts may count");
+                tracing::debug!(
+                    %error,
+                    "a worker could not stop cleanly, so its unfinished attempts may count"
+                );
             }
         };
         leave.boxed()

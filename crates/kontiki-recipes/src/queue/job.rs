@@ -15,29 +15,34 @@ pub type JobError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Job {
-    /// The job's id, which its push has returned. It is unique within the queue, stays the same across attempts, and increases with
-    /// each push for one order key.
+    /// The job's id, which its push has returned. It is unique within the queue, stays the same
+    /// across attempts, and increases with each push for one order key.
     pub number: u128,
-    /// The order key. Jobs with the same order key run one at a time, in the order of their due times.
+    /// The order key. Jobs with the same order key run one at a time, in the order of their due
+    /// times.
     pub order_key: Bytes,
     /// The payload that was pushed.
     pub body: Bytes,
-    /// The number of failed attempts so far. An attempt whose worker crashed or lost its lease counts too.
+    /// The number of failed attempts so far. An attempt whose worker crashed or lost its lease
+    /// counts too.
     pub failures: u32,
     /// Present in a job that a worker runs.
     pub(super) attempt: Option<Arc<Attempt>>,
 }
 
 impl Job {
-    /// Completes the job when the transaction commits, so that the transaction is applied exactly once. Use it to change a table
-    /// with indexes or a version, or to write something that depends on a read.
+    /// Completes the job when the transaction commits, so that the transaction is applied exactly
+    /// once. Use it to change a table with indexes or a version, or to write something that depends
+    /// on a read.
     ///
-    /// After the commit, return an empty batch from the job. The job is complete whatever it returns. Any other batch is
-    /// not applied, and a dead letter reports the mistake. If the transaction does not commit, the job's result counts as usual. Pass on the
-    /// transaction's error, even `ErrorKind::Ambiguous`: the job runs again only if the commit was not applied.
+    /// After the commit, return an empty batch from the job. The job is complete whatever it
+    /// returns. Any other batch is not applied, and a dead letter reports the mistake. If the
+    /// transaction does not commit, the job's result counts as usual. Pass on the transaction's
+    /// error, even `ErrorKind::Ambiguous`: the job runs again only if the commit was not applied.
     ///
-    /// The transaction fails with `ErrorKind::ConditionFailed` if the job is already complete, or its worker has lost it. This
-    /// call fails with `Invalid` for a job from a list, and for a transaction in another namespace.
+    /// The transaction fails with `ErrorKind::ConditionFailed` if the job is already complete, or
+    /// its worker has lost it. This call fails with `Invalid` for a job from a list, and for a
+    /// transaction in another namespace.
     ///
     /// ```no_run
     /// # use kontiki_client::{Client, WriteBatch};
@@ -58,14 +63,20 @@ impl Job {
     /// ```
     #[doc(alias = "ack")]
     pub fn complete_in(&self, tx: &mut Transaction) -> Result<(), Error> {
-        let invalid = |why: String| Error::from(Reject::invalid(format!("job {} {why}", self.number)));
+        let invalid =
+            |why: String| Error::from(Reject::invalid(format!("job {} {why}", self.number)));
         let Some(attempt) = &self.attempt else {
-            return Err(invalid("is a dead letter or from a list, and cannot be completed; cancel it instead".to_owned()));
+            return Err(invalid(
+                "is a dead letter or from a list, and cannot be completed; cancel it instead"
+                    .to_owned(),
+            ));
         };
         let own = attempt.namespace;
         let other = tx.namespace_id();
         if own != other {
-            return Err(invalid(format!("is in {own}, but the transaction is in {other}; use the same client for both")));
+            return Err(invalid(format!(
+                "is in {own}, but the transaction is in {other}; use the same client for both"
+            )));
         }
 
         tx.count_commit_in(Arc::clone(&attempt.commits));
@@ -77,7 +88,8 @@ impl Job {
 impl PartialEq for Job {
     fn eq(&self, other: &Self) -> bool {
         let Self { number, order_key, body, failures, attempt: _ } = self;
-        (number, order_key, body, failures) == (&other.number, &other.order_key, &other.body, &other.failures)
+        (number, order_key, body, failures)
+            == (&other.number, &other.order_key, &other.body, &other.failures)
     }
 }
 

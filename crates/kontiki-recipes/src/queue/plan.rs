@@ -1,7 +1,9 @@
-//! Decides one step in a lane: which jobs start, which are filed, and where the hints move. This module does no I/O.
+//! Decides one step in a lane: which jobs start, which are filed, and where the hints move. This
+//! module does no I/O.
 //!
-//! **Invariant:** a line has a hint that is no later than its first job may start, unless that job is dead. Any other write that changes
-//! the front of a line therefore adds a hint with the time 0, which the next step moves. A needless hint does no harm.
+//! **Invariant:** a line has a hint that is no later than its first job may start, unless that job
+//! is dead. Any other write that changes the front of a line therefore adds a hint with the time 0,
+//! which the next step moves. A needless hint does no harm.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,9 +17,11 @@ use super::context::Context;
 use super::run::Started;
 use super::stored::{NEVER, Place, SCHEDULED_BIT, Stored};
 
-/// The interval at which a job is looked at while another worker runs it, or while it waits for another suspect.
+/// The interval at which a job is looked at while another worker runs it, or while it waits for
+/// another suspect.
 pub(super) const POLL_MS: u64 = 500;
-/// A step moves no further job once it writes this much. The rest of a request's limit is for the last job and the keys.
+/// A step moves no further job once it writes this much. The rest of a request's limit is for the
+/// last job and the keys.
 const WRITE_BYTES_MAX: usize = 1024 * 1024;
 
 /// What a step has read of one order key.
@@ -31,9 +35,11 @@ pub(super) struct Seen {
 
 pub(super) struct Plan<'a> {
     context: &'a Context<'a>,
-    /// A job counts as due only if it was due at this instant, before the inboxes were read. Later pushes are due after it.
+    /// A job counts as due only if it was due at this instant, before the inboxes were read. Later
+    /// pushes are due after it.
     began: Instant,
-    /// The jobs that the step has not read from the inboxes come after this place, so no job that comes after it may start.
+    /// The jobs that the step has not read from the inboxes come after this place, so no job that
+    /// comes after it may start.
     horizon: Option<Place>,
     pub(super) seen: BTreeMap<Bytes, Seen>,
     pub(super) started: Vec<Started<'a>>,
@@ -44,7 +50,12 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn new(context: &'a Context<'a>, began: Instant, mut inboxes: Vec<Stored>, horizon: Option<Place>) -> Self {
+    pub(super) fn new(
+        context: &'a Context<'a>,
+        began: Instant,
+        mut inboxes: Vec<Stored>,
+        horizon: Option<Place>,
+    ) -> Self {
         inboxes.sort_by_key(|stored| stored.place);
         let mut seen = BTreeMap::<Bytes, Seen>::new();
         for stored in inboxes {
@@ -64,21 +75,38 @@ impl<'a> Plan<'a> {
             && self.context.clock.had_reached(stored.due_ms(), stored.version, self.began)
     }
 
-    /// Returns the order keys that may have a job to start, oldest first, each with the place that says so.
+    /// Returns the order keys that may have a job to start, oldest first, each with the place that
+    /// says so.
     pub(super) fn candidates(&self, busy: &BTreeSet<Bytes>) -> Vec<(Place, Bytes)> {
         let mut candidates = Vec::new();
-        for (order_key, seen) in self.seen.iter().filter(|(order_key, _)| !busy.contains(*order_key)) {
-            let pushed = seen.inbox.front().filter(|stored| self.may_start(stored)).map(|stored| stored.place);
-            let hinted = seen.hints.first().map(|(at_ms, _)| Place { due_ms: *at_ms, number: u128::MAX });
-            let hinted = hinted.filter(|place| self.horizon.is_none_or(|horizon| *place <= horizon));
-            candidates.extend(pushed.into_iter().chain(hinted).min().map(|place| (place, order_key.clone())));
+        for (order_key, seen) in
+            self.seen.iter().filter(|(order_key, _)| !busy.contains(*order_key))
+        {
+            let pushed = seen
+                .inbox
+                .front()
+                .filter(|stored| self.may_start(stored))
+                .map(|stored| stored.place);
+            let hinted =
+                seen.hints.first().map(|(at_ms, _)| Place { due_ms: *at_ms, number: u128::MAX });
+            let hinted =
+                hinted.filter(|place| self.horizon.is_none_or(|horizon| *place <= horizon));
+            candidates.extend(
+                pushed.into_iter().chain(hinted).min().map(|place| (place, order_key.clone())),
+            );
         }
         candidates.sort_unstable();
         candidates
     }
 
-    /// Starts the first job of a candidate if it may, and otherwise files the candidate's jobs. `filed` is the first of its line.
-    pub(super) fn look_at(&mut self, order_key: &Bytes, filed: Option<&Stored>, slot: SemaphorePermit<'a>) {
+    /// Starts the first job of a candidate if it may, and otherwise files the candidate's jobs.
+    /// `filed` is the first of its line.
+    pub(super) fn look_at(
+        &mut self,
+        order_key: &Bytes,
+        filed: Option<&Stored>,
+        slot: SemaphorePermit<'a>,
+    ) {
         let Context { policy, clock, suspects, keys, .. } = self.context;
         let mut seen = self.seen.remove(order_key).unwrap_or_default();
         let mut wake_ms = filed.filter(|filed| filed.pause_ms != NEVER).map(Stored::due_ms);
@@ -86,13 +114,20 @@ impl<'a> Plan<'a> {
 
         match first.filter(|first| self.may_start(first)) {
             None => self.file(seen.inbox.drain(..)),
-            Some(first) => match policy.suspects(first).then(|| suspects.try_acquire()).transpose() {
+            Some(first) => match policy.suspects(first).then(|| suspects.try_acquire()).transpose()
+            {
                 Ok(suspect) => {
                     // The hint of a started job stays due, for its successor.
-                    wake_ms = wake_ms.map(|due_ms| if Some(first) == filed { due_ms.min(first.version.ms()) } else { due_ms });
+                    wake_ms = wake_ms.map(|due_ms| {
+                        if Some(first) == filed { due_ms.min(first.version.ms()) } else { due_ms }
+                    });
                     self.context.reporter.waited_since(first.due_ms(), clock);
                     let key = self.move_to(first, keys.running(&first.job, &self.context.id));
-                    self.started.push(Started { stored: Stored { key, ..first.clone() }, slot, _suspect: suspect });
+                    self.started.push(Started {
+                        stored: Stored { key, ..first.clone() },
+                        slot,
+                        _suspect: suspect,
+                    });
                 }
                 Err(_) => {
                     wake_ms = Some(clock.now_ms() + POLL_MS);
@@ -101,7 +136,9 @@ impl<'a> Plan<'a> {
             },
         }
 
-        self.new_hints.extend(wake_ms.filter(|_| !seen.hints.is_empty()).map(|at_ms| keys.hint(at_ms, order_key)));
+        self.new_hints.extend(
+            wake_ms.filter(|_| !seen.hints.is_empty()).map(|at_ms| keys.hint(at_ms, order_key)),
+        );
         self.old_hints.append(&mut seen.hints);
         self.seen.insert(order_key.clone(), seen);
     }
@@ -114,7 +151,8 @@ impl<'a> Plan<'a> {
                 return;
             }
             self.move_to(&stored, keys.filed(&stored.job.order_key, stored.place));
-            self.new_hints.extend((position == 0).then(|| keys.hint(stored.due_ms(), &stored.job.order_key)));
+            self.new_hints
+                .extend((position == 0).then(|| keys.hint(stored.due_ms(), &stored.job.order_key)));
         }
     }
 
@@ -125,17 +163,22 @@ impl<'a> Plan<'a> {
         key
     }
 
-    /// Returns the step's write. It files the scheduled jobs, and with `files_all` also the others that have not started.
+    /// Returns the step's write. It files the scheduled jobs, and with `files_all` also the others
+    /// that have not started.
     pub(super) fn finish(&mut self, files_all: bool) -> WriteBatch {
-        let started: BTreeSet<u128> = self.started.iter().map(|started| started.stored.job.number).collect();
-        let must_file = |number: u128| (files_all || number & SCHEDULED_BIT != 0) && !started.contains(&number);
+        let started: BTreeSet<u128> =
+            self.started.iter().map(|started| started.stored.job.number).collect();
+        let must_file =
+            |number: u128| (files_all || number & SCHEDULED_BIT != 0) && !started.contains(&number);
         for seen in std::mem::take(&mut self.seen).into_values() {
             self.file(seen.inbox.into_iter().filter(|stored| must_file(stored.job.number)));
             self.old_hints.extend(seen.hints.into_iter().skip(1));
         }
 
         let mut batch = std::mem::take(&mut self.batch);
-        for (_, hint) in self.old_hints.drain(..).filter(|(_, hint)| !self.new_hints.contains(&hint.key)) {
+        for (_, hint) in
+            self.old_hints.drain(..).filter(|(_, hint)| !self.new_hints.contains(&hint.key))
+        {
             batch = batch.if_version(hint.key.clone(), hint.version).delete(hint.key);
         }
         self.new_hints.iter().fold(batch, |batch, hint| batch.put(hint.clone(), ""))

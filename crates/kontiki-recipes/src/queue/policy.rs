@@ -46,39 +46,43 @@ impl Default for Policy {
     }
 }
 
-/// The settings. They apply to the workers that the handle starts, so give all workers of a queue the same.
+/// The settings. They apply to the workers that the handle starts, so give all workers of a queue
+/// the same.
 impl Queue {
-    /// Sets how long an unresponsive worker keeps its jobs. The minimum is 500 ms, and the default is 10 s.
+    /// Sets how long an unresponsive worker keeps its jobs. The minimum is 500 ms, and the default
+    /// is 10 s.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.policy.ttl = ttl;
         self
     }
 
-    /// Sets the number of failures after which a job becomes a dead letter. The minimum is 1. The default is 85, which lasts for three
-    /// days with the default backoff.
+    /// Sets the number of failures after which a job becomes a dead letter. The minimum is 1. The
+    /// default is 85, which lasts for three days with the default backoff.
     #[must_use]
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.policy.attempts = attempts;
         self
     }
 
-    /// Sets the pause after a job's first failure, which doubles with each further one up to `max`. The defaults are 1 s and 1 h. Up
-    /// to a tenth is added as jitter.
+    /// Sets the pause after a job's first failure, which doubles with each further one up to `max`.
+    /// The defaults are 1 s and 1 h. Up to a tenth is added as jitter.
     #[must_use]
     pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
         (self.policy.backoff_first, self.policy.backoff_max) = (first, max);
         self
     }
 
-    /// Sets the time after which an attempt is cancelled, and fails. The default is 1 h, and `Duration::MAX` means no limit.
+    /// Sets the time after which an attempt is cancelled, and fails. The default is 1 h, and
+    /// `Duration::MAX` means no limit.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.policy.timeout = timeout;
         self
     }
 
-    /// Lets the successors of a job run when it becomes a dead letter. By default, they wait until it is retried or cancelled.
+    /// Lets the successors of a job run when it becomes a dead letter. By default, they wait until
+    /// it is retried or cancelled.
     #[must_use]
     pub fn skip_dead_jobs(mut self) -> Self {
         self.policy.skips_dead = true;
@@ -92,8 +96,8 @@ impl Queue {
         self
     }
 
-    /// Has each worker pass its figures to a callback, every 10 s and at the end of [`Queue::work_until`]. The callback runs in the
-    /// worker's task, and must not block.
+    /// Has each worker pass its figures to a callback, every 10 s and at the end of
+    /// [`Queue::work_until`]. The callback runs in the worker's task, and must not block.
     #[must_use]
     #[doc(alias = "metrics")]
     pub fn on_report(mut self, on_report: impl Fn(&WorkerReport) + Send + Sync + 'static) -> Self {
@@ -106,9 +110,15 @@ impl Policy {
     pub(super) fn check(&self, concurrency: usize) -> Result<(), Error> {
         let Self { attempts, backoff_first: first, backoff_max: max, .. } = self;
         let why = if concurrency == 0 || *attempts == 0 {
-            format!("a worker has concurrency {concurrency} and {attempts} attempts; give 1 or more of each")
+            format!(
+                "a worker has concurrency {concurrency} and {attempts} attempts; give 1 or more of \
+                 each"
+            )
         } else if first.is_zero() || first > max {
-            format!("the backoff goes from {first:?} to {max:?}; give a first pause above zero, and a maximum of at least that")
+            format!(
+                "the backoff goes from {first:?} to {max:?}; give a first pause above zero, and a \
+                 maximum of at least that"
+            )
         } else if self.timeout.is_zero() {
             "a job's timeout is zero; give `Duration::MAX` for none".to_owned()
         } else {
@@ -117,20 +127,26 @@ impl Policy {
         Err(Reject::invalid(why).into())
     }
 
-    /// Returns the pause after a job's latest failure. Up to a tenth is added, so that jobs which failed together spread out.
+    /// Returns the pause after a job's latest failure. Up to a tenth is added, so that jobs which
+    /// failed together spread out.
     fn pause_ms(&self, stored: &Stored) -> u64 {
         let doublings = stored.job.failures.saturating_sub(1).min(31);
         let pause_ms = ms(self.backoff_first.saturating_mul(1 << doublings).min(self.backoff_max));
-        let draw = crc32fast::hash(&(stored.job.number ^ (u128::from(stored.job.failures) << 96)).to_be_bytes());
+        let draw = crc32fast::hash(
+            &(stored.job.number ^ (u128::from(stored.job.failures) << 96)).to_be_bytes(),
+        );
         pause_ms.saturating_add(1 + u64::from(draw) % (pause_ms / 10 + 1))
     }
 
-    /// Returns whether a job may be what kills its workers. A single loss is no evidence, unless the next one would be fatal.
+    /// Returns whether a job may be what kills its workers. A single loss is no evidence, unless
+    /// the next one would be fatal.
     pub(super) fn suspects(&self, stored: &Stored) -> bool {
-        stored.losses >= 2 || (stored.losses == 1 && stored.job.failures.saturating_add(1) >= self.attempts)
+        stored.losses >= 2
+            || (stored.losses == 1 && stored.job.failures.saturating_add(1) >= self.attempts)
     }
 
-    /// Counts a failure in a job. Returns the pause before its next attempt, which is `NEVER` if the job is dead.
+    /// Counts a failure in a job. Returns the pause before its next attempt, which is `NEVER` if
+    /// the job is dead.
     pub(super) fn count(&self, stored: &mut Stored, failure: JobFailure) -> u64 {
         stored.job.failures = stored.job.failures.saturating_add(1);
         stored.error = failure.message;
@@ -143,13 +159,19 @@ impl Policy {
     }
 
     /// Cancels an attempt at its timeout.
-    pub(super) async fn in_time(&self, attempt: impl Future<Output = Result<WriteBatch, JobError>>) -> Handled {
-        let timed_out = |_| JobFailure::plain(format!("the job was cancelled at its timeout of {:?}", self.timeout));
+    pub(super) async fn in_time(
+        &self,
+        attempt: impl Future<Output = Result<WriteBatch, JobError>>,
+    ) -> Handled {
+        let timed_out = |_| {
+            JobFailure::plain(format!("the job was cancelled at its timeout of {:?}", self.timeout))
+        };
         timeout(self.timeout, attempt).await.map_err(timed_out)?.map_err(JobFailure::of)
     }
 }
 
-/// An error that also says whether and when its job is retried. Return it from the job itself, not as the source of another error.
+/// An error that also says whether and when its job is retried. Return it from the job itself, not
+/// as the source of another error.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -194,7 +216,9 @@ impl JobFailure {
     }
 
     fn of(error: JobError) -> Self {
-        error.downcast::<Self>().map_or_else(|error| Self::plain(error.to_string()), |failure| *failure)
+        error
+            .downcast::<Self>()
+            .map_or_else(|error| Self::plain(error.to_string()), |failure| *failure)
     }
 }
 

@@ -10,14 +10,25 @@ use super::{Queue, clock};
 
 /// Pushing jobs for a time.
 impl Queue {
-    /// Like [`Queue::push`], but the job is due when the cluster's clock reaches `time`. A time in the past means now.
+    /// Like [`Queue::push`], but the job is due when the cluster's clock reaches `time`. A time in
+    /// the past means now.
     #[doc(alias = "schedule")]
-    pub async fn push_at(&self, time: SystemTime, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<u128, Error> {
+    pub async fn push_at(
+        &self,
+        time: SystemTime,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<u128, Error> {
         self.send(Some(at(time)), order_key.as_ref(), body.as_ref()).await
     }
 
     /// Returns the batch that [`Queue::push_at`] would write.
-    pub fn pushing_at(&self, time: SystemTime, order_key: impl AsRef<[u8]>, body: impl AsRef<[u8]>) -> Result<WriteBatch, Error> {
+    pub fn pushing_at(
+        &self,
+        time: SystemTime,
+        order_key: impl AsRef<[u8]>,
+        body: impl AsRef<[u8]>,
+    ) -> Result<WriteBatch, Error> {
         self.batch(Some(at(time)), order_key.as_ref(), body.as_ref())
     }
 }

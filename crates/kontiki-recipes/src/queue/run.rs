@@ -1,7 +1,9 @@
-//! One attempt at a job, and the write that ends it: by its own worker, or by another if that one has gone.
+//! One attempt at a job, and the write that ends it: by its own worker, or by another if that one
+//! has gone.
 //!
-//! **Invariant:** each such write removes the job's row on the condition that it has the version with which the start was recorded.
-//! Writes are therefore safe to retry, and only one of them can end the attempt.
+//! **Invariant:** each such write removes the job's row on the condition that it has the version
+//! with which the start was recorded. Writes are therefore safe to retry, and only one of them can
+//! end the attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -26,11 +28,13 @@ use super::stored::{Foreign, NEVER, Place, Slot, Stored, lane_of};
 use crate::calls::retry_transient;
 use crate::panics;
 
-/// A batch that cannot be written for this long fails its attempt, for example because one of its partitions stays down.
+/// A batch that cannot be written for this long fails its attempt, for example because one of its
+/// partitions stays down.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
 const LOST: &str = "the worker crashed or lost its lease while it ran the job";
-const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a batch, which was not applied; \
-    pass such a batch to `tx.also`, and cancel this dead letter";
+const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a \
+                                 batch, which was not applied; pass such a batch to `tx.also`, and \
+                                 cancel this dead letter";
 
 /// A job whose row records an attempt by this worker.
 pub(super) struct Started<'a> {
@@ -45,7 +49,8 @@ pub(super) async fn run(
     started: Started<'_>,
     handler: &impl AsyncFn(Job) -> Result<WriteBatch, JobError>,
 ) -> Result<(), Error> {
-    // After a pause of the process, another worker may have run the job, and the timer of the lease may not have fired yet.
+    // After a pause of the process, another worker may have run the job, and the timer of the lease
+    // may not have fired yet.
     if context.lease.is_in_doubt() {
         return Err(lease_lost("no renewal was answered within the TTL"));
     }
@@ -57,10 +62,12 @@ pub(super) async fn run(
         commits: Arc::default(),
     });
     let job = Job { attempt: Some(Arc::clone(&attempt)), ..stored.job.clone() };
-    let handled = AssertUnwindSafe(context.policy.in_time(async { handler(job).await })).catch_unwind().await;
+    let handled =
+        AssertUnwindSafe(context.policy.in_time(async { handler(job).await })).catch_unwind().await;
     let result = handled.unwrap_or_else(|panic| Err(JobFailure::plain(panics::describe(panic))));
 
-    // Such a completion needs only the lane's partition, so it cannot fall far behind the starts that take its slot.
+    // Such a completion needs only the lane's partition, so it cannot fall far behind the starts
+    // that take its slot.
     let _slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
     settle(context, &stored, attempt.commits.load(Relaxed) > 0, result).boxed().await?;
 
@@ -70,11 +77,23 @@ pub(super) async fn run(
     Ok(())
 }
 
-async fn settle(context: &Context<'_>, stored: &Stored, may_have_committed: bool, result: Handled) -> Result<(), Error> {
-    if may_have_committed && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none() {
+async fn settle(
+    context: &Context<'_>,
+    stored: &Stored,
+    may_have_committed: bool,
+    result: Handled,
+) -> Result<(), Error> {
+    if may_have_committed
+        && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none()
+    {
         context.reporter.completed();
         if result.is_ok_and(|batch| !batch.is_empty()) {
-            report_mistake(context, WriteBatch::new(), Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() }).await?;
+            report_mistake(
+                context,
+                WriteBatch::new(),
+                Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() },
+            )
+            .await?;
         }
         return Ok(());
     }
@@ -87,16 +106,23 @@ async fn settle(context: &Context<'_>, stored: &Stored, may_have_committed: bool
                 return Ok(());
             }
             Ok(Err(refusal)) => JobFailure::plain(refusal.to_string()),
-            Err(_) => JobFailure::plain(format!("the batch of the job could not be written within {COMPLETE_WITHIN:?}")),
+            Err(_) => JobFailure::plain(format!(
+                "the batch of the job could not be written within {COMPLETE_WITHIN:?}"
+            )),
         },
     };
     requeue(context, Stored { losses: 0, ..stored.clone() }, Some(failure)).await
 }
 
 async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> Result<(), Error> {
-    // The application's batches are never combined, because the conditions of one would not see the writes of another.
+    // The application's batches are never combined, because the conditions of one would not see the
+    // writes of another.
     if batch == WriteBatch::new()
-        && context.completions.write(context.client, &stored.key, stored.removal(), 2 * stored.key.len()).await.is_ok()
+        && context
+            .completions
+            .write(context.client, &stored.key, stored.removal(), 2 * stored.key.len())
+            .await
+            .is_ok()
     {
         return Ok(());
     }
@@ -104,7 +130,11 @@ async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> 
 }
 
 /// Moves a running job to the front of its line. Without a failure, the attempt does not count.
-async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobFailure>) -> Result<(), Error> {
+async fn requeue(
+    context: &Context<'_>,
+    mut stored: Stored,
+    failure: Option<JobFailure>,
+) -> Result<(), Error> {
     let Context { keys, policy, .. } = context;
     let has_failed = failure.is_some();
     let pause_ms = failure.map_or(0, |failure| policy.count(&mut stored, failure));
@@ -116,41 +146,66 @@ async fn requeue(context: &Context<'_>, mut stored: Stored, failure: Option<JobF
         batch = batch.put(keys.dead_letter(*number), stored.dead_value());
     }
     if !(is_dead && policy.skips_dead) {
-        batch = batch.put(keys.filed(order_key, Place::started(*number)), stored.filed_value(pause_ms));
+        batch =
+            batch.put(keys.filed(order_key, Place::started(*number)), stored.filed_value(pause_ms));
     }
     record(context, batch, has_failed.then_some((&stored, is_dead))).await
 }
 
 /// Moves the row that an error names as undecodable to a dead letter. Returns any other error.
 pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(), Error> {
-    let Some(Foreign(key)) = error.source().and_then(|source| source.downcast_ref()) else { return Err(error) };
-    let Some(row) = retry_transient(|| context.client.get(key.clone())).await? else { return Ok(()) };
-    let letter = Stored::undecodable(row, format!("{}; its value is the body of this dead letter", error.message()));
+    let Some(Foreign(key)) = error.source().and_then(|source| source.downcast_ref()) else {
+        return Err(error);
+    };
+    let Some(row) = retry_transient(|| context.client.get(key.clone())).await? else {
+        return Ok(());
+    };
+    let letter = Stored::undecodable(
+        row,
+        format!("{}; its value is the body of this dead letter", error.message()),
+    );
     report_mistake(context, letter.removal(), letter).await
 }
 
-/// Writes a batch with a dead letter that has no failures. That holds back nothing, and is never retried.
-async fn report_mistake(context: &Context<'_>, batch: WriteBatch, mut letter: Stored) -> Result<(), Error> {
+/// Writes a batch with a dead letter that has no failures. That holds back nothing, and is never
+/// retried.
+async fn report_mistake(
+    context: &Context<'_>,
+    batch: WriteBatch,
+    mut letter: Stored,
+) -> Result<(), Error> {
     letter.job.failures = 0;
     let batch = batch.put(context.keys.dead_letter(letter.job.number), letter.dead_value());
     record(context, batch, Some((&letter, true))).await
 }
 
-/// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition fails if the job was cancelled, or
-/// completed by a write whose response was lost. In a full store, the write waits for room.
-async fn record(context: &Context<'_>, batch: WriteBatch, failed: Option<(&Stored, bool)>) -> Result<(), Error> {
+/// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition
+/// fails if the job was cancelled, or completed by a write whose response was lost. In a full
+/// store, the write waits for room.
+async fn record(
+    context: &Context<'_>,
+    batch: WriteBatch,
+    failed: Option<(&Stored, bool)>,
+) -> Result<(), Error> {
     let may_pass = |error: &Error| error.is_transient() || error.kind() == ErrorKind::QuotaExceeded;
     match io::write_despite(context.client, context.guarded(batch), may_pass).await {
         Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
         Err(error) if !error.is_transient() => return Err(error),
-        _ => failed.into_iter().for_each(|(stored, is_dead)| context.reporter.failed(stored.job.number, &stored.error, is_dead)),
+        _ => failed.into_iter().for_each(|(stored, is_dead)| {
+            context.reporter.failed(stored.job.number, &stored.error, is_dead)
+        }),
     }
     Ok(())
 }
 
-/// Takes the keys of a lane's running jobs, and the order keys of those that this worker was running before they were read. Adds the
-/// order keys of the others, requeues those that no worker runs, and returns whether there were any.
-pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy: &mut BTreeSet<Bytes>) -> Result<bool, Error> {
+/// Takes the keys of a lane's running jobs, and the order keys of those that this worker was
+/// running before they were read. Adds the order keys of the others, requeues those that no worker
+/// runs, and returns whether there were any.
+pub(super) async fn check_others(
+    context: &Context<'_>,
+    running: Vec<Row>,
+    busy: &mut BTreeSet<Bytes>,
+) -> Result<bool, Error> {
     let Context { client, keys, id, .. } = context;
     let mut others = BTreeMap::<String, Vec<Bytes>>::new();
     for row in running {
@@ -163,7 +218,8 @@ pub(super) async fn check_others(context: &Context<'_>, running: Vec<Row>, busy:
 
     for (worker, jobs) in &others {
         // A row that names this worker was imported.
-        let is_lost = match &client.get_many([keys.member(worker), keys.stopped(worker)]).await?[..] {
+        let is_lost = match &client.get_many([keys.member(worker), keys.stopped(worker)]).await?[..]
+        {
             [Some(_), _] if worker != id => continue,
             rows => rows[1].is_none(),
         };

@@ -2,14 +2,16 @@
 //!
 //! ```text
 //!   jobs/LL-busy/ number, worker, order key   a running job of lane LL
-//!   jobs/LL-key/ order key, due, number       the line of an order key: its filed jobs. After an attempt, `due` is 0
+//!   jobs/LL-key/ order key, due, number       the line of an order key: its filed jobs. After an
+//!                                             attempt, `due` is 0
 //!   jobs/LL-wake/ time, order key             a hint to look at the first job of a line
 //!   jobs/LL. version index                    inbox: a job that was pushed with a delay or a time
 //!   jobs/LL/ version index                    inbox: a job that was pushed without
 //! ```
 //!
-//! The nodes know the prefix `jobs/` and the three bytes after it. They keep splits away from the inboxes' future keys, and let
-//! workers drain a full namespace. An import writes in key order, so each job arrives before its hint and its successors.
+//! The nodes know the prefix `jobs/` and the three bytes after it. They keep splits away from the
+//! inboxes' future keys, and let workers drain a full namespace. An import writes in key order, so
+//! each job arrives before its hint and its successors.
 
 use bytes::{Buf as _, Bytes};
 use kontiki_client::WriteBatch;
@@ -18,7 +20,8 @@ use kontiki_types::{Error, ErrorKind, Row, Version, key, limits};
 use super::job::Job;
 use crate::calls::home;
 
-/// The number of lanes (shards) in a queue, and therefore the maximum number of workers that get jobs.
+/// The number of lanes (shards) in a queue, and therefore the maximum number of workers that get
+/// jobs.
 pub(super) const LANES: usize = 64;
 /// What follows the lane in a key.
 pub(super) const RUNNING: &str = "-busy/";
@@ -30,22 +33,28 @@ pub(super) const PUSHED: &str = "/";
 const PLAIN: u8 = 1;
 const FILED_HEADER: u8 = 2;
 const SCHEDULED_HEADER: u8 = 3;
-/// Set in the number of a job that was pushed with a delay or a time. A lane's two inboxes can have equal versions.
+/// Set in the number of a job that was pushed with a delay or a time. A lane's two inboxes can have
+/// equal versions.
 pub(super) const SCHEDULED_BIT: u128 = 0x40;
 /// The pause of a row that stands in for a dead letter, to hold back its successors.
 pub(super) const NEVER: u64 = u64::MAX;
 const ORDER_KEY_BYTES_MAX: usize = 1024;
 const ERROR_BYTES_MAX: usize = 1024;
-/// The maximum size of a job's body. It leaves room in the stored value for the order key and the last error message.
+/// The maximum size of a job's body. It leaves room in the stored value for the order key and the
+/// last error message.
 const BODY_BYTES_MAX: usize = limits::VALUE_BYTES_MAX - 4096;
 
 pub(super) fn lane_of(order_key: &[u8]) -> usize {
     crc32fast::hash(order_key) as usize % LANES
 }
 
-/// Computes a job's number. It includes the lane, because lanes in different partitions can have equal versions.
+/// Computes a job's number. It includes the lane, because lanes in different partitions can have
+/// equal versions.
 pub(super) fn number_of(lane: usize, is_scheduled: bool, version: Version, index: u16) -> u128 {
-    u128::from(version.0) << 24 | u128::from(index) << 8 | if is_scheduled { SCHEDULED_BIT } else { 0 } | lane as u128
+    u128::from(version.0) << 24
+        | u128::from(index) << 8
+        | if is_scheduled { SCHEDULED_BIT } else { 0 }
+        | lane as u128
 }
 
 pub(super) fn version_in(number: u128) -> Version {
@@ -100,7 +109,11 @@ impl Keys {
 
     pub(super) fn running(&self, job: &Job, worker: &str) -> Bytes {
         let worker = worker.as_bytes();
-        self.in_lane(lane_of(&job.order_key), RUNNING, &[&job.number.to_be_bytes(), &length(worker), worker, &job.order_key])
+        self.in_lane(
+            lane_of(&job.order_key),
+            RUNNING,
+            &[&job.number.to_be_bytes(), &length(worker), worker, &job.order_key],
+        )
     }
 
     pub(super) fn line(&self, order_key: &[u8]) -> Bytes {
@@ -108,7 +121,9 @@ impl Keys {
     }
 
     pub(super) fn filed(&self, order_key: &[u8], place: Place) -> Bytes {
-        [&self.line(order_key)[..], &place.due_ms.to_be_bytes(), &place.number.to_be_bytes()].concat().into()
+        [&self.line(order_key)[..], &place.due_ms.to_be_bytes(), &place.number.to_be_bytes()]
+            .concat()
+            .into()
     }
 
     pub(super) fn hint(&self, at_ms: u64, order_key: &[u8]) -> Bytes {
@@ -133,7 +148,8 @@ impl Keys {
 
     /// Splits a key below `jobs/` into its lane and the rest.
     pub(super) fn lane_at<'a>(&self, key: &'a [u8]) -> Option<(usize, &'a [u8])> {
-        let (digits, rest) = key.strip_prefix(&self.0[..])?.strip_prefix(b"jobs/")?.split_at_checked(2)?;
+        let (digits, rest) =
+            key.strip_prefix(&self.0[..])?.strip_prefix(b"jobs/")?.split_at_checked(2)?;
         let lane = str::from_utf8(digits).ok()?.parse().ok()?;
         (lane < LANES).then_some((lane, rest))
     }
@@ -152,11 +168,16 @@ impl Keys {
         }
         if let Some(mut rest) = after(LINES) {
             let order_key = Bytes::copy_from_slice(part(&mut rest)?);
-            let place = Place { due_ms: rest.try_get_u64().ok()?, number: rest.try_get_u128().ok()? };
-            return (rest.is_empty() && lane_of(&order_key) == lane).then_some(Slot::Filed { order_key, place });
+            let place =
+                Place { due_ms: rest.try_get_u64().ok()?, number: rest.try_get_u128().ok()? };
+            return (rest.is_empty() && lane_of(&order_key) == lane)
+                .then_some(Slot::Filed { order_key, place });
         }
         if let Some(mut rest) = after(HINTS) {
-            return Some(Slot::Hint { at_ms: rest.try_get_u64().ok()?, order_key: Bytes::copy_from_slice(rest) });
+            return Some(Slot::Hint {
+                at_ms: rest.try_get_u64().ok()?,
+                order_key: Bytes::copy_from_slice(rest),
+            });
         }
 
         let (version, index) = appended(after(SCHEDULED).or(after(PUSHED))?)?;
@@ -186,17 +207,35 @@ pub(super) struct Schedule {
 }
 
 /// Encodes a job for an inbox.
-pub(super) fn new_value(schedule: Option<Schedule>, order_key: &[u8], body: &[u8]) -> Result<Bytes, Error> {
+pub(super) fn new_value(
+    schedule: Option<Schedule>,
+    order_key: &[u8],
+    body: &[u8],
+) -> Result<Bytes, Error> {
     limits::at_most("size in bytes of a job's order key", order_key.len(), ORDER_KEY_BYTES_MAX)?;
     limits::at_most("size in bytes of a job's body", body.len(), BODY_BYTES_MAX)?;
-    let header = schedule.map(|when| [&[SCHEDULED_HEADER][..], &when.delay_ms.to_be_bytes(), &when.at_ms.to_be_bytes()].concat());
+    let header = schedule.map(|when| {
+        [&[SCHEDULED_HEADER][..], &when.delay_ms.to_be_bytes(), &when.at_ms.to_be_bytes()].concat()
+    });
     Ok(encode(&header.unwrap_or_default(), 0, order_key, "", body))
 }
 
 fn encode(header: &[u8], failures: u32, order_key: &[u8], error: &str, body: &[u8]) -> Bytes {
-    let end = (0..=error.len().min(ERROR_BYTES_MAX)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0);
+    let end =
+        (0..=error.len().min(ERROR_BYTES_MAX)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0);
     let error = &error.as_bytes()[..end];
-    [header, &[PLAIN], &failures.to_be_bytes(), &length(order_key), order_key, &length(error), error, body].concat().into()
+    [
+        header,
+        &[PLAIN],
+        &failures.to_be_bytes(),
+        &length(order_key),
+        order_key,
+        &length(error),
+        error,
+        body,
+    ]
+    .concat()
+    .into()
 }
 
 /// A job, with the key and version under which it is stored.
@@ -218,7 +257,9 @@ impl Stored {
     pub(super) fn read(keys: &Keys, row: &Row) -> Result<Self, Error> {
         let lane = keys.lane_at(&row.key).map(|(lane, _)| lane);
         let stored = Self::decode(&keys.slot(&row.key)?, row);
-        stored.filter(|stored| lane == Some(lane_of(&stored.job.order_key))).ok_or_else(|| foreign(&row.key))
+        stored
+            .filter(|stored| lane == Some(lane_of(&stored.job.order_key)))
+            .ok_or_else(|| foreign(&row.key))
     }
 
     /// Wraps a row that is no job, so that a dead letter can keep its value.
@@ -235,10 +276,13 @@ impl Stored {
             Slot::Running { number, .. } => Place::started(number),
             Slot::Filed { place, .. } => place,
             Slot::Hint { .. } => return None,
-            Slot::Inbox { number } if number & SCHEDULED_BIT == 0 => return Self::plain(row, Place::pushed(number), &row.value),
+            Slot::Inbox { number } if number & SCHEDULED_BIT == 0 => {
+                return Self::plain(row, Place::pushed(number), &row.value);
+            }
             Slot::Inbox { number } => {
                 let mut rest = row.value.strip_prefix(&[SCHEDULED_HEADER])?;
-                let delayed_ms = Place::pushed(number).due_ms.saturating_add(rest.try_get_u64().ok()?);
+                let delayed_ms =
+                    Place::pushed(number).due_ms.saturating_add(rest.try_get_u64().ok()?);
                 let due_ms = delayed_ms.max(rest.try_get_u64().ok()?);
                 return Self::plain(row, Place { due_ms, number }, rest);
             }
@@ -259,16 +303,30 @@ impl Stored {
         let order_key = copy(part(&mut rest)?);
         let error = String::from_utf8_lossy(part(&mut rest)?).into_owned();
         let fits = order_key.len() <= ORDER_KEY_BYTES_MAX && rest.len() <= BODY_BYTES_MAX;
-        let job = Job { number: place.number, order_key, body: copy(rest), failures, attempt: None };
-        fits.then(|| Self { key: copy(&row.key), version: row.version, place, job, error, losses: 0, pause_ms: 0 })
+        let job =
+            Job { number: place.number, order_key, body: copy(rest), failures, attempt: None };
+        fits.then(|| Self {
+            key: copy(&row.key),
+            version: row.version,
+            place,
+            job,
+            error,
+            losses: 0,
+            pause_ms: 0,
+        })
     }
 
     /// Returns the time from which a job that is not running may start.
     pub(super) fn due_ms(&self) -> u64 {
-        if self.place.due_ms > 0 { self.place.due_ms } else { self.version.ms().saturating_add(self.pause_ms) }
+        if self.place.due_ms > 0 {
+            self.place.due_ms
+        } else {
+            self.version.ms().saturating_add(self.pause_ms)
+        }
     }
 
-    /// Returns the write that deletes the row, unless it has been changed or deleted since it was read.
+    /// Returns the write that deletes the row, unless it has been changed or deleted since it was
+    /// read.
     pub(super) fn removal(&self) -> WriteBatch {
         WriteBatch::new().if_version(self.key.clone(), self.version).delete(self.key.clone())
     }
@@ -276,7 +334,8 @@ impl Stored {
     /// Encodes the job as a filed or running one.
     pub(super) fn filed_value(&self, pause_ms: u64) -> Bytes {
         let header = [&[FILED_HEADER, self.losses][..], &pause_ms.to_be_bytes()].concat();
-        let (error, body) = if pause_ms == NEVER { ("", &[][..]) } else { (&*self.error, &self.job.body[..]) };
+        let (error, body) =
+            if pause_ms == NEVER { ("", &[][..]) } else { (&*self.error, &self.job.body[..]) };
         encode(&header, self.job.failures, &self.job.order_key, error, body)
     }
 

@@ -26,7 +26,8 @@ use super::stored::{LANES, Slot};
 use super::{Queue, lane, run, sweep};
 use crate::mirror::{Mirror, next_update};
 
-/// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or had their `grace`.
+/// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or
+/// had their `grace`.
 pub(super) async fn serve(
     queue: &Queue,
     reporter: &Reporter,
@@ -44,7 +45,11 @@ pub(super) async fn serve(
     // Each started job holds one of the worker's slots, which limits this channel.
     let (sender, mut starts) = unbounded_channel();
     let mut loops = FuturesUnordered::<BoxFuture<'_, Result<(), Error>>>::new();
-    loops.extend([follow(context).boxed(), sweep::run(context).boxed(), adopter::run(context).boxed()]);
+    loops.extend([
+        follow(context).boxed(),
+        sweep::run(context).boxed(),
+        adopter::run(context).boxed(),
+    ]);
     loops.extend((0..LANES).map(|lane| lane::serve(context, lane, sender.clone()).boxed()));
 
     let mut in_doubt = pin!(context.lease.in_doubt());
@@ -60,7 +65,9 @@ pub(super) async fn serve(
             }
             Some(()) = deadline.next() => break,
             () = reporter.is_due() => reporter.send(runs.len()),
-            Some(started) = starts.recv(), if deadline.is_empty() => runs.push(run::run(context, started, handler)),
+            Some(started) = starts.recv(), if deadline.is_empty() => {
+                runs.push(run::run(context, started, handler))
+            }
             Some(ran) = runs.next() => ran?,
             Some(ended) = loops.next() => ended?,
         }
@@ -73,10 +80,15 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// Follows the jobs, and then the workers too. A watch that cannot begin restarts the worker, which must not have jobs by then.
+/// Follows the jobs, and then the workers too. A watch that cannot begin restarts the worker, which
+/// must not have jobs by then.
 async fn follow(context: &Context<'_>) -> Result<(), Error> {
     // Unordered: the events only wake lanes.
-    let puts = WatchOptions::prefix(context.keys.below("jobs/")).keys_only().without_deletes().newest_only().unordered();
+    let puts = WatchOptions::prefix(context.keys.below("jobs/"))
+        .keys_only()
+        .without_deletes()
+        .newest_only()
+        .unordered();
     let mut puts = context.client.watch(puts);
     next_update(&mut puts).await?;
     try_join(follow_jobs(context, puts), follow_crew(context)).await.map(drop)
@@ -86,8 +98,12 @@ async fn follow(context: &Context<'_>) -> Result<(), Error> {
 async fn follow_jobs(context: &Context<'_>, mut puts: Watch) -> Result<(), Error> {
     loop {
         for event in next_update(&mut puts).await?.events {
-            if let Some((lane, _)) = context.keys.lane_at(&event.key).filter(|(lane, _)| context.serves(*lane))
-                && !matches!(context.keys.slot(&event.key), Ok(Slot::Running { worker, .. }) if worker == context.id)
+            if let Some((lane, _)) =
+                context.keys.lane_at(&event.key).filter(|(lane, _)| context.serves(*lane))
+                && !matches!(
+                    context.keys.slot(&event.key),
+                    Ok(Slot::Running { worker, .. }) if worker == context.id
+                )
             {
                 context.wakes[lane].notify_one();
             }
@@ -95,26 +111,44 @@ async fn follow_jobs(context: &Context<'_>, mut puts: Watch) -> Result<(), Error
     }
 }
 
-/// Keeps the worker's lanes up to date. Lane `n` belongs to worker `n mod count`, with workers ordered by id. That only avoids
-/// conflicts, so workers may briefly disagree about it. A job that is running when its lane moves finishes where it is.
+/// Keeps the worker's lanes up to date. Lane `n` belongs to worker `n mod count`, with workers
+/// ordered by id. That only avoids conflicts, so workers may briefly disagree about it. A job that
+/// is running when its lane moves finishes where it is.
 async fn follow_crew(context: &Context<'_>) -> Result<(), Error> {
     let Context { client, keys, id, .. } = context;
     let mut crew = Mirror::in_order(client, WatchOptions::prefix(keys.below("crew/")));
     let mut takeover = Takeover::default();
     loop {
         while !crew.next().await?.1 {}
-        let serving: Vec<_> = crew.rows.iter().filter(|(_, (value, _))| value == SERVING).map(|(key, _)| key).collect();
-        let rank = serving.binary_search(&&keys.member(id)).map_err(|_| lease_lost("it is no longer registered"))?;
+        let serving: Vec<_> = crew
+            .rows
+            .iter()
+            .filter(|(_, (value, _))| value == SERVING)
+            .map(|(key, _)| key)
+            .collect();
+        let rank = serving
+            .binary_search(&&keys.member(id))
+            .map_err(|_| lease_lost("it is no longer registered"))?;
         let lanes = (rank..LANES).step_by(serving.len()).map(|lane| 1 << lane).sum();
 
-        let is_serving = takeover.advance(context, &crew.rows).await? && !crew.rows.contains_key(&keys.paused());
+        let is_serving =
+            takeover.advance(context, &crew.rows).await? && !crew.rows.contains_key(&keys.paused());
         context.lanes.store(if is_serving { lanes } else { 0 }, Relaxed);
         context.wakes.iter().for_each(Notify::notify_one);
     }
 }
 
-/// Hands the worker's lanes to the others, while its jobs run on. If that fails, the lanes move when it has left.
+/// Hands the worker's lanes to the others, while its jobs run on. If that fails, the lanes move
+/// when it has left.
 async fn stop_serving(context: &Context<'_>) -> Result<(), Error> {
-    context.client.write(WriteBatch::new().put_with(&context.lease, context.keys.member(&context.id), "stopping")).await.ok();
+    context
+        .client
+        .write(WriteBatch::new().put_with(
+            &context.lease,
+            context.keys.member(&context.id),
+            "stopping",
+        ))
+        .await
+        .ok();
     Ok(())
 }

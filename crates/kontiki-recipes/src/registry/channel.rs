@@ -23,12 +23,13 @@ use crate::live::Live;
 /// How long a call waits for a connected instance.
 const INSTANCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A load-balancing channel for tonic's generated clients. It is cheap to clone, and its connections close when the last
-/// clone is dropped.
+/// A load-balancing channel for tonic's generated clients. It is cheap to clone, and its
+/// connections close when the last clone is dropped.
 ///
-/// Each call picks two connected instances and goes to the less busy one. An instance that is silent for 500 ms is pinged, and
-/// disconnected if it stays silent for another 500 ms. Calls already sent to it fail with `Unavailable` and are not retried. A
-/// call that was not sent yet goes to another instance, waiting up to 5 s for one to connect.
+/// Each call picks two connected instances and goes to the less busy one. An instance that is
+/// silent for 500 ms is pinged, and disconnected if it stays silent for another 500 ms. Calls
+/// already sent to it fail with `Unavailable` and are not retried. A call that was not sent yet
+/// goes to another instance, waiting up to 5 s for one to connect.
 ///
 /// Servers must allow pings at this rate. Servers built with tonic do.
 #[derive(Clone, Debug)]
@@ -45,14 +46,26 @@ struct Shared {
 }
 
 impl Channel {
-    pub(super) fn over(service: &str, instances: Live<Vec<Instance>>, zone: Option<String>, dial: Arc<dyn Dial>) -> Self {
+    pub(super) fn over(
+        service: &str,
+        instances: Live<Vec<Instance>>,
+        zone: Option<String>,
+        dial: Arc<dyn Dial>,
+    ) -> Self {
         let (pool, open) = watch::channel(Vec::new());
         let following = AbortOnDropHandle::new(tokio::spawn(follow(instances, dial, pool)));
-        Self(Arc::new(Shared { service: service.to_owned(), zone, open, turn: AtomicUsize::new(0), _following: following }))
+        Self(Arc::new(Shared {
+            service: service.to_owned(),
+            zone,
+            open,
+            turn: AtomicUsize::new(0),
+            _following: following,
+        }))
     }
 }
 
-/// Runs one connection task for each instance. If the watch ends permanently, the last known instances are kept.
+/// Runs one connection task for each instance. If the watch ends permanently, the last known
+/// instances are kept.
 async fn follow(mut instances: Live<Vec<Instance>>, dial: Arc<dyn Dial>, pool: Pool) {
     let mut tasks = BTreeMap::new();
     let mut known = Ok(instances.now());
@@ -60,7 +73,13 @@ async fn follow(mut instances: Live<Vec<Instance>>, dial: Arc<dyn Dial>, pool: P
         let mut old = std::mem::take(&mut tasks);
         for instance in now {
             let name = (instance.address.clone(), instance.zone.clone());
-            let begin = || AbortOnDropHandle::new(tokio::spawn(keep(instance, Arc::clone(&dial), pool.clone())));
+            let begin = || {
+                AbortOnDropHandle::new(tokio::spawn(keep(
+                    instance,
+                    Arc::clone(&dial),
+                    pool.clone(),
+                )))
+            };
             let task = old.remove(&name).unwrap_or_else(begin);
             tasks.insert(name, task);
         }
@@ -77,7 +96,10 @@ impl Shared {
             open.retain(|connection| connection.zone == self.zone);
         }
         let first = self.turn.fetch_add(1, Relaxed).checked_rem(open.len())?;
-        [open[first], open[(first + 1) % open.len()]].into_iter().min_by_key(|connection| connection.calls()).cloned()
+        [open[first], open[(first + 1) % open.len()]]
+            .into_iter()
+            .min_by_key(|connection| connection.calls())
+            .cloned()
     }
 
     async fn call(self: Arc<Self>, mut request: Request<Body>) -> Result<Response<Body>, Status> {
@@ -97,7 +119,9 @@ impl Shared {
         }
         let service = &self.service;
         let waited = INSTANCE_TIMEOUT.as_secs();
-        Err(Status::unavailable(format!("no instance of `{service}` has answered for {waited} s; the call was not sent")))
+        Err(Status::unavailable(format!(
+            "no instance of `{service}` has answered for {waited} s; the call was not sent"
+        )))
     }
 }
 

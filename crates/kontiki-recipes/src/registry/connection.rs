@@ -1,5 +1,6 @@
-//! The connection to one instance. It counts as established when the first bytes arrive from the instance. The TCP
-//! handshake is not enough, because the kernel accepts connections even for a paused process.
+//! The connection to one instance. It counts as established when the first bytes arrive from the
+//! instance. The TCP handshake is not enough, because the kernel accepts connections even for a
+//! paused process.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -22,10 +23,11 @@ use tonic::body::Body;
 use super::instance::Instance;
 use crate::panics;
 
-/// An instance is disconnected within a second after it stops sending data. While other data arrives, the acknowledgement of a
-/// ping may take longer, because on a slow link it is queued behind that data. The timeout allows a round trip of 300 ms
-/// and a queue.
-const KEEP_ALIVE: KeepAlive = KeepAlive::new(Duration::from_millis(375), Duration::from_millis(500));
+/// An instance is disconnected within a second after it stops sending data. While other data
+/// arrives, the acknowledgement of a ping may take longer, because on a slow link it is queued
+/// behind that data. The timeout allows a round trip of 300 ms and a queue.
+const KEEP_ALIVE: KeepAlive =
+    KeepAlive::new(Duration::from_millis(375), Duration::from_millis(500));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay between connection attempts doubles from `PAUSE_FIRST` up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -62,29 +64,41 @@ impl Connection {
         self.calls.load(Relaxed)
     }
 
-    pub(super) async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>, Unanswered> {
+    pub(super) async fn send(
+        &self,
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, Unanswered> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-        let uri = Uri::builder().scheme(Scheme::HTTP).authority(self.authority.clone()).path_and_query(path).build();
-        *request.uri_mut() = uri.map_err(|error| Unanswered::Failed(Status::invalid_argument(error.to_string())))?;
+        let uri = Uri::builder()
+            .scheme(Scheme::HTTP)
+            .authority(self.authority.clone())
+            .path_and_query(path)
+            .build();
+        *request.uri_mut() =
+            uri.map_err(|error| Unanswered::Failed(Status::invalid_argument(error.to_string())))?;
         self.calls.fetch_add(1, Relaxed);
         let _counted = scopeguard::guard((), |()| {
             self.calls.fetch_sub(1, Relaxed);
         });
-        self.sender.clone().try_send_request(request).await.map_err(|mut failure| match failure.take_message() {
-            Some(request) => Unanswered::NotSent(Box::new(request)),
-            None => {
-                let cause = failure.into_error();
-                let mut status =
-                    Status::unavailable(format!("{} has not answered, and may have run the call: {cause}", self.authority));
-                status.set_source(Arc::new(cause));
-                Unanswered::Failed(status)
+        self.sender.clone().try_send_request(request).await.map_err(|mut failure| {
+            match failure.take_message() {
+                Some(request) => Unanswered::NotSent(Box::new(request)),
+                None => {
+                    let cause = failure.into_error();
+                    let mut status = Status::unavailable(format!(
+                        "{} has not answered, and may have run the call: {cause}",
+                        self.authority
+                    ));
+                    status.set_source(Arc::new(cause));
+                    Unanswered::Failed(status)
+                }
             }
         })
     }
 }
 
-/// Keeps reconnecting to an instance, and keeps the connection in the pool while the instance responds. Calls in progress
-/// outlive this future.
+/// Keeps reconnecting to an instance, and keeps the connection in the pool while the instance
+/// responds. Calls in progress outlive this future.
 pub(super) async fn keep(instance: Instance, dial: Arc<dyn Dial>, pool: Pool) {
     let mut retry = 0_u32;
     loop {
@@ -101,15 +115,21 @@ pub(super) async fn keep(instance: Instance, dial: Arc<dyn Dial>, pool: Pool) {
 async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), Failure> {
     let heard = Arc::new(Notify::new());
     let mut unheard = Some(Arc::clone(&heard));
-    let dialling = AssertUnwindSafe(panics::catch(|| dial.dial(instance.address.clone()))?).catch_unwind().boxed();
+    let dialling = AssertUnwindSafe(panics::catch(|| dial.dial(instance.address.clone()))?)
+        .catch_unwind()
+        .boxed();
     let io = timeout(CONNECT_TIMEOUT, dialling).await?.map_err(panics::describe)??;
-    let io = InspectReader::new(Monitored::client(io, Arc::default(), KEEP_ALIVE), move |bytes: &[u8]| {
-        if let Some(heard) = unheard.take_if(|_| !bytes.is_empty()) {
-            heard.notify_one();
-        }
-    });
+    let io = InspectReader::new(
+        Monitored::client(io, Arc::default(), KEEP_ALIVE),
+        move |bytes: &[u8]| {
+            if let Some(heard) = unheard.take_if(|_| !bytes.is_empty()) {
+                heard.notify_one();
+            }
+        },
+    );
     let builder = Http2::CLIENT.connection(KEEP_ALIVE);
-    let (sender, mut driver) = timeout(CONNECT_TIMEOUT, builder.handshake(TokioIo::new(io))).await??;
+    let (sender, mut driver) =
+        timeout(CONNECT_TIMEOUT, builder.handshake(TokioIo::new(io))).await??;
     tokio::select! {
         biased;
         ended = &mut driver => return Ok(ended?),
@@ -119,6 +139,8 @@ async fn serve(instance: &Instance, dial: &dyn Dial, pool: &Pool) -> Result<(), 
     let authority = instance.authority()?;
     let connection = Arc::new(Connection { zone, authority, sender, calls: AtomicUsize::new(0) });
     pool.send_modify(|open| open.push(Arc::clone(&connection)));
-    let _pooled = scopeguard::guard((), |()| pool.send_modify(|open| open.retain(|other| !Arc::ptr_eq(other, &connection))));
+    let _pooled = scopeguard::guard((), |()| {
+        pool.send_modify(|open| open.retain(|other| !Arc::ptr_eq(other, &connection)))
+    });
     Ok(driver.await?)
 }

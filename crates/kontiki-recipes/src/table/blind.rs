@@ -1,11 +1,13 @@
 //! Lets concurrent puts of one row of a versioned table commit without conflicts.
 //!
-//! A put reads its row, because it must not erase JSON fields that its type does not know. A *blind* put does not make its commit
-//! conditional on that read. This is safe for a custom codec, which keeps no fields, and for a JSON scalar, as long as no other
-//! version puts an object meanwhile.
+//! A put reads its row, because it must not erase JSON fields that its type does not know. A
+//! *blind* put does not make its commit conditional on that read. This is safe for a custom codec,
+//! which keeps no fields, and for a JSON scalar, as long as no other version puts an object
+//! meanwhile.
 //!
-//! **Invariant:** only the version of the schema record puts scalars blindly. Any other version *announces* its objects: it
-//! stores the record's version in `NAME/.schema-mixed`. Blind puts are conditional on that key, and stop until that version rises.
+//! **Invariant:** only the version of the schema record puts scalars blindly. Any other version
+//! *announces* its objects: it stores the record's version in `NAME/.schema-mixed`. Blind puts are
+//! conditional on that key, and stop until that version rises.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -18,14 +20,20 @@ use super::layout::RawTable;
 use super::schema::Schema;
 
 impl RawTable {
-    /// Returns whether a put takes nothing from the old row. A JSON object or list does: it keeps the unknown fields.
+    /// Returns whether a put takes nothing from the old row. A JSON object or list does: it keeps
+    /// the unknown fields.
     pub(super) fn replaces_whole_row(&self, value: &[u8]) -> bool {
         let keeps_fields = self.recode.is_some() && matches!(value.first(), Some(b'{' | b'['));
         self.seal().is_empty() && !keeps_fields
     }
 
-    /// Returns whether such a put may be blind. The row is prefetched with the keys that decide this.
-    pub(super) async fn may_put_blindly(&self, tx: &mut Transaction, key: &Bytes) -> Result<bool, Error> {
+    /// Returns whether such a put may be blind. The row is prefetched with the keys that decide
+    /// this.
+    pub(super) async fn may_put_blindly(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+    ) -> Result<bool, Error> {
         if self.recode.is_none() {
             return Ok(true);
         }
@@ -39,7 +47,9 @@ impl RawTable {
     /// Returns `false` if [`RawTable::announcement`] is known to return `None` under this record.
     pub(super) fn may_need_announcement(&self, record: &Record, value: &[u8]) -> bool {
         let meets_blind_puts = !record.is_own && !record.has_indexes;
-        meets_blind_puts && value.starts_with(b"{") && self.announced_for.load(Relaxed) != record.row.version.0
+        meets_blind_puts
+            && value.starts_with(b"{")
+            && self.announced_for.load(Relaxed) != record.row.version.0
     }
 
     /// Returns the value that a put must store in `NAME/.schema-mixed`, if any.
@@ -65,7 +75,8 @@ impl RawTable {
             self.announced_for.store(record_version, Relaxed);
         }
 
-        // An announcement lasts as long as the record, so this read need not use up one of the commit's conditions.
+        // An announcement lasts as long as the record, so this read need not use up one of the
+        // commit's conditions.
         tx.forget_read(&self.mixed_key);
         Ok((!is_announced).then(|| schema.version.to_string()))
     }

@@ -14,7 +14,8 @@ use crate::panics;
 /// The reason why a value could not be encoded or decoded.
 pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The encoding of a table's values. Rows outlive programs, so choose a format that tolerates added fields.
+/// The encoding of a table's values. Rows outlive programs, so choose a format that tolerates added
+/// fields.
 pub trait Codec<V>: Send + Sync + 'static {
     /// Returns the bytes to store.
     fn encode(&self, value: &V) -> Result<Vec<u8>, CodecError>;
@@ -46,23 +47,33 @@ pub(super) struct Typed<K, V> {
 impl<K, V: 'static> Typed<K, V> {
     /// Returns the key and the value to store. Rejects a value that no reader could decode.
     pub(super) fn encode(&self, key: Key, value: &V) -> Result<(Bytes, Bytes), Error> {
-        match guarded(|| self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes))) {
+        match guarded(|| {
+            self.codec.encode(value).and_then(|bytes| self.codec.decode(&bytes).map(|_| bytes))
+        }) {
             Ok(bytes) => Ok((key.into(), bytes.into())),
-            Err(why) => Err(self
-                .raw
-                .invalid(key.as_ref(), &format!("cannot be encoded so that it decodes again: {why}; correct the value"))),
+            Err(why) => Err(self.raw.invalid(
+                key.as_ref(),
+                &format!("cannot be encoded so that it decodes again: {why}; correct the value"),
+            )),
         }
     }
 
-    /// Passes a row through `change`, and returns the new value together with the result of [`Typed::encode`].
-    pub(super) fn changed(&self, key: Key, row: &Row, change: impl FnOnce(&mut V)) -> Result<(V, (Bytes, Bytes)), Error> {
+    /// Passes a row through `change`, and returns the new value together with the result of
+    /// [`Typed::encode`].
+    pub(super) fn changed(
+        &self,
+        key: Key,
+        row: &Row,
+        change: impl FnOnce(&mut V),
+    ) -> Result<(V, (Bytes, Bytes)), Error> {
         let mut value = self.value(&row.key, &row.value)?;
         change(&mut value);
         self.encode(key, &value).map(|encoded| (value, encoded))
     }
 
     pub(super) fn key(&self, key: &[u8]) -> Result<K, Error> {
-        guarded(|| Ok((self.decode_key)(&self.raw.rows, key)?)).map_err(|why| self.raw.undecodable(key, &why))
+        guarded(|| Ok((self.decode_key)(&self.raw.rows, key)?))
+            .map_err(|why| self.raw.undecodable(key, &why))
     }
 
     pub(super) fn value(&self, key: &[u8], value: &[u8]) -> Result<V, Error> {

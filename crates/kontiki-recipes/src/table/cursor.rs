@@ -1,6 +1,7 @@
 //! The position after a page, in a form that can travel in a URL.
 //!
-//! A cursor comes from outside, so it may be forged. It can only narrow its query, and therefore reveals no other rows.
+//! A cursor comes from outside, so it may be forged. It can only narrow its query, and therefore
+//! reveals no other rows.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,10 +18,12 @@ use super::layout::Span;
 /// The first element of an encoded cursor.
 const FORMAT: u8 = 1;
 
-/// The position after a [`Page`](crate::Page). It prints, parses and serializes as text that needs no escaping in a URL.
+/// The position after a [`Page`](crate::Page). It prints, parses and serializes as text that needs
+/// no escaping in a URL.
 ///
-/// It never expires, and works in any process, but only with a query of the same range and direction. It is not encrypted: it
-/// contains the key of the page's last row, and that row's indexed value.
+/// It never expires, and works in any process, but only with a query of the same range and
+/// direction. It is not encrypted: it contains the key of the page's last row, and that row's
+/// indexed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
     /// The checksum of the query.
@@ -43,9 +46,12 @@ impl Cursor {
     /// Returns what is left of a query whose keys start with `prefix`.
     pub(super) fn rest_of(&self, query: &Span, prefix: &Key) -> Result<Span, Error> {
         let last = Bytes::from([prefix.as_ref(), &self.position[..]].concat());
-        if self.query != checksum(query) || !query.contains(&last) || last.len() > limits::KEY_BYTES_MAX {
-            let why = "the cursor is from another query; use it with the same table or index, range and direction, or start \
-                       again without a cursor";
+        if self.query != checksum(query)
+            || !query.contains(&last)
+            || last.len() > limits::KEY_BYTES_MAX
+        {
+            let why = "the cursor is from another query; use it with the same table or index, \
+                       range and direction, or start again without a cursor";
             return Err(Reject::invalid(why).into());
         }
 
@@ -57,8 +63,15 @@ impl Cursor {
     fn decode(text: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (content, sum) = bytes.split_last_chunk()?;
-        let (FORMAT, query, rows, position) = Key::decode::<(u8, u32, u64, Bytes)>(content).ok()? else { return None };
-        (crc32fast::hash(content) == u32::from_le_bytes(*sum)).then_some(Self { query, rows, position })
+        let (FORMAT, query, rows, position) = Key::decode::<(u8, u32, u64, Bytes)>(content).ok()?
+        else {
+            return None;
+        };
+        (crc32fast::hash(content) == u32::from_le_bytes(*sum)).then_some(Self {
+            query,
+            rows,
+            position,
+        })
     }
 }
 
@@ -79,7 +92,8 @@ impl FromStr for Cursor {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let why = "the cursor is damaged; give the whole cursor of a page unchanged, or start again without one";
+        let why = "the cursor is damaged; give the whole cursor of a page unchanged, or start \
+                   again without one";
         Self::decode(text).ok_or_else(|| Reject::invalid(why).into())
     }
 }
@@ -104,16 +118,25 @@ mod tests {
     use super::*;
 
     fn any_cursor() -> impl Strategy<Value = Cursor> {
-        any::<(u32, u64, Vec<u8>)>().prop_map(|(query, rows, position)| Cursor { query, rows, position: position.into() })
+        any::<(u32, u64, Vec<u8>)>().prop_map(|(query, rows, position)| Cursor {
+            query,
+            rows,
+            position: position.into(),
+        })
     }
 
     proptest! {
         #[test]
         fn a_cursor_travels_in_a_url_and_in_json(cursor in any_cursor()) {
             let text = cursor.to_string();
-            prop_assert!(text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)));
+            prop_assert!(
+                text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+            );
             prop_assert_eq!(&text.parse::<Cursor>().unwrap(), &cursor);
-            prop_assert_eq!(serde_json::from_str::<Cursor>(&serde_json::to_string(&cursor).unwrap()).unwrap(), cursor);
+            prop_assert_eq!(
+                serde_json::from_str::<Cursor>(&serde_json::to_string(&cursor).unwrap()).unwrap(),
+                cursor
+            );
         }
 
         #[test]
@@ -127,11 +150,20 @@ mod tests {
         }
 
         #[test]
-        fn a_forged_cursor_cannot_leave_its_query(position in prop::collection::vec(20..23_u8, 0..4), rows: u64, reverse: bool) {
+        fn a_forged_cursor_cannot_leave_its_query(
+            position in prop::collection::vec(20..23_u8, 0..4),
+            rows: u64,
+            reverse: bool
+        ) {
             let prefix = Key::new("t/.rows/");
             let query = Span { reverse, limit: 5, ..Span::range::<u8>(&prefix, &(20..=21)) };
             if let Ok(rest) = Cursor::new(&query, rows, &position).rest_of(&query, &prefix) {
-                prop_assert!(query.start <= rest.start && rest.start <= rest.end && rest.end <= query.end && rest.limit <= 5);
+                prop_assert!(
+                    query.start <= rest.start
+                        && rest.start <= rest.end
+                        && rest.end <= query.end
+                        && rest.limit <= 5
+                );
             }
         }
     }

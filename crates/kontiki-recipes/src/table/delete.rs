@@ -1,9 +1,10 @@
 //! Deletes the rows of a query while writers continue, as a series of small transactions.
 //!
-//! The scan is not part of these transactions, so an insert causes no conflict. It only moves forward, and never steps over the
-//! keys that it has deleted.
+//! The scan is not part of these transactions, so an insert causes no conflict. It only moves
+//! forward, and never steps over the keys that it has deleted.
 //!
-//! **Invariant:** a row is deleted only by a commit that is conditional on a value which the query selects.
+//! **Invariant:** a row is deleted only by a commit that is conditional on a value which the query
+//! selects.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +17,11 @@ use parking_lot::Mutex;
 
 use super::layout::{RawIndex, RawTable, Span};
 
-/// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed a limit of transactions.
+/// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed
+/// a limit of transactions.
 const BATCH_ROWS_MAX: usize = 256;
-/// The maximum number of concurrent transactions. While some commit, the others read and decode their rows.
+/// The maximum number of concurrent transactions. While some commit, the others read and decode
+/// their rows.
 const IN_FLIGHT_MAX: usize = 4;
 /// The number of transactions after which their size is adapted.
 const ROUND_BATCHES: usize = 16;
@@ -47,19 +50,33 @@ struct Deletion<'a> {
     selection: Span,
     batch_rows: usize,
     deleted: u64,
-    /// The keys of the rows that were kept because they do not decode. They count towards the limit, as they do in a stream.
+    /// The keys of the rows that were kept because they do not decode. They count towards the
+    /// limit, as they do in a stream.
     kept: BTreeSet<Vec<u8>>,
     /// The error for the first row that was kept because its indexed value is unknown.
     undecodable: Mutex<Option<Error>>,
 }
 
 impl RawTable {
-    /// Deletes the rows in `selection`, or those that its index entries point to. Returns their number.
-    pub(super) fn delete_all<'a>(&'a self, index: Option<&'a RawIndex>, selection: Span) -> BoxFuture<'a, Result<u64, Error>> {
+    /// Deletes the rows in `selection`, or those that its index entries point to. Returns their
+    /// number.
+    pub(super) fn delete_all<'a>(
+        &'a self,
+        index: Option<&'a RawIndex>,
+        selection: Span,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
         let undecodable = Mutex::new(None);
-        Deletion { table: self, index, selection, batch_rows: BATCH_ROWS_MAX, deleted: 0, kept: BTreeSet::new(), undecodable }
-            .run()
-            .boxed()
+        Deletion {
+            table: self,
+            index,
+            selection,
+            batch_rows: BATCH_ROWS_MAX,
+            deleted: 0,
+            kept: BTreeSet::new(),
+            undecodable,
+        }
+        .run()
+        .boxed()
     }
 }
 
@@ -84,8 +101,13 @@ impl Deletion<'_> {
             }
 
             let table = self.table;
-            let row_key = |found: &Row| if self.index.is_some() { table.target(found) } else { found.key.clone() };
-            let found: Vec<_> = page.into_iter().map(|found| Found { row_key: row_key(&found), at: found.key }).collect();
+            let row_key = |found: &Row| {
+                if self.index.is_some() { table.target(found) } else { found.key.clone() }
+            };
+            let found: Vec<_> = page
+                .into_iter()
+                .map(|found| Found { row_key: row_key(&found), at: found.key })
+                .collect();
             self.delete_page(found).await?;
         }
 
@@ -99,10 +121,15 @@ impl Deletion<'_> {
 
     async fn scan(&self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
         let options = span.options().limit(limit);
-        self.table.client.scan(if self.index.is_some() { options } else { options.keys_only() }).fetch().await
+        self.table
+            .client
+            .scan(if self.index.is_some() { options } else { options.keys_only() })
+            .fetch()
+            .await
     }
 
-    /// Narrows a span to the keys that exist now. The deletion could otherwise follow a faster writer forever.
+    /// Narrows a span to the keys that exist now. The deletion could otherwise follow a faster
+    /// writer forever.
     async fn stop_at_last_key(&self, span: &mut Span) -> Result<(), Error> {
         let from_far_end = Span { reverse: !span.reverse, ..span.clone() };
         match self.scan(&from_far_end, 1).await?.pop() {
@@ -145,7 +172,10 @@ impl Deletion<'_> {
                     round.deleted += deleted;
                     round.kept.extend(kept);
                 }
-                Err(error) if batch.len() > 1 && matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) => {
+                Err(error)
+                    if batch.len() > 1
+                        && matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Invalid) =>
+                {
                     round.failed.extend_from_slice(batch);
                 }
                 Err(error) => return Err(error),
@@ -154,15 +184,21 @@ impl Deletion<'_> {
         Ok(round)
     }
 
-    /// Deletes rows atomically, and returns their number and the keys of undecodable ones. A conflict of several rows is returned
-    /// instead of retried, so that the next batch can be smaller.
+    /// Deletes rows atomically, and returns their number and the keys of undecodable ones. A
+    /// conflict of several rows is returned instead of retried, so that the next batch can be
+    /// smaller.
     async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
-        let Some(version) = self.table.version()? else { return Ok((self.delete_blindly(keys).await?, Vec::new())) };
+        let Some(version) = self.table.version()? else {
+            return Ok((self.delete_blindly(keys).await?, Vec::new()));
+        };
 
         let first_run = Mutex::new(Some(()));
         let deleted = self.table.client.transact(async |tx| {
             if first_run.lock().take().is_none() && keys.len() > 1 {
-                return Err(Error::new(ErrorKind::Conflict, "writers have changed the rows that were about to be deleted"));
+                return Err(Error::new(
+                    ErrorKind::Conflict,
+                    "writers have changed the rows that were about to be deleted",
+                ));
             }
             self.delete_in(tx, version, keys).await
         });
@@ -171,12 +207,19 @@ impl Deletion<'_> {
 
     /// Deletes rows that have no index entries, and that only their keys select.
     async fn delete_blindly(&self, keys: &[Found]) -> Result<u64, Error> {
-        let batch = keys.iter().fold(WriteBatch::new(), |batch, found| batch.delete(found.row_key.clone()));
+        let batch =
+            keys.iter().fold(WriteBatch::new(), |batch, found| batch.delete(found.row_key.clone()));
         let results = self.table.client.write(batch).await?.results;
-        Ok(results.iter().filter(|result| **result == OpResult::Deleted { existed: true }).count() as u64)
+        Ok(results.iter().filter(|result| **result == OpResult::Deleted { existed: true }).count()
+            as u64)
     }
 
-    async fn delete_in(&self, tx: &mut Transaction, version: u32, found: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
+    async fn delete_in(
+        &self,
+        tx: &mut Transaction,
+        version: u32,
+        found: &[Found],
+    ) -> Result<(u64, Vec<Vec<u8>>), Error> {
         let table = self.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
@@ -187,7 +230,9 @@ impl Deletion<'_> {
         let mut edits = Vec::new();
         for (found, row) in found.iter().zip(rows) {
             let Some(row) = row else { continue };
-            match self.index.map_or(Ok(true), |index| table.is_found_at(index, &self.selection, &row, &found.at)) {
+            match self.index.map_or(Ok(true), |index| {
+                table.is_found_at(index, &self.selection, &row, &found.at)
+            }) {
                 Ok(true) => {
                     edits.extend(table.edits(&row.key, Some(&row.value), None)?);
                     doomed.insert(row.key);
@@ -206,7 +251,8 @@ impl Deletion<'_> {
         }
         for edit in table.prepare(tx, edits).await? {
             if table.is_needed(tx, &edit).await? {
-                // An entry that points to its row stays as long as that row is unchanged, so it needs no condition.
+                // An entry that points to its row stays as long as that row is unchanged, so it
+                // needs no condition.
                 if edit.index.is_unique {
                     tx.forget_read(&edit.entry_key);
                 }

@@ -1,4 +1,5 @@
-//! Changes one row with a single conditional write, where a transaction would first read with a quorum.
+//! Changes one row with a single conditional write, where a transaction would first read with a
+//! quorum.
 //!
 //! ```text
 //!   the record from an earlier call ──┐
@@ -6,9 +7,9 @@
 //!   unique values taken to be free ───┘
 //! ```
 //!
-//! **Invariant:** no result and no refusal rests on these guesses. A call here either commits, or fails like any write, or returns
-//! `None` and has changed nothing. It tries only once, and shares the
-//! client's timeout with the transaction: both count it from `began`.
+//! **Invariant:** no result and no refusal rests on these guesses. A call here either commits, or
+//! fails like any write, or returns `None` and has changed nothing. It tries only once, and shares
+//! the client's timeout with the transaction: both count it from `began`.
 
 use std::time::Duration;
 
@@ -83,13 +84,19 @@ impl RawTable {
             return attempt.put(Old::Absent, value.clone(), Expiry::Never).await;
         }
         match attempt.read().await? {
-            Some(Old::Is(row)) if row.version == expected => attempt.write_back(row, value.clone()).await,
+            Some(Old::Is(row)) if row.version == expected => {
+                attempt.write_back(row, value.clone()).await
+            }
             _ => Ok(None),
         }
     }
 
     /// Begins an update, which [`Attempt::write_back`] completes.
-    pub(super) fn try_read(&self, key: Bytes, began: Instant) -> BoxFuture<'_, Result<Option<(Attempt<'_>, Row)>, Error>> {
+    pub(super) fn try_read(
+        &self,
+        key: Bytes,
+        began: Instant,
+    ) -> BoxFuture<'_, Result<Option<(Attempt<'_>, Row)>, Error>> {
         Box::pin(async move {
             let Some(attempt) = self.attempt(&key, began) else { return Ok(None) };
             let Some(Old::Is(row)) = attempt.read().await? else { return Ok(None) };
@@ -98,7 +105,11 @@ impl RawTable {
     }
 
     /// Returns whether the row existed.
-    pub(super) async fn try_delete(&self, key: &Bytes, began: Instant) -> Result<Option<bool>, Error> {
+    pub(super) async fn try_delete(
+        &self,
+        key: &Bytes,
+        began: Instant,
+    ) -> Result<Option<bool>, Error> {
         let Some(attempt) = self.attempt(key, began) else { return Ok(None) };
         let old = if self.seal().is_empty() { Some(Old::Any) } else { attempt.read().await? };
         let Some(batch) = old.and_then(|old| attempt.prepare(&old, None)) else { return Ok(None) };
@@ -107,7 +118,12 @@ impl RawTable {
         Ok(reply.map(|reply| reply.results.last() == Some(&OpResult::Deleted { existed: true })))
     }
 
-    pub(super) async fn try_touch(&self, key: &Bytes, ttl: Duration, began: Instant) -> Result<Option<Version>, Error> {
+    pub(super) async fn try_touch(
+        &self,
+        key: &Bytes,
+        ttl: Duration,
+        began: Instant,
+    ) -> Result<Option<Version>, Error> {
         let Some(attempt) = self.attempt(key, began) else { return Ok(None) };
         let batch = attempt.permitted().if_exists(key.clone()).touch(key.clone(), ttl);
         Ok(attempt.commit(batch).await?.map(|reply| reply.version))
@@ -116,24 +132,38 @@ impl RawTable {
 
 impl<'a> Attempt<'a> {
     /// Replaces a row, which keeps its TTL.
-    pub(super) fn write_back(self, old: Row, value: Bytes) -> BoxFuture<'a, Result<Option<Version>, Error>> {
+    pub(super) fn write_back(
+        self,
+        old: Row,
+        value: Bytes,
+    ) -> BoxFuture<'a, Result<Option<Version>, Error>> {
         Box::pin(self.put(Old::Is(old), value, Expiry::Unchanged))
     }
 
-    /// Returns `None` if the replica may lack an earlier write of this handle, or if transactions wait for the row.
+    /// Returns `None` if the replica may lack an earlier write of this handle, or if transactions
+    /// wait for the row.
     async fn read(&self) -> Result<Option<Old>, Error> {
         let row = self.table.client.get_for_update(&self.key).await?;
-        let is_behind = row.as_ref().map_or(Version::ZERO, |row| row.version) < self.table.hints.lock().written(&self.key);
-        Ok((!is_behind && !self.table.client.is_busy(&self.key)).then(|| row.map_or(Old::Absent, Old::Is)))
+        let is_behind = row.as_ref().map_or(Version::ZERO, |row| row.version)
+            < self.table.hints.lock().written(&self.key);
+        Ok((!is_behind && !self.table.client.is_busy(&self.key))
+            .then(|| row.map_or(Old::Absent, Old::Is)))
     }
 
-    async fn put(self, old: Old, mut value: Bytes, expiry: Expiry) -> Result<Option<Version>, Error> {
+    async fn put(
+        self,
+        old: Old,
+        mut value: Bytes,
+        expiry: Expiry,
+    ) -> Result<Option<Version>, Error> {
         if let Some(permit) = &self.permit {
             if self.table.may_need_announcement(&permit.record, &value) {
                 return Ok(None);
             }
             if let (Old::Is(old), Some(recode)) = (&old, self.table.recode) {
-                let Ok(merged) = unknown_fields::keep(&old.value, &value, recode) else { return Ok(None) };
+                let Ok(merged) = unknown_fields::keep(&old.value, &value, recode) else {
+                    return Ok(None);
+                };
                 value = merged.map_or(value, Bytes::from);
             }
         }
@@ -148,7 +178,8 @@ impl<'a> Attempt<'a> {
         let Some(permit) = &self.permit else { return WriteBatch::new() };
         match &permit.witness {
             Some(witness) => WriteBatch::new().if_version(witness.key.clone(), witness.version),
-            None => WriteBatch::new().if_version(permit.record.row.key.clone(), permit.record.row.version),
+            None => WriteBatch::new()
+                .if_version(permit.record.row.key.clone(), permit.record.row.version),
         }
     }
 
@@ -156,7 +187,9 @@ impl<'a> Attempt<'a> {
     fn prepare(&self, old: &Old, value: Option<&Bytes>) -> Option<WriteBatch> {
         let (mut batch, old) = match old {
             Old::Absent => (self.permitted().if_absent(self.key.clone()), None),
-            Old::Is(row) => (self.permitted().if_version(self.key.clone(), row.version), Some(&row.value)),
+            Old::Is(row) => {
+                (self.permitted().if_version(self.key.clone(), row.version), Some(&row.value))
+            }
             Old::Any => (self.permitted(), None),
         };
 
@@ -184,7 +217,8 @@ impl<'a> Attempt<'a> {
             Err(error) => return Err(error),
         };
 
-        let failed_permit = permit.filter(|_| matches!(error.reject(), Some(Reject::ConditionFailed { index: 0, .. })));
+        let failed_permit = permit
+            .filter(|_| matches!(error.reject(), Some(Reject::ConditionFailed { index: 0, .. })));
         match failed_permit.map(|permit| permit.witness) {
             Some(Some(witness)) => table.witnesses.forget(&witness),
             Some(None) => table.hints.lock().record = None,

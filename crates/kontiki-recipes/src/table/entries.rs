@@ -49,60 +49,92 @@ pub(super) struct Edit {
 pub(super) enum Action {
     Add,
     Remove,
-    /// The indexed value is unchanged. The entry may still be missing, because the row may be older than the index.
+    /// The indexed value is unchanged. The entry may still be missing, because the row may be older
+    /// than the index.
     Keep,
 }
 
 impl RawTable {
-    /// Returns the edits of all indexes for a row whose value changes. `None` stands for an absent row.
-    pub(super) fn edits(&self, key: &Bytes, old: Option<&Bytes>, new: Option<&Bytes>) -> Result<Vec<Edit>, Error> {
+    /// Returns the edits of all indexes for a row whose value changes. `None` stands for an absent
+    /// row.
+    pub(super) fn edits(
+        &self,
+        key: &Bytes,
+        old: Option<&Bytes>,
+        new: Option<&Bytes>,
+    ) -> Result<Vec<Edit>, Error> {
         let Some(first) = self.seal().first() else { return Ok(Vec::new()) };
         let new = new.map(|value| self.decode(first, key, value)).transpose()?;
-        // If the old row cannot be indexed, its index entries are unknown. Any that exist stay behind as stale entries.
+        // If the old row cannot be indexed, its index entries are unknown. Any that exist stay
+        // behind as stale entries.
         let old = old.and_then(|value| self.decode(first, key, value).ok());
 
         let mut edits = Vec::new();
         for index in self.seal() {
-            let new = new.as_deref().map_or(Ok(BTreeSet::new()), |value| self.entries_of_decoded(index, key, value))?;
-            let old = old.as_deref().and_then(|value| self.entries_of_decoded(index, key, value).ok()).unwrap_or_default();
+            let new = new
+                .as_deref()
+                .map_or(Ok(BTreeSet::new()), |value| self.entries_of_decoded(index, key, value))?;
+            let old = old
+                .as_deref()
+                .and_then(|value| self.entries_of_decoded(index, key, value).ok())
+                .unwrap_or_default();
             for entry_key in old.union(&new).cloned() {
                 let action = match (old.contains(&entry_key), new.contains(&entry_key)) {
                     (true, true) => Action::Keep,
                     (true, false) => Action::Remove,
                     (false, _) => Action::Add,
                 };
-                edits.push(Edit { index: Arc::clone(index), action, row_key: key.clone(), entry_key });
+                edits.push(Edit {
+                    index: Arc::clone(index),
+                    action,
+                    row_key: key.clone(),
+                    entry_key,
+                });
             }
         }
         Ok(edits)
     }
 
-    /// Drops the edits that keep an existing entry, and prefetches the entries that [`RawTable::is_needed`] reads.
+    /// Drops the edits that keep an existing entry, and prefetches the entries that
+    /// [`RawTable::is_needed`] reads.
     ///
-    /// The transaction must have read the rows. A valid entry stays as long as its row is unchanged, so it is read outside of the
-    /// transaction, where it does not count towards the limit on conditions.
-    pub(super) async fn prepare(&self, tx: &mut Transaction, edits: Vec<Edit>) -> Result<Vec<Edit>, Error> {
-        let (kept, mut edits): (Vec<_>, Vec<_>) = edits.into_iter().partition(|edit| edit.action == Action::Keep);
-        let mut entries = Fetcher::new(kept.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect());
+    /// The transaction must have read the rows. A valid entry stays as long as its row is
+    /// unchanged, so it is read outside of the transaction, where it does not count towards the
+    /// limit on conditions.
+    pub(super) async fn prepare(
+        &self,
+        tx: &mut Transaction,
+        edits: Vec<Edit>,
+    ) -> Result<Vec<Edit>, Error> {
+        let (kept, mut edits): (Vec<_>, Vec<_>) =
+            edits.into_iter().partition(|edit| edit.action == Action::Keep);
+        let mut entries =
+            Fetcher::new(kept.into_iter().map(|edit| (edit.entry_key.clone(), edit)).collect());
         let client = self.client.with_timeout(tx.time_left());
         while let Some((edit, entry)) = entries.next(&mut Source::Latest(&client)).await? {
             if !self.is_own(&edit, entry.as_ref()) {
                 edits.push(edit);
             }
         }
-        let unique: Vec<_> = edits.iter().filter(|edit| edit.index.is_unique).map(|edit| edit.entry_key.clone()).collect();
+        let unique: Vec<_> = edits
+            .iter()
+            .filter(|edit| edit.index.is_unique)
+            .map(|edit| edit.entry_key.clone())
+            .collect();
         tx.batch_get(unique).await?;
         Ok(edits)
     }
 
-    /// Returns whether an edit must be applied. Fails if another row has the value in a unique index.
+    /// Returns whether an edit must be applied. Fails if another row has the value in a unique
+    /// index.
     pub(super) async fn is_needed(&self, tx: &mut Transaction, edit: &Edit) -> Result<bool, Error> {
         let Edit { index, action, row_key, entry_key } = edit;
         if !index.is_unique {
             return Ok(true);
         }
         if *action == Action::Remove {
-            // A row that predates the index may have the same value as the row that the entry points to.
+            // A row that predates the index may have the same value as the row that the entry
+            // points to.
             return Ok(self.is_own(edit, tx.get(entry_key.clone()).await?.as_ref()));
         }
         match self.owner_in(tx, index, entry_key).await? {
@@ -123,16 +155,22 @@ impl RawTable {
         entry.is_some_and(|entry| entry.value == self.pointer(&edit.row_key))
     }
 
-    /// Adds an entry without having read it. The batch fails if a unique value has an entry, even a stale one.
+    /// Adds an entry without having read it. The batch fails if a unique value has an entry, even a
+    /// stale one.
     pub(super) fn add_if_free(&self, batch: WriteBatch, edit: Edit) -> WriteBatch {
-        let batch = if edit.index.is_unique { batch.if_absent(edit.entry_key.clone()) } else { batch };
+        let batch =
+            if edit.index.is_unique { batch.if_absent(edit.entry_key.clone()) } else { batch };
         batch.put(edit.entry_key, self.pointer(&edit.row_key))
     }
 
-    /// Removes an entry without having read it. The batch fails unless the entry of a unique value points to the row.
+    /// Removes an entry without having read it. The batch fails unless the entry of a unique value
+    /// points to the row.
     pub(super) fn remove_if_own(&self, batch: WriteBatch, edit: Edit) -> WriteBatch {
-        let batch =
-            if edit.index.is_unique { batch.if_value(edit.entry_key.clone(), self.pointer(&edit.row_key)) } else { batch };
+        let batch = if edit.index.is_unique {
+            batch.if_value(edit.entry_key.clone(), self.pointer(&edit.row_key))
+        } else {
+            batch
+        };
         batch.delete(edit.entry_key)
     }
 
@@ -141,9 +179,13 @@ impl RawTable {
         let owner = self.describe(owner_key);
         let index = &index.name;
         let why = format!(
-            "{row} has the same value in the unique index `{index}` as {owner}; choose another value, or change or delete \
-             that row first"
+            "{row} has the same value in the unique index `{index}` as {owner}; choose another \
+             value, or change or delete that row first"
         );
-        Error::with_source(ErrorKind::ConditionFailed, why, UniqueViolation { index: index.clone() })
+        Error::with_source(
+            ErrorKind::ConditionFailed,
+            why,
+            UniqueViolation { index: index.clone() },
+        )
     }
 }

@@ -22,6 +22,10 @@ impl Expiry {
     }
 
     pub(super) fn put_in(self, tx: &mut Transaction, key: Bytes, value: Bytes) {
-        if self == Self::Never { tx.put(key, value) } else { tx.also(self.put(WriteBatch::new(), key, value)) }
+        if self == Self::Never {
+            tx.put(key, value)
+        } else {
+            tx.also(self.put(WriteBatch::new(), key, value))
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! What a handle remembers from its earlier writes, so that the next one needs no transaction.
 //!
-//! **Invariant:** a wrong hint costs only time, because the conditions of the write check whatever it has assumed.
+//! **Invariant:** a wrong hint costs only time, because the conditions of the write check whatever
+//! it has assumed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use std::time::Duration;
 use kontiki_types::{Row, Version};
 use tokio::time::Instant;
 
-/// For how long the writes of a row use transactions after a conflict. Those take turns, where direct writes would collide.
+/// For how long the writes of a row use transactions after a conflict. Those take turns, where
+/// direct writes would collide.
 const BUSY_FOR: Duration = Duration::from_secs(1);
 /// After this many consecutive puts of new rows, a put assumes that its row is new too.
 const INSERTS_MIN: u32 = 8;
@@ -77,7 +79,10 @@ impl Hints {
 
     pub(super) fn note_conflict(&mut self, key: &[u8]) {
         let hash = crc32fast::hash(key);
-        self.rows.insert(hash as u8, Recent { hash, written: Version::ZERO, busy_until: Some(Instant::now() + BUSY_FOR) });
+        self.rows.insert(
+            hash as u8,
+            Recent { hash, written: Version::ZERO, busy_until: Some(Instant::now() + BUSY_FOR) },
+        );
         self.inserts = 0;
     }
 }

@@ -16,8 +16,9 @@ use super::layout::{RawIndex, Span};
 use super::query::{ByIndex, Query};
 use super::repair::{MismatchKind, RawMismatch};
 
-/// Finds the rows of a [`Table<K, V>`](crate::Table) by a value of type `I`. Results are ordered by that value, and then by
-/// key. A row with several matching values appears once, at the first of them.
+/// Finds the rows of a [`Table<K, V>`](crate::Table) by a value of type `I`. Results are ordered by
+/// that value, and then by key. A row with several matching values appears once, at the first of
+/// them.
 ///
 /// The table maintains the index even if this handle is dropped.
 pub struct Index<I, K, V> {
@@ -54,7 +55,8 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
             Err(why) => Err(why.to_string()),
         };
         let extract = move |value: &dyn Any| {
-            let value = value.downcast_ref::<V>().expect("a table and its indexes have one type of value");
+            let value =
+                value.downcast_ref::<V>().expect("a table and its indexes have one type of value");
             values(value).into_iter().map(Key::tuple).collect()
         };
 
@@ -72,28 +74,34 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         Query::new(&self.table, Some(&self.raw), Span::range(&self.raw.entries, &values))
     }
 
-    /// Selects the rows whose indexed value is a tuple that starts with the given elements. Only whole elements match.
+    /// Selects the rows whose indexed value is a tuple that starts with the given elements. Only
+    /// whole elements match.
     pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V, ByIndex> {
         Query::new(&self.table, Some(&self.raw), Span::prefix(&self.raw.entries.with(elements)))
     }
 
-    /// Adds missing index entries and deletes stale ones, which writes to raw keys can leave, and returns how many it corrected.
-    /// It works page by page while writers continue, and can be cancelled or repeated at any time. Only
-    /// [`Table::upgrade`](crate::Table::upgrade) opens an unfinished index for lookups.
+    /// Adds missing index entries and deletes stale ones, which writes to raw keys can leave, and
+    /// returns how many it corrected. It works page by page while writers continue, and can be
+    /// cancelled or repeated at any time. Only [`Table::upgrade`](crate::Table::upgrade) opens an
+    /// unfinished index for lookups.
     ///
-    /// If some rows cannot be indexed, it completes all others and then returns the error for the first such row:
-    /// `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict` for a row that changed during every attempt,
-    /// and otherwise `Undecodable` or `Invalid`. [`Index::check`] lists such rows.
+    /// If some rows cannot be indexed, it completes all others and then returns the error for the
+    /// first such row: `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict`
+    /// for a row that changed during every attempt, and otherwise `Undecodable` or `Invalid`.
+    /// [`Index::check`] lists such rows.
     pub async fn rebuild(&self) -> Result<u64, Error> {
         self.table.raw.rebuild(&self.raw).await
     }
 
-    /// Compares the index with the rows, page by page, and returns the first 1000 mismatches. It changes no key, and
-    /// concurrent writes cause no false reports.
+    /// Compares the index with the rows, page by page, and returns the first 1000 mismatches. It
+    /// changes no key, and concurrent writes cause no false reports.
     pub async fn check(&self) -> Result<Vec<Mismatch<K>>, Error> {
         let found = self.table.raw.check(&self.raw).await?;
-        let decode =
-            |RawMismatch { kind, row_key, .. }| Mismatch { kind, key: self.table.key(&row_key).ok(), stored_key: row_key };
+        let decode = |RawMismatch { kind, row_key, .. }| Mismatch {
+            kind,
+            key: self.table.key(&row_key).ok(),
+            stored_key: row_key,
+        };
         Ok(found.into_iter().map(decode).collect())
     }
 }
@@ -106,8 +114,13 @@ impl<I: EncodeKey, K: 'static, V: 'static> UniqueIndex<I, K, V> {
     }
 
     /// Like [`UniqueIndex::get`], but inside a transaction.
-    pub async fn get_in<Q: KeyLike<I> + ?Sized>(&self, tx: &mut Transaction, value: &Q) -> Result<Option<(K, V)>, Error> {
-        let row = self.table.raw.look_up_in(tx, &self.raw, &self.raw.entries.with(value).into()).await?;
+    pub async fn get_in<Q: KeyLike<I> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        value: &Q,
+    ) -> Result<Option<(K, V)>, Error> {
+        let row =
+            self.table.raw.look_up_in(tx, &self.raw, &self.raw.entries.with(value).into()).await?;
         row.map(|row| self.table.row(&row.key, &row.value)).transpose()
     }
 }

@@ -1,12 +1,15 @@
 //! The borrowed forms in which calls accept keys and indexed values.
 
-use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
+use std::ops::{
+    Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
+};
 
 use bytes::Bytes;
 use kontiki_client::{EncodeKey, Key};
 
-/// A value that is encoded like a `K`: a `K`, a reference to it, a `str` for a `String`, a `[u8]` for a byte string, or a tuple
-/// with such references, as `(&str, u64)` for `(String, u64)`. Implement it for the borrowed form of your own key type.
+/// A value that is encoded like a `K`: a `K`, a reference to it, a `str` for a `String`, a `[u8]`
+/// for a byte string, or a tuple with such references, as `(&str, u64)` for `(String, u64)`.
+/// Implement it for the borrowed form of your own key type.
 #[diagnostic::on_unimplemented(message = "`{Self}` is neither `{K}` nor a borrowed form of it")]
 pub trait KeyLike<K>: EncodeKey {}
 
@@ -22,8 +25,8 @@ impl KeyLike<String> for &str {}
 impl KeyLike<Vec<u8>> for &[u8] {}
 impl KeyLike<Bytes> for &[u8] {}
 
-/// Implements the trait for the tuples of one length, by the position of their first reference. An implementation for all
-/// tuples of `KeyLike` parts would overlap with that for `K` itself.
+/// Implements the trait for the tuples of one length, by the position of their first reference. An
+/// implementation for all tuples of `KeyLike` parts would overlap with that for `K` itself.
 macro_rules! tuples {
     ([$($same:ident)*]) => {};
     ([$($same:ident)*] $owned:ident $_like:ident $($rest:ident $like:ident)*) => {
@@ -76,4 +79,11 @@ macro_rules! ranges {
     )+};
 }
 
-ranges!(Range<Q>, RangeInclusive<Q>, RangeFrom<Q>, RangeTo<Q>, RangeToInclusive<Q>, (Bound<Q>, Bound<Q>));
+ranges!(
+    Range<Q>,
+    RangeInclusive<Q>,
+    RangeFrom<Q>,
+    RangeTo<Q>,
+    RangeToInclusive<Q>,
+    (Bound<Q>, Bound<Q>)
+);

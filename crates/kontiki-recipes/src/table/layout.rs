@@ -4,8 +4,10 @@
 //!   NAME/.rows/KEY                 the encoded value
 //!   NAME/.index/INDEX/VALUE KEY    KEY
 //!   NAME/.index/INDEX/VALUE        KEY, in a unique index
-//!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its upgrade or the guard
-//!   NAME/.schema-mixed             the record's version, once another version has put a JSON object
+//!   NAME/.schema, NAME/.upgrade    the schema record of a versioned table, and the position of its
+//!                                  upgrade or the guard
+//!   NAME/.schema-mixed             the record's version, once another version has put a JSON
+//!                                  object
 //!   NAME/.schema-witness/...       lists a row that stands for the record in its partition
 //! ```
 
@@ -30,7 +32,8 @@ use crate::unknown_fields::Recode;
 
 /// Formats the typed key of a row, given the prefix of all rows and the stored key.
 type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
-/// Returns a stored value in the table's type, or the reason why it does not decode. One result serves all indexes.
+/// Returns a stored value in the table's type, or the reason why it does not decode. One result
+/// serves all indexes.
 type Decode = Box<dyn Fn(&[u8]) -> Result<Box<dyn Any>, String> + Send + Sync>;
 /// Returns the encoded index values of a value of the table's type.
 type Extract = Box<dyn Fn(&dyn Any) -> Vec<Key> + Send + Sync>;
@@ -47,7 +50,8 @@ impl UndecodableRow {
         std::error::Error::source(error)?.downcast_ref()
     }
 
-    /// Returns the key of the row in the store. See [`Table::stored_key`](crate::Table::stored_key).
+    /// Returns the key of the row in the store. See
+    /// [`Table::stored_key`](crate::Table::stored_key).
     pub fn stored_key(&self) -> &Bytes {
         &self.stored_key
     }
@@ -70,7 +74,8 @@ pub(super) struct RawTable {
     pub(super) schema_key: Bytes,
     pub(super) position_key: Bytes,
     pub(super) mixed_key: Bytes,
-    /// The row version of the last schema record for which this handle has found an announcement in `mixed_key`, or 0.
+    /// The row version of the last schema record for which this handle has found an announcement in
+    /// `mixed_key`, or 0.
     pub(super) announced_for: AtomicU64,
     pub(super) hints: Mutex<Hints>,
     pub(super) witnesses: Arc<Witnesses>,
@@ -79,8 +84,8 @@ pub(super) struct RawTable {
     /// Present if the values are JSON.
     pub(super) recode: Option<Recode>,
     format_key: FormatKey,
-    /// The indexes declared so far. The first write moves them to `sealed` and prevents further declarations, so that no write
-    /// can miss an index.
+    /// The indexes declared so far. The first write moves them to `sealed` and prevents further
+    /// declarations, so that no write can miss an index.
     declared: Mutex<Option<Vec<Arc<RawIndex>>>>,
     sealed: OnceLock<Vec<Arc<RawIndex>>>,
 }
@@ -91,20 +96,27 @@ pub(super) struct RawIndex {
     /// The prefix of all entries.
     pub(super) entries: Key,
     pub(super) is_unique: bool,
-    /// The row version of the last schema record in which this index was found to be finished, or 0.
+    /// The row version of the last schema record in which this index was found to be finished,
+    /// or 0.
     pub(super) finished_in: AtomicU64,
     decode: Decode,
     extract: Extract,
 }
 
 impl RawTable {
-    pub(super) fn new(client: &Client, name: &str, format_key: FormatKey, recode: Option<Recode>) -> Result<Self, Error> {
+    pub(super) fn new(
+        client: &Client,
+        name: &str,
+        format_key: FormatKey,
+        recode: Option<Recode>,
+    ) -> Result<Self, Error> {
         check_name("table", name, "/.")?;
         let rows = Key::new(format!("{name}/.rows/"));
         let schema_key = Bytes::from(format!("{name}/.schema"));
         let position_key = Bytes::from(format!("{name}/.upgrade"));
         let list = Key::new(format!("{name}/.schema-witness/"));
-        let witnesses = Witnesses::new(client, rows.clone(), schema_key.clone(), position_key.clone(), list);
+        let witnesses =
+            Witnesses::new(client, rows.clone(), schema_key.clone(), position_key.clone(), list);
 
         Ok(Self {
             client: client.clone(),
@@ -130,29 +142,57 @@ impl RawTable {
 
     pub(super) fn version(&self) -> Result<Option<u32>, Error> {
         if self.version == Some(0) {
-            return Err(Reject::invalid(format!("the table `{}` is given version 0; versions start at 1", self.name)).into());
+            return Err(Reject::invalid(format!(
+                "the table `{}` is given version 0; versions start at 1",
+                self.name
+            ))
+            .into());
         }
         Ok(self.version)
     }
 
     /// Returns the version of a table that must have one for `purpose`.
     pub(super) fn version_for(&self, purpose: &str) -> Result<u32, Error> {
-        let why = || format!("the table `{}` is plain, so it cannot have {purpose}; create it with `.version(1)`", self.name);
+        let why = || {
+            format!(
+                "the table `{}` is plain, so it cannot have {purpose}; create it with \
+                 `.version(1)`",
+                self.name
+            )
+        };
         self.version()?.ok_or_else(|| Reject::invalid(why()).into())
     }
 
-    pub(super) fn declare(&self, name: &str, is_unique: bool, decode: Decode, extract: Extract) -> Result<Arc<RawIndex>, Error> {
+    pub(super) fn declare(
+        &self,
+        name: &str,
+        is_unique: bool,
+        decode: Decode,
+        extract: Extract,
+    ) -> Result<Arc<RawIndex>, Error> {
         self.version_for("an index")?;
         check_name("index", name, "/")?;
-        let invalid = |why: &str| Reject::invalid(format!("the index `{name}` of the table `{}` {why}", self.name));
+        let invalid = |why: &str| {
+            Reject::invalid(format!("the index `{name}` of the table `{}` {why}", self.name))
+        };
         let mut declared = self.declared.lock();
-        let indexes = declared.as_mut().ok_or_else(|| invalid("is declared after a write; declare all indexes first"))?;
+        let indexes = declared
+            .as_mut()
+            .ok_or_else(|| invalid("is declared after a write; declare all indexes first"))?;
         if indexes.iter().any(|index| index.name == name) {
-            return Err(invalid("is declared twice; clone the first one, or choose another name").into());
+            return Err(
+                invalid("is declared twice; clone the first one, or choose another name").into()
+            );
         }
         let entries = Key::new(format!("{}/.index/{name}/", self.name));
-        let index =
-            Arc::new(RawIndex { name: name.to_owned(), entries, is_unique, finished_in: AtomicU64::new(0), decode, extract });
+        let index = Arc::new(RawIndex {
+            name: name.to_owned(),
+            entries,
+            is_unique,
+            finished_in: AtomicU64::new(0),
+            decode,
+            extract,
+        });
         indexes.push(Arc::clone(&index));
         Ok(index)
     }
@@ -170,7 +210,10 @@ impl RawTable {
         if own == other {
             return Ok(());
         }
-        let why = format!("the table `{name}` is in {own}, but the transaction is in {other}; use the same client for both");
+        let why = format!(
+            "the table `{name}` is in {own}, but the transaction is in {other}; use the same \
+             client for both"
+        );
         Err(Reject::invalid(why).into())
     }
 
@@ -179,26 +222,44 @@ impl RawTable {
         WatchOptions::range(start, end)
     }
 
-    /// Returns the value stored in the index entries that point to a row: the row's key without the table's prefix.
+    /// Returns the value stored in the index entries that point to a row: the row's key without the
+    /// table's prefix.
     pub(super) fn pointer(&self, row_key: &Bytes) -> Bytes {
         row_key.slice(self.rows.as_ref().len()..)
     }
 
-    /// Returns the key of the row that an index entry points to. The key is truncated to the size limit, so that reading it is
-    /// valid even if the entry is corrupt.
+    /// Returns the key of the row that an index entry points to. The key is truncated to the size
+    /// limit, so that reading it is valid even if the entry is corrupt.
     pub(super) fn target(&self, entry: &Row) -> Bytes {
         let mut target = [self.rows.as_ref(), &entry.value[..]].concat();
         target.truncate(limits::KEY_BYTES_MAX);
         target.into()
     }
 
-    pub(super) fn decode(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<Box<dyn Any>, Error> {
+    pub(super) fn decode(
+        &self,
+        index: &RawIndex,
+        key: &Bytes,
+        value: &[u8],
+    ) -> Result<Box<dyn Any>, Error> {
         panics::catch(|| (index.decode)(value)).flatten().map_err(|why| self.undecodable(key, &why))
     }
 
-    fn indexed_values(&self, index: &RawIndex, key: &Bytes, value: &dyn Any) -> Result<Vec<Key>, Error> {
-        let panicked =
-            |why| self.invalid(key, &format!("has no value for the index `{}`: {why}; correct the row or the code", index.name));
+    fn indexed_values(
+        &self,
+        index: &RawIndex,
+        key: &Bytes,
+        value: &dyn Any,
+    ) -> Result<Vec<Key>, Error> {
+        let panicked = |why| {
+            self.invalid(
+                key,
+                &format!(
+                    "has no value for the index `{}`: {why}; correct the row or the code",
+                    index.name
+                ),
+            )
+        };
         panics::catch(|| (index.extract)(value)).map_err(panicked)
     }
 
@@ -209,44 +270,84 @@ impl RawTable {
 
     fn entry_keys(&self, index: &RawIndex, row_key: &[u8], values: &[Key]) -> BTreeSet<Bytes> {
         let suffix = self.entry_suffix(index, row_key);
-        values.iter().map(|value| [index.entries.as_ref(), value.as_ref(), suffix].concat().into()).collect()
+        values
+            .iter()
+            .map(|value| [index.entries.as_ref(), value.as_ref(), suffix].concat().into())
+            .collect()
     }
 
-    /// Returns the keys of the index entries that a row should have, or fails if one is too long to be stored. They are derived
-    /// from the encoded value, so that writers and readers agree even if the codec drops a field.
-    pub(super) fn storable_entries(&self, index: &RawIndex, key: &Bytes, value: &[u8]) -> Result<BTreeSet<Bytes>, Error> {
+    /// Returns the keys of the index entries that a row should have, or fails if one is too long to
+    /// be stored. They are derived from the encoded value, so that writers and readers agree even
+    /// if the codec drops a field.
+    pub(super) fn storable_entries(
+        &self,
+        index: &RawIndex,
+        key: &Bytes,
+        value: &[u8],
+    ) -> Result<BTreeSet<Bytes>, Error> {
         self.entries_of_decoded(index, key, self.decode(index, key, value)?.as_ref())
     }
 
     /// Like [`RawTable::storable_entries`], for the result of [`RawTable::decode`].
-    pub(super) fn entries_of_decoded(&self, index: &RawIndex, key: &Bytes, value: &dyn Any) -> Result<BTreeSet<Bytes>, Error> {
+    pub(super) fn entries_of_decoded(
+        &self,
+        index: &RawIndex,
+        key: &Bytes,
+        value: &dyn Any,
+    ) -> Result<BTreeSet<Bytes>, Error> {
         let entries = self.entry_keys(index, key, &self.indexed_values(index, key, value)?);
         let limit = limits::KEY_BYTES_MAX;
-        let Some(size) = entries.iter().map(Bytes::len).find(|size| *size > limit) else { return Ok(entries) };
-        let why =
-            format!("needs a key of {size} bytes in the index `{}`, and the limit is {limit}; index a shorter value", index.name);
+        let Some(size) = entries.iter().map(Bytes::len).find(|size| *size > limit) else {
+            return Ok(entries);
+        };
+        let why = format!(
+            "needs a key of {size} bytes in the index `{}`, and the limit is {limit}; index a \
+             shorter value",
+            index.name
+        );
         Err(self.invalid(key, &why))
     }
 
-    fn has_value(&self, index: &RawIndex, row_key: &[u8], entry_key: &[u8], values: &[Key]) -> bool {
+    fn has_value(
+        &self,
+        index: &RawIndex,
+        row_key: &[u8],
+        entry_key: &[u8],
+        values: &[Key],
+    ) -> bool {
         let suffix = self.entry_suffix(index, row_key);
-        let indexed = entry_key.strip_prefix(index.entries.as_ref()).and_then(|rest| rest.strip_suffix(suffix));
+        let indexed = entry_key
+            .strip_prefix(index.entries.as_ref())
+            .and_then(|rest| rest.strip_suffix(suffix));
         indexed.is_some_and(|indexed| values.iter().any(|value| value.as_ref() == indexed))
     }
 
-    /// Returns whether a row really has the indexed value of an entry that points to it. A row that does not decode is assumed to
-    /// have that value.
+    /// Returns whether a row really has the indexed value of an entry that points to it. A row that
+    /// does not decode is assumed to have that value.
     pub(super) fn confirms(&self, index: &RawIndex, row: &Row, entry_key: &Bytes) -> bool {
-        let values =
-            self.decode(index, &row.key, &row.value).and_then(|value| self.indexed_values(index, &row.key, value.as_ref()));
+        let values = self
+            .decode(index, &row.key, &row.value)
+            .and_then(|value| self.indexed_values(index, &row.key, value.as_ref()));
         let Ok(values) = values else { return true };
         self.has_value(index, &row.key, entry_key, &values)
     }
 
-    /// Returns whether a query of the entries in `selection` finds a row at this entry. That is the first of the row's entries
-    /// which the query meets, so it finds no row twice. Fails if the row's indexed values are unknown.
-    pub(super) fn is_found_at(&self, index: &RawIndex, selection: &Span, row: &Row, entry_key: &Bytes) -> Result<bool, Error> {
-        self.is_decoded_found_at(index, selection, (&row.key, self.decode(index, &row.key, &row.value)?.as_ref()), entry_key)
+    /// Returns whether a query of the entries in `selection` finds a row at this entry. That is the
+    /// first of the row's entries which the query meets, so it finds no row twice. Fails if the
+    /// row's indexed values are unknown.
+    pub(super) fn is_found_at(
+        &self,
+        index: &RawIndex,
+        selection: &Span,
+        row: &Row,
+        entry_key: &Bytes,
+    ) -> Result<bool, Error> {
+        self.is_decoded_found_at(
+            index,
+            selection,
+            (&row.key, self.decode(index, &row.key, &row.value)?.as_ref()),
+            entry_key,
+        )
     }
 
     /// Like [`RawTable::is_found_at`], for a row's key and its value in the table's type.
@@ -259,17 +360,21 @@ impl RawTable {
     ) -> Result<bool, Error> {
         let values = self.indexed_values(index, key, value)?;
         if values.len() == 1 {
-            return Ok(selection.contains(entry_key) && self.has_value(index, key, entry_key, &values));
+            return Ok(
+                selection.contains(entry_key) && self.has_value(index, key, entry_key, &values)
+            );
         }
 
         let entries = self.entry_keys(index, key, &values);
         let mut selected = entries.iter().filter(|entry| selection.contains(entry));
-        Ok(Some(entry_key) == if selection.reverse { selected.next_back() } else { selected.next() })
+        Ok(Some(entry_key)
+            == if selection.reverse { selected.next_back() } else { selected.next() })
     }
 
     /// Describes a row for an error message.
     pub(super) fn describe(&self, row_key: &[u8]) -> String {
-        let typed = panics::catch(|| (self.format_key)(&self.rows, row_key)).ok().and_then(Result::ok);
+        let typed =
+            panics::catch(|| (self.format_key)(&self.rows, row_key)).ok().and_then(Result::ok);
         let typed = typed.unwrap_or_else(|| format!("`{}`", row_key.escape_ascii()));
         format!("the row {typed} of the table `{}`", self.name)
     }
@@ -279,8 +384,15 @@ impl RawTable {
     }
 
     pub(super) fn undecodable(&self, row_key: &[u8], why: &dyn fmt::Display) -> Error {
-        let why = format!("{} cannot be decoded: {why}; correct the type, or delete the row", self.describe(row_key));
-        Error::with_source(ErrorKind::Undecodable, why, UndecodableRow { stored_key: Bytes::copy_from_slice(row_key) })
+        let why = format!(
+            "{} cannot be decoded: {why}; correct the type, or delete the row",
+            self.describe(row_key)
+        );
+        Error::with_source(
+            ErrorKind::Undecodable,
+            why,
+            UndecodableRow { stored_key: Bytes::copy_from_slice(row_key) },
+        )
     }
 }
 
@@ -288,7 +400,9 @@ impl RawTable {
 fn check_name(kind: &str, name: &str, reserved: &str) -> Result<(), Reject> {
     limits::at_most(&format!("size in bytes of the {kind} name"), name.len(), NAME_BYTES_MAX)?;
     if name.is_empty() {
-        return Err(Reject::invalid(format!("the {kind} name is empty; a name has 1 byte or more")));
+        return Err(Reject::invalid(format!(
+            "the {kind} name is empty; a name has 1 byte or more"
+        )));
     }
     if name.contains(reserved) {
         return Err(Reject::invalid(format!(
@@ -298,7 +412,8 @@ fn check_name(kind: &str, name: &str, reserved: &str) -> Result<(), Reject> {
     Ok(())
 }
 
-/// The stored keys in `[start, end)`, with a direction and a maximum number of results. `start` is never after `end`.
+/// The stored keys in `[start, end)`, with a direction and a maximum number of results. `start` is
+/// never after `end`.
 #[derive(Clone, Debug)]
 pub(super) struct Span {
     pub(super) start: Bytes,
@@ -350,8 +465,8 @@ impl Span {
         }
     }
 
-    /// Narrows the span to the keys that come after `position`, and after all tuples that extend it, in the span's scan
-    /// direction.
+    /// Narrows the span to the keys that come after `position`, and after all tuples that extend
+    /// it, in the span's scan direction.
     pub(super) fn after(self, position: &Key) -> Self {
         let (before, after) = position.range();
         if self.reverse {
@@ -362,7 +477,9 @@ impl Span {
     }
 
     pub(super) fn options(&self) -> ScanOptions {
-        let options = ScanOptions::range(self.start.clone(), self.end.clone()).limit(self.limit).not_resumable();
+        let options = ScanOptions::range(self.start.clone(), self.end.clone())
+            .limit(self.limit)
+            .not_resumable();
         if self.reverse { options.reverse() } else { options }
     }
 }

@@ -1,5 +1,5 @@
-//! An in-memory copy of a table. `Live` derives its whole value again after each change, whereas this copy is changed in
-//! place, so an update costs little even in a large table.
+//! An in-memory copy of a table. `Live` derives its whole value again after each change, whereas
+//! this copy is changed in place, so an update costs little even in a large table.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,21 +17,28 @@ use super::key_like::{KeyLike, RangeLike};
 use super::layout::{RawTable, Span};
 use crate::mirror::{Rows, apply, next_update};
 
-/// An in-memory copy of a whole table, which a watch keeps up to date. It is always a snapshot, so it never shows part of
-/// a transaction. It may lag behind the store, even behind the writes of this process: see [`TableMirror::wait_for`].
+/// An in-memory copy of a whole table, which a watch keeps up to date. It is always a snapshot, so
+/// it never shows part of a transaction. It may lag behind the store, even behind the writes of
+/// this process: see [`TableMirror::wait_for`].
 ///
-/// During an outage it keeps its rows. If the watch ends permanently, for example with `ErrorKind::Denied`, reads return
-/// that error. It is cheap to clone, and the watch is cancelled when the last clone is dropped.
+/// During an outage it keeps its rows. If the watch ends permanently, for example with
+/// `ErrorKind::Denied`, reads return that error. It is cheap to clone, and the watch is cancelled
+/// when the last clone is dropped.
 pub struct TableMirror<K, V> {
     table: Arc<Typed<K, V>>,
     state: watch::Receiver<State>,
-    /// The copy has all writes up to this version. It rises after the rows have changed, and also without a change.
+    /// The copy has all writes up to this version. It rises after the rows have changed, and also
+    /// without a change.
     reached: watch::Receiver<Version>,
 }
 
 impl<K, V> Clone for TableMirror<K, V> {
     fn clone(&self) -> Self {
-        Self { table: Arc::clone(&self.table), state: self.state.clone(), reached: self.reached.clone() }
+        Self {
+            table: Arc::clone(&self.table),
+            state: self.state.clone(),
+            reached: self.reached.clone(),
+        }
     }
 }
 
@@ -59,7 +66,8 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
         self.decode(Span::range(&self.table.raw.rows, &keys))
     }
 
-    /// Decodes the rows whose tuple keys start with the given elements, in key order. Only whole elements match.
+    /// Decodes the rows whose tuple keys start with the given elements, in key order. Only whole
+    /// elements match.
     pub fn prefix(&self, elements: impl EncodeKey) -> Result<Vec<(K, V)>, Error> {
         self.decode(Span::prefix(&self.table.raw.rows.with(elements)))
     }
@@ -71,10 +79,12 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
         changed.map_err(|_| stopped())
     }
 
-    /// Waits until the copy has every write that a read token covers. After `wait_for(&client.token())`, it shows the client's own
-    /// writes. That may take a second if the token is newer than the table's last write.
+    /// Waits until the copy has every write that a read token covers. After
+    /// `wait_for(&client.token())`, it shows the client's own writes. That may take a second if the
+    /// token is newer than the table's last write.
     ///
-    /// Fails with `ErrorKind::Unavailable` if the store is unreachable, and with `HistoryChanged` for a token of another cluster.
+    /// Fails with `ErrorKind::Unavailable` if the store is unreachable, and with `HistoryChanged`
+    /// for a token of another cluster.
     #[doc(alias = "read_your_writes")]
     pub async fn wait_for(&self, token: &Token) -> Result<(), Error> {
         let table = &self.table.raw;
@@ -97,7 +107,8 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
         if is_reached { Ok(()) } else { Err(stopped()) }
     }
 
-    /// Returns an upper bound on the staleness of the copy: it reflects every write acknowledged longer ago than this.
+    /// Returns an upper bound on the staleness of the copy: it reflects every write acknowledged
+    /// longer ago than this.
     pub fn age(&self) -> Duration {
         let (at, age) = self.state.borrow().updated;
         age + at.elapsed()
@@ -121,13 +132,17 @@ struct State {
 }
 
 impl State {
-    /// Reads a watch's initial snapshot of all rows, of which `update` is the first part. Also returns its version.
+    /// Reads a watch's initial snapshot of all rows, of which `update` is the first part. Also
+    /// returns its version.
     async fn load(watch: &mut Watch, mut update: Update) -> Result<(Self, Version), Error> {
         let mut rows = Rows::new();
         loop {
             apply(&mut rows, &update);
             if let Some(age) = update.age {
-                return Ok((Self { rows: Ok(rows), updated: (Instant::now(), age) }, update.mark.version()));
+                return Ok((
+                    Self { rows: Ok(rows), updated: (Instant::now(), age) },
+                    update.mark.version(),
+                ));
             }
             update = next_update(watch).await?;
         }
@@ -138,12 +153,19 @@ impl State {
     }
 
     fn select(&self, span: Span) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        Ok(self.rows()?.range(span.start..span.end).map(|(key, (value, _))| (key.clone(), value.clone())).collect())
+        Ok(self
+            .rows()?
+            .range(span.start..span.end)
+            .map(|(key, (value, _))| (key.clone(), value.clone()))
+            .collect())
     }
 }
 
 /// Loads the rows, and starts the task that updates them.
-fn start(table: &RawTable, progress: watch::Sender<Version>) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
+fn start(
+    table: &RawTable,
+    progress: watch::Sender<Version>,
+) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
     let mut changes = table.client.watch(table.watch_options().in_order_or_reload());
     Box::pin(async move {
         let first = next_update(&mut changes).await?;
@@ -165,7 +187,11 @@ fn start(table: &RawTable, progress: watch::Sender<Version>) -> BoxFuture<'stati
 }
 
 /// Applies updates until the watch fails.
-async fn follow(mut changes: Watch, sender: &watch::Sender<State>, progress: &watch::Sender<Version>) -> Result<(), Error> {
+async fn follow(
+    mut changes: Watch,
+    sender: &watch::Sender<State>,
+    progress: &watch::Sender<Version>,
+) -> Result<(), Error> {
     loop {
         let update = next_update(&mut changes).await?;
         if update.restarts {

@@ -28,7 +28,10 @@ pub enum ByKey {}
 pub enum ByIndex {}
 
 /// The queries in which a key is a position.
-#[diagnostic::on_unimplemented(message = "a key is no position in an index", label = "use `query.page(rows, cursor)` instead")]
+#[diagnostic::on_unimplemented(
+    message = "a key is no position in an index",
+    label = "use `query.page(rows, cursor)` instead"
+)]
 pub trait OrderedByKey {}
 
 impl OrderedByKey for ByKey {}
@@ -43,15 +46,15 @@ pub struct Page<K, V> {
     pub next: Option<Cursor>,
 }
 
-/// A selection of rows from a table or an index. All its methods select the same rows, each of them once. The result is a
-/// linearizable snapshot. A range whose start is after its end is empty.
+/// A selection of rows from a table or an index. All its methods select the same rows, each of them
+/// once. The result is a linearizable snapshot. A range whose start is after its end is empty.
 #[must_use = "a query does nothing until a method such as `fetch`, `count` or `delete` is called"]
 pub struct Query<K, V, Order = ByKey> {
     table: Arc<Typed<K, V>>,
     index: Option<Arc<RawIndex>>,
     span: Span,
-    /// The position from `Query::after`. It is applied to `span` only when the query runs, because its effect depends on the
-    /// direction.
+    /// The position from `Query::after`. It is applied to `span` only when the query runs, because
+    /// its effect depends on the direction.
     after: Option<Key>,
     order: PhantomData<Order>,
 }
@@ -64,7 +67,13 @@ impl<K, V, Order> fmt::Debug for Query<K, V, Order> {
 
 impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     pub(super) fn new(table: &Arc<Typed<K, V>>, index: Option<&Arc<RawIndex>>, span: Span) -> Self {
-        Self { table: Arc::clone(table), index: index.cloned(), span, after: None, order: PhantomData }
+        Self {
+            table: Arc::clone(table),
+            index: index.cloned(),
+            span,
+            after: None,
+            order: PhantomData,
+        }
     }
 
     /// Returns the rows in descending order.
@@ -88,84 +97,106 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         self
     }
 
-    /// Reads up to `rows` rows: the first ones, or those after the page that has returned `cursor`. Each page is a snapshot of its
-    /// own, so a row whose indexed value changes between pages may appear twice or not at all. [`Query::limit`] covers all pages.
+    /// Reads up to `rows` rows: the first ones, or those after the page that has returned `cursor`.
+    /// Each page is a snapshot of its own, so a row whose indexed value changes between pages may
+    /// appear twice or not at all. [`Query::limit`] covers all pages.
     ///
-    /// Fails with `ErrorKind::Invalid` if the cursor is from a query with another table, index, range or direction.
+    /// Fails with `ErrorKind::Invalid` if the cursor is from a query with another table, index,
+    /// range or direction.
     #[doc(alias = "paginate")]
     pub async fn page(self, rows: u64, cursor: Option<Cursor>) -> Result<Page<K, V>, Error> {
         if rows == 0 {
-            return Err(Reject::invalid("a page of 0 rows would never advance; ask for 1 or more").into());
+            return Err(
+                Reject::invalid("a page of 0 rows would never advance; ask for 1 or more").into()
+            );
         }
         let selection = self.selection();
         let prefix = self.index.as_ref().map_or(&self.table.raw.rows, |index| &index.entries);
-        let mut span = cursor.as_ref().map_or_else(|| Ok(selection.clone()), |cursor| cursor.rest_of(&selection, prefix))?;
+        let mut span = cursor
+            .as_ref()
+            .map_or_else(|| Ok(selection.clone()), |cursor| cursor.rest_of(&selection, prefix))?;
 
         // One further row shows whether there is a next page.
         span.limit = span.limit.min(rows.saturating_add(1));
-        let mut found = Arc::clone(&self.table.raw).page(self.index.clone(), selection.clone(), span).await?;
+        let mut found =
+            Arc::clone(&self.table.raw).page(self.index.clone(), selection.clone(), span).await?;
         let has_more = found.len() as u64 > rows;
         found.truncate(found.len() - usize::from(has_more));
 
         let rows_so_far = cursor.map_or(0, |cursor| cursor.rows()) + found.len() as u64;
         let last = found.last().filter(|_| has_more);
-        let next = last.map(|(position, _)| Cursor::new(&selection, rows_so_far, &position[prefix.as_ref().len()..]));
-        let rows = found.iter().map(|(_, row)| self.table.row(&row.key, &row.value)).collect::<Result<_, _>>()?;
+        let next = last.map(|(position, _)| {
+            Cursor::new(&selection, rows_so_far, &position[prefix.as_ref().len()..])
+        });
+        let rows = found
+            .iter()
+            .map(|(_, row)| self.table.row(&row.key, &row.value))
+            .collect::<Result<_, _>>()?;
         Ok(Page { rows, next })
     }
 
-    /// Reads all selected rows into memory. Use [`Query::limit`] or [`Query::stream`] if there may be many.
+    /// Reads all selected rows into memory. Use [`Query::limit`] or [`Query::stream`] if there may
+    /// be many.
     pub async fn fetch(self) -> Result<Vec<(K, V)>, Error> {
         self.collect(None).await
     }
 
-    /// Like [`Query::fetch`], but inside a transaction, whose own writes it sees. A concurrent insert into the range is a
-    /// conflict. Each row that is read through an index counts towards `limits::WRITE_RAISED_CONDITIONS_MAX`.
+    /// Like [`Query::fetch`], but inside a transaction, whose own writes it sees. A concurrent
+    /// insert into the range is a conflict. Each row that is read through an index counts towards
+    /// `limits::WRITE_RAISED_CONDITIONS_MAX`.
     pub async fn fetch_in(self, tx: &mut Transaction) -> Result<Vec<(K, V)>, Error> {
         self.collect(Some(tx)).await
     }
 
-    /// Streams the selected rows, reading one page at a time. A row that does not decode yields an error, and the stream
-    /// continues. After any other error, the stream ends.
+    /// Streams the selected rows, reading one page at a time. A row that does not decode yields an
+    /// error, and the stream continues. After any other error, the stream ends.
     pub fn stream(self) -> TableStream<(K, V)> {
         let rows = Arc::clone(&self.table.raw).stream(self.index.clone(), self.selection(), None);
         let table = self.table;
-        TableStream::new(rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed())
+        TableStream::new(
+            rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed(),
+        )
     }
 
-    /// Returns the number of rows that [`Query::fetch`] would return, in constant memory. A query of a table reads only keys.
-    /// A query of an index also reads the rows, to verify its entries.
+    /// Returns the number of rows that [`Query::fetch`] would return, in constant memory. A query
+    /// of a table reads only keys. A query of an index also reads the rows, to verify its entries.
     pub async fn count(self) -> Result<u64, Error> {
         Arc::clone(&self.table.raw).count(None, self.index.clone(), self.selection()).await
     }
 
-    /// Like [`Query::count`], but inside a transaction, with the conflicts and limits of [`Query::fetch_in`].
+    /// Like [`Query::count`], but inside a transaction, with the conflicts and limits of
+    /// [`Query::fetch_in`].
     pub async fn count_in(self, tx: &mut Transaction) -> Result<u64, Error> {
         Arc::clone(&self.table.raw).count(Some(tx), self.index.clone(), self.selection()).await
     }
 
-    /// Deletes the selected rows and their index entries, and returns the number of rows. It works page by page while writers
-    /// continue, and checks each row again in the transaction that deletes it. A row that has left the selection therefore
-    /// survives, and one that enters it during the call may survive too.
+    /// Deletes the selected rows and their index entries, and returns the number of rows. It works
+    /// page by page while writers continue, and checks each row again in the transaction that
+    /// deletes it. A row that has left the selection therefore survives, and one that enters it
+    /// during the call may survive too.
     ///
-    /// **The call is not atomic.** If it fails or is cancelled, some rows may have been deleted, and it can be repeated. For an
-    /// atomic delete, use [`Query::fetch_in`] and [`Table::delete_in`](crate::Table::delete_in).
+    /// **The call is not atomic.** If it fails or is cancelled, some rows may have been deleted,
+    /// and it can be repeated. For an atomic delete, use [`Query::fetch_in`] and
+    /// [`Table::delete_in`](crate::Table::delete_in).
     ///
-    /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all others, and then fails with
-    /// `ErrorKind::Undecodable`.
+    /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all
+    /// others, and then fails with `ErrorKind::Undecodable`.
     #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
     pub async fn delete(self) -> Result<u64, Error> {
         self.table.raw.delete_all(self.index.as_deref(), self.selection()).await
     }
 
-    /// Undoes changes and deletions: puts back the rows that the query selected at an earlier version, exactly as they were, and
-    /// maintains the indexes. Rows that were created since then stay. A row that had a TTL comes back only if it still exists.
-    /// Returns the number of rows that it has written.
+    /// Undoes changes and deletions: puts back the rows that the query selected at an earlier
+    /// version, exactly as they were, and maintains the indexes. Rows that were created since then
+    /// stay. A row that had a TTL comes back only if it still exists. Returns the number of rows
+    /// that it has written.
     ///
-    /// **The call is not atomic,** and can be repeated. A row stays as it is if its unique value now belongs to a row that is not
-    /// reverted, or if it does not decode. The call then completes all others, and fails with the error for the first such row.
+    /// **The call is not atomic,** and can be repeated. A row stays as it is if its unique value
+    /// now belongs to a row that is not reverted, or if it does not decode. The call then completes
+    /// all others, and fails with the error for the first such row.
     ///
-    /// Fails with `ErrorKind::Version` if the version is no longer retained, and with `Invalid` if the table was upgraded since.
+    /// Fails with `ErrorKind::Version` if the version is no longer retained, and with `Invalid` if
+    /// the table was upgraded since.
     #[doc(alias = "undo", alias = "undelete")]
     pub async fn revert_to(self, version: Version) -> Result<u64, Error> {
         let table = &self.table;
@@ -178,9 +209,20 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     }
 
     /// Decodes a row once, both to verify its entry and for the caller.
-    fn decode_if_found(&self, index: &RawIndex, selection: &Span, entry_key: &Bytes, row: &Row) -> Result<Option<(K, V)>, Error> {
+    fn decode_if_found(
+        &self,
+        index: &RawIndex,
+        selection: &Span,
+        entry_key: &Bytes,
+        row: &Row,
+    ) -> Result<Option<(K, V)>, Error> {
         let (key, value) = self.table.row(&row.key, &row.value)?;
-        let is_found = self.table.raw.is_decoded_found_at(index, selection, (&row.key, &value as &dyn Any), entry_key)?;
+        let is_found = self.table.raw.is_decoded_found_at(
+            index,
+            selection,
+            (&row.key, &value as &dyn Any),
+            entry_key,
+        )?;
         Ok(is_found.then_some((key, value)))
     }
 
@@ -188,7 +230,8 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         let selection = self.selection();
         if let Some(index) = self.index.as_ref().filter(|_| tx.is_none())
             && let Some(lookup) = self.table.raw.short_lookup(index, &selection).await?
-            && let Some(rows) = lookup.select(|entry_key, row| self.decode_if_found(index, &selection, &entry_key, &row))
+            && let Some(rows) = lookup
+                .select(|entry_key, row| self.decode_if_found(index, &selection, &entry_key, &row))
         {
             return Ok(rows);
         }

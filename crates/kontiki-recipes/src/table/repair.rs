@@ -1,7 +1,8 @@
 //! Compares an index with the rows, and corrects it, while writers continue.
 //!
-//! The comparison moves to a new snapshot every few seconds, so it can safely run for longer than the history retention period.
-//! Each correction is a transaction that reads the row and the index entry again.
+//! The comparison moves to a new snapshot every few seconds, so it can safely run for longer than
+//! the history retention period. Each correction is a transaction that reads the row and the index
+//! entry again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 const MISMATCHES_MAX: usize = 1000;
 /// The maximum number of concurrent corrections.
 const REPAIRS_MAX: usize = 64;
-/// How long a comparison reads from one snapshot before it takes a new one. A new snapshot can cost a Raft log entry in each
-/// partition of the table.
+/// How long a comparison reads from one snapshot before it takes a new one. A new snapshot can cost
+/// a Raft log entry in each partition of the table.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The way in which an index differs from the rows.
@@ -30,7 +31,8 @@ const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(5);
 pub enum MismatchKind {
     /// A row lacks its index entry, so lookups do not find it.
     Missing,
-    /// An index entry points to a row that is absent or has another value. Lookups ignore the entry.
+    /// An index entry points to a row that is absent or has another value. Lookups ignore the
+    /// entry.
     Stale,
     /// Another row holds this row's value in a unique index.
     Duplicate,
@@ -46,7 +48,8 @@ pub(super) struct RawMismatch {
     entry_key: Bytes,
 }
 
-/// The progress of comparing an index with its table. The index entries are scanned first, and then the rows.
+/// The progress of comparing an index with its table. The index entries are scanned first, and then
+/// the rows.
 struct Comparison<'a> {
     table: &'a RawTable,
     index: &'a RawIndex,
@@ -57,14 +60,23 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(table: &'a RawTable, index: &'a RawIndex) -> Self {
-        Self { table, index, entries: Span::prefix(&index.entries), rows: Span::prefix(&table.rows), snapshot: None }
+        Self {
+            table,
+            index,
+            entries: Span::prefix(&index.entries),
+            rows: Span::prefix(&table.rows),
+            snapshot: None,
+        }
     }
 
     /// Returns the mismatches of the next page, or `None` after the last page.
     async fn next(&mut self) -> Result<Option<Vec<RawMismatch>>, Error> {
-        if let Some((version, _)) = self.snapshot.filter(|(_, taken)| taken.elapsed() < SNAPSHOT_AGE_MAX) {
+        if let Some((version, _)) =
+            self.snapshot.filter(|(_, taken)| taken.elapsed() < SNAPSHOT_AGE_MAX)
+        {
             match self.next_at(version).await {
-                // The snapshot has expired, because the cluster retains less history than `SNAPSHOT_AGE_MAX`. Take a new one.
+                // The snapshot has expired, because the cluster retains less history than
+                // `SNAPSHOT_AGE_MAX`. Take a new one.
                 Err(error) if error.kind() == ErrorKind::Version => {}
                 page => return page,
             }
@@ -78,34 +90,58 @@ impl<'a> Comparison<'a> {
     async fn next_at(&mut self, version: Version) -> Result<Option<Vec<RawMismatch>>, Error> {
         let in_entries = !self.entries.is_empty();
         let span = if in_entries { &self.entries } else { &self.rows };
-        let options = span.options().level(ReadLevel::Snapshot(version)).limit(PAGE_KEYS_MAX as u64);
-        let Some(page) = self.table.client.scan_pages(options).try_next().await? else { return Ok(None) };
+        let options =
+            span.options().level(ReadLevel::Snapshot(version)).limit(PAGE_KEYS_MAX as u64);
+        let Some(page) = self.table.client.scan_pages(options).try_next().await? else {
+            return Ok(None);
+        };
         let source = Source::Snapshot(&self.table.client, version);
-        let found = if in_entries { self.of_entries(source, page.rows).await? } else { self.of_rows(source, page.rows).await? };
+        let found = if in_entries {
+            self.of_entries(source, page.rows).await?
+        } else {
+            self.of_rows(source, page.rows).await?
+        };
         let span = if in_entries { &mut self.entries } else { &mut self.rows };
         span.start = page.resume.unwrap_or_else(|| span.end.clone());
         Ok(Some(found))
     }
 
-    async fn of_entries(&self, mut source: Source<'_>, entries: Vec<Row>) -> Result<Vec<RawMismatch>, Error> {
-        let mut rows = Fetcher::new(entries.into_iter().map(|entry| (self.table.target(&entry), entry)).collect());
+    async fn of_entries(
+        &self,
+        mut source: Source<'_>,
+        entries: Vec<Row>,
+    ) -> Result<Vec<RawMismatch>, Error> {
+        let mut rows = Fetcher::new(
+            entries.into_iter().map(|entry| (self.table.target(&entry), entry)).collect(),
+        );
         let mut found = Vec::new();
         while let Some((entry, row)) = rows.next(&mut source).await? {
             if !row.is_some_and(|row| self.table.confirms(self.index, &row, &entry.key)) {
-                found.push(RawMismatch { kind: MismatchKind::Stale, row_key: self.table.target(&entry), entry_key: entry.key });
+                found.push(RawMismatch {
+                    kind: MismatchKind::Stale,
+                    row_key: self.table.target(&entry),
+                    entry_key: entry.key,
+                });
             }
         }
         Ok(found)
     }
 
-    async fn of_rows(&self, mut source: Source<'_>, rows: Vec<Row>) -> Result<Vec<RawMismatch>, Error> {
+    async fn of_rows(
+        &self,
+        mut source: Source<'_>,
+        rows: Vec<Row>,
+    ) -> Result<Vec<RawMismatch>, Error> {
         let mut found = Vec::new();
         let mut expected = VecDeque::new();
         let mut taken = VecDeque::new();
         for row in rows {
-            let mismatch = |kind, entry_key| RawMismatch { kind, row_key: row.key.clone(), entry_key };
+            let mismatch =
+                |kind, entry_key| RawMismatch { kind, row_key: row.key.clone(), entry_key };
             match self.table.storable_entries(self.index, &row.key, &row.value) {
-                Ok(keys) => expected.extend(keys.into_iter().map(|key| (key.clone(), mismatch(MismatchKind::Missing, key)))),
+                Ok(keys) => expected.extend(
+                    keys.into_iter().map(|key| (key.clone(), mismatch(MismatchKind::Missing, key))),
+                ),
                 Err(_) => found.push(mismatch(MismatchKind::Invalid, Bytes::new())),
             }
         }
@@ -121,7 +157,9 @@ impl<'a> Comparison<'a> {
 
         let mut owners = Fetcher::new(taken);
         while let Some((mut mismatch, owner)) = owners.next(&mut source).await? {
-            if owner.is_some_and(|owner| self.table.confirms(self.index, &owner, &mismatch.entry_key)) {
+            if owner
+                .is_some_and(|owner| self.table.confirms(self.index, &owner, &mismatch.entry_key))
+            {
                 mismatch.kind = MismatchKind::Duplicate;
             }
             found.push(mismatch);
@@ -131,18 +169,24 @@ impl<'a> Comparison<'a> {
 }
 
 impl RawTable {
-    pub(super) fn check<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<Vec<RawMismatch>, Error>> {
+    pub(super) fn check<'a>(
+        &'a self,
+        index: &'a RawIndex,
+    ) -> BoxFuture<'a, Result<Vec<RawMismatch>, Error>> {
         Box::pin(async move {
             let mut comparison = Comparison::new(self, index);
             let mut found = Vec::new();
             while found.len() < MISMATCHES_MAX
                 && let Some(page) = comparison.next().await?
             {
-                // Copy the keys, because each original key would keep the buffer of its whole page alive.
-                found.extend(page.into_iter().map(|RawMismatch { kind, row_key, entry_key }| RawMismatch {
-                    kind,
-                    row_key: row_key.to_vec().into(),
-                    entry_key: entry_key.to_vec().into(),
+                // Copy the keys, because each original key would keep the buffer of its whole page
+                // alive.
+                found.extend(page.into_iter().map(|RawMismatch { kind, row_key, entry_key }| {
+                    RawMismatch {
+                        kind,
+                        row_key: row_key.to_vec().into(),
+                        entry_key: entry_key.to_vec().into(),
+                    }
                 }));
             }
             found.truncate(MISMATCHES_MAX);
@@ -157,7 +201,8 @@ impl RawTable {
             let mut first_error = None;
             while let Some(page) = comparison.next().await? {
                 for mismatches in page.chunks(REPAIRS_MAX) {
-                    let repairs: Vec<_> = mismatches.iter().map(|mismatch| self.repair(index, mismatch)).collect();
+                    let repairs: Vec<_> =
+                        mismatches.iter().map(|mismatch| self.repair(index, mismatch)).collect();
                     for result in join_all(repairs).await {
                         match result {
                             Err(error)
@@ -186,8 +231,14 @@ impl RawTable {
         self.client.transact(async |tx| self.repair_in(tx, index, mismatch).await).await
     }
 
-    async fn repair_in(&self, tx: &mut Transaction, index: &RawIndex, mismatch: &RawMismatch) -> Result<bool, Error> {
-        // Another version may have an index of the same name but of the other kind, whose entries look stale to this one.
+    async fn repair_in(
+        &self,
+        tx: &mut Transaction,
+        index: &RawIndex,
+        mismatch: &RawMismatch,
+    ) -> Result<bool, Error> {
+        // Another version may have an index of the same name but of the other kind, whose entries
+        // look stale to this one.
         let admitted = self.admit(tx, self.version_for("an index")?).await?;
         if admitted.is_changed {
             self.put_schema(tx, &admitted.schema);
@@ -195,7 +246,8 @@ impl RawTable {
 
         let RawMismatch { kind, row_key, entry_key } = mismatch;
         if *kind == MismatchKind::Stale {
-            let is_stale = tx.get(entry_key.clone()).await?.is_some() && self.owner_in(tx, index, entry_key).await?.is_none();
+            let is_stale = tx.get(entry_key.clone()).await?.is_some()
+                && self.owner_in(tx, index, entry_key).await?.is_none();
             if is_stale {
                 tx.delete(entry_key.clone());
             }

@@ -1,7 +1,9 @@
-//! The schema record of a versioned table, which says who may write, and which indexes are complete.
+//! The schema record of a versioned table, which says who may write, and which indexes are
+//! complete.
 //!
-//! **Invariant:** every put maintains each index that the record lists. A write is conditional on the record or on a witness
-//! for it. A writer that lacks a listed index removes that index from the record in the same commit.
+//! **Invariant:** every put maintains each index that the record lists. A write is conditional on
+//! the record or on a witness for it. A writer that lacks a listed index removes that index from
+//! the record in the same commit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +21,12 @@ use super::layout::{RawIndex, RawTable, Span};
 use super::witness::Witness;
 use crate::schema_error::SchemaError;
 
-/// Takes the place of the record while a table is restored. Kontiki 0.1.12 rejects it too, and quotes the field in its error.
+/// Takes the place of the record while a table is restored. Kontiki 0.1.12 rejects it too, and
+/// quotes the field in its error.
 pub(super) const RESTORING: &str = r#"{"a restore of this table has not finished":true}"#;
 
-/// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it must not be ignored.
+/// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it
+/// must not be ignored.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Schema {
@@ -31,7 +35,8 @@ pub(super) struct Schema {
     /// The version whose indexes are listed.
     pub(super) version: u32,
     pub(super) indexes: BTreeMap<String, Listed>,
-    /// The CRC-32 of the key of a row whose writers must pause, because they keep an upgrade from committing.
+    /// The CRC-32 of the key of a row whose writers must pause, because they keep an upgrade from
+    /// committing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) contended: Option<u32>,
 }
@@ -61,7 +66,8 @@ pub(super) struct Admitted {
     pub(super) is_changed: bool,
 }
 
-/// Lets a write rely on a record that an earlier call has read. The write must be conditional on the witness, or else on the record.
+/// Lets a write rely on a record that an earlier call has read. The write must be conditional on
+/// the witness, or else on the record.
 pub(super) struct Permit {
     pub(super) record: Arc<Record>,
     pub(super) witness: Option<Witness>,
@@ -91,7 +97,8 @@ impl RawTable {
     pub(super) fn parse_schema(&self, row: &Row) -> Result<Schema, Error> {
         if row.value == RESTORING {
             let why = format!(
-                "the table `{}` is being restored from a backup; wait, or run `kontiki restore` again if it was interrupted",
+                "the table `{}` is being restored from a backup; wait, or run `kontiki restore` \
+                 again if it was interrupted",
                 self.name
             );
             return Err(Error::new(ErrorKind::Unavailable, why));
@@ -99,8 +106,8 @@ impl RawTable {
 
         serde_json::from_slice(&row.value).map_err(|why| {
             let why = format!(
-                "the key `{}/.schema` is not a schema record that this release can read: {why}; use a newer release of Kontiki, \
-                 or delete the key and call `Table::upgrade`",
+                "the key `{}/.schema` is not a schema record that this release can read: {why}; \
+                 use a newer release of Kontiki, or delete the key and call `Table::upgrade`",
                 self.name
             );
             Reject::invalid(why).into()
@@ -108,13 +115,23 @@ impl RawTable {
     }
 
     pub(super) fn put_schema(&self, tx: &mut Transaction, schema: &Schema) {
-        tx.put(self.schema_key.clone(), serde_json::to_vec(schema).expect("JSON can hold every schema"));
+        tx.put(
+            self.schema_key.clone(),
+            serde_json::to_vec(schema).expect("JSON can hold every schema"),
+        );
     }
 
     /// Checks that this handle may write, and makes the transaction conditional on the record.
-    pub(super) async fn admit(&self, tx: &mut Transaction, version: u32) -> Result<Admitted, Error> {
+    pub(super) async fn admit(
+        &self,
+        tx: &mut Transaction,
+        version: u32,
+    ) -> Result<Admitted, Error> {
         let Some(row) = tx.get(self.schema_key.clone()).await? else {
-            return Ok(Admitted { schema: self.first_schema(version, tx.time_left()).await?, is_changed: true });
+            return Ok(Admitted {
+                schema: self.first_schema(version, tx.time_left()).await?,
+                is_changed: true,
+            });
         };
         let admitted = self.admit_record(&row, version)?;
         self.remember(row, &admitted, version);
@@ -130,7 +147,12 @@ impl RawTable {
 
         let is_settled = !is_changed && schema.contended.is_none() && row.version != Version::ZERO;
         let is_finished = self.seal().iter().all(|index| schema.is_finished(index));
-        let record = Record { row, is_own: schema.version == version, has_indexes: !schema.indexes.is_empty(), is_finished };
+        let record = Record {
+            row,
+            is_own: schema.version == version,
+            has_indexes: !schema.indexes.is_empty(),
+            is_finished,
+        };
         hints.record = is_settled.then(|| Arc::new(record));
     }
 
@@ -140,21 +162,24 @@ impl RawTable {
         let table = &self.name;
         if version < schema.min_version {
             let why = format!(
-                "the table `{table}` was upgraded to version {0}, so version {version} may no longer write; deploy a program \
-                 with version {0} or higher",
+                "the table `{table}` was upgraded to version {0}, so version {version} may no \
+                 longer write; deploy a program with version {0} or higher",
                 schema.min_version
             );
             return Err(Error::with_source(ErrorKind::Invalid, why, SchemaError::Outdated));
         }
 
-        let maintained: BTreeMap<_, _> =
-            self.seal().iter().filter_map(|index| Some((index.name.clone(), schema.listed(index)?))).collect();
+        let maintained: BTreeMap<_, _> = self
+            .seal()
+            .iter()
+            .filter_map(|index| Some((index.name.clone(), schema.listed(index)?)))
+            .collect();
         let lacking = schema.indexes.iter().find(|(name, _)| !maintained.contains_key(*name));
         if let Some((name, listed)) = lacking.filter(|_| version == schema.version) {
             let kind = if listed.unique { "unique" } else { "non-unique" };
             let why = format!(
-                "version {version} of the table `{table}` has the {kind} index `{name}`, but this handle does not; declare that \
-                 index, or raise the version to remove it"
+                "version {version} of the table `{table}` has the {kind} index `{name}`, but this \
+                 handle does not; declare that index, or raise the version to remove it"
             );
             return Err(Reject::invalid(why).into());
         }
@@ -164,20 +189,27 @@ impl RawTable {
         Ok(Admitted { schema, is_changed })
     }
 
-    /// Returns the record for a table that has none. The indexes of an empty table are complete. The scan need not be part of the
-    /// transaction, because a concurrent first put conflicts on the record.
+    /// Returns the record for a table that has none. The indexes of an empty table are complete.
+    /// The scan need not be part of the transaction, because a concurrent first put conflicts on
+    /// the record.
     async fn first_schema(&self, version: u32, timeout: Duration) -> Result<Schema, Error> {
         let client = self.client.with_timeout(timeout);
-        let is_empty = client.scan(Span::prefix(&self.rows).options().keys_only().limit(1)).try_next().await?.is_none();
+        let is_empty = client
+            .scan(Span::prefix(&self.rows).options().keys_only().limit(1))
+            .try_next()
+            .await?
+            .is_none();
         let finished = self.seal().iter().filter(|_| is_empty);
-        let indexes = finished.map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true })).collect();
+        let indexes = finished
+            .map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true }))
+            .collect();
         Ok(Schema { min_version: 0, version, indexes, contended: None })
     }
 
     pub(super) fn unfinished(&self, index: &RawIndex) -> Error {
         let why = format!(
-            "the index `{}` of the table `{}` is not finished, so a lookup could miss rows; call `Table::upgrade` once all \
-             writers declare the index",
+            "the index `{}` of the table `{}` is not finished, so a lookup could miss rows; call \
+             `Table::upgrade` once all writers declare the index",
             index.name, self.name
         );
         Error::with_source(ErrorKind::Invalid, why, SchemaError::UnfinishedIndex)

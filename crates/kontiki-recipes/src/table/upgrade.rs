@@ -4,8 +4,8 @@
 //!   shut out lower versions --> revoke the witnesses --> rewrite and index the rows --> delete stale entries --> finish
 //! ```
 //!
-//! **Invariant:** each page commits together with the position after it. A row is therefore changed at most once for each
-//! version, however many upgrades run or are interrupted.
+//! **Invariant:** each page commits together with the position after it. A row is therefore changed
+//! at most once for each version, however many upgrades run or are interrupted.
 
 mod pipeline;
 
@@ -28,7 +28,8 @@ use super::schema::{Admitted, Listed, Schema};
 use super::witness::is_position;
 use crate::calls::RETRY_AFTER;
 
-/// The maximum number of keys in a page. Pages shrink if they conflict with writers, or exceed a limit of transactions.
+/// The maximum number of keys in a page. Pages shrink if they conflict with writers, or exceed a
+/// limit of transactions.
 const PAGE_KEYS_MAX: u64 = 256;
 /// After this many conflicts of a page with one row, that row's writers are asked to pause.
 const CONFLICTS_MAX: u32 = 2;
@@ -40,12 +41,14 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 /// Returns the new value of a row.
 pub(super) type Change<'a> = &'a (dyn Fn(&Row) -> Result<Bytes, Error> + Sync);
 
-/// The content of `NAME/.upgrade`. It is not part of the schema record, because each change of that conflicts with all writers.
+/// The content of `NAME/.upgrade`. It is not part of the schema record, because each change of that
+/// conflicts with all writers.
 #[derive(Clone, PartialEq, Eq)]
 struct Position {
     /// The row or index entry at which the next page starts.
     next: Bytes,
-    /// The rows before this key have been changed. It is ahead of `next` if they are visited again for another index.
+    /// The rows before this key have been changed. It is ahead of `next` if they are visited again
+    /// for another index.
     changed_until: Bytes,
 }
 
@@ -87,7 +90,8 @@ struct Upgrade<'a> {
     conflicts: u32,
     /// The version of the record after which this call has last revoked the witnesses.
     revoked_after: Version,
-    /// Whether a finished index has lacked an entry. Its function may have changed, so it may have stale entries too.
+    /// Whether a finished index has lacked an entry. Its function may have changed, so it may have
+    /// stale entries too.
     has_found_missing: AtomicBool,
     rewritten: u64,
     /// When the position last moved.
@@ -126,14 +130,20 @@ impl Upgrade<'_> {
                 Ok(Step::Revoked(record)) => self.revoked_after = record,
                 Ok(Step::Advanced(position, rows)) => {
                     self.note_progress(position.clone(), rows);
-                    self.page_keys = (self.page_keys + self.page_keys.div_ceil(4)).min(PAGE_KEYS_MAX);
+                    self.page_keys =
+                        (self.page_keys + self.page_keys.div_ceil(4)).min(PAGE_KEYS_MAX);
 
-                    // After a failure of the pipeline, several transactions must succeed before it gets another chance.
+                    // After a failure of the pipeline, several transactions must succeed before it
+                    // gets another chance.
                     if self.page_keys == PAGE_KEYS_MAX
                         && self.is_amid_rows(&position)
                         && let Err(error) = self.pipeline(position).await
                     {
-                        tracing::debug!(%error, table = self.table.name, "an upgrade continues with transactions");
+                        tracing::debug!(
+                            %error,
+                            table = self.table.name,
+                            "an upgrade continues with transactions"
+                        );
                         self.page_keys /= 2;
                     }
                 }
@@ -144,7 +154,11 @@ impl Upgrade<'_> {
                 // Smaller pages also single out a bad row, and commit those before it.
                 Err(_) if self.page_keys > 1 && !is_stalled => self.page_keys /= 2,
                 Err(error) if !error.is_transient() || is_stalled => return Err(error),
-                Err(error) if error.kind() == ErrorKind::Conflict && self.conflicts < CONFLICTS_MAX => self.conflicts += 1,
+                Err(error)
+                    if error.kind() == ErrorKind::Conflict && self.conflicts < CONFLICTS_MAX =>
+                {
+                    self.conflicts += 1
+                }
                 Err(_) => sleep(RETRY_AFTER / 4).await,
             }
         }
@@ -157,12 +171,16 @@ impl Upgrade<'_> {
         self.rewritten += rewritten;
     }
 
-    /// Runs a step once. A conflict is returned instead of retried, so that the next page can be smaller.
+    /// Runs a step once. A conflict is returned instead of retried, so that the next page can be
+    /// smaller.
     fn attempt(&self) -> BoxFuture<'_, Result<Step, Error>> {
         Box::pin(async move {
             let first_run = Mutex::new(Some(()));
             let conflict = || {
-                let why = format!("writers keep the upgrade of the table `{}` from committing; call it again", self.table.name);
+                let why = format!(
+                    "writers keep the upgrade of the table `{}` from committing; call it again",
+                    self.table.name
+                );
                 Error::new(ErrorKind::Conflict, why)
             };
             let stepped = self.table.client.transact(async |tx| {
@@ -180,19 +198,29 @@ impl Upgrade<'_> {
     async fn step(&self, tx: &mut Transaction) -> Result<Step, Error> {
         let table = self.table;
         let position_key = table.position_key.clone();
-        let stored = tx.batch_get([&table.schema_key[..], &position_key[..]]).await?.pop().flatten();
+        let stored =
+            tx.batch_get([&table.schema_key[..], &position_key[..]]).await?.pop().flatten();
         let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
         let before = schema.clone();
         let has_begun = self.has_begun(&schema);
-        let record = tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
+        let record =
+            tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
         let step = match stored.filter(is_position).map(|row| self.parse(&row)).transpose()? {
-            Some(position) if has_begun && self.seen.as_ref() != Some(&position) => Step::Overtaken(position),
+            Some(position) if has_begun && self.seen.as_ref() != Some(&position) => {
+                Step::Overtaken(position)
+            }
             // An upgrade revokes the witnesses before it moves the position beyond the first row.
-            Some(position) if has_begun && position.next == table.rows.as_ref() && record != self.revoked_after => {
+            Some(position)
+                if has_begun
+                    && position.next == table.rows.as_ref()
+                    && record != self.revoked_after =>
+            {
                 Step::Revoked(record)
             }
             Some(position) if has_begun => self.advance(tx, &mut schema, position).await?,
-            None if has_begun && schema.indexes.values().all(|listed| listed.finished) => return Ok(Step::Finished),
+            None if has_begun && schema.indexes.values().all(|listed| listed.finished) => {
+                return Ok(Step::Finished);
+            }
             position => Step::Advanced(self.begin(&mut schema, position)?, 0),
         };
         match &step {
@@ -207,7 +235,8 @@ impl Upgrade<'_> {
     }
 
     fn has_begun(&self, schema: &Schema) -> bool {
-        schema.min_version == self.version && self.table.seal().iter().all(|index| schema.listed(index).is_some())
+        schema.min_version == self.version
+            && self.table.seal().iter().all(|index| schema.listed(index).is_some())
     }
 
     /// Returns whether the first page of rows is done, but not the last.
@@ -218,13 +247,19 @@ impl Upgrade<'_> {
     /// Returns the position after a page of rows that ends at `next`.
     fn after_rows(&self, position: &Position, next: Bytes) -> Position {
         let changed_until = position.changed_until.clone().max(next.clone());
-        Position { next: if next < self.table.rows.range().1 { next } else { Bytes::new() }, changed_until }
+        Position {
+            next: if next < self.table.rows.range().1 { next } else { Bytes::new() },
+            changed_until,
+        }
     }
 
     fn parse(&self, row: &Row) -> Result<Position, Error> {
         let damaged = |_| {
             let name = &self.table.name;
-            Reject::invalid(format!("the key `{name}/.upgrade` is damaged; delete it and `{name}/.schema`, and upgrade again"))
+            Reject::invalid(format!(
+                "the key `{name}/.upgrade` is damaged; delete it and `{name}/.schema`, and upgrade \
+                 again"
+            ))
         };
         let (next, changed_until) = Key::decode(&row.value).map_err(damaged)?;
         Ok(Position { next, changed_until })
@@ -233,30 +268,44 @@ impl Upgrade<'_> {
     fn begin(&self, schema: &mut Schema, earlier: Option<Position>) -> Result<Position, Error> {
         if self.seen.is_some() {
             let why = format!(
-                "a program without the indexes of version {} has written to the table `{}` during the upgrade; finish its \
-                 rollout or rollback, and upgrade again",
+                "a program without the indexes of version {} has written to the table `{}` during \
+                 the upgrade; finish its rollout or rollback, and upgrade again",
                 self.version, self.table.name
             );
             return Err(Reject::invalid(why).into());
         }
         let (start, end) = self.table.rows.range();
         let is_new = schema.min_version < self.version;
-        let changed_until = if is_new { start.clone() } else { earlier.map_or(end, |earlier| earlier.changed_until) };
+        let changed_until = if is_new {
+            start.clone()
+        } else {
+            earlier.map_or(end, |earlier| earlier.changed_until)
+        };
         schema.min_version = self.version;
         schema.version = self.version;
         for index in self.table.seal() {
-            schema.indexes.entry(index.name.clone()).or_insert(Listed { unique: index.is_unique, finished: false });
+            schema
+                .indexes
+                .entry(index.name.clone())
+                .or_insert(Listed { unique: index.is_unique, finished: false });
         }
         Ok(Position { next: start, changed_until })
     }
 
-    /// Processes the page at a position. The rows come first, and then the indexes in the order of their keys.
-    async fn advance(&self, tx: &mut Transaction, schema: &mut Schema, position: Position) -> Result<Step, Error> {
+    /// Processes the page at a position. The rows come first, and then the indexes in the order of
+    /// their keys.
+    async fn advance(
+        &self,
+        tx: &mut Transaction,
+        schema: &mut Schema,
+        position: Position,
+    ) -> Result<Step, Error> {
         let table = self.table;
         let paused = schema.contended.take();
         let in_rows = position.next.starts_with(table.rows.as_ref());
         let left = table.seal().iter().filter(|index| position.next < index.entries.range().1);
-        let left = left.filter(|index| !schema.is_finished(index) || self.has_found_missing.load(Relaxed));
+        let left =
+            left.filter(|index| !schema.is_finished(index) || self.has_found_missing.load(Relaxed));
         let index = left.min_by_key(|index| index.entries.clone());
         let (start, end) = match index {
             _ if in_rows => table.rows.range(),
@@ -267,9 +316,14 @@ impl Upgrade<'_> {
             }
         };
 
-        let Page { rows: page, next, .. } = self.page(start.max(position.next.clone()), end, self.page_keys).await?;
+        let Page { rows: page, next, .. } =
+            self.page(start.max(position.next.clone()), end, self.page_keys).await?;
         if let Some(first) = page.first().filter(|_| self.conflicts >= CONFLICTS_MAX) {
-            let contended = Some(crc32fast::hash(&if in_rows { first.key.clone() } else { table.target(first) }));
+            let contended = Some(crc32fast::hash(&if in_rows {
+                first.key.clone()
+            } else {
+                table.target(first)
+            }));
             if contended != paused {
                 schema.contended = contended;
                 return Ok(Step::PausedWriters);
@@ -285,8 +339,8 @@ impl Upgrade<'_> {
         Ok(Step::Advanced(self.after_rows(&position, next), rewritten))
     }
 
-    /// Returns the first page of a range. The scan is not part of the transaction, because only writers of the new version can
-    /// still insert keys.
+    /// Returns the first page of a range. The scan is not part of the transaction, because only
+    /// writers of the new version can still insert keys.
     async fn page(&self, start: Bytes, mut end: Bytes, keys_max: u64) -> Result<Page, Error> {
         // A scan over several partitions would cost a log entry in each of them, for every page.
         let client = &self.table.client;
@@ -296,8 +350,12 @@ impl Upgrade<'_> {
         {
             end = partition.range.end.slice(key::NAMESPACE_PREFIX_BYTES..);
         }
-        let page = client.scan_pages(ScanOptions::range(start, end.clone()).limit(keys_max)).try_next().await?;
-        let (rows, resume, version) = page.map(|page| (page.rows, page.resume, page.version)).unwrap_or_default();
+        let page = client
+            .scan_pages(ScanOptions::range(start, end.clone()).limit(keys_max))
+            .try_next()
+            .await?;
+        let (rows, resume, version) =
+            page.map(|page| (page.rows, page.resume, page.version)).unwrap_or_default();
         Ok(Page { rows, next: resume.unwrap_or(end), version })
     }
 
@@ -314,7 +372,13 @@ impl Upgrade<'_> {
         }
     }
 
-    async fn rewrite(&self, tx: &mut Transaction, schema: &Schema, page: Vec<Row>, changed_until: &Bytes) -> Result<u64, Error> {
+    async fn rewrite(
+        &self,
+        tx: &mut Transaction,
+        schema: &Schema,
+        page: Vec<Row>,
+        changed_until: &Bytes,
+    ) -> Result<u64, Error> {
         let mut edits = Vec::new();
         let mut rewritten = 0;
         let keys: Vec<_> = page.into_iter().map(|row| row.key).collect();
@@ -326,7 +390,8 @@ impl Upgrade<'_> {
                 rewritten += 1;
             }
         }
-        // Each edit must see those before it, because two rows of the page may have the same unique value.
+        // Each edit must see those before it, because two rows of the page may have the same unique
+        // value.
         for edit in self.table.prepare(tx, edits).await? {
             self.note_missing(schema, &edit);
             if self.table.is_needed(tx, &edit).await? {
@@ -336,10 +401,16 @@ impl Upgrade<'_> {
         Ok(rewritten)
     }
 
-    async fn sweep(&self, tx: &mut Transaction, index: &RawIndex, page: Vec<Row>) -> Result<(), Error> {
+    async fn sweep(
+        &self,
+        tx: &mut Transaction,
+        index: &RawIndex,
+        page: Vec<Row>,
+    ) -> Result<(), Error> {
         let table = self.table;
         let mut suspects = Vec::new();
-        let mut rows = Fetcher::new(page.into_iter().map(|entry| (table.target(&entry), entry)).collect());
+        let mut rows =
+            Fetcher::new(page.into_iter().map(|entry| (table.target(&entry), entry)).collect());
         while let Some((entry, row)) = rows.next(&mut Source::Latest(&table.client)).await? {
             if !row.is_some_and(|row| table.confirms(index, &row, &entry.key)) {
                 suspects.push([table.target(&entry), entry.key]);

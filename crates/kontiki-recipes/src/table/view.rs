@@ -12,7 +12,8 @@ use super::layout::RawTable;
 use super::schema::{RESTORING, Schema};
 use super::witness::is_position;
 
-/// The number of rows that are read at once for the entries of an index. Each may have the largest size of a value.
+/// The number of rows that are read at once for the entries of an index. Each may have the largest
+/// size of a value.
 const READS_AT_ONCE: usize = 32;
 const PAGE_ROWS_MAX: u32 = 1024;
 
@@ -76,7 +77,8 @@ pub struct TableRow {
 }
 
 impl TableSchema {
-    /// Returns the write that removes all indexes from the record, if that is unchanged. Lookups then fail until an upgrade.
+    /// Returns the write that removes all indexes from the record, if that is unchanged. Lookups
+    /// then fail until an upgrade.
     pub fn without_indexes(&self) -> WriteBatch {
         let mut schema = self.stored.clone();
         schema.indexes.clear();
@@ -85,15 +87,18 @@ impl TableSchema {
         WriteBatch::new().if_version(key.clone(), *version).put(key.clone(), value)
     }
 
-    /// Returns whether a write to `[start, end)` could make the rows and a listed index differ. An empty `end` is no bound.
+    /// Returns whether a write to `[start, end)` could make the rows and a listed index differ. An
+    /// empty `end` is no bound.
     pub fn is_harmed_by(&self, start: &[u8], end: &[u8]) -> bool {
         let record = &self.record.key[..];
-        let below = |part: &str| [&record[..record.len() - "schema".len()], part.as_bytes()].concat();
+        let below =
+            |part: &str| [&record[..record.len() - "schema".len()], part.as_bytes()].concat();
         let is_before_end = |key: &[u8]| end.is_empty() || key < end;
         let is_whole = start <= &below("index/")[..] && is_before_end(record);
 
         let indexes = self.indexes.iter().map(|index| below(&format!("index/{}/", index.name)));
-        let is_touched = |prefix: Vec<u8>| is_before_end(&prefix) && start < &key::prefix_end(&prefix)[..];
+        let is_touched =
+            |prefix: Vec<u8>| is_before_end(&prefix) && start < &key::prefix_end(&prefix)[..];
         !self.indexes.is_empty() && !is_whole && indexes.chain([below("rows/")]).any(is_touched)
     }
 }
@@ -120,7 +125,8 @@ impl TableView {
         self.0.schema_key.clone()
     }
 
-    /// Replaces the schema record by a marker, so that versioned writes and index lookups fail until a record is put back.
+    /// Replaces the schema record by a marker, so that versioned writes and index lookups fail
+    /// until a record is put back.
     pub async fn close_for_restore(&self) -> Result<(), Error> {
         self.0.client.put(self.schema_key(), RESTORING).await?;
         self.0.witnesses.revoke().await
@@ -128,11 +134,16 @@ impl TableView {
 
     /// Reads the schema record. A plain table has none, nor has a table that was never written.
     pub async fn schema(&self) -> Result<Option<TableSchema>, Error> {
-        let Some(record) = self.0.client.get(self.0.schema_key.clone()).await? else { return Ok(None) };
+        let Some(record) = self.0.client.get(self.0.schema_key.clone()).await? else {
+            return Ok(None);
+        };
         let stored = self.0.parse_schema(&record)?;
         let listed = stored.indexes.iter();
-        let indexes =
-            listed.map(|(name, index)| IndexInfo { name: name.clone(), is_unique: index.unique, is_finished: index.finished });
+        let indexes = listed.map(|(name, index)| IndexInfo {
+            name: name.clone(),
+            is_unique: index.unique,
+            is_finished: index.finished,
+        });
         Ok(Some(TableSchema {
             version: stored.version,
             min_version: stored.min_version,
@@ -149,7 +160,10 @@ impl TableView {
 
     /// Counts the rows, and stops at `limit`.
     pub async fn count(&self, limit: u64) -> Result<u64, Error> {
-        let keys = self.0.client.scan(ScanOptions::under(&self.0.rows).keys_only().limit(limit).not_resumable());
+        let keys = self
+            .0
+            .client
+            .scan(ScanOptions::under(&self.0.rows).keys_only().limit(limit).not_resumable());
         keys.try_fold(0, |count, _| async move { Ok(count + 1) }).await
     }
 
@@ -163,11 +177,15 @@ impl TableView {
         Ok(self.0.client.get(self.stored_key(key)).await?.map(|row| self.by_key(row)))
     }
 
-    /// Streams rows from one snapshot, in constant memory. Fails if the selection names an index that is unknown or unfinished.
+    /// Streams rows from one snapshot, in constant memory. Fails if the selection names an index
+    /// that is unknown or unfinished.
     ///
-    /// An index entry without a row is skipped. One whose row has another value cannot be recognised, and a row with several
-    /// selected values appears once for each.
-    pub async fn rows(&self, selection: RowSelection) -> Result<BoxStream<'static, Result<TableRow, Error>>, Error> {
+    /// An index entry without a row is skipped. One whose row has another value cannot be
+    /// recognised, and a row with several selected values appears once for each.
+    pub async fn rows(
+        &self,
+        selection: RowSelection,
+    ) -> Result<BoxStream<'static, Result<TableRow, Error>>, Error> {
         let view = self.clone();
         let Some(name) = &selection.index else {
             let rows = self.0.client.scan(scan_options(self.0.rows.as_ref(), &selection));
@@ -177,12 +195,18 @@ impl TableView {
         let is_unique = self.finished_index(name).await?.is_unique;
         let prefix = format!("{}/.index/{name}/", self.0.name);
         let version = self.0.snapshot_version(prefix.clone().into()).await?;
-        let entries = self.0.client.scan(scan_options(prefix.as_bytes(), &selection).level(ReadLevel::Snapshot(version)));
+        let entries = self
+            .0
+            .client
+            .scan(scan_options(prefix.as_bytes(), &selection).level(ReadLevel::Snapshot(version)));
         let reads = entries.map_ok(move |entry| {
             let position = entry.key.slice(prefix.len()..);
             view.clone().by_entry(entry, position, is_unique, version)
         });
-        Ok(reads.try_buffered(READS_AT_ONCE).try_filter_map(|row| std::future::ready(Ok(row))).boxed())
+        Ok(reads
+            .try_buffered(READS_AT_ONCE)
+            .try_filter_map(|row| std::future::ready(Ok(row)))
+            .boxed())
     }
 
     async fn finished_index(&self, name: &str) -> Result<IndexInfo, Error> {
@@ -191,15 +215,20 @@ impl TableView {
         let why = match indexes.iter().find(|index| index.name == name) {
             Some(index) if index.is_finished => return Ok(index.clone()),
             Some(_) => format!(
-                "the index `{name}` of the table `{table}` is not finished, so a lookup could miss rows; the application must call \
-                 `Table::upgrade`"
+                "the index `{name}` of the table `{table}` is not finished, so a lookup could miss \
+                 rows; the application must call `Table::upgrade`"
             ),
             None if indexes.is_empty() => {
-                format!("the table `{table}` has no index that all its writers maintain; read it by key")
+                format!(
+                    "the table `{table}` has no index that all its writers maintain; read it by key"
+                )
             }
             None => {
                 let names: Vec<_> = indexes.iter().map(|index| index.name.as_str()).collect();
-                format!("the table `{table}` has no index `{name}`; choose one of {}", names.join(", "))
+                format!(
+                    "the table `{table}` has no index `{name}`; choose one of {}",
+                    names.join(", ")
+                )
             }
         };
         Err(Reject::invalid(why).into())
@@ -210,18 +239,31 @@ impl TableView {
         TableRow { position: key.clone(), key, indexed: None, stored }
     }
 
-    async fn by_entry(self, entry: Row, position: Bytes, is_unique: bool, version: Version) -> Result<Option<TableRow>, Error> {
+    async fn by_entry(
+        self,
+        entry: Row,
+        position: Bytes,
+        is_unique: bool,
+        version: Version,
+    ) -> Result<Option<TableRow>, Error> {
         let key_length = if is_unique { 0 } else { entry.value.len() };
         let indexed = Some(position.slice(..position.len().saturating_sub(key_length)));
-        let row = self.0.client.get_with(self.0.target(&entry), ReadLevel::Snapshot(version)).await?.value;
+        let row = self
+            .0
+            .client
+            .get_with(self.0.target(&entry), ReadLevel::Snapshot(version))
+            .await?
+            .value;
         Ok(row.map(|row| TableRow { indexed, position, ..self.by_key(row) }))
     }
 }
 
 fn scan_options(prefix: &[u8], selection: &RowSelection) -> ScanOptions {
-    let page_rows = selection.expected_rows.map_or(PAGE_ROWS_MAX, |rows| rows.saturating_add(1).min(PAGE_ROWS_MAX));
-    let mut options =
-        ScanOptions::under(&Key::new([prefix, &selection.prefix].concat())).page(page_rows, limits::SCAN_PAGE_BYTES_MAX);
+    let page_rows = selection
+        .expected_rows
+        .map_or(PAGE_ROWS_MAX, |rows| rows.saturating_add(1).min(PAGE_ROWS_MAX));
+    let mut options = ScanOptions::under(&Key::new([prefix, &selection.prefix].concat()))
+        .page(page_rows, limits::SCAN_PAGE_BYTES_MAX);
     if let Some(after) = &selection.after {
         options = options.after([prefix, after].concat());
     }

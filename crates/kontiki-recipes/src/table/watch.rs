@@ -12,13 +12,15 @@ use super::codec::Typed;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TableUpdate<K, V> {
-    /// The changes, which may be none. A row that does not decode is an error here, and the watch continues.
+    /// The changes, which may be none. A row that does not decode is an error here, and the watch
+    /// continues.
     pub events: Vec<Result<TableEvent<K, V>, Error>>,
     /// The resume token, which covers all events delivered so far.
     pub mark: Mark,
     /// An upper bound on the lag of the watch, or `None` until it has caught up.
     pub age: Option<Duration>,
-    /// Whether this update starts a snapshot of all rows. Discard all state derived from earlier updates.
+    /// Whether this update starts a snapshot of all rows. Discard all state derived from earlier
+    /// updates.
     pub restarts: bool,
 }
 
@@ -30,7 +32,8 @@ pub struct TableEvent<K, V> {
     pub key: K,
     /// The new value, or `None` if the row was deleted.
     pub value: Option<V>,
-    /// With `WatchOptions::with_previous`, the value before this write, or the reason why it does not decode.
+    /// With `WatchOptions::with_previous`, the value before this write, or the reason why it does
+    /// not decode.
     pub previous: Option<Result<V, Error>>,
     /// The version of the write.
     pub version: Version,
@@ -39,7 +42,10 @@ pub struct TableEvent<K, V> {
 }
 
 impl<K, V: 'static> TableUpdate<K, V> {
-    pub(super) fn decode(table: &Typed<K, V>, Update { events, mark, age, restarts, .. }: Update) -> Self {
+    pub(super) fn decode(
+        table: &Typed<K, V>,
+        Update { events, mark, age, restarts, .. }: Update,
+    ) -> Self {
         let decode = |Event { key, value, previous, version, expired, .. }| {
             let value = value.map(|value| table.value(&key, &value)).transpose()?;
             let previous = previous.map(|row| table.value(&key, &row.value));

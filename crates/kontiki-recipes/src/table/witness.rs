@@ -1,16 +1,17 @@
 //! Keeps the writes of a busy table out of the partition of its schema record.
 //!
-//! A *witness* is an old row in the partition of the written row. A write that is conditional on the version of a witness needs
-//! no condition on the record:
+//! A *witness* is an old row in the partition of the written row. A write that is conditional on
+//! the version of a witness needs no condition on the record:
 //!
 //! ```text
 //!   writer    lists the witness ──> reads the record ──> writes, if the witness is unchanged ...
 //!   upgrade   changes the record ──> rewrites every listed witness ──> reads the first row
 //! ```
 //!
-//! **Invariant:** a witness stays listed for as long as its row has the listed version. A writer has therefore either read the
-//! record of an upgrade, or its witness changes before that upgrade reads any row. Deleting the table changes all witnesses too.
-//! No clock is part of this argument. Leases expire only so that writers also notice the other changes of the record.
+//! **Invariant:** a witness stays listed for as long as its row has the listed version. A writer
+//! has therefore either read the record of an upgrade, or its witness changes before that upgrade
+//! reads any row. Deleting the table changes all witnesses too. No clock is part of this argument.
+//! Leases expire only so that writers also notice the other changes of the record.
 //!
 //! The upgrade of Kontiki 0.1.12 rewrites no witness. A lease therefore needs the *guard*, a value
 //! of `NAME/.upgrade` at which that upgrade fails before it has changed anything.
@@ -25,10 +26,12 @@ use kontiki_types::{Error, ErrorKind, KeyRange, Level, PartitionId, Row, Version
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A handle gets or renews its lease in a partition when it has begun this many writes there within `PERIOD`.
+/// A handle gets or renews its lease in a partition when it has begun this many writes there within
+/// `PERIOD`.
 const BUSY_WRITES: u32 = 8;
 const PERIOD: Duration = Duration::from_millis(400);
-/// For how long a witness stands for the record. It outlasts two periods, so that a busy handle renews it in time.
+/// For how long a witness stands for the record. It outlasts two periods, so that a busy handle
+/// renews it in time.
 const LEASE: Duration = Duration::from_secs(1);
 /// A witness that has served this many writes is replaced without waiting for the next period. If
 /// all rows change more often, looking for others would cost more than it saves.
@@ -99,11 +102,25 @@ pub(super) struct Witnesses {
 }
 
 impl Witnesses {
-    pub(super) fn new(client: &Client, rows: Key, schema_key: Bytes, position_key: Bytes, list: Key) -> Arc<Self> {
-        Arc::new(Self { client: client.clone(), rows, schema_key, position_key, list, partitions: Mutex::default() })
+    pub(super) fn new(
+        client: &Client,
+        rows: Key,
+        schema_key: Bytes,
+        position_key: Bytes,
+        list: Key,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            client: client.clone(),
+            rows,
+            schema_key,
+            position_key,
+            list,
+            partitions: Mutex::default(),
+        })
     }
 
-    /// Returns the witness that stands for a version of the record in a write of this row, if there is one. It never waits.
+    /// Returns the witness that stands for a version of the record in a write of this row, if there
+    /// is one. It never waits.
     pub(super) fn find(self: &Arc<Self>, row_key: &Bytes, record: Version) -> Option<Witness> {
         let map = self.client.map();
         let home = map.lookup(&self.internal(row_key))?;
@@ -119,7 +136,10 @@ impl Witnesses {
         // This write is about to change its own witness.
         partition.give_up_if(|witness| witness.key == row_key);
         let known = partition.lease.as_ref().map(|lease| lease.witness.clone());
-        let is_valid = partition.lease.as_ref().is_some_and(|lease| lease.record == record && now < lease.until);
+        let is_valid = partition
+            .lease
+            .as_ref()
+            .is_some_and(|lease| lease.record == record && now < lease.until);
         partition.served += u64::from(is_valid);
         drop(partitions);
 
@@ -136,11 +156,14 @@ impl Witnesses {
         }
     }
 
-    /// Ends the leases of all handles. A handle that shuts out writers calls this after it has changed the record.
+    /// Ends the leases of all handles. A handle that shuts out writers calls this after it has
+    /// changed the record.
     pub(super) async fn revoke(&self) -> Result<(), Error> {
         for witness in self.listed().await? {
             if let Some(row) = self.unchanged(&witness).await? {
-                let rewrite = WriteBatch::new().if_version(row.key.clone(), row.version).put_keeping_ttl(row.key, row.value);
+                let rewrite = WriteBatch::new()
+                    .if_version(row.key.clone(), row.version)
+                    .put_keeping_ttl(row.key, row.value);
                 self.write_if_current(rewrite).await?;
             }
             self.client.delete(self.listed_at(&witness)).await?;
@@ -149,7 +172,8 @@ impl Witnesses {
     }
 
     async fn renew(self: Arc<Self>, id: PartitionId, range: KeyRange, known: Option<Witness>) {
-        // Without a lease, writes are conditional on the record, and report the errors that concern them.
+        // Without a lease, writes are conditional on the record, and report the errors that concern
+        // them.
         let lease = self.lease(&range, known).await.unwrap_or_else(|error| {
             tracing::debug!(%error, partition = %id, "a table has no witness");
             None
@@ -161,7 +185,11 @@ impl Witnesses {
         partitions.retain(|id, _| map.partitions.iter().any(|partition| partition.id == *id));
     }
 
-    async fn lease(&self, range: &KeyRange, known: Option<Witness>) -> Result<Option<Lease>, Error> {
+    async fn lease(
+        &self,
+        range: &KeyRange,
+        known: Option<Witness>,
+    ) -> Result<Option<Lease>, Error> {
         let mut witness = known.filter(|witness| range.contains(&self.internal(&witness.key)));
         if witness.is_none() {
             witness = self.choose(range).await?;
@@ -193,7 +221,8 @@ impl Witnesses {
         }
     }
 
-    /// Returns a listed witness in a partition's range. It lists a new one if necessary, and removes those that have changed.
+    /// Returns a listed witness in a partition's range. It lists a new one if necessary, and
+    /// removes those that have changed.
     async fn choose(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
         let mut chosen = None;
         let mut changes = WriteBatch::new();
@@ -222,18 +251,30 @@ impl Witnesses {
     async fn oldest_row(&self, range: &KeyRange) -> Result<Option<Witness>, Error> {
         let (start, end) = self.rows.range();
         let range = range.intersect(&KeyRange::new(self.internal(&start), self.internal(&end)));
-        let [start, end] = [range.start, range.end].map(|bound| bound.slice(key::NAMESPACE_PREFIX_BYTES..));
+        let [start, end] =
+            [range.start, range.end].map(|bound| bound.slice(key::NAMESPACE_PREFIX_BYTES..));
 
-        let rows = self.client.scan(ScanOptions::range(start, end).keys_only().limit(CANDIDATES)).fetch().await?;
-        let oldest = rows.into_iter().filter(|row| row.key.len() <= KEY_BYTES_MAX).min_by_key(|row| row.version);
+        let rows = self
+            .client
+            .scan(ScanOptions::range(start, end).keys_only().limit(CANDIDATES))
+            .fetch()
+            .await?;
+        let oldest = rows
+            .into_iter()
+            .filter(|row| row.key.len() <= KEY_BYTES_MAX)
+            .min_by_key(|row| row.version);
         Ok(oldest.map(|row| Witness { key: row.key, version: row.version }))
     }
 
     async fn listed(&self) -> Result<Vec<Witness>, Error> {
         let entries = self.client.scan(ScanOptions::under(&self.list).keys_only()).fetch().await?;
-        let decoded = entries.iter().filter_map(|entry| self.list.decode_suffix::<(u64, Bytes)>(&entry.key).ok());
+        let decoded = entries
+            .iter()
+            .filter_map(|entry| self.list.decode_suffix::<(u64, Bytes)>(&entry.key).ok());
         let row_key = |pointer: Bytes| Bytes::from([self.rows.as_ref(), &pointer[..]].concat());
-        Ok(decoded.map(|(version, pointer)| Witness { key: row_key(pointer), version: Version(version) }).collect())
+        Ok(decoded
+            .map(|(version, pointer)| Witness { key: row_key(pointer), version: Version(version) })
+            .collect())
     }
 
     fn listed_at(&self, witness: &Witness) -> Bytes {

@@ -1,4 +1,5 @@
-//! Changes a row together with its index entries, in a transaction. A call without one first tries a direct write.
+//! Changes a row together with its index entries, in a transaction. A call without one first tries
+//! a direct write.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use super::schema::{Admitted, Permit};
 use crate::schema_error::SchemaError;
 use crate::unknown_fields;
 
-/// How long the writers of a row pause for an upgrade that they keep from committing. It covers several round trips.
+/// How long the writers of a row pause for an upgrade that they keep from committing. It covers
+/// several round trips.
 const PAUSE_FOR_UPGRADE: Duration = Duration::from_millis(200);
 
 /// What a put does with the content of the stored row that the table's type does not know.
@@ -39,19 +41,32 @@ impl RawTable {
             }
 
             let began = Instant::now();
-            if tx.is_none() && self.version()?.is_some() && self.try_put(&key, &value, expiry, began).await?.is_some() {
+            if tx.is_none()
+                && self.version()?.is_some()
+                && self.try_put(&key, &value, expiry, began).await?.is_some()
+            {
                 return Ok(());
             }
 
             if tx.is_none() && self.version()?.is_some() && self.replaces_whole_row(&value) {
-                return self.client.since(began).transact(async |tx| self.overwrite(tx, &key, &value, expiry).await).await;
+                return self
+                    .client
+                    .since(began)
+                    .transact(async |tx| self.overwrite(tx, &key, &value, expiry).await)
+                    .await;
             }
 
             if self.version()?.is_some() {
                 return self.replace(tx, key, Some(value), expiry, began).await.map(drop);
             }
 
-            let Some(tx) = tx else { return self.client.write(expiry.put(WriteBatch::new(), key, value)).await.map(drop) };
+            let Some(tx) = tx else {
+                return self
+                    .client
+                    .write(expiry.put(WriteBatch::new(), key, value))
+                    .await
+                    .map(drop);
+            };
             expiry.put_in(tx, key, value);
             Ok(())
         })
@@ -60,15 +75,21 @@ impl RawTable {
     fn check_may_expire(&self, key: &[u8]) -> Result<(), Error> {
         let Some(index) = self.seal().first() else { return Ok(()) };
         let why = format!(
-            "cannot have a TTL, because its entries in the index `{}` would not expire atomically with it; use a table without \
-             indexes, or index a deadline and delete the rows that are due with `Query::delete`",
+            "cannot have a TTL, because its entries in the index `{}` would not expire atomically \
+             with it; use a table without indexes, or index a deadline and delete the rows that \
+             are due with `Query::delete`",
             index.name
         );
         Err(self.invalid(key, &why))
     }
 
-    /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the write.
-    pub(super) fn put_if(&self, expected: Version, row: (Bytes, Bytes)) -> BoxFuture<'_, Result<Version, Error>> {
+    /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the
+    /// write.
+    pub(super) fn put_if(
+        &self,
+        expected: Version,
+        row: (Bytes, Bytes),
+    ) -> BoxFuture<'_, Result<Version, Error>> {
         Box::pin(async move {
             let began = Instant::now();
             if let Some(version) = self.try_put_if(expected, &row.0, &row.1, began).await? {
@@ -76,8 +97,12 @@ impl RawTable {
             }
 
             let client = self.client.since(began);
-            let ((), version) = client.transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await).await?;
-            version.ok_or_else(|| Error::new(ErrorKind::Internal, "the transaction of a put has written nothing"))
+            let ((), version) = client
+                .transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await)
+                .await?;
+            version.ok_or_else(|| {
+                Error::new(ErrorKind::Internal, "the transaction of a put has written nothing")
+            })
         })
     }
 
@@ -90,14 +115,24 @@ impl RawTable {
         Box::pin(async move {
             self.check_namespace(tx)?;
             let why = match (self.read_for_write(tx, &key).await?, expected) {
-                (Some(_), Version::ZERO) => "already exists; choose another key, or replace the row with `put`".to_owned(),
-                (Some(row), _) if row.version != expected => {
-                    format!("has version {}, not {expected}; read it again, and decide again", row.version)
+                (Some(_), Version::ZERO) => {
+                    "already exists; choose another key, or replace the row with `put`".to_owned()
                 }
-                (None, _) if expected != Version::ZERO => format!("no longer has version {expected}, because it is absent"),
+                (Some(row), _) if row.version != expected => {
+                    format!(
+                        "has version {}, not {expected}; read it again, and decide again",
+                        row.version
+                    )
+                }
+                (None, _) if expected != Version::ZERO => {
+                    format!("no longer has version {expected}, because it is absent")
+                }
                 (row, _) => {
                     let expiry = if row.is_some() { Expiry::Unchanged } else { Expiry::Never };
-                    return self.replace_in(tx, &key, Some(value), expiry, Unknown::Keep).await.map(drop);
+                    return self
+                        .replace_in(tx, &key, Some(value), expiry, Unknown::Keep)
+                        .await
+                        .map(drop);
                 }
             };
             Err(Error::new(ErrorKind::ConditionFailed, format!("{} {why}", self.describe(&key))))
@@ -125,7 +160,9 @@ impl RawTable {
         tx: &'a mut Transaction,
         (key, value): (Bytes, Bytes),
     ) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(async move { self.replace_in(tx, &key, Some(value), Expiry::Unchanged, Unknown::Keep).await })
+        Box::pin(async move {
+            self.replace_in(tx, &key, Some(value), Expiry::Unchanged, Unknown::Keep).await
+        })
     }
 
     /// Gives a row a new TTL, and returns whether it exists.
@@ -151,7 +188,11 @@ impl RawTable {
         })
     }
 
-    pub(super) fn delete<'a>(&'a self, tx: Option<&'a mut Transaction>, key: Bytes) -> BoxFuture<'a, Result<bool, Error>> {
+    pub(super) fn delete<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+        key: Bytes,
+    ) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(async move {
             tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
             if self.version()?.is_none() && tx.is_none() {
@@ -169,7 +210,13 @@ impl RawTable {
     }
 
     /// Puts a row as the only work of a transaction, blindly if that is safe.
-    async fn overwrite(&self, tx: &mut Transaction, key: &Bytes, value: &Bytes, expiry: Expiry) -> Result<(), Error> {
+    async fn overwrite(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+        value: &Bytes,
+        expiry: Expiry,
+    ) -> Result<(), Error> {
         let is_blind = self.may_put_blindly(tx, key).await?;
         self.replace_in(tx, key, Some(value.clone()), expiry, Unknown::Keep).await?;
         if is_blind {
@@ -178,7 +225,8 @@ impl RawTable {
         Ok(())
     }
 
-    /// Sets or deletes a row, in the given transaction or in a new one. Returns whether the row existed.
+    /// Sets or deletes a row, in the given transaction or in a new one. Returns whether the row
+    /// existed.
     async fn replace(
         &self,
         tx: Option<&mut Transaction>,
@@ -191,7 +239,11 @@ impl RawTable {
             Some(tx) => self.replace_in(tx, &key, value, expiry, Unknown::Keep).await,
             None => {
                 let client = self.client.since(began);
-                client.transact(async |tx| self.replace_in(tx, &key, value.clone(), expiry, Unknown::Keep).await).await
+                client
+                    .transact(async |tx| {
+                        self.replace_in(tx, &key, value.clone(), expiry, Unknown::Keep).await
+                    })
+                    .await
             }
         }
     }
@@ -212,7 +264,10 @@ impl RawTable {
         let mut edits = self.edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
         let is_own_write = old.as_ref().is_some_and(|row| row.version == Version::ZERO);
         edits.retain(|edit| {
-            let is_indexed = is_own_write || admitted.as_ref().is_some_and(|admitted| admitted.schema.is_finished(&edit.index));
+            let is_indexed = is_own_write
+                || admitted
+                    .as_ref()
+                    .is_some_and(|admitted| admitted.schema.is_finished(&edit.index));
             edit.action != Action::Keep || !is_indexed
         });
         let mut needed = Vec::new();
@@ -227,8 +282,9 @@ impl RawTable {
             _ => None,
         };
 
-        // Add the writes to the transaction only after all checks have passed, because the caller may handle an error and still
-        // commit. A delete cannot make an index miss a row, and must work in a full namespace, so it leaves the schema alone.
+        // Add the writes to the transaction only after all checks have passed, because the caller
+        // may handle an error and still commit. A delete cannot make an index miss a row, and must
+        // work in a full namespace, so it leaves the schema alone.
         if let Some(admitted) = admitted.filter(|admitted| admitted.is_changed && value.is_some()) {
             self.put_schema(tx, &admitted.schema);
         }
@@ -243,8 +299,13 @@ impl RawTable {
         Ok(old.is_some())
     }
 
-    /// Checks that a versioned handle may write a row, which is prefetched with the schema. Returns `None` for other handles.
-    async fn admit_write(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Admitted>, Error> {
+    /// Checks that a versioned handle may write a row, which is prefetched with the schema. Returns
+    /// `None` for other handles.
+    async fn admit_write(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+    ) -> Result<Option<Admitted>, Error> {
         let Some(version) = self.version()? else { return Ok(None) };
         if let Some(record) = self.prefetch(tx, key).await? {
             return self.admit_record(&record, version).map(Some);
@@ -259,7 +320,8 @@ impl RawTable {
         Ok(Some(admitted))
     }
 
-    /// Reads a row together with a witness, and returns the record for which that stands. Otherwise it reads the record itself.
+    /// Reads a row together with a witness, and returns the record for which that stands. Otherwise
+    /// it reads the record itself.
     async fn prefetch(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Row>, Error> {
         if tx.row_before_writes(&self.schema_key).is_none()
             && let Some(Permit { record, witness: Some(witness) }) = self.permit(key)
@@ -276,16 +338,26 @@ impl RawTable {
     }
 
     /// Adds the content of the old JSON row that the table's type does not know to its new value.
-    fn keep_unknown(&self, key: &[u8], old: Option<&Row>, tx: &Transaction, new: &mut Bytes) -> Result<(), Error> {
+    fn keep_unknown(
+        &self,
+        key: &[u8],
+        old: Option<&Row>,
+        tx: &Transaction,
+        new: &mut Bytes,
+    ) -> Result<(), Error> {
         let Some(recode) = self.recode else { return Ok(()) };
         let refusal = |path: String| {
-            let remedy = "first remove that content, with `Table::upgrade` at a higher version or by deleting the row on its own";
+            let remedy = "first remove that content, with `Table::upgrade` at a higher version or \
+                          by deleting the row on its own";
             SchemaError::newer_row(&self.describe(key), &path, remedy)
         };
 
         let Some(old) = old else {
-            // A row that this transaction has deleted passes nothing on. If it comes back, as in a swap, it would lose content.
-            let lost = tx.row_before_writes(key).and_then(|deleted| unknown_fields::find(&deleted.value, recode));
+            // A row that this transaction has deleted passes nothing on. If it comes back, as in a
+            // swap, it would lose content.
+            let lost = tx
+                .row_before_writes(key)
+                .and_then(|deleted| unknown_fields::find(&deleted.value, recode));
             return lost.map_or(Ok(()), |path| Err(refusal(path)));
         };
         if let Some(merged) = unknown_fields::keep(&old.value, new, recode).map_err(refusal)? {

@@ -1,8 +1,10 @@
-//! Copies the unknown content of a stored text into a new one. The caller verifies the result with the type.
+//! Copies the unknown content of a stored text into a new one. The caller verifies the result with
+//! the type.
 //!
-//! A value that the program has left unchanged keeps its stored text. A changed object keeps its unknown fields, which is right
-//! for a struct. In an enum they might belong to another variant, and JSON does not show the difference. Such an object is a
-//! *doubt*, and the *probe* is a variation of the result that decodes only if no doubt is an enum.
+//! A value that the program has left unchanged keeps its stored text. A changed object keeps its
+//! unknown fields, which is right for a struct. In an enum they might belong to another variant,
+//! and JSON does not show the difference. Such an object is a *doubt*, and the *probe* is a
+//! variation of the result that decodes only if no doubt is an enum.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,14 +25,28 @@ pub(super) struct Merge<'a> {
     pub(super) doubts: Vec<(usize, String)>,
     /// The path of unknown content in a value that the program has removed.
     pub(super) dropped: Option<String>,
-    /// The path of unknown content in a list that has lost elements, where a wrong pairing would fail the verification.
+    /// The path of unknown content in a list that has lost elements, where a wrong pairing would
+    /// fail the verification.
     pub(super) shortened: Option<String>,
 }
 
 impl<'a> Merge<'a> {
-    pub(super) fn run(stored: &'a [u8], known: &'a [u8], new: &'a [u8], nulls: Nulls, is_probe: bool) -> Result<Self, String> {
-        let mut merge =
-            Self { nulls, is_probe, names: Vec::new(), text: Vec::new(), doubts: Vec::new(), dropped: None, shortened: None };
+    pub(super) fn run(
+        stored: &'a [u8],
+        known: &'a [u8],
+        new: &'a [u8],
+        nulls: Nulls,
+        is_probe: bool,
+    ) -> Result<Self, String> {
+        let mut merge = Self {
+            nulls,
+            is_probe,
+            names: Vec::new(),
+            text: Vec::new(),
+            doubts: Vec::new(),
+            dropped: None,
+            shortened: None,
+        };
         merge.value(stored, known, new)?;
 
         // The offsets of doubts are compared with columns.
@@ -41,7 +57,9 @@ impl<'a> Merge<'a> {
     fn value(&mut self, stored: &'a [u8], known: &'a [u8], new: &'a [u8]) -> Result<(), String> {
         match [stored, known, new].map(text::kind) {
             _ if stored == known => self.text.extend(new),
-            [b'{', b'{', b'{'] if self.names.len() < text::DEPTH_MAX => self.object(stored, known, new)?,
+            [b'{', b'{', b'{'] if self.names.len() < text::DEPTH_MAX => {
+                self.object(stored, known, new)?
+            }
             [b'[', b'[', b'['] => self.list(stored, known, new)?,
             _ if text::ordered(known) == text::ordered(new) => self.text.extend(stored),
             kinds => {
@@ -55,9 +73,11 @@ impl<'a> Merge<'a> {
     }
 
     fn object(&mut self, stored: &'a [u8], known: &'a [u8], new: &'a [u8]) -> Result<(), String> {
-        let mut left: BTreeMap<_, _> = text::fields(stored).into_iter().map(|field| (field.name.clone(), field)).collect();
+        let mut left: BTreeMap<_, _> =
+            text::fields(stored).into_iter().map(|field| (field.name.clone(), field)).collect();
         let known_fields = text::fields(known);
-        let known_values: BTreeMap<_, _> = known_fields.iter().map(|field| (&*field.name, field.value)).collect();
+        let known_values: BTreeMap<_, _> =
+            known_fields.iter().map(|field| (&*field.name, field.value)).collect();
         let new_fields = text::fields(new);
         let mut tag_doubt = changed_tag(&known_fields, &new_fields).and_then(|content| {
             let lost = Tally::of(left.get(&*content.name)?.value, content.value, self.nulls);
@@ -74,7 +94,8 @@ impl<'a> Merge<'a> {
                 self.text.extend(if self.is_probe { NO_NAME } else { field.value });
             } else if let Some(stored) = stored {
                 // A type may leave out a struct or a list in which it sees nothing.
-                let known = known_values.get(&*field.name).copied().unwrap_or_else(|| empty_like(stored));
+                let known =
+                    known_values.get(&*field.name).copied().unwrap_or_else(|| empty_like(stored));
                 self.value(stored, known, field.value)?;
             } else {
                 self.text.extend(field.value);
@@ -100,7 +121,8 @@ impl<'a> Merge<'a> {
         Ok(())
     }
 
-    /// Records that the current object must be a plain struct, which skips a further field without decoding it.
+    /// Records that the current object must be a plain struct, which skips a further field without
+    /// decoding it.
     fn doubt_struct(&mut self) {
         self.doubts.push((self.text.len(), text::path(self.names.iter().copied())));
         if self.is_probe {
@@ -109,10 +131,11 @@ impl<'a> Merge<'a> {
         }
     }
 
-    /// Keeps the stored text of each unchanged element. A changed element cannot be told from a replaced one.
+    /// Keeps the stored text of each unchanged element. A changed element cannot be told from a
+    /// replaced one.
     ///
-    /// Stored and known elements are paired by position. For a set that may be wrong, which does not matter if all of them stay,
-    /// and otherwise fails the verification.
+    /// Stored and known elements are paired by position. For a set that may be wrong, which does
+    /// not matter if all of them stay, and otherwise fails the verification.
     fn list(&mut self, stored: &'a [u8], known: &'a [u8], new: &'a [u8]) -> Result<(), String> {
         let Some(path) = Tally::of(stored, known, self.nulls).surplus_below(&self.names) else {
             self.text.extend(new);
@@ -126,7 +149,8 @@ impl<'a> Merge<'a> {
             return if text::unordered(known) == text::unordered(new) { Ok(()) } else { Err(path) };
         }
 
-        // For each known value: whether it is still in the list, and the stored and known texts that have not been used.
+        // For each known value: whether it is still in the list, and the stored and known texts
+        // that have not been used.
         let mut twins = BTreeMap::<Vec<u8>, (bool, VecDeque<[&[u8]; 2]>)>::new();
         for (stored, known) in stored_elements.into_iter().zip(known_elements) {
             twins.entry(text::ordered(known)).or_default().1.push_back([stored, known]);
@@ -157,7 +181,11 @@ impl<'a> Merge<'a> {
 
         // A scalar that the type only rounds or respells may be overwritten, as in a field.
         removed.retain(|[stored, _]| matches!(text::kind(stored), b'{' | b'['));
-        let lost = Tally::of_all(removed.iter().map(|pair| pair[0]), removed.iter().map(|pair| pair[1]), self.nulls);
+        let lost = Tally::of_all(
+            removed.iter().map(|pair| pair[0]),
+            removed.iter().map(|pair| pair[1]),
+            self.nulls,
+        );
         match lost.surplus_below(&self.names) {
             Some(path) if has_other => return Err(path),
             lost => self.dropped = self.dropped.take().or(lost),
@@ -172,12 +200,14 @@ impl<'a> Merge<'a> {
     }
 }
 
-/// Returns the known content of an object that looks like an adjacently tagged enum whose variant has changed.
+/// Returns the known content of an object that looks like an adjacently tagged enum whose variant
+/// has changed.
 fn changed_tag<'f, 'a>(known: &'f [Field<'a>], new: &[Field<'a>]) -> Option<&'f Field<'a>> {
     let [tag, content] = known else { return None };
     let [new_tag, new_content] = new else { return None };
     let has_same_names = tag.name == new_tag.name && content.name == new_content.name;
-    (has_same_names && text::kind(tag.value) == b'"' && tag.value != new_tag.value).then_some(content)
+    (has_same_names && text::kind(tag.value) == b'"' && tag.value != new_tag.value)
+        .then_some(content)
 }
 
 /// Returns the empty object or list, or a scalar unchanged.

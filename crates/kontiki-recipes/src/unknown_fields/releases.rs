@@ -1,4 +1,5 @@
-//! Two releases edit one row in turns. A put must leave exactly the row that the newer release gets from the same edit.
+//! Two releases edit one row in turns. A put must leave exactly the row that the newer release gets
+//! from the same edit.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Recode, keep, recode};
 
-/// Hashes alike in every run. The order of a set still depends on its history, and differs between the releases.
+/// Hashes alike in every run. The order of a set still depends on its history, and differs between
+/// the releases.
 type Hasher = BuildHasherDefault<DefaultHasher>;
 
 /// The parts of a row.
@@ -30,8 +32,14 @@ enum Place {
 }
 
 const PLACES: [Place; 12] = {
-    use Place::{Adjacent, External, Flattened, Internal, List, Map, Nested, Optional, Set, State, Top, Untagged};
-    [Top, Nested, Optional, Map, List, Set, Flattened, External, Internal, Adjacent, Untagged, State]
+    use Place::{
+        Adjacent, External, Flattened, Internal, List, Map, Nested, Optional, Set, State, Top,
+        Untagged,
+    };
+    [
+        Top, Nested, Optional, Map, List, Set, Flattened, External, Internal, Adjacent, Untagged,
+        State,
+    ]
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +49,8 @@ enum Edit {
     Remove,
 }
 
-/// Defines the row type of a release, with the given further fields in each struct, and further states.
+/// Defines the row type of a release, with the given further fields in each struct, and further
+/// states.
 macro_rules! release {
     ($name:ident, [$($field:ident)?], [$($state:ident)?]) => {
         mod $name {
@@ -205,10 +214,16 @@ fn put(stored: &mut Vec<u8>, row: &impl Serialize, recode: Recode) -> Result<(),
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 300,
+        rng_seed: RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn no_put_loses_anything_and_each_refusal_has_a_cause(turns in prop::collection::vec((0..4, 0..PLACES.len(), 0..3_usize), 1..30)) {
+    fn no_put_loses_anything_and_each_refusal_has_a_cause(
+        turns in prop::collection::vec((0..4, 0..PLACES.len(), 0..3_usize), 1..30)
+    ) {
         let mut stored = FIRST.as_bytes().to_vec();
         let mut expected: new::Row = serde_json::from_slice(&stored).unwrap();
         let mut used = BTreeSet::new();
@@ -222,19 +237,33 @@ proptest! {
                     use_new_feature(&mut expected, place, number);
                     used.insert(position);
                 }
-                prop_assert_eq!(put(&mut stored, &expected, recode::<new::Row>), Ok(()), "the newer release knows everything");
+                prop_assert_eq!(
+                    put(&mut stored, &expected, recode::<new::Row>),
+                    Ok(()),
+                    "the newer release knows everything"
+                );
             } else {
                 let mut row: old::Row = serde_json::from_slice(&stored).unwrap();
                 row.edit(place, edit, number);
                 match put(&mut stored, &row, recode::<old::Row>) {
                     Ok(()) => expected.edit(place, edit, number),
                     Err(path) => {
-                        let field = may_be_refused(place, edit).filter(|_| used.contains(&position));
-                        prop_assert!(field.is_some_and(|field| path.starts_with(field)), "{edit:?} in {place:?} is refused for {path}");
+                        let field =
+                            may_be_refused(place, edit).filter(|_| used.contains(&position));
+                        prop_assert!(
+                            field.is_some_and(|field| path.starts_with(field)),
+                            "{edit:?} in {place:?} is refused for {path}"
+                        );
                     }
                 }
             }
-            prop_assert_eq!(&serde_json::from_slice::<new::Row>(&stored).unwrap(), &expected, "after {:?} in {:?}", edit, place);
+            prop_assert_eq!(
+                &serde_json::from_slice::<new::Row>(&stored).unwrap(),
+                &expected,
+                "after {:?} in {:?}",
+                edit,
+                place
+            );
         }
     }
 }

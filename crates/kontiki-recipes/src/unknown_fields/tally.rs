@@ -17,7 +17,8 @@ pub(super) enum Nulls {
 /// The surplus of a first text over a second, at one path and below it.
 #[derive(Default)]
 pub(super) struct Tally<'a> {
-    /// For each scalar, and for the bracket of each list or object, how much more often the first text has it here.
+    /// For each scalar, and for the bracket of each list or object, how much more often the first
+    /// text has it here.
     values: BTreeMap<Cow<'a, [u8]>, isize>,
     is_in_second: bool,
     /// Only the fields with a surplus remain.
@@ -48,12 +49,19 @@ impl<'a> Tally<'a> {
             b'n' if nulls == Nulls::Ignored => return,
             b'{' if depth < DEPTH_MAX => {
                 for field in text::fields(json) {
-                    self.fields.entry(field.name).or_default().count(field.value, sign, nulls, depth + 1);
+                    self.fields.entry(field.name).or_default().count(
+                        field.value,
+                        sign,
+                        nulls,
+                        depth + 1,
+                    );
                 }
                 Cow::Borrowed(&b"{"[..])
             }
             b'[' if depth < DEPTH_MAX => {
-                text::parts(json).into_iter().for_each(|element| self.count(element, sign, nulls, depth + 1));
+                text::parts(json)
+                    .into_iter()
+                    .for_each(|element| self.count(element, sign, nulls, depth + 1));
                 Cow::Borrowed(&b"["[..])
             }
             _ => text::scalar(json),
@@ -88,7 +96,8 @@ impl<'a> Tally<'a> {
         self.find(|tally| !tally.is_in_second).map(|names| text::path(names.into_iter().rev()))
     }
 
-    /// Returns whether the first text has more values than the second at some path, whichever they are.
+    /// Returns whether the first text has more values than the second at some path, whichever they
+    /// are.
     pub(super) fn has_more_values(&self) -> bool {
         self.find(|tally| tally.values.values().sum::<isize>() > 0).is_some()
     }
@@ -105,7 +114,8 @@ impl<'a> Tally<'a> {
         })
     }
 
-    /// Appends the second text, with [`POISON`] in place of each innermost value that lacks something.
+    /// Appends the second text, with [`POISON`] in place of each innermost value that lacks
+    /// something.
     pub(super) fn poison(&self, json: &[u8], output: &mut Vec<u8>) {
         if self.has_own_surplus() || self.fields.values().any(|field| !field.is_in_second) {
             return output.extend(POISON);

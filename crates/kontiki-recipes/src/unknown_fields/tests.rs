@@ -64,10 +64,13 @@ fn rewrite(stored: &str, new: &str) -> Result<String, String> {
     Ok(merged.map_or_else(|| new.to_owned(), |json| String::from_utf8(json).unwrap()))
 }
 
-/// Checks lines that each have a stored text, a new text, and the result or the path in the refusal.
+/// Checks lines that each have a stored text, a new text, and the result or the path in the
+/// refusal.
 fn check(cases: &str) {
     for case in cases.trim().lines() {
-        let [stored, new, expected] = case.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{case}") };
+        let [stored, new, expected] = case.split_whitespace().collect::<Vec<_>>()[..] else {
+            panic!("{case}")
+        };
         assert_eq!(rewrite(stored, new).unwrap_or_else(|path| path), expected, "{case}");
     }
 }
@@ -138,30 +141,48 @@ fn a_scalar_that_the_type_respells_may_be_replaced_in_a_list() {
 #[test]
 fn a_very_deep_unknown_value_is_kept() {
     let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
-    assert_eq!(rewrite(&format!(r#"{{"x":{deep}}}"#), r#"{"n":1}"#), Ok(format!(r#"{{"n":1,"x":{deep}}}"#)));
+    assert_eq!(
+        rewrite(&format!(r#"{{"x":{deep}}}"#), r#"{"n":1}"#),
+        Ok(format!(r#"{{"n":1,"x":{deep}}}"#))
+    );
 }
 
 fn any_json() -> impl Strategy<Value = Value> {
     let text = r#"[a"\\,:{}\[\] é\n]{0,4}"#;
-    let leaf =
-        prop_oneof![any::<Option<bool>>().prop_map(Value::from), any::<f64>().prop_map(Value::from), text.prop_map(Value::from)];
+    let leaf = prop_oneof![
+        any::<Option<bool>>().prop_map(Value::from),
+        any::<f64>().prop_map(Value::from),
+        text.prop_map(Value::from)
+    ];
     leaf.prop_recursive(3, 16, 4, move |inner| {
-        let object = prop::collection::btree_map(text, inner.clone(), 0..4).prop_map(Value::from_iter);
+        let object =
+            prop::collection::btree_map(text, inner.clone(), 0..4).prop_map(Value::from_iter);
         prop_oneof![object, prop::collection::vec(inner, 0..4).prop_map(Value::from)]
     })
 }
 
 proptest! {
     #[test]
-    fn any_unknown_value_survives_at_any_depth(x in any_json(), name in r#"["\\,:}é]{0,3}"#, is_pretty: bool) {
-        let row = |n: u8| json!({"n": n, name.clone(): x, "list": [{"x": x}], "map": {"a": {"n": n, "x": x}}});
+    fn any_unknown_value_survives_at_any_depth(
+        x in any_json(),
+        name in r#"["\\,:}é]{0,3}"#,
+        is_pretty: bool
+    ) {
+        let row = |n: u8| json!({
+            "n": n,
+            name.clone(): x,
+            "list": [{"x": x}],
+            "map": {"a": {"n": n, "x": x}},
+        });
         let stored = if is_pretty { format!("{:#}", row(1)) } else { row(1).to_string() };
         let merged = rewrite(&stored, r#"{"n":2,"list":[{}],"map":{"a":{"n":2}}}"#).unwrap();
         prop_assert_eq!(serde_json::from_str::<Value>(&merged).unwrap(), row(2));
     }
 
     #[test]
-    fn a_put_over_any_bytes_stores_its_value_or_is_refused(stored in prop_oneof![any_json().prop_map(|json| json.to_string()), ".{0,20}"]) {
+    fn a_put_over_any_bytes_stores_its_value_or_is_refused(
+        stored in prop_oneof![any_json().prop_map(|json| json.to_string()), ".{0,20}"]
+    ) {
         if let Ok(merged) = rewrite(&stored, r#"{"n":2}"#) {
             prop_assert_eq!(recode::<Old>(merged.as_bytes()), Ok(br#"{"n":2}"#.to_vec()));
         }

@@ -1,15 +1,17 @@
-//! Takes valid JSON texts apart, and compares them. `serde_json::Value` would round large numbers and reorder maps.
+//! Takes valid JSON texts apart, and compares them. `serde_json::Value` would round large numbers
+//! and reorder maps.
 
 use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-/// Deeper values are treated as scalars, which bounds the recursion. It is the depth up to which `serde_json` decodes.
+/// Deeper values are treated as scalars, which bounds the recursion. It is the depth up to which
+/// `serde_json` decodes.
 pub(super) const DEPTH_MAX: usize = 128;
 
-/// A value that `serde_json` can skip but not decode: its number is out of range, and its string has half a surrogate pair. A text
-/// with it decodes only if the type ignores that value directly. Flattened structs, and internally tagged and untagged enums,
-/// first decode all their content.
+/// A value that `serde_json` can skip but not decode: its number is out of range, and its string
+/// has half a surrogate pair. A text with it decodes only if the type ignores that value directly.
+/// Flattened structs, and internally tagged and untagged enums, first decode all their content.
 pub(super) const POISON: &[u8] = br#"[1e999,"\ud800",0]"#;
 
 /// A field of an object.
@@ -44,14 +46,19 @@ pub(super) fn parts(json: &[u8]) -> Vec<&[u8]> {
 }
 
 pub(super) fn fields(json: &[u8]) -> Vec<Field<'_>> {
-    parts(json).chunks_exact(2).map(|pair| Field { quoted: pair[0], name: scalar(pair[0]), value: pair[1] }).collect()
+    parts(json)
+        .chunks_exact(2)
+        .map(|pair| Field { quoted: pair[0], name: scalar(pair[0]), value: pair[1] })
+        .collect()
 }
 
 /// Returns one spelling for all texts of a scalar, such as `5` and `5.0`. Integers stay exact.
 pub(super) fn scalar(json: &[u8]) -> Cow<'_, [u8]> {
     let json = json.trim_ascii();
     let respelled = match kind(json) {
-        b'"' if json.contains(&b'\\') => serde_json::from_slice::<String>(json).and_then(|text| serde_json::to_vec(&text)).ok(),
+        b'"' if json.contains(&b'\\') => {
+            serde_json::from_slice::<String>(json).and_then(|text| serde_json::to_vec(&text)).ok()
+        }
         b'-' | b'0'..=b'9' if json.iter().any(|byte| b".eE".contains(byte)) => {
             serde_json::from_slice::<f64>(json).map(|number| number.to_string().into_bytes()).ok()
         }
@@ -62,7 +69,9 @@ pub(super) fn scalar(json: &[u8]) -> Cow<'_, [u8]> {
 
 /// Formats the quoted names that lead to a value, as in `.address.street`.
 pub(super) fn path<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> String {
-    let step = |name: &[u8]| format!(".{}", String::from_utf8_lossy(&name[..name.len().min(65)]).trim_matches('"'));
+    let step = |name: &[u8]| {
+        format!(".{}", String::from_utf8_lossy(&name[..name.len().min(65)]).trim_matches('"'))
+    };
     let path: String = names.into_iter().map(step).collect();
     if path.is_empty() { ".".to_owned() } else { path }
 }
@@ -74,8 +83,14 @@ pub(super) fn path_at(json: &[u8], offset: usize) -> String {
     let mut value = json;
     for _ in 0..DEPTH_MAX {
         let inner = match kind(value) {
-            b'{' => fields(value).into_iter().find(|field| reaches(field.value)).map(|field| (Some(field.quoted), field.value)),
-            b'[' => parts(value).into_iter().find(|element| reaches(element)).map(|element| (None, element)),
+            b'{' => fields(value)
+                .into_iter()
+                .find(|field| reaches(field.value))
+                .map(|field| (Some(field.quoted), field.value)),
+            b'[' => parts(value)
+                .into_iter()
+                .find(|element| reaches(element))
+                .map(|element| (None, element)),
             _ => None,
         };
         let Some((name, inner)) = inner else { break };
@@ -85,7 +100,8 @@ pub(super) fn path_at(json: &[u8], offset: usize) -> String {
     path(names)
 }
 
-/// Returns a text that is equal for values which differ only in the order of their fields, as those of hash maps do.
+/// Returns a text that is equal for values which differ only in the order of their fields, as those
+/// of hash maps do.
 pub(super) fn ordered(json: &[u8]) -> Vec<u8> {
     canonical(json, false, 0)
 }
@@ -99,7 +115,10 @@ fn canonical(json: &[u8], sorts_lists: bool, depth: usize) -> Vec<u8> {
     let inner = |json| canonical(json, sorts_lists, depth + 1);
     let kind = kind(json);
     let mut items: Vec<Vec<u8>> = match kind {
-        b'{' if depth < DEPTH_MAX => fields(json).iter().map(|field| [field.quoted, &inner(field.value)[..]].concat()).collect(),
+        b'{' if depth < DEPTH_MAX => fields(json)
+            .iter()
+            .map(|field| [field.quoted, &inner(field.value)[..]].concat())
+            .collect(),
         b'[' if depth < DEPTH_MAX => parts(json).into_iter().map(inner).collect(),
         _ => return json.to_vec(),
     };

@@ -1,4 +1,5 @@
-//! An executor that reports when all of its work has finished. The data directory cannot be released until then.
+//! An executor that reports when all of its work has finished. The data directory cannot be
+//! released until then.
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The node's interfaces to the outside world, built once and passed down. A simulation builds a different [`Env`] and runs the
-//! same code.
+//! The node's interfaces to the outside world, built once and passed down. A simulation builds a
+//! different [`Env`] and runs the same code.
 //!
 //! ```text
 //!   wall clock ─┐
@@ -10,7 +10,8 @@
 //!   Exec ───────┘
 //! ```
 //!
-//! **Invariant:** this is the only module of the crate that touches the standard library's clock, threads, files or network.
+//! **Invariant:** this is the only module of the crate that touches the standard library's clock,
+//! threads, files or network.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -47,7 +48,8 @@ use crate::base::layout::FORMER_PREFIX;
 /// The node's clock, randomness, network, disk and executor, passed in when the node is built.
 #[derive(Clone)]
 pub struct Env {
-    /// The wall clock, in ms since the Unix epoch. It is a hint for choosing versions and is never trusted.
+    /// The wall clock, in ms since the Unix epoch. It is a hint for choosing versions and is never
+    /// trusted.
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// The seed from which all of the node's randomness derives.
     pub seed: u64,
@@ -65,7 +67,11 @@ impl Env {
     /// Returns the environment that uses the real clock, network and disk.
     pub fn production() -> Self {
         Self {
-            wall_ms: Arc::new(|| SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)),
+            wall_ms: Arc::new(|| {
+                SystemTime::now()
+                    .duration_since(UNIX_EPOCH)
+                    .map_or(0, |since| since.as_millis() as u64)
+            }),
             seed: SmallRng::from_os_rng().random(),
             dial: Arc::new(TcpDial),
             listen: Arc::new(TcpListen),
@@ -117,8 +123,8 @@ pub struct ConnectedPeer {
     pub identity: PeerIdentity,
 }
 
-/// The identity that a peer has proven to the listener. It does not reflect TLS certificates, because the TLS handshake happens
-/// after the listener has accepted the connection.
+/// The identity that a peer has proven to the listener. It does not reflect TLS certificates,
+/// because the TLS handshake happens after the listener has accepted the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PeerIdentity {
@@ -129,28 +135,30 @@ pub enum PeerIdentity {
 
 /// Opens data directories. Its methods block, so call them through [`Exec`].
 pub trait DataDirs: Send + Sync + 'static {
-    /// Creates the directory if it is missing, and locks it. No other node can open it until the result is dropped.
+    /// Creates the directory if it is missing, and locks it. No other node can open it until the
+    /// result is dropped.
     fn open(&self, path: &Path) -> Result<Arc<dyn DataDir>, Error>;
 
-    /// Returns the periods over which partition sizes and loads are measured. A simulation shortens them because it cannot
-    /// wait ten minutes.
+    /// Returns the periods over which partition sizes and loads are measured. A simulation shortens
+    /// them because it cannot wait ten minutes.
     fn measuring(&self) -> Periods {
         Periods::default()
     }
 
-    /// Returns the default period of replica checks in the background. A simulation shortens it because it cannot wait a week.
+    /// Returns the default period of replica checks in the background. A simulation shortens it
+    /// because it cannot wait a week.
     fn check_period(&self) -> Duration {
         Duration::from_secs(7 * 24 * 60 * 60)
     }
 
-    /// Returns the default of [`NodeBuilder::spread_leaders`](crate::NodeBuilder::spread_leaders), for a simulated node, which has
-    /// no builder.
+    /// Returns the default of [`NodeBuilder::spread_leaders`](crate::NodeBuilder::spread_leaders),
+    /// for a simulated node, which has no builder.
     fn spreads_leaders(&self) -> bool {
         false
     }
 
-    /// Returns the number of CPU cores that the node may use, in thousandths, if known. The `auto` load limit for splitting
-    /// partitions is derived from it. Called once at each start.
+    /// Returns the number of CPU cores that the node may use, in thousandths, if known. The `auto`
+    /// load limit for splitting partitions is derived from it. Called once at each start.
     fn millicores(&self) -> Option<u32> {
         let cores = std::thread::available_parallelism().ok()?;
         Some(u32::try_from(cores.get()).unwrap_or(u32::MAX).saturating_mul(1000))
@@ -174,9 +182,9 @@ pub trait DataDir: Send + Sync + 'static {
     /// Opens the storage engine that holds the replicas' state machines.
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault>;
 
-    /// Moves the log, the engine's files and then `files` into the subdirectory `folder`. Each move is durable before the next
-    /// begins. Skips missing files, and deletes the folders that earlier calls have filled. The log and the engine must be
-    /// closed.
+    /// Moves the log, the engine's files and then `files` into the subdirectory `folder`. Each move
+    /// is durable before the next begins. Skips missing files, and deletes the folders that earlier
+    /// calls have filled. The log and the engine must be closed.
     #[doc(hidden)]
     fn set_aside(&self, _folder: &str, _files: &[String]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
@@ -187,7 +195,8 @@ struct TcpListen;
 
 impl Listen for TcpListen {
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
-        async move { Ok(Box::new(TcpAccept(TcpListener::bind(addr).await?)) as Box<dyn Listener>) }.boxed()
+        async move { Ok(Box::new(TcpAccept(TcpListener::bind(addr).await?)) as Box<dyn Listener>) }
+            .boxed()
     }
 
     fn descriptors_max(&self) -> u64 {
@@ -198,9 +207,11 @@ impl Listen for TcpListen {
 struct TcpAccept(TcpListener);
 
 impl Drop for TcpAccept {
-    /// Frees the port at once. A child process of the host shares the socket from its fork until it executes its program.
+    /// Frees the port at once. A child process of the host shares the socket from its fork until it
+    /// executes its program.
     fn drop(&mut self) {
-        // The standard library offers `shutdown` only on streams. Linux applies it to listening sockets too.
+        // The standard library offers `shutdown` only on streams. Linux applies it to listening
+        // sockets too.
         let socket = self.0.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
         let _ = socket.and_then(|socket| socket.shutdown(Shutdown::Read));
     }
@@ -227,7 +238,10 @@ struct ThreadExec;
 
 impl Exec for ThreadExec {
     fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()> {
-        std::thread::Builder::new().name("kontiki-log".to_owned()).spawn(move || writer.run()).map(drop)
+        std::thread::Builder::new()
+            .name("kontiki-log".to_owned())
+            .spawn(move || writer.run())
+            .map(drop)
     }
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
@@ -241,7 +255,8 @@ impl Exec for ThreadExec {
     }
 }
 
-/// The file whose lock keeps a second process out. Only the lock matters: the file remains after it is released.
+/// The file whose lock keeps a second process out. Only the lock matters: the file remains after it
+/// is released.
 const LOCK_FILE: &str = "LOCK";
 const LOG_DIR: &str = "log";
 const ENGINE_DIR: &str = "data";
@@ -262,7 +277,8 @@ impl DataDirs for LocalDirs {
             Err(TryLockError::WouldBlock) => Err(Error::new(
                 ErrorKind::Storage,
                 format!(
-                    "data directory {} is in use: another node holds the lock on {}; stop it, or give this node a directory of its own",
+                    "data directory {} is in use: another node holds the lock on {}; stop it, or \
+                     give this node a directory of its own",
                     path.display(),
                     lock_path.display()
                 ),
@@ -276,10 +292,15 @@ impl DataDirs for LocalDirs {
 fn make_dir(path: &Path) -> Result<(), Error> {
     match fs::metadata(path) {
         Ok(found) if !found.is_dir() => {
-            let message = format!("data directory {} is a file; give the path of a directory", path.display());
+            let message = format!(
+                "data directory {} is a file; give the path of a directory",
+                path.display()
+            );
             return Err(Error::new(ErrorKind::Storage, message));
         }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(refused(path, "cannot be inspected", error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(refused(path, "cannot be inspected", error));
+        }
         _ => create_private_dir(path).map_err(|error| refused(path, "cannot be created", error))?,
     }
     fs::read_dir(path).map(drop).map_err(|error| refused(path, "cannot be read", error))
@@ -287,10 +308,14 @@ fn make_dir(path: &Path) -> Result<(), Error> {
 
 fn refused(path: &Path, what: &str, error: io::Error) -> Error {
     let advice = match error.kind() {
-        io::ErrorKind::PermissionDenied => "give this process the right to read and write it, or choose another directory",
+        io::ErrorKind::PermissionDenied => {
+            "give this process the right to read and write it, or choose another directory"
+        }
         io::ErrorKind::NotADirectory => "a part of the path is a file; correct the path",
         _ if Fault::is_out_of_space(&error) => Fault::DISK_FULL_ADVICE,
-        io::ErrorKind::ReadOnlyFilesystem => "that file system is read-only; choose another directory",
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "that file system is read-only; choose another directory"
+        }
         _ => "check that disk and path",
     };
     let message = format!("data directory {} {what}: {error}; {advice}", path.display());
@@ -299,8 +324,8 @@ fn refused(path: &Path, what: &str, error: io::Error) -> Error {
 
 struct LocalDir {
     path: PathBuf,
-    /// The log's `Disk` also holds the lock, so a log writer that outlives its node keeps the directory locked. A new node would
-    /// otherwise write to the same log files.
+    /// The log's `Disk` also holds the lock, so a log writer that outlives its node keeps the
+    /// directory locked. A new node would otherwise write to the same log files.
     lock: Arc<FileLock>,
 }
 
@@ -326,13 +351,16 @@ impl DataDir for LocalDir {
     #[cfg(feature = "rocksdb")]
     fn engine(&self, options: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
         let path = self.path.join(ENGINE_DIR);
-        create_private_dir(&path).map_err(|error| Fault::io(format!("creating {}", path.display()), error))?;
+        create_private_dir(&path)
+            .map_err(|error| Fault::io(format!("creating {}", path.display()), error))?;
         Ok(kontiki_storage::engine::RocksEngine::open(&path, options.clone())?)
     }
 
     #[cfg(not(feature = "rocksdb"))]
     fn engine(&self, _: &RocksOptions) -> Result<Arc<dyn Engine>, Fault> {
-        let error = io::Error::other("this program was built without RocksDB; add the crate `kontiki` to its dependencies");
+        let error = io::Error::other(
+            "this program was built without RocksDB; add the crate `kontiki` to its dependencies",
+        );
         Err(Fault::io(format!("opening the engine in {}", self.path.display()), error))
     }
 
@@ -340,10 +368,13 @@ impl DataDir for LocalDir {
         // The directory itself may be a mount point, so only its entries are moved.
         let names = names_in(&self.path)?;
         let aside = self.path.join(folder);
-        // Match the whole name, so that an operator's copy of such a folder, with another suffix, is not deleted.
+        // Match the whole name, so that an operator's copy of such a folder, with another suffix,
+        // is not deleted.
         let is_former = |name: &str| {
             let parts = name.strip_prefix(FORMER_PREFIX).and_then(|rest| rest.split_once('-'));
-            parts.is_some_and(|(node, store)| node.parse::<u64>().is_ok() && uuid::Uuid::try_parse(store).is_ok())
+            parts.is_some_and(|(node, store)| {
+                node.parse::<u64>().is_ok() && uuid::Uuid::try_parse(store).is_ok()
+            })
         };
         for earlier in names.iter().filter(|name| is_former(name) && *name != folder) {
             fs::remove_dir_all(self.path.join(earlier))?;
@@ -395,7 +426,9 @@ mod tests {
     #[test]
     fn only_new_directories_are_closed_to_others() {
         let folder = tempfile::tempdir().expect("a folder");
-        let mode = |name: &str| fs::metadata(folder.path().join(name)).expect("exists").permissions().mode() & 0o777;
+        let mode = |name: &str| {
+            fs::metadata(folder.path().join(name)).expect("exists").permissions().mode() & 0o777
+        };
         fs::create_dir(folder.path().join("existing")).expect("is made");
         let usual = mode("existing");
 
@@ -412,7 +445,8 @@ mod tests {
         let path = folder.path().join("several/that/are/missing");
         let dir = LocalDirs.open(&path).expect("is made");
         let log = dir.log().expect("opens");
-        File::create(path.join(crate::base::layout::IDENTITY_FILE)).expect("what tells that it is Kontiki's");
+        File::create(path.join(crate::base::layout::IDENTITY_FILE))
+            .expect("what tells that it is Kontiki's");
         drop(dir);
         let refused = LocalDirs.open(&path).map(drop).expect_err("the log may still be written");
         assert!(refused.to_string().contains("in use"), "{refused}");

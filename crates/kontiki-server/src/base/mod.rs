@@ -1,5 +1,5 @@
-//! The interfaces to the outside world, the options, and the small files of a data directory. Depends on no other module of this
-//! crate.
+//! The interfaces to the outside world, the options, and the small files of a data directory.
+//! Depends on no other module of this crate.
 
 pub(crate) mod blocking;
 pub(crate) mod counted_exec;

@@ -1,5 +1,5 @@
-//! The options of a node, and their validation. Only `kontiki-cli` reads files and the environment; every other caller
-//! fills this struct.
+//! The options of a node, and their validation. Only `kontiki-cli` reads files and the environment;
+//! every other caller fills this struct.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,13 +27,15 @@ pub(crate) const DEFAULT_CLUSTER_NAME: &str = "kontiki";
 const CLUSTER_NAME_BYTES_MAX: usize = 128;
 /// The maximum length of a zone name, which is only compared and displayed.
 const ZONE_BYTES_MAX: usize = 128;
-/// The upper bound for concurrency limits: more than any node can serve, but small enough not to overflow a counter.
+/// The upper bound for concurrency limits: more than any node can serve, but small enough not to
+/// overflow a counter.
 const AT_ONCE_MAX: usize = 1 << 20;
 /// The smallest allowed value of `dead_after`.
 const DEAD_AFTER_MIN: Duration = Duration::from_secs(1);
 
-/// What a [`NodeBuilder`](crate::NodeBuilder) has been given. Its methods describe the fields, and only they set them. Where a size
-/// is `None`, the node fits it to its memory budget, its volume or its load.
+/// What a [`NodeBuilder`](crate::NodeBuilder) has been given. Its methods describe the fields, and
+/// only they set them. Where a size is `None`, the node fits it to its memory budget, its volume or
+/// its load.
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "the builder's methods describe the fields")]
 pub struct NodeOptions {
@@ -78,7 +80,10 @@ pub struct NodeOptions {
 
     pub security: SecurityOptions,
     pub etcd: EtcdOptions,
-    #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port of etcd serves snapshots"))]
+    #[cfg_attr(
+        not(feature = "etcd"),
+        allow(dead_code, reason = "only the port of etcd serves snapshots")
+    )]
     pub(crate) etcd_snapshots: Option<WriteSnapshot>,
     pub(crate) version: Option<&'static str>,
     pub(crate) dial: Option<fn() -> Arc<dyn Dial>>,
@@ -93,24 +98,32 @@ pub(crate) struct Naming {
     pub(crate) is_list_plain: bool,
 }
 
-/// Limits on a node's concurrent requests. A request beyond them is rejected immediately with `Overloaded`.
+/// Limits on a node's concurrent requests. A request beyond them is rejected immediately with
+/// `Overloaded`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdmissionOptions {
-    /// The maximum number of concurrent key reads. Each holds its keys and a response, usually a few KiB. Default 8192.
+    /// The maximum number of concurrent key reads. Each holds its keys and a response, usually a
+    /// few KiB. Default 8192.
     pub reads_max: usize,
-    /// The maximum number of concurrent scan pages. Each may hold 1 MiB and keeps a core busy for about a millisecond. The
-    /// limit is 16 times higher for pages of at most 1024 rows. Default 64.
+    /// The maximum number of concurrent scan pages. Each may hold 1 MiB and keeps a core busy for
+    /// about a millisecond. The limit is 16 times higher for pages of at most 1024 rows.
+    /// Default 64.
     pub scans_max: usize,
-    /// The maximum total size of writes in flight. The log and the followers hold another copy of them. Default 128 MiB.
+    /// The maximum total size of writes in flight. The log and the followers hold another copy of
+    /// them. Default 128 MiB.
     pub write_bytes_max: usize,
-    /// The maximum number of calls that this node forwards to other nodes at a time for its callers. Default 8192.
+    /// The maximum number of calls that this node forwards to other nodes at a time for its
+    /// callers. Default 8192.
     pub forwards_max: usize,
 }
 
 /// Checks the value of an option that names a zone.
 fn check_zone(option: &str, zone: &str) -> Result<(), Error> {
     if zone.len() > ZONE_BYTES_MAX {
-        return Err(config(format!("{option} has {} bytes; give it at most {ZONE_BYTES_MAX}", zone.len())));
+        return Err(config(format!(
+            "{option} has {} bytes; give it at most {ZONE_BYTES_MAX}",
+            zone.len()
+        )));
     }
     Ok(())
 }
@@ -124,22 +137,36 @@ pub(crate) struct TlsOnly {
 
 impl Default for AdmissionOptions {
     fn default() -> Self {
-        Self { reads_max: 8192, scans_max: 64, write_bytes_max: 128 * 1024 * 1024, forwards_max: 8192 }
+        Self {
+            reads_max: 8192,
+            scans_max: 64,
+            write_bytes_max: 128 * 1024 * 1024,
+            forwards_max: 8192,
+        }
     }
 }
 
 impl AdmissionOptions {
     pub(crate) fn check(&self) -> Result<(), Error> {
         let Self { reads_max, scans_max, write_bytes_max, forwards_max } = *self;
-        let counts = [("reads_max", reads_max), ("scans_max", scans_max), ("forwards_max", forwards_max)];
-        if let Some((name, count)) = counts.iter().find(|(_, count)| !(1..=AT_ONCE_MAX).contains(count)) {
-            return Err(config(format!("admission.{name} is {count}; give 1 (with 0 nothing would be served) to {AT_ONCE_MAX}")));
+        let counts =
+            [("reads_max", reads_max), ("scans_max", scans_max), ("forwards_max", forwards_max)];
+        if let Some((name, count)) =
+            counts.iter().find(|(_, count)| !(1..=AT_ONCE_MAX).contains(count))
+        {
+            return Err(config(format!(
+                "admission.{name} is {count}; give 1 (with 0 nothing would be served) to \
+                 {AT_ONCE_MAX}"
+            )));
         }
         // The largest request must fit, and the semaphore counts in 32 bits.
         if !(limits::REQUEST_BYTES_MAX..=1 << 29).contains(&write_bytes_max) {
             let least = limits::REQUEST_BYTES_MAX;
             let most = 1 << 29;
-            return Err(config(format!("admission.write_bytes_max is {write_bytes_max}; give {least} (one request) to {most}")));
+            return Err(config(format!(
+                "admission.write_bytes_max is {write_bytes_max}; give {least} (one request) to \
+                 {most}"
+            )));
         }
         Ok(())
     }
@@ -192,11 +219,13 @@ impl Default for NodeOptions {
 }
 
 impl NodeOptions {
-    /// Checks everything that can be checked without touching disk or network. Each error names the option, its value,
-    /// and what to do (`ErrorKind::Config`).
+    /// Checks everything that can be checked without touching disk or network. Each error names the
+    /// option, its value, and what to do (`ErrorKind::Config`).
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.data_dir.as_os_str().is_empty() {
-            return Err(config("data_dir is not set; give the directory that holds this node's data"));
+            return Err(config(
+                "data_dir is not set; give the directory that holds this node's data",
+            ));
         }
 
         if self.node_id.0 == 0 {
@@ -205,7 +234,9 @@ impl NodeOptions {
 
         if self.cluster_name.len() > CLUSTER_NAME_BYTES_MAX {
             let length = self.cluster_name.len();
-            return Err(config(format!("cluster_name has {length} bytes; give it at most {CLUSTER_NAME_BYTES_MAX}")));
+            return Err(config(format!(
+                "cluster_name has {length} bytes; give it at most {CLUSTER_NAME_BYTES_MAX}"
+            )));
         }
 
         self.check_listen()?;
@@ -246,10 +277,17 @@ impl NodeOptions {
 
     fn check_listen(&self) -> Result<(), Error> {
         if !self.listens() {
-            let given =
-                [("members", !self.members.is_empty()), ("join", !self.join.is_empty()), ("advertise", self.advertise.is_some())];
-            let Some((option, _)) = given.iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
-            return Err(config(format!("{option} is given without listen, so no node could reach this one; set listen")));
+            let given = [
+                ("members", !self.members.is_empty()),
+                ("join", !self.join.is_empty()),
+                ("advertise", self.advertise.is_some()),
+            ];
+            let Some((option, _)) = given.iter().find(|(_, is_given)| *is_given) else {
+                return Ok(());
+            };
+            return Err(config(format!(
+                "{option} is given without listen, so no node could reach this one; set listen"
+            )));
         }
 
         let (listen_host, listen_port) = host_and_port("listen", &self.listen)?;
@@ -257,14 +295,16 @@ impl NodeOptions {
             reachable("advertise", advertise)?;
         } else if self.members.is_empty() && is_wildcard(listen_host) {
             return Err(config(format!(
-                "listen is {}, which no other process can connect to as it is; set advertise to the address that others use",
+                "listen is {}, which no other process can connect to as it is; set advertise to \
+                 the address that others use",
                 self.listen
             )));
         }
 
         if listen_port == 0 && self.members.len() > 1 {
             return Err(config(format!(
-                "listen is {}, any free port, but the other members must know the port; set listen to this node's member address",
+                "listen is {}, any free port, but the other members must know the port; set listen \
+                 to this node's member address",
                 self.listen
             )));
         }
@@ -275,7 +315,9 @@ impl NodeOptions {
         if let Some(http) = &self.http_listen {
             let (_, port) = host_and_port("http_listen", http)?;
             if port != 0 && *http == self.listen {
-                return Err(config(format!("listen and http_listen are both {http}; give HTTP a port of its own")));
+                return Err(config(format!(
+                    "listen and http_listen are both {http}; give HTTP a port of its own"
+                )));
             }
         }
 
@@ -284,7 +326,9 @@ impl NodeOptions {
             let option = kind.option();
             let is_fixed = host_and_port(option, etcd)?.1 != 0;
             if is_fixed && (etcd == self.listen || Some(etcd) == self.http_listen.as_deref()) {
-                return Err(config(format!("{option} is {etcd}, as is listen or http_listen; give etcd a port of its own")));
+                return Err(config(format!(
+                    "{option} is {etcd}, as is listen or http_listen; give etcd a port of its own"
+                )));
             }
             if is_fixed && listens[..at].iter().any(|(earlier, _)| *earlier == etcd) {
                 return Err(config(format!("{option} has {etcd} twice; give each address once")));
@@ -300,21 +344,28 @@ impl NodeOptions {
         }
 
         if self.members.len() > NODES_MAX {
-            return Err(config(format!("members lists {} nodes, the limit is {NODES_MAX}", self.members.len())));
+            return Err(config(format!(
+                "members lists {} nodes, the limit is {NODES_MAX}",
+                self.members.len()
+            )));
         }
 
         let mut ids = BTreeSet::new();
         let mut addresses = BTreeSet::new();
         for (id, address) in &self.members {
             if id.0 == 0 {
-                return Err(config(format!("members lists node 0 at {address}; node ids start at 1")));
+                return Err(config(format!(
+                    "members lists node 0 at {address}; node ids start at 1"
+                )));
             }
             reachable("a member's address", address)?;
             if !ids.insert(*id) {
                 return Err(config(format!("members lists {id} twice; each node has one entry")));
             }
             if !addresses.insert(address) {
-                return Err(config(format!("members lists the address {address} twice; each node has its own")));
+                return Err(config(format!(
+                    "members lists the address {address} twice; each node has its own"
+                )));
             }
         }
 
@@ -322,7 +373,9 @@ impl NodeOptions {
             let listed: Vec<_> = ids.iter().map(NodeId::to_string).collect();
             let own = self.node_id;
             let listed = listed.join(", ");
-            return Err(config(format!("node_id is {own}, but members lists only {listed}; correct one of them")));
+            return Err(config(format!(
+                "node_id is {own}, but members lists only {listed}; correct one of them"
+            )));
         }
         Ok(())
     }
@@ -330,20 +383,25 @@ impl NodeOptions {
     fn check_place(&self) -> Result<(), Error> {
         if !self.join.is_empty() && !self.members.is_empty() {
             return Err(config(
-                "join and members are both given; members is for a new cluster, join for an existing one: give one",
+                "join and members are both given; members is for a new cluster, join for an \
+                 existing one: give one",
             ));
         }
         self.join.iter().try_for_each(|address| reachable("join", address))?;
         check_zone("zone", &self.zone)?;
         check_zone("leader_zone", &self.leader_zone)?;
         if !(1..=REPLICAS_MAX).contains(&self.replicas) {
-            return Err(config(format!("replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5", self.replicas)));
+            return Err(config(format!(
+                "replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5",
+                self.replicas
+            )));
         }
         if self.dead_after < DEAD_AFTER_MIN {
             let given = self.dead_after.as_millis();
             let least = DEAD_AFTER_MIN.as_millis();
             return Err(config(format!(
-                "dead_after is {given} ms; give at least {least}: a restart must not look like a node failure"
+                "dead_after is {given} ms; give at least {least}: a restart must not look like a \
+                 node failure"
             )));
         }
         Ok(())
@@ -353,7 +411,9 @@ impl NodeOptions {
         let wanted = self.partitions;
         if wanted == 0 || wanted >= PARTITIONS_MAX {
             let most = PARTITIONS_MAX - 1;
-            return Err(config(format!("partitions is {wanted}; give 1 to {most} (one more is the system's own)")));
+            return Err(config(format!(
+                "partitions is {wanted}; give 1 to {most} (one more is the system's own)"
+            )));
         }
 
         if self.boundaries.is_empty() {
@@ -362,21 +422,28 @@ impl NodeOptions {
 
         let parts = self.boundaries.len() + 1;
         if parts >= PARTITIONS_MAX as usize {
-            return Err(config(format!("boundaries cut the keys into {parts} partitions, the limit is {}", PARTITIONS_MAX - 1)));
+            return Err(config(format!(
+                "boundaries cut the keys into {parts} partitions, the limit is {}",
+                PARTITIONS_MAX - 1
+            )));
         }
         if wanted != 1 && wanted as usize != parts {
-            return Err(config(format!("partitions is {wanted}, but boundaries make {parts}; give only one of the two")));
+            return Err(config(format!(
+                "partitions is {wanted}, but boundaries make {parts}; give only one of the two"
+            )));
         }
 
         for boundary in &self.boundaries {
-            limits::check_user_key(boundary).map_err(|reject| config(format!("a boundary is not a valid key: {reject}")))?;
+            limits::check_user_key(boundary)
+                .map_err(|reject| config(format!("a boundary is not a valid key: {reject}")))?;
         }
 
         if let Some(pair) = self.boundaries.windows(2).find(|pair| pair[0] >= pair[1]) {
             let first = kontiki_types::key::display(&pair[0]);
             let second = kontiki_types::key::display(&pair[1]);
             return Err(config(format!(
-                "boundaries must be in ascending order, but `{first}` comes before `{second}`; sort them, without repeats"
+                "boundaries must be in ascending order, but `{first}` comes before `{second}`; \
+                 sort them, without repeats"
             )));
         }
         Ok(())
@@ -387,7 +454,8 @@ impl NodeOptions {
         let has_credentials = self.security.has_credentials();
         let take = |option: &str, addr: &mut String| match of_https(addr).map(str::to_owned) {
             Some(_) if !has_credentials => Err(config(format!(
-                "{option} asks for TLS, and there are no credentials; give the node a secret or certificates"
+                "{option} asks for TLS, and there are no credentials; give the node a secret or \
+                 certificates"
             ))),
             Some(plain) => {
                 *addr = plain;
@@ -417,7 +485,11 @@ impl NodeOptions {
     /// Returns the user keys at which a new cluster is split into partitions.
     #[doc(alias = "split_keys")]
     pub fn cuts(&self) -> Vec<Bytes> {
-        if self.boundaries.is_empty() { even_boundaries(self.partitions) } else { self.boundaries.clone() }
+        if self.boundaries.is_empty() {
+            even_boundaries(self.partitions)
+        } else {
+            self.boundaries.clone()
+        }
     }
 }
 
@@ -435,7 +507,9 @@ fn host_and_port<'a>(option: &str, address: &'a str) -> Result<(&'a str, u16), E
     if host.is_empty() || bare_ipv6 || host.contains(['/', ' ', '@']) {
         return Err(config(format!("{option} is `{address}`, which has no valid host; {example}")));
     }
-    let port = port.parse().map_err(|_| config(format!("{option} is `{address}`, whose port is not 0 to 65535; {example}")))?;
+    let port = port.parse().map_err(|_| {
+        config(format!("{option} is `{address}`, whose port is not 0 to 65535; {example}"))
+    })?;
     Ok((host, port))
 }
 
@@ -443,7 +517,9 @@ fn host_and_port<'a>(option: &str, address: &'a str) -> Result<(&'a str, u16), E
 fn reachable(option: &str, address: &str) -> Result<(), Error> {
     let (host, port) = host_and_port(option, address)?;
     if port == 0 || is_wildcard(host) {
-        return Err(config(format!("{option} is {address}, which no process can connect to; give a real host and port")));
+        return Err(config(format!(
+            "{option} is {address}, which no process can connect to; give a real host and port"
+        )));
     }
     Ok(())
 }

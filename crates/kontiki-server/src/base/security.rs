@@ -1,4 +1,5 @@
-//! The options for encryption and access control, and the `Guard` (the TLS layer) that is built from them.
+//! The options for encryption and access control, and the `Guard` (the TLS layer) that is built
+//! from them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,29 +9,34 @@ use kontiki_types::{Error, ErrorKind, StoreId};
 
 use crate::base::env::Env;
 
-/// A node that is in contact with its cluster confirms within this interval that its access rules are current, even during an
-/// election.
+/// A node that is in contact with its cluster confirms within this interval that its access rules
+/// are current, even during an election.
 pub(crate) const RULES_CURRENT_WITHIN: Duration = Duration::from_secs(5);
 
-/// Encryption and access control. A node with a secret or certificates uses TLS, and is closed (requires authentication). By
-/// default a node has neither, and may then listen only on loopback.
+/// Encryption and access control. A node with a secret or certificates uses TLS, and is closed
+/// (requires authentication). By default a node has neither, and may then listen only on loopback.
 #[derive(Clone, Debug, Default)]
 pub struct SecurityOptions {
     /// The cluster's secret, the same on all nodes. The node derives its own certificate from it.
     pub secret: Option<Secret>,
-    /// The node's certificate and private key, and the certificate authorities that it trusts. If a secret is given too, the node
-    /// presents this certificate (if any), and trusts both these authorities and the secret.
+    /// The node's certificate and private key, and the certificate authorities that it trusts. If a
+    /// secret is given too, the node presents this certificate (if any), and trusts both these
+    /// authorities and the secret.
     pub certificates: Option<Certificates>,
-    /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. A node with a certificate of its own needs them,
-    /// unless the nodes' certificates name `node.kontiki.internal`.
+    /// Name patterns that identify a certificate as a node's, such as `*.kv.example`. A node with a
+    /// certificate of its own needs them, unless the nodes' certificates name
+    /// `node.kontiki.internal`.
     pub node_names: Vec<String>,
-    /// Let every caller do everything, even from other machines, until the cluster is closed explicitly. A node that also has
-    /// credentials accepts both TLS and plaintext, so that a running cluster can be closed without downtime. Default false.
+    /// Let every caller do everything, even from other machines, until the cluster is closed
+    /// explicitly. A node that also has credentials accepts both TLS and plaintext, so that a
+    /// running cluster can be closed without downtime. Default false.
     pub insecure: bool,
-    /// Serve `/metrics` to unauthenticated callers, even on other machines and in a closed cluster. Default false.
+    /// Serve `/metrics` to unauthenticated callers, even on other machines and in a closed cluster.
+    /// Default false.
     pub http_open: bool,
-    /// Refuse users' calls if the node has been unable to confirm for this long that its access rules are current. Must be at
-    /// least 5 s. By default, an isolated node keeps using the rules that it has.
+    /// Refuse users' calls if the node has been unable to confirm for this long that its access
+    /// rules are current. Must be at least 5 s. By default, an isolated node keeps using the rules
+    /// that it has.
     pub rules_max_age: Option<Duration>,
 }
 
@@ -47,20 +53,27 @@ impl SecurityOptions {
     pub(crate) fn check(&self) -> Result<(), Error> {
         let wrong = match self.rules_max_age {
             Some(age) if age < RULES_CURRENT_WITHIN => {
-                format!("rules_max_age is {age:?}; give at least {RULES_CURRENT_WITHIN:?}: an election must not lock users out")
+                format!(
+                    "rules_max_age is {age:?}; give at least {RULES_CURRENT_WITHIN:?}: an election \
+                     must not lock users out"
+                )
             }
             _ if !self.node_names.is_empty() && self.certificates.is_none() => {
-                "node_names is given without certificates; give certificates too, or leave it out".to_owned()
+                "node_names is given without certificates; give certificates too, or leave it out"
+                    .to_owned()
             }
             _ if self.node_names.iter().any(|name| name.trim_matches('*').is_empty()) => {
-                "node_names has a pattern without any text, which would make users nodes; give one such as node-*".to_owned()
+                "node_names has a pattern without any text, which would make users nodes; give one \
+                 such as node-*"
+                    .to_owned()
             }
             _ => return Ok(()),
         };
         Err(Error::new(ErrorKind::Config, wrong))
     }
 
-    /// Builds the `Guard` (the TLS layer) for one port. Returns `None` if the node has no credentials.
+    /// Builds the `Guard` (the TLS layer) for one port. Returns `None` if the node has no
+    /// credentials.
     pub(crate) fn guard(
         &self,
         env: &Env,
@@ -71,7 +84,9 @@ impl SecurityOptions {
         let Self { secret, certificates, node_names, .. } = self.clone();
         let node = Some(NodeCredentials { store, addrs, protocol, wall_ms: env.wall_ms.clone() });
         self.has_credentials()
-            .then(|| env.dial.guard(Credentials { token: None, certificates, secret, node_names, node }))
+            .then(|| {
+                env.dial.guard(Credentials { token: None, certificates, secret, node_names, node })
+            })
             .transpose()
     }
 }

@@ -1,12 +1,13 @@
-//! Small files of a data directory. Each holds one value, is written atomically, and is verified when it is read.
+//! Small files of a data directory. Each holds one value, is written atomically, and is verified
+//! when it is read.
 //!
 //! ```text
 //!   FILE = level, value (encoding), CRC-32 of all before it (u32, little endian)
 //!   write: FILE.new, synced ── renamed to FILE ── directory synced
 //! ```
 //!
-//! The first byte is the lowest cluster level that a program must support to read the file (see `kontiki_types::level`). An
-//! older program refuses the file with an error that names it.
+//! The first byte is the lowest cluster level that a program must support to read the file (see
+//! `kontiki_types::level`). An older program refuses the file with an error that names it.
 
 use std::io;
 use std::path::Path;
@@ -19,8 +20,8 @@ use serde::de::DeserializeOwned;
 use crate::base::env::DataDir;
 use crate::base::layout::{new_name, storage};
 
-/// The size limit of a small file. It exceeds the largest possible file, which holds the access rules of a cluster with the
-/// maximum number of users and namespaces.
+/// The size limit of a small file. It exceeds the largest possible file, which holds the access
+/// rules of a cluster with the maximum number of users and namespaces.
 const BYTES_MAX: u64 = 4 << 20;
 
 type Decode<T> = fn(&[u8]) -> Result<T, encoding::DecodeError>;
@@ -43,8 +44,13 @@ fn replace(root: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
     root.sync_dir()
 }
 
-/// Reads an existing file. `damaged_advice` tells the operator what to do if it is damaged. Blocking.
-pub(crate) fn read<T: DeserializeOwned>(dir: &dyn DataDir, name: &str, damaged_advice: &str) -> Result<T, Error> {
+/// Reads an existing file. `damaged_advice` tells the operator what to do if it is damaged.
+/// Blocking.
+pub(crate) fn read<T: DeserializeOwned>(
+    dir: &dyn DataDir,
+    name: &str,
+    damaged_advice: &str,
+) -> Result<T, Error> {
     open(&load(dir, name)?, &dir.path().join(name), damaged_advice)
 }
 
@@ -54,7 +60,12 @@ pub(crate) fn write_encoded(root: &dyn Disk, name: &str, encoded: Vec<u8>) -> io
 }
 
 /// Like [`read`], with a custom decoder.
-pub(crate) fn read_with<T>(dir: &dyn DataDir, name: &str, damaged_advice: &str, decode: Decode<T>) -> Result<T, Error> {
+pub(crate) fn read_with<T>(
+    dir: &dyn DataDir,
+    name: &str,
+    damaged_advice: &str,
+    decode: Decode<T>,
+) -> Result<T, Error> {
     open_with(&load(dir, name)?, &dir.path().join(name), damaged_advice, decode)
 }
 
@@ -64,21 +75,29 @@ pub(crate) fn level(dir: &dyn DataDir, name: &str) -> Result<Level, Error> {
     check(&bytes, &dir.path().join(name), "restore it from a backup").map(|(level, _)| level)
 }
 
-/// Raises the cluster level required to read an existing file, without changing its value. Blocking.
+/// Raises the cluster level required to read an existing file, without changing its value.
+/// Blocking.
 pub(crate) fn raise(dir: &dyn DataDir, name: &str, to: Level) -> Result<(), Error> {
     let bytes = load(dir, name)?;
     let (_, value) = check(&bytes, &dir.path().join(name), "restore it from a backup")?;
-    let fail = |error| io_error(dir.path(), &format!("has a file {name} that cannot be written"), error);
-    dir.root().and_then(|root| replace(root.as_ref(), name, &summed([&[to.0][..], value].concat()))).map_err(fail)
+    let fail =
+        |error| io_error(dir.path(), &format!("has a file {name} that cannot be written"), error);
+    dir.root()
+        .and_then(|root| replace(root.as_ref(), name, &summed([&[to.0][..], value].concat())))
+        .map_err(fail)
 }
 
 fn load(dir: &dyn DataDir, name: &str) -> Result<Vec<u8>, Error> {
-    let fail = |error| io_error(dir.path(), &format!("has a file {name} that cannot be read"), error);
+    let fail =
+        |error| io_error(dir.path(), &format!("has a file {name} that cannot be read"), error);
     let file = dir.root().and_then(|root| root.open(name, false)).map_err(fail)?;
     let length = file.len().map_err(fail)?;
     let path = dir.path().join(name);
     if length > BYTES_MAX {
-        return Err(storage(format!("{} has {length} bytes, more than any such file; it is not Kontiki's", path.display())));
+        return Err(storage(format!(
+            "{} has {length} bytes, more than any such file; it is not Kontiki's",
+            path.display()
+        )));
     }
     let mut bytes = vec![0; length as usize];
     let mut filled = 0;
@@ -104,31 +123,51 @@ fn summed(mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Verifies the contents of a file and decodes its value.
-pub(crate) fn open<T: DeserializeOwned>(bytes: &[u8], path: &Path, damaged_advice: &str) -> Result<T, Error> {
+pub(crate) fn open<T: DeserializeOwned>(
+    bytes: &[u8],
+    path: &Path,
+    damaged_advice: &str,
+) -> Result<T, Error> {
     open_with(bytes, path, damaged_advice, |bytes| encoding::decode(bytes))
 }
 
-fn open_with<T>(bytes: &[u8], path: &Path, damaged_advice: &str, decode: Decode<T>) -> Result<T, Error> {
+fn open_with<T>(
+    bytes: &[u8],
+    path: &Path,
+    damaged_advice: &str,
+    decode: Decode<T>,
+) -> Result<T, Error> {
     let (_, value) = check(bytes, path, damaged_advice)?;
-    decode(&[&[encoding::FORMAT][..], value].concat()).map_err(|error| damaged(path, &error.to_string(), damaged_advice))
+    decode(&[&[encoding::FORMAT][..], value].concat())
+        .map_err(|error| damaged(path, &error.to_string(), damaged_advice))
 }
 
-/// Verifies the checksum and that this program supports the file's level. Returns the level and the encoded value.
-fn check<'b>(bytes: &'b [u8], path: &Path, damaged_advice: &str) -> Result<(Level, &'b [u8]), Error> {
+/// Verifies the checksum and that this program supports the file's level. Returns the level and the
+/// encoded value.
+fn check<'b>(
+    bytes: &'b [u8],
+    path: &Path,
+    damaged_advice: &str,
+) -> Result<(Level, &'b [u8]), Error> {
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else {
         return Err(damaged(path, &format!("it has only {} bytes", bytes.len()), damaged_advice));
     };
     let expected = u32::from_le_bytes(*sum);
     let found = crc32fast::hash(body);
     if expected != found {
-        return Err(damaged(path, &format!("its checksum is {found:08x}, it says {expected:08x}"), damaged_advice));
+        return Err(damaged(
+            path,
+            &format!("its checksum is {found:08x}, it says {expected:08x}"),
+            damaged_advice,
+        ));
     }
-    // Check the level after the checksum, because the first byte of a corrupt file means nothing. All formats use this
-    // checksum.
+    // Check the level after the checksum, because the first byte of a corrupt file means nothing.
+    // All formats use this checksum.
     match body.split_first() {
         None | Some((0, _)) => Err(damaged(path, "it holds nothing", damaged_advice)),
         Some((level, _)) if *level > Level::NEWEST.0 => Err(storage(format!(
-            "{} has format {level}, this program knows {}; it was written by a newer version: start that version",
+            "{} has format {level}, this program knows {}; it was written by a newer version: \
+             start that version",
             path.display(),
             Level::NEWEST
         ))),
@@ -142,6 +181,11 @@ fn damaged(path: &Path, why: &str, advice: &str) -> Error {
 
 /// Wraps an I/O error with the directory's path and advice.
 pub(crate) fn io_error(path: &Path, what: &str, error: io::Error) -> Error {
-    let advice = if Fault::is_out_of_space(&error) { Fault::DISK_FULL_ADVICE } else { "check that disk" };
-    Error::with_source(ErrorKind::Storage, format!("data directory {} {what}: {error}; {advice}", path.display()), error)
+    let advice =
+        if Fault::is_out_of_space(&error) { Fault::DISK_FULL_ADVICE } else { "check that disk" };
+    Error::with_source(
+        ErrorKind::Storage,
+        format!("data directory {} {what}: {error}; {advice}", path.display()),
+        error,
+    )
 }

@@ -1,4 +1,5 @@
-//! The background loops by which a node cooperates with the others. A folder uses only those below it.
+//! The background loops by which a node cooperates with the others. A folder uses only those below
+//! it.
 //!
 //! ```text
 //!   placement/    where replicas and leaders should be

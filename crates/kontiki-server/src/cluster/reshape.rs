@@ -1,4 +1,5 @@
-//! Executes splits and merges, on the leader of the system partition (`docs/internals/design/partitions.md`).
+//! Executes splits and merges, on the leader of the system partition
+//! (`docs/internals/design/partitions.md`).
 //!
 //! ```text
 //!   split    allocate an id ── Split on the parent's leader ── both halves into the map
@@ -6,8 +7,9 @@
 //!   abort    raise the left's range epoch ── the right is still in the map ── Unseal
 //! ```
 //!
-//! **Invariant:** each command carries a range epoch (a partition's split and merge counter) that was read from the map. So a
-//! partition is at most one split or merge ahead of the map, and a partition that leaves the map has been absorbed.
+//! **Invariant:** each command carries a range epoch (a partition's split and merge counter) that
+//! was read from the map. So a partition is at most one split or merge ahead of the map, and a
+//! partition that leaves the map has been absorbed.
 
 mod appends;
 mod by_hand;
@@ -23,7 +25,9 @@ use kontiki_storage::system::partitioning::set_reason;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::reshape::{Reshape, ReshapeStep, Seal, Split, check_may_reshape, merged};
-use kontiki_types::{Bytes, CallError, Descriptor, Fault, NodeId, Op, PartitionId, PartitionMap, Reject, Reply};
+use kontiki_types::{
+    Bytes, CallError, Descriptor, Fault, NodeId, Op, PartitionId, PartitionMap, Reject, Reply,
+};
 use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
@@ -32,8 +36,8 @@ use crate::cluster::system::system_write;
 use crate::state::system_partition::Held;
 use crate::state::this_node::ThisNode;
 
-/// The timeout of one step of a split or merge. The right partition of a merge is paused for at most twice this long before the
-/// merge is aborted.
+/// The timeout of one step of a split or merge. The right partition of a merge is paused for at
+/// most twice this long before the merge is aborted.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a merge checks for stalled disks while the right partition is paused.
 const CHECK_DISKS_EVERY: Duration = Duration::from_millis(100);
@@ -51,7 +55,8 @@ impl<'a> Repartitioner<'a> {
         Ok(Self { this, system, client: this.network.client(this.network.allow(STEP_TIMEOUT, 5))? })
     }
 
-    /// Waits for any split or merge in progress, and checks that the map still contains the descriptors in `seen`.
+    /// Waits for any split or merge in progress, and checks that the map still contains the
+    /// descriptors in `seen`.
     async fn turn(&self, seen: &[&Descriptor]) -> Result<(MutexGuard<'a, ()>, Held), CallError> {
         let turn = self.this.repartitioning.begin_reshape().await;
         let held = self.this.system.read(self.system).await?;
@@ -82,7 +87,9 @@ impl<'a> Repartitioner<'a> {
         let (_turn, held) = self.turn(&[parent]).await?;
         let count = held.map.partitions.len();
         if count >= PARTITIONS_MAX as usize {
-            let why = format!("the cluster has {count} partitions, the limit is {PARTITIONS_MAX}; merge two first");
+            let why = format!(
+                "the cluster has {count} partitions, the limit is {PARTITIONS_MAX}; merge two first"
+            );
             return Err(Reject::invalid(why).into());
         }
 
@@ -93,9 +100,17 @@ impl<'a> Repartitioner<'a> {
         self.take_id(child, reason_records(&held, &split.at, reason)).await?;
 
         let reason = reason.name();
-        let Reply::Split(halves) = self.step(parent, step(split)).await? else { return Err(mixed_up()) };
+        let Reply::Split(halves) = self.step(parent, step(split)).await? else {
+            return Err(mixed_up());
+        };
         self.this.metrics.partitions.split(reason);
-        tracing::info!(parent = %halves[0].id, child = %child, keys = %halves[1].range, reason, "a partition was split");
+        tracing::info!(
+            parent = %halves[0].id,
+            child = %child,
+            keys = %halves[1].range,
+            reason,
+            "a partition was split"
+        );
 
         let mut halves = Vec::from(*halves);
         self.record(&halves).await?;
@@ -103,7 +118,8 @@ impl<'a> Repartitioner<'a> {
         Ok(halves)
     }
 
-    /// Ensures that no partition id up to `id` is allocated again, and applies `ops` in the same write.
+    /// Ensures that no partition id up to `id` is allocated again, and applies `ops` in the same
+    /// write.
     async fn take_id(&self, id: PartitionId, mut ops: Vec<Op<Bytes>>) -> Result<(), CallError> {
         let partitioning = self.this.system.read(self.system).await?.partitioning;
         if partitioning.next > Some(id) {
@@ -114,8 +130,8 @@ impl<'a> Repartitioner<'a> {
         system_write::write(self.system, vec![is_known], ops).await
     }
 
-    /// Merges two adjacent partitions that are on the same nodes, and returns the merged partition. With `keeps_manual_splits`,
-    /// the merge is refused if a user requested the split between them.
+    /// Merges two adjacent partitions that are on the same nodes, and returns the merged partition.
+    /// With `keeps_manual_splits`, the merge is refused if a user requested the split between them.
     pub(crate) async fn merge(
         &self,
         left: &Descriptor,
@@ -123,10 +139,15 @@ impl<'a> Repartitioner<'a> {
         keeps_manual_splits: bool,
     ) -> Result<Descriptor, CallError> {
         [left, right].into_iter().try_for_each(|half| check_may_reshape(half, half.epoch))?;
-        let is_beside =
-            |of: &Descriptor, other: &Descriptor| of.replicas.iter().all(|replica| other.replica_on(replica.node).is_some());
-        if left.range.end != right.range.start || !is_beside(left, right) || !is_beside(right, left) {
-            return Err(CallError::unavailable(format!("{} and {} are not neighbours on the same nodes", left.id, right.id)));
+        let is_beside = |of: &Descriptor, other: &Descriptor| {
+            of.replicas.iter().all(|replica| other.replica_on(replica.node).is_some())
+        };
+        if left.range.end != right.range.start || !is_beside(left, right) || !is_beside(right, left)
+        {
+            return Err(CallError::unavailable(format!(
+                "{} and {} are not neighbours on the same nodes",
+                left.id, right.id
+            )));
         }
 
         let (_turn, held) = self.turn(&[left, right]).await?;
@@ -134,9 +155,15 @@ impl<'a> Repartitioner<'a> {
             return Err(CallError::unavailable("a user has requested this split key meanwhile"));
         }
 
-        // Until the first split, the next partition id is derived from the highest id in the map. Record it now, so that the
-        // absorbed partition's id is not reused.
-        if let Some(highest) = held.map.partitions.iter().map(|known| known.id).max().filter(|_| held.partitioning.next.is_none())
+        // Until the first split, the next partition id is derived from the highest id in the map.
+        // Record it now, so that the absorbed partition's id is not reused.
+        if let Some(highest) = held
+            .map
+            .partitions
+            .iter()
+            .map(|known| known.id)
+            .max()
+            .filter(|_| held.partitioning.next.is_none())
         {
             self.take_id(highest, Vec::new()).await?;
         }
@@ -144,7 +171,8 @@ impl<'a> Repartitioner<'a> {
         // This flush also shortens the second flush, during which the right partition is paused.
         self.flush_all(left, None).await?;
         self.check_no_leftovers(&held.map, left, right).await?;
-        let sealing = ReshapeStep::Propose(Reshape::Seal { epoch: right.epoch, into: left.route() });
+        let sealing =
+            ReshapeStep::Propose(Reshape::Seal { epoch: right.epoch, into: left.route() });
         let Reply::Sealed(seal) = self.step(right, sealing).await? else { return Err(mixed_up()) };
         let joint = match self.absorb(left, right, seal).await {
             Ok(joint) => joint,
@@ -152,49 +180,84 @@ impl<'a> Repartitioner<'a> {
         };
 
         self.this.metrics.partitions.merge("merged");
-        tracing::info!(left = %left.id, right = %right.id, keys = %joint.range, "two partitions were merged");
+        tracing::info!(
+            left = %left.id,
+            right = %right.id,
+            keys = %joint.range,
+            "two partitions were merged"
+        );
         self.record(std::slice::from_ref(&joint)).await?;
         Ok(joint)
     }
 
-    /// Checks that no other member still runs a leftover replica with keys of either partition, as happens briefly after a move.
-    /// The seal that freezes the right partition would not reach that replica, which would go on serving reads whose read tokens
-    /// name only the merged partition.
-    async fn check_no_leftovers(&self, map: &PartitionMap, left: &Descriptor, right: &Descriptor) -> Result<(), CallError> {
+    /// Checks that no other member still runs a leftover replica with keys of either partition, as
+    /// happens briefly after a move. The seal that freezes the right partition would not reach that
+    /// replica, which would go on serving reads whose read tokens name only the merged partition.
+    async fn check_no_leftovers(
+        &self,
+        map: &PartitionMap,
+        left: &Descriptor,
+        right: &Descriptor,
+    ) -> Result<(), CallError> {
         let joint = merged(left, right).range;
         let check = async |node| {
             let reports = self.client.reports_of(node, None).await;
-            let why = match reports.map(|all| all.into_iter().find(|report| report.descriptor.range.overlaps(&joint))) {
+            let why = match reports
+                .map(|all| all.into_iter().find(|report| report.descriptor.range.overlaps(&joint)))
+            {
                 Ok(None) => return Ok(()),
                 Ok(Some(old)) => {
-                    format!("{node} has not deleted its former replica of {} yet; ask again in a moment", old.descriptor.id)
+                    format!(
+                        "{node} has not deleted its former replica of {} yet; ask again in a \
+                         moment",
+                        old.descriptor.id
+                    )
                 }
-                Err(error) => format!("a merge needs all members, and {node} does not answer: {error}; start it, or remove it"),
+                Err(error) => format!(
+                    "a merge needs all members, and {node} does not answer: {error}; start it, or \
+                     remove it"
+                ),
             };
             Err(CallError::unavailable(why))
         };
-        let others = map.nodes.iter().filter(|node| node.state.is_member() && left.replica_on(node.id).is_none());
+        let others = map
+            .nodes
+            .iter()
+            .filter(|node| node.state.is_member() && left.replica_on(node.id).is_none());
         try_join_all(others.map(|node| check(node.id))).await.map(drop)
     }
 
-    async fn absorb(&self, left: &Descriptor, right: &Descriptor, seal: Seal) -> Result<Descriptor, CallError> {
+    async fn absorb(
+        &self,
+        left: &Descriptor,
+        right: &Descriptor,
+        seal: Seal,
+    ) -> Result<Descriptor, CallError> {
         tokio::select! {
             biased;
             flushed = self.flush_all(right, Some(seal)) => flushed?,
             node = self.stalled_disk(right) => {
-                return Err(CallError::unavailable(format!("a merge needs all replicas, and the disk of {node} is stalled")));
+                return Err(CallError::unavailable(format!(
+                    "a merge needs all replicas, and the disk of {node} is stalled"
+                )));
             }
         }
-        match self.step(left, ReshapeStep::Propose(Reshape::Absorb { right: right.id, seal })).await? {
+        match self
+            .step(left, ReshapeStep::Propose(Reshape::Absorb { right: right.id, seal }))
+            .await?
+        {
             Reply::Descriptor(joint) => Ok(joint),
             _ => Err(mixed_up()),
         }
     }
 
-    /// Waits until the disk of one of a partition's nodes is stalled, and returns that node. A partition that is sealed for a
-    /// merge accepts no writes, so the merge must not wait for such a disk until the step times out.
+    /// Waits until the disk of one of a partition's nodes is stalled, and returns that node. A
+    /// partition that is sealed for a merge accepts no writes, so the merge must not wait for such
+    /// a disk until the step times out.
     async fn stalled_disk(&self, of: &Descriptor) -> NodeId {
-        let is_stalled = |node: &NodeId| self.this.replicas.groups().is_some_and(|groups| groups.is_disk_stalled(*node));
+        let is_stalled = |node: &NodeId| {
+            self.this.replicas.groups().is_some_and(|groups| groups.is_disk_stalled(*node))
+        };
         loop {
             sleep(CHECK_DISKS_EVERY).await;
             if let Some(node) = of.replicas.iter().map(|replica| replica.node).find(is_stalled) {
@@ -203,31 +266,48 @@ impl<'a> Repartitioner<'a> {
         }
     }
 
-    /// Asks every node of a partition to flush its replica to disk. The replica must have the range epoch of `of`, and its merge
-    /// seal must equal `seal`.
+    /// Asks every node of a partition to flush its replica to disk. The replica must have the range
+    /// epoch of `of`, and its merge seal must equal `seal`.
     async fn flush_all(&self, of: &Descriptor, seal: Option<Seal>) -> Result<(), CallError> {
         let flush = async |node| {
             let step = ReshapeStep::Flush { node, bounds: of.epoch.bounds, seal };
             let flushed = self.client.reshape_step(of.id, Some(node), step).await;
-            flushed
-                .map_err(|error| CallError::unavailable(format!("a merge needs all replicas, and {node} is not ready: {error}")))
+            flushed.map_err(|error| {
+                CallError::unavailable(format!(
+                    "a merge needs all replicas, and {node} is not ready: {error}"
+                ))
+            })
         };
         try_join_all(of.replicas.iter().map(|replica| flush(replica.node))).await.map(drop)
     }
 
-    /// Resolves a merge that another node's placement driver, or a failed step, has left unfinished. If a merge is in progress on
-    /// this node, that merge completes first and leaves nothing to do.
+    /// Resolves a merge that another node's placement driver, or a failed step, has left
+    /// unfinished. If a merge is in progress on this node, that merge completes first and leaves
+    /// nothing to do.
     pub(crate) async fn lift(&self, right: &Descriptor, seal: Seal) -> Result<(), CallError> {
         let _turn = self.turn(&[]).await?;
         self.give_up(right, seal).await.map(drop)
     }
 
-    /// Resolves an interrupted merge, at whatever step it stopped. Returns the merged partition if the left one has absorbed the
-    /// right one after all. Otherwise it unseals the right partition, which then accepts writes again.
-    async fn give_up(&self, right: &Descriptor, seal: Seal) -> Result<Option<Descriptor>, CallError> {
-        let newest = async || self.this.system.read(&system_write::newest(self.this).await?).await.map_err(CallError::from);
+    /// Resolves an interrupted merge, at whatever step it stopped. Returns the merged partition if
+    /// the left one has absorbed the right one after all. Otherwise it unseals the right partition,
+    /// which then accepts writes again.
+    async fn give_up(
+        &self,
+        right: &Descriptor,
+        seal: Seal,
+    ) -> Result<Option<Descriptor>, CallError> {
+        let newest = async || {
+            self.this
+                .system
+                .read(&system_write::newest(self.this).await?)
+                .await
+                .map_err(CallError::from)
+        };
         if let Some(left) = newest().await?.map.get(seal.into.partition) {
-            let Reply::Descriptor(left) = self.step(left, ReshapeStep::Fence(seal.into.epoch)).await? else {
+            let Reply::Descriptor(left) =
+                self.step(left, ReshapeStep::Fence(seal.into.epoch)).await?
+            else {
                 return Err(mixed_up());
             };
             self.record(std::slice::from_ref(&left)).await?;
@@ -235,8 +315,8 @@ impl<'a> Repartitioner<'a> {
                 return Ok(Some(left));
             }
         }
-        // If the left partition had absorbed the right one, it would keep those keys at least until the right one left the map.
-        // So if the right one is still in the map, it was not absorbed.
+        // If the left partition had absorbed the right one, it would keep those keys at least until
+        // the right one left the map. So if the right one is still in the map, it was not absorbed.
         if newest().await?.map.get(right.id).is_some() {
             self.step(right, ReshapeStep::Propose(Reshape::Unseal { seal })).await?;
             self.this.metrics.partitions.merge("given_up");
@@ -245,8 +325,8 @@ impl<'a> Repartitioner<'a> {
         Ok(None)
     }
 
-    /// Sends one step of a split or merge to a partition's leader. A rejection means that the partition differs from the map,
-    /// which is transient.
+    /// Sends one step of a split or merge to a partition's leader. A rejection means that the
+    /// partition differs from the map, which is transient.
     async fn step(&self, to: &Descriptor, step: ReshapeStep) -> Result<Reply, CallError> {
         self.client.learn(std::slice::from_ref(to));
         if let Some(leader) = self.this.replicas.get(to.id).and_then(|group| group.leader()) {
@@ -256,27 +336,37 @@ impl<'a> Repartitioner<'a> {
             CallError::Reject(Reject::StaleEpoch { .. }) => has_changed(to.id),
             CallError::Reject(Reject::Invalid { reason }) => CallError::unavailable(reason),
             // Only the `Seal` step is rejected this way, and an immediate retry would not help.
-            CallError::Reject(Reject::TooLarge { what, actual, limit }) => Reject::invalid(format!(
-                "the merged partition would have {actual} {what}, and a merge may leave at most {limit}; keep the partitions \
-                 apart, or revoke leases first"
-            ))
-            .into(),
+            CallError::Reject(Reject::TooLarge { what, actual, limit }) => {
+                Reject::invalid(format!(
+                    "the merged partition would have {actual} {what}, and a merge may leave at \
+                     most {limit}; keep the partitions apart, or revoke leases first"
+                ))
+                .into()
+            }
             error => error,
         })
     }
 
-    /// Writes new descriptors into the map immediately. If that fails, the placement driver writes them in its next round.
+    /// Writes new descriptors into the map immediately. If that fails, the placement driver writes
+    /// them in its next round.
     async fn record(&self, descriptors: &[Descriptor]) -> Result<(), CallError> {
-        map_update::copy(&self.this.system, self.system, &Vec::from_iter(descriptors)).await.map(drop)
+        map_update::copy(&self.this.system, self.system, &Vec::from_iter(descriptors))
+            .await
+            .map(drop)
     }
 }
 
-/// Returns the operations that record the reason for a split at `at`, and that remove the obsolete reasons left by merges and
-/// failed splits. A manual split has a separate record, which also protects its split key from automatic merges.
+/// Returns the operations that record the reason for a split at `at`, and that remove the obsolete
+/// reasons left by merges and failed splits. A manual split has a separate record, which also
+/// protects its split key from automatic merges.
 fn reason_records(held: &Held, at: &Bytes, reason: BoundaryReason) -> Vec<Op<Bytes>> {
-    let is_stale = |key: &&Bytes| *key != at && held.map.lookup(key).is_some_and(|around| around.range.start != **key);
+    let is_stale = |key: &&Bytes| {
+        *key != at && held.map.lookup(key).is_some_and(|around| around.range.start != **key)
+    };
     let stale = held.reasons.keys().filter(is_stale).map(|key| set_reason(key, None));
-    stale.chain([set_reason(at, Some(reason).filter(|reason| *reason != BoundaryReason::Manual))]).collect()
+    stale
+        .chain([set_reason(at, Some(reason).filter(|reason| *reason != BoundaryReason::Manual))])
+        .collect()
 }
 
 fn has_changed(partition: PartitionId) -> CallError {
@@ -284,5 +374,8 @@ fn has_changed(partition: PartitionId) -> CallError {
 }
 
 fn mixed_up() -> CallError {
-    Fault::Invariant("a step of a split or a merge received the reply of a different step".to_owned()).into()
+    Fault::Invariant(
+        "a step of a split or a merge received the reply of a different step".to_owned(),
+    )
+    .into()
 }

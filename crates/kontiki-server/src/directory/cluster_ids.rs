@@ -5,21 +5,22 @@
 //!   unique    its first 6 bytes, then random bits (version 8)    chosen by the first voter when it creates the cluster
 //! ```
 //!
-//! A cluster that is wiped and recreated with the same options thus gets a different id, and a member can still tell from an id
-//! alone whether that cluster was created with the same member list as its own. A cluster that was created by version 0.1.0 may
-//! have kept its derived id.
+//! A cluster that is wiped and recreated with the same options thus gets a different id, and a
+//! member can still tell from an id alone whether that cluster was created with the same member
+//! list as its own. A cluster that was created by version 0.1.0 may have kept its derived id.
 
 use kontiki_types::{ClusterId, NodeId, StoreId};
 use uuid::Uuid;
 
 /// The UUID namespace of derived ids.
 const CLUSTER_NAMES: Uuid = Uuid::from_u128(0x6b6f_6e74_696b_692d_636c_7573_7465_7273);
-/// The number of leading bytes that a unique id shares with the derived id: those before the UUID's version field.
+/// The number of leading bytes that a unique id shares with the derived id: those before the UUID's
+/// version field.
 const SHARED_BYTES: usize = 6;
 const DERIVED_VERSION: usize = 5;
 
-/// Derives an id from a cluster's name and founding members, so all nodes with the same options compute the same id. A new
-/// cluster replaces it with a unique id.
+/// Derives an id from a cluster's name and founding members, so all nodes with the same options
+/// compute the same id. A new cluster replaces it with a unique id.
 pub(crate) fn cluster_id(name: &str, members: &[(NodeId, String)]) -> ClusterId {
     let mut text = format!("{}:{name}", name.len());
     let mut members = members.to_vec();
@@ -42,7 +43,8 @@ pub(crate) fn is_derived(id: ClusterId) -> bool {
     Uuid::from_bytes(id.0).get_version_num() == DERIVED_VERSION
 }
 
-/// Whether a cluster began as one node, as every restored one does. Only such a cluster has a random UUID as its id.
+/// Whether a cluster began as one node, as every restored one does. Only such a cluster has a
+/// random UUID as its id.
 pub(crate) fn began_alone(cluster: ClusterId) -> bool {
     Uuid::from_bytes(cluster.0).get_version() == Some(uuid::Version::Random)
 }
@@ -52,7 +54,8 @@ pub(crate) fn have_same_list(one: ClusterId, other: ClusterId) -> bool {
     one.0[..SHARED_BYTES] == other.0[..SHARED_BYTES]
 }
 
-/// Whether two ids may name the same cluster: they are equal, or one is the derived id that the other has replaced.
+/// Whether two ids may name the same cluster: they are equal, or one is the derived id that the
+/// other has replaced.
 pub(crate) fn may_be_same(one: ClusterId, other: ClusterId) -> bool {
     one == other || (have_same_list(one, other) && is_derived(one) != is_derived(other))
 }
@@ -67,9 +70,16 @@ mod tests {
         let derived = cluster_id("kontiki", &members);
         let [first, second] = [1, 2].map(|byte| unique(derived, StoreId([byte; 16])));
         assert!(is_derived(derived) && !is_derived(first));
-        assert!(may_be_same(derived, first) && may_be_same(second, derived) && may_be_same(first, first));
+        assert!(
+            may_be_same(derived, first)
+                && may_be_same(second, derived)
+                && may_be_same(first, first)
+        );
         assert!(!may_be_same(first, second), "the same list, created twice");
         assert!(!may_be_same(cluster_id("other", &members), first));
-        assert_eq!(unique(ClusterId([0xaa; 16]), StoreId([0x11; 16])).to_string(), "aaaaaaaa-aaaa-8111-9111-111111111111");
+        assert_eq!(
+            unique(ClusterId([0xaa; 16]), StoreId([0x11; 16])).to_string(),
+            "aaaaaaaa-aaaa-8111-9111-111111111111"
+        );
     }
 }

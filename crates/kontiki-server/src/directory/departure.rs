@@ -1,10 +1,12 @@
-//! The file DEPARTURE, which records that the cluster has accepted the node's own request to leave. The map does not show who has
-//! asked for a decommission, and only a node that has left of its own accord may return without a readmission.
+//! The file DEPARTURE, which records that the cluster has accepted the node's own request to leave.
+//! The map does not show who has asked for a decommission, and only a node that has left of its own
+//! accord may return without a readmission.
 //!
-//! The file names the store that wrote it. Versions before 0.1.11 leave it in place at a readmission, so it can outlive that store.
+//! The file names the store that wrote it. Versions before 0.1.11 leave it in place at a
+//! readmission, so it can outlive that store.
 //!
-//! **Invariant:** a node whose file is missing, damaged or another store's waits for a readmission, like one that an operator has
-//! removed.
+//! **Invariant:** a node whose file is missing, damaged or another store's waits for a readmission,
+//! like one that an operator has removed.
 
 use std::io;
 
@@ -39,7 +41,8 @@ pub(crate) enum Departure {
 #[derive(Serialize, Deserialize)]
 enum Stored {
     Begun,
-    /// The last address names the store. A field of its own would keep a node from joining again after a rollback to 0.1.11.
+    /// The last address names the store. A field of its own would keep a node from joining again
+    /// after a rollback to 0.1.11.
     Completed(Vec<String>),
     BegunBy(StoreId),
 }
@@ -66,10 +69,14 @@ impl Departure {
         match stored {
             Stored::Begun => Some(Self::Begun),
             Stored::BegunBy(writer) => (writer == store).then_some(Self::Begun),
-            Stored::Completed(mut members) => match members.pop_if(|last| last.ends_with(STORE_SUFFIX)) {
-                Some(writer) => (writer == as_address(store)).then_some(Self::Completed { members }),
-                None => Some(Self::Unclaimed { members }),
-            },
+            Stored::Completed(mut members) => {
+                match members.pop_if(|last| last.ends_with(STORE_SUFFIX)) {
+                    Some(writer) => {
+                        (writer == as_address(store)).then_some(Self::Completed { members })
+                    }
+                    None => Some(Self::Unclaimed { members }),
+                }
+            }
         }
     }
 
@@ -109,9 +116,11 @@ mod tests {
     #[test]
     fn the_file_keeps_its_bytes_and_counts_only_for_its_writer() {
         let begun_bytes = [&b"\x01\x02"[..], &WRITER.0].concat();
-        let completed_bytes = b"\x01\x01\x02\x03a:1\x2e07070707-0707-0707-0707-070707070707.invalid:1".to_vec();
+        let completed_bytes =
+            b"\x01\x01\x02\x03a:1\x2e07070707-0707-0707-0707-070707070707.invalid:1".to_vec();
 
-        for (departure, bytes) in [(Departure::Begun, begun_bytes), (completed(), completed_bytes)] {
+        for (departure, bytes) in [(Departure::Begun, begun_bytes), (completed(), completed_bytes)]
+        {
             assert_eq!(encoding::encode(&departure.clone().into_stored(WRITER)), bytes);
             assert_eq!(read(&bytes, WRITER), Some(departure));
             assert_eq!(read(&bytes, SUCCESSOR), None);
@@ -121,6 +130,9 @@ mod tests {
     #[test]
     fn a_file_that_names_no_store_is_read() {
         assert_eq!(read(b"\x01\x00", WRITER), Some(Departure::Begun));
-        assert_eq!(read(b"\x01\x01\x01\x03a:1", WRITER), Some(Departure::Unclaimed { members: vec!["a:1".to_owned()] }));
+        assert_eq!(
+            read(b"\x01\x01\x01\x03a:1", WRITER),
+            Some(Departure::Unclaimed { members: vec!["a:1".to_owned()] })
+        );
     }
 }

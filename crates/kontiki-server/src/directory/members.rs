@@ -1,5 +1,6 @@
-//! The file MEMBERS, which holds the id and last known address of each other member. A node without a replica of the system
-//! partition starts without a map, and the members in IDENTITY may all have left since.
+//! The file MEMBERS, which holds the id and last known address of each other member. A node without
+//! a replica of the system partition starts without a map, and the members in IDENTITY may all have
+//! left since.
 //!
 //! **Invariant:** the file is only a hint. A node starts even if it is missing or damaged.
 

@@ -1,4 +1,5 @@
-//! The files that identify a data directory: the cluster and node that it belongs to, and the node's incarnation (start counter).
+//! The files that identify a data directory: the cluster and node that it belongs to, and the
+//! node's incarnation (start counter).
 
 pub(crate) mod cluster_ids;
 pub(crate) mod departure;

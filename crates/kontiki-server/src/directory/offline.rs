@@ -1,8 +1,8 @@
-//! Reads the data directory of a stopped node. `recover` uses it to rebuild a cluster that has lost its quorums. A [`Loader`]
-//! writes rows into such a directory.
+//! Reads the data directory of a stopped node. `recover` uses it to rebuild a cluster that has lost
+//! its quorums. A [`Loader`] writes rows into such a directory.
 //!
-//! **Invariant:** opening a directory repairs it, as starting a node would. Callers that must not change the directory pass a
-//! copy.
+//! **Invariant:** opening a directory repairs it, as starting a node would. Callers that must not
+//! change the directory pass a copy.
 
 mod load;
 mod refusals;
@@ -31,8 +31,8 @@ use kontiki_types::replication::Replication;
 use kontiki_types::reshape::Seal;
 pub use kontiki_types::txn::{Decision, TxnId};
 use kontiki_types::{
-    Bytes, CallError, ClusterId, Descriptor, Error, ErrorKind, Fault, KeyRange, NamespaceId, PartitionId, PartitionMap, Read,
-    Row, Version, key,
+    Bytes, CallError, ClusterId, Descriptor, Error, ErrorKind, Fault, KeyRange, NamespaceId,
+    PartitionId, PartitionMap, Read, Row, Version, key,
 };
 
 pub use self::load::Loader;
@@ -54,7 +54,9 @@ impl Survivor {
         let dir = env.data_dirs.open(path)?;
         let identity = Identity::load(dir.as_ref())?;
         let engine = dir.engine(&RocksOptions::default())?;
-        let log = dir.log().map_err(|error| Fault::io(format!("opening the raft log in {}", path.display()), error))?;
+        let log = dir.log().map_err(|error| {
+            Fault::io(format!("opening the raft log in {}", path.display()), error)
+        })?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
         Ok(Self { identity, offline, dir })
     }
@@ -64,9 +66,10 @@ impl Survivor {
         Ok(self.offline.verify()?)
     }
 
-    /// Fills a directory that has only the top-level files of a damaged one, and opens it. The engine gets the `records`, which
-    /// are in key order and may be incomplete within the `gaps`. The log gets what is readable of the log of the directory
-    /// `damaged`. If IDENTITY is damaged, the cluster id is zero. No node may start on the result. Blocking.
+    /// Fills a directory that has only the top-level files of a damaged one, and opens it. The
+    /// engine gets the `records`, which are in key order and may be incomplete within the `gaps`.
+    /// The log gets what is readable of the log of the directory `damaged`. If IDENTITY is damaged,
+    /// the cluster id is zero. No node may start on the result. Blocking.
     #[doc(hidden)]
     pub fn salvage(
         env: &Env,
@@ -90,11 +93,13 @@ impl Survivor {
             stage.install()?;
         }
 
-        let failed = |error| Fault::io(format!("opening the raft log in {}", path.display()), error);
+        let failed =
+            |error| Fault::io(format!("opening the raft log in {}", path.display()), error);
         let damaged = env.data_dirs.open(damaged)?.log().map_err(failed)?;
         let log = dir.log().map_err(failed)?;
         let identity = identity.map_or_else(|| infer_identity(damaged.as_ref(), &engine), Ok)?;
-        let (offline, salvaged) = Offline::salvage(damaged.as_ref(), log, (identity.store, identity.node), engine, gaps)?;
+        let (offline, salvaged) =
+            Offline::salvage(damaged.as_ref(), log, (identity.store, identity.node), engine, gaps)?;
         Ok((Self { identity, offline, dir }, salvaged))
     }
 
@@ -116,11 +121,14 @@ impl Survivor {
     /// Returns the directory's replicas, with an error for each one that cannot be read.
     pub fn replicas(&self) -> Result<Looked<Error>, Error> {
         let found = self.offline.replicas()?;
-        Ok(found.into_iter().map(|(partition, found)| (partition, found.map_err(Error::from))).collect())
+        Ok(found
+            .into_iter()
+            .map(|(partition, found)| (partition, found.map_err(Error::from)))
+            .collect())
     }
 
-    /// Returns the partitions that the directory currently holds. A replay adds the children of splits and removes
-    /// partitions absorbed by merges.
+    /// Returns the partitions that the directory currently holds. A replay adds the children of
+    /// splits and removes partitions absorbed by merges.
     pub fn partitions(&self) -> Result<Vec<PartitionId>, Error> {
         Ok(self.offline.partitions()?)
     }
@@ -140,8 +148,13 @@ impl Survivor {
         Ok(Replayed { reader: self.offline.replay_committed(partition)? })
     }
 
-    /// Like [`Survivor::replay`], but skips a merge if `is_void` returns true for its right partition and seal. Blocking.
-    pub fn replay_unless(&self, partition: PartitionId, is_void: impl Fn(PartitionId, Seal) -> bool) -> Result<Replayed, Error> {
+    /// Like [`Survivor::replay`], but skips a merge if `is_void` returns true for its right
+    /// partition and seal. Blocking.
+    pub fn replay_unless(
+        &self,
+        partition: PartitionId,
+        is_void: impl Fn(PartitionId, Seal) -> bool,
+    ) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.replay_unless(partition, is_void)? })
     }
 
@@ -150,22 +163,28 @@ impl Survivor {
         Ok(Replayed { reader: self.offline.replay(partition)? })
     }
 
-    /// Like [`Survivor::replay`], but then lifts the seal of any unfinished merge and resolves the transactions that hold locks,
-    /// using the commit `decisions` of all partitions. Use it only on a copy of a directory, because the node cannot use the
-    /// directory afterwards. Blocking.
-    pub fn resolve(&self, partition: PartitionId, decisions: &BTreeMap<TxnId, Decision>) -> Result<Replayed, Error> {
+    /// Like [`Survivor::replay`], but then lifts the seal of any unfinished merge and resolves the
+    /// transactions that hold locks, using the commit `decisions` of all partitions. Use it only on
+    /// a copy of a directory, because the node cannot use the directory afterwards. Blocking.
+    pub fn resolve(
+        &self,
+        partition: PartitionId,
+        decisions: &BTreeMap<TxnId, Decision>,
+    ) -> Result<Replayed, Error> {
         Ok(Replayed { reader: self.offline.resolve(partition, decisions)? })
     }
 }
 
-/// Takes the store from the log and the node from a replica, for a directory whose IDENTITY is damaged.
+/// Takes the store from the log and the node from a replica, for a directory whose IDENTITY is
+/// damaged.
 fn infer_identity(log: &dyn Disk, engine: &Arc<dyn Engine>) -> Result<Identity, Fault> {
     let node_of = |partition| {
         let machine = Machine::open(engine.clone(), partition).ok()??;
         machine.reader().descriptor().node_of(machine.replica())
     };
     let defaults = NodeOptions::default();
-    let node = Machine::list(engine.as_ref())?.into_iter().find_map(node_of).unwrap_or(defaults.node_id);
+    let node =
+        Machine::list(engine.as_ref())?.into_iter().find_map(node_of).unwrap_or(defaults.node_id);
     let store = SalvagedLog::store(log)?.unwrap_or_default();
     Ok(Identity { cluster: ClusterId::default(), node, ..Identity::founder(&defaults, store, 0) })
 }
@@ -191,24 +210,32 @@ impl Replayed {
         self.decisions_in(&KeyRange::all())
     }
 
-    /// Returns the commit decisions of the transactions whose anchor (smallest written key) is in this range of internal keys.
+    /// Returns the commit decisions of the transactions whose anchor (smallest written key) is in
+    /// this range of internal keys.
     pub fn decisions_in(&self, keys: &KeyRange) -> BTreeMap<TxnId, Decision> {
-        let inside = self.reader.decisions().all().into_iter().filter(|(_, decided)| keys.contains(&decided.anchor));
+        let inside = self
+            .reader
+            .decisions()
+            .all()
+            .into_iter()
+            .filter(|(_, decided)| keys.contains(&decided.anchor));
         inside.map(|(txn, decided)| (txn, decided.decision)).collect()
     }
 
-    /// Returns the index of the last applied entry, or `None` if the replica is still waiting for its initial state.
+    /// Returns the index of the last applied entry, or `None` if the replica is still waiting for
+    /// its initial state.
     pub fn applied_index(&self) -> Option<u64> {
         self.reader.has_state().then(|| self.reader.applied_index())
     }
 
-    /// Returns the merge seal, if the partition is frozen and waiting to be absorbed by its left neighbour. The replica then
-    /// returns no rows until [`Survivor::resolve`] is called.
+    /// Returns the merge seal, if the partition is frozen and waiting to be absorbed by its left
+    /// neighbour. The replica then returns no rows until [`Survivor::resolve`] is called.
     pub fn seal(&self) -> Option<Seal> {
         self.reader.seal()
     }
 
-    /// Returns the split and merge settings and the manual split keys, as stored in this replica of the system partition.
+    /// Returns the split and merge settings and the manual split keys, as stored in this replica of
+    /// the system partition.
     pub fn partitioning(&self) -> Result<Partitioning, Error> {
         Ok(Partitioning::read(&self.reader)?)
     }
@@ -224,7 +251,8 @@ impl Replayed {
         Ok(system::read_map(&self.reader)?)
     }
 
-    /// Returns the rows of the namespace `default` at the newest version, with user keys, in key order.
+    /// Returns the rows of the namespace `default` at the newest version, with user keys, in key
+    /// order.
     pub fn rows(self) -> Rows {
         self.rows_in(&KeyRange::all())
     }
@@ -234,12 +262,14 @@ impl Replayed {
         self.rows_of(&keys.intersect(&KeyRange::namespace(NamespaceId::DEFAULT)))
     }
 
-    /// Like [`Replayed::rows_in`], for all namespaces. Each row comes with its namespace and its TTL or lease, if any.
+    /// Like [`Replayed::rows_in`], for all namespaces. Each row comes with its namespace and its
+    /// TTL or lease, if any.
     pub fn rows_of_all(
         self,
         keys: &KeyRange,
     ) -> impl Iterator<Item = Result<(NamespaceId, Bytes, Bytes, Option<Lifetime>), Error>> {
-        let mut rows = self.rows_of(&keys.intersect(&KeyRange::new(key::internal(NamespaceId::DEFAULT, b""), "")));
+        let mut rows = self
+            .rows_of(&keys.intersect(&KeyRange::new(key::internal(NamespaceId::DEFAULT, b""), "")));
         std::iter::from_fn(move || {
             let row = rows.next()?;
             Some(
@@ -254,26 +284,44 @@ impl Replayed {
         let mut left = Some(pinned::Range::first_page(0));
         let pages = std::iter::from_fn(move || {
             let asked = left.take()?;
-            let page = self.reader.query(&Query::Read(pinned::Op::Range(asked.clone()).into()), None).map_err(not_refused);
+            let page = self
+                .reader
+                .query(&Query::Read(pinned::Op::Range(asked.clone()).into()), None)
+                .map_err(not_refused);
             if page.as_ref().is_ok_and(|answer| answer.body == Err(pinned::Refusal::AnswerTooLarge))
                 && let Some(smaller) = asked.smaller_page()
             {
                 left = Some(smaller);
                 return Some(Ok(pinned::Page::default()));
             }
-            let page = page
-                .and_then(|answer| answer.into_page().map_err(|refusal| Error::new(ErrorKind::Internal, format!("{refusal:?}"))));
+            let page = page.and_then(|answer| {
+                answer
+                    .into_page()
+                    .map_err(|refusal| Error::new(ErrorKind::Internal, format!("{refusal:?}")))
+            });
             left = page.as_ref().ok().and_then(|page| asked.next_page(page));
             Some(page)
         });
-        pages.flat_map(|page| page.map_or_else(|error| vec![Err(error)], |page| page.pairs.into_iter().map(Ok).collect()))
+        pages.flat_map(|page| {
+            page.map_or_else(
+                |error| vec![Err(error)],
+                |page| page.pairs.into_iter().map(Ok).collect(),
+            )
+        })
     }
 
     fn rows_of(self, keys: &KeyRange) -> Rows {
         let range = self.reader.descriptor().range.intersect(keys);
         let at = self.reader.clock();
         let left = (!range.is_empty()).then_some(range);
-        Rows { reader: self.reader, at, left, page: VecDeque::new(), namespace: NamespaceId::DEFAULT, lifetimes: BTreeMap::new() }
+        Rows {
+            reader: self.reader,
+            at,
+            left,
+            page: VecDeque::new(),
+            namespace: NamespaceId::DEFAULT,
+            lifetimes: BTreeMap::new(),
+        }
     }
 }
 
@@ -290,17 +338,29 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Adds each row's remaining TTL or its lease, if it has one. A copy without them would keep such rows forever.
-    pub fn with_lifetimes(mut self) -> impl Iterator<Item = Result<(Bytes, Bytes, Option<Lifetime>), Error>> {
+    /// Adds each row's remaining TTL or its lease, if it has one. A copy without them would keep
+    /// such rows forever.
+    pub fn with_lifetimes(
+        mut self,
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes, Option<Lifetime>), Error>> {
         std::iter::from_fn(move || {
             let row = self.next()?;
-            Some(row.map(|(key, value)| (self.lifetimes.remove(&key), key, value)).map(|(end, key, value)| (key, value, end)))
+            Some(
+                row.map(|(key, value)| (self.lifetimes.remove(&key), key, value))
+                    .map(|(end, key, value)| (key, value, end)),
+            )
         })
     }
 
     fn next_page(&mut self, range: KeyRange) -> Result<(), Error> {
         let end = range.end.clone();
-        let scan = Scan { range, reverse: false, keys_only: false, rows_max: SCAN_ROWS_MAX, bytes_max: SCAN_PAGE_BYTES_MAX };
+        let scan = Scan {
+            range,
+            reverse: false,
+            keys_only: false,
+            rows_max: SCAN_ROWS_MAX,
+            bytes_max: SCAN_PAGE_BYTES_MAX,
+        };
         let ReadData::Page { mut rows, mut resume } =
             self.reader.read(&Read::Scan(scan), Some(self.at)).map_err(not_refused)?.data
         else {
@@ -308,14 +368,20 @@ impl Rows {
         };
         self.lifetimes.clear();
         self.namespace = rows.first().map_or(self.namespace, |first| key::namespace_of(&first.key));
-        if let Some(other) = rows.iter().position(|row| key::namespace_of(&row.key) != self.namespace) {
+        if let Some(other) =
+            rows.iter().position(|row| key::namespace_of(&row.key) != self.namespace)
+        {
             resume = rows.drain(other..).next().map(|row| row.key);
         }
-        let mut left =
-            rows.first().zip(rows.last()).map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
+        let mut left = rows
+            .first()
+            .zip(rows.last())
+            .map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
         while let Some(keys) = left {
-            let (lifetimes, next) = self.reader.lifetimes(&keys, self.at, 0).map_err(not_refused)?;
-            self.lifetimes.extend(lifetimes.into_iter().map(|row| (row.key.clone(), row.remaining(0))));
+            let (lifetimes, next) =
+                self.reader.lifetimes(&keys, self.at, 0).map_err(not_refused)?;
+            self.lifetimes
+                .extend(lifetimes.into_iter().map(|row| (row.key.clone(), row.remaining(0))));
             left = next.map(|user| KeyRange::new(key::internal(self.namespace, &user), keys.end));
         }
         self.page = rows.into();
@@ -324,11 +390,15 @@ impl Rows {
     }
 }
 
-/// Converts a read error. A replica never refuses to read its own keys at its own clock, so a refusal is an internal error.
+/// Converts a read error. A replica never refuses to read its own keys at its own clock, so a
+/// refusal is an internal error.
 fn not_refused(error: CallError) -> Error {
     match error {
         CallError::Fault(fault) => fault.into(),
-        other => Error::new(ErrorKind::Internal, format!("a replica refused to read its own keys: {other}")),
+        other => Error::new(
+            ErrorKind::Internal,
+            format!("a replica refused to read its own keys: {other}"),
+        ),
     }
 }
 

@@ -1,7 +1,9 @@
-//! The file PEERS, which holds the store id and the newest known incarnation of each other member. A node starts with a stale map,
-//! or with none. Without this file, it would follow a member that was reverted meanwhile, and drop acknowledged entries for it.
+//! The file PEERS, which holds the store id and the newest known incarnation of each other member.
+//! A node starts with a stale map, or with none. Without this file, it would follow a member that
+//! was reverted meanwhile, and drop acknowledged entries for it.
 //!
-//! **Invariant:** the file is only a hint, which older releases ignore. A stale one refuses fewer copies, and never an original.
+//! **Invariant:** the file is only a hint, which older releases ignore. A stale one refuses fewer
+//! copies, and never an original.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,5 @@
-//! Advances each replica's lease clock and starts due expiry jobs on leaders. Jobs run concurrently.
+//! Advances each replica's lease clock and starts due expiry jobs on leaders. Jobs run
+//! concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +19,17 @@ use crate::state::metrics::Metrics;
 use crate::state::{Disk, MapCopy, Network, Replicas};
 
 const TICK_EVERY: Duration = Duration::from_millis(100);
-/// The number of ticks between checks of remote leases, which have keys in this partition but are stored in another.
+/// The number of ticks between checks of remote leases, which have keys in this partition but are
+/// stored in another.
 const REMOTES_EVERY: u64 = 10;
-/// The lease clock is recorded in the log at least this often while any deadline is pending, in ms. If all nodes crash, the
-/// clock falls back by at most this much.
+/// The lease clock is recorded in the log at least this often while any deadline is pending, in ms.
+/// If all nodes crash, the clock falls back by at most this much.
 const RECORD_EVERY_MS: u64 = 60_000;
-/// The interval for recording the lease clock, in ms, while a deadline is less than `RECORD_EVERY_MS` away.
+/// The interval for recording the lease clock, in ms, while a deadline is less than
+/// `RECORD_EVERY_MS` away.
 const RECORD_NEAR_EVERY_MS: u64 = 1000;
-/// Keys whose TTL expires soon are loaded into memory in advance. The next load starts this long before the end of the period
-/// that is already loaded, in ms.
+/// Keys whose TTL expires soon are loaded into memory in advance. The next load starts this long
+/// before the end of the period that is already loaded, in ms.
 const PRELOAD_BEFORE_MS: u64 = 10_000;
 
 /// A kind of job. Each partition runs at most one of each kind at a time.
@@ -37,8 +40,8 @@ enum Job {
     Walk,
     /// The only job that runs on a follower.
     Compare,
-    /// Checks the remote leases that are stored in the given partition. There is one job per such partition, so that an
-    /// unavailable one does not delay the others.
+    /// Checks the remote leases that are stored in the given partition. There is one job per such
+    /// partition, so that an unavailable one does not delay the others.
     RemoteLeases(Option<PartitionId>),
 }
 
@@ -68,7 +71,12 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
                 let counts_before = std::mem::take(&mut counts);
                 for group in replicas.all().into_iter().filter(|group| group.reader().has_ends()) {
                     let is_new = !counts_before.contains_key(&group.partition());
-                    for (job, remotes) in due_jobs(&owners, &group, (is_new, tick_count % REMOTES_EVERY == 0), &mut counts) {
+                    for (job, remotes) in due_jobs(
+                        &owners,
+                        &group,
+                        (is_new, tick_count % REMOTES_EVERY == 0),
+                        &mut counts,
+                    ) {
                         if busy.insert((group.partition(), job)) {
                             running.push(run_job(&owners, group.clone(), job, remotes));
                         }
@@ -81,20 +89,24 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
     }
 }
 
-/// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with followers records its clock
-/// when it hands over.
+/// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with
+/// followers records its clock when it hands over.
 pub(crate) async fn finish(replicas: &Replicas, disk: &Disk, metrics: &Metrics) {
     let mut groups = replicas.all();
     groups.retain(|group| group.reader().has_ends() && group.is_sole_replica());
     for finished in join_all(groups.iter().map(|group| jobs::finish(disk, metrics, group))).await {
         if let Err(error) = finished {
-            tracing::debug!(%error, "the lease clock is not recorded, so leases and TTLs last longer");
+            tracing::debug!(
+                %error,
+                "the lease clock is not recorded, so leases and TTLs last longer"
+            );
         }
     }
 }
 
-/// Advances a replica's lease clock and returns the jobs that are due. If this node leads the partition, its lease count is
-/// recorded in `counts`. `is_new` means that this node did not lead it at the previous tick.
+/// Advances a replica's lease clock and returns the jobs that are due. If this node leads the
+/// partition, its lease count is recorded in `counts`. `is_new` means that this node did not lead
+/// it at the previous tick.
 fn due_jobs(
     owners: &Expiry,
     group: &Group,
@@ -110,7 +122,8 @@ fn due_jobs(
     let Some(now_ms) = now_ms else {
         table.forget_soon();
         let has_deadlines = table.has_deadlines();
-        // Release the lease table first, because the lease clock takes its own lock and then the table's.
+        // Release the lease table first, because the lease clock takes its own lock and then the
+        // table's.
         drop(table);
         if has_deadlines && group.doubts_led_time() {
             due.insert(Job::Compare, Vec::new());
@@ -119,8 +132,13 @@ fn due_jobs(
     };
 
     counts.insert(group.partition(), table.lease_count());
-    let has_expired_at = |ms| table.over(ms).next().is_some() || table.timed_over(ms).next().is_some();
-    let record_every = if is_new || has_expired_at(now_ms + RECORD_EVERY_MS) { RECORD_NEAR_EVERY_MS } else { RECORD_EVERY_MS };
+    let has_expired_at =
+        |ms| table.over(ms).next().is_some() || table.timed_over(ms).next().is_some();
+    let record_every = if is_new || has_expired_at(now_ms + RECORD_EVERY_MS) {
+        RECORD_NEAR_EVERY_MS
+    } else {
+        RECORD_EVERY_MS
+    };
     let wanted = [
         (Job::Record, table.has_deadlines() && now_ms >= table.led_ms() + record_every),
         (Job::Expire, has_expired_at(now_ms)),
@@ -137,22 +155,36 @@ fn due_jobs(
     drop(table);
 
     let map = owners.map.current();
-    remotes
-        .into_iter()
-        .for_each(|remote| due.entry(Job::RemoteLeases(map.lookup(&remote.at).map(|home| home.id))).or_default().push(remote));
+    remotes.into_iter().for_each(|remote| {
+        due.entry(Job::RemoteLeases(map.lookup(&remote.at).map(|home| home.id)))
+            .or_default()
+            .push(remote)
+    });
     due
 }
 
-async fn run_job(owners: &Expiry, group: Group, job: Job, remotes: Vec<LeaseRef>) -> (PartitionId, Job) {
+async fn run_job(
+    owners: &Expiry,
+    group: Group,
+    job: Job,
+    remotes: Vec<LeaseRef>,
+) -> (PartitionId, Job) {
     let result = match job {
         Job::Record => jobs::record(&group).await,
         Job::Expire => jobs::expire(&owners.metrics, &group).await,
         Job::Walk => jobs::preload(&owners.disk, &group).await,
         Job::Compare => jobs::compare(&owners.network, &group).await,
-        Job::RemoteLeases(_) => jobs::check_remote(&owners.network, &owners.metrics, &group, &remotes).await,
+        Job::RemoteLeases(_) => {
+            jobs::check_remote(&owners.network, &owners.metrics, &group, &remotes).await
+        }
     };
     if let Err(error) = result {
-        tracing::debug!(partition = %group.partition(), ?job, %error, "an expiry job has failed; it will be retried");
+        tracing::debug!(
+            partition = %group.partition(),
+            ?job,
+            %error,
+            "an expiry job has failed; it will be retried"
+        );
     }
     (group.partition(), job)
 }

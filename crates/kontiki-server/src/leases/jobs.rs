@@ -1,5 +1,5 @@
-//! The jobs by which a leader expires the leases and keys of its partition. Each job has one log entry in flight at a time,
-//! so that client writes can interleave.
+//! The jobs by which a leader expires the leases and keys of its partition. Each job has one log
+//! entry in flight at a time, so that client writes can interleave.
 
 use std::time::Duration;
 
@@ -19,15 +19,17 @@ use crate::state::{Disk, Network};
 const STEP_WITHIN: Duration = Duration::from_secs(3);
 /// How far `preload` looks ahead, in ms. It loads the keys whose TTL expires within this time.
 const PRELOAD_AHEAD_MS: u64 = 70_000;
-/// A write that was being applied when `preload` started is expected to be in the engine after this long. If it takes longer, its
-/// keys wait for the next `preload`.
+/// A write that was being applied when `preload` started is expected to be in the engine after this
+/// long. If it takes longer, its keys wait for the next `preload`.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
-/// A stop searches for expired keys whenever the lease clock has passed a multiple of this time, in ms.
+/// A stop searches for expired keys whenever the lease clock has passed a multiple of this time, in
+/// ms.
 const SEARCH_EVERY_MS: u64 = 1000;
 /// The pause before a follower compares its lease clock with the leader's again.
 const COMPARE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Proposes an expiry step to the Raft group, and returns how many leases and how many keys with a TTL the step removed.
+/// Proposes an expiry step to the Raft group, and returns how many leases and how many keys with a
+/// TTL the step removed.
 async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> {
     let reply = timeout(STEP_WITHIN, group.end_step(group.descriptor().epoch, step)).await;
     match reply.map_err(|_| CallError::ambiguous(format!("no answer within {STEP_WITHIN:?}")))?? {
@@ -36,8 +38,9 @@ async fn propose(group: &Group, step: EndStep) -> Result<(u64, u64), CallError> 
     }
 }
 
-/// Proposes expiry steps that delete keys, which is possible only while no transaction locks the keys. Between steps, the deleter
-/// keeps a claim on the keys, which makes new transactions yield instead of locking them.
+/// Proposes expiry steps that delete keys, which is possible only while no transaction locks the
+/// keys. Between steps, the deleter keeps a claim on the keys, which makes new transactions yield
+/// instead of locking them.
 #[derive(Default)]
 struct Deleter {
     claim: Option<Claim>,
@@ -54,8 +57,9 @@ impl Deleter {
     }
 }
 
-/// Deletes keys attached to remote leases (leases stored in another partition), and returns the number of leases whose keys it
-/// deleted. Keys that stay locked for the whole lock timeout belong to an abandoned transaction, and are left to the next check.
+/// Deletes keys attached to remote leases (leases stored in another partition), and returns the
+/// number of leases whose keys it deleted. Keys that stay locked for the whole lock timeout belong
+/// to an abandoned transaction, and are left to the next check.
 async fn delete_remote(group: &Group, step: EndStep) -> Result<u64, CallError> {
     let mut deleter = Deleter::default();
     let mut deleted = 0;
@@ -82,11 +86,18 @@ fn keys_of(group: &Group, step: &EndStep) -> Spans {
                 .map(|key| KeyRange::of_key(key))
                 .collect();
         }
-        EndStep::Time | EndStep::Renew { .. } | EndStep::Purge { .. } | EndStep::TrackGrants => (&[], &[]),
+        EndStep::Time | EndStep::Renew { .. } | EndStep::Purge { .. } | EndStep::TrackGrants => {
+            (&[], &[])
+        }
     };
     let expiry = group.reader().ends();
     let table = expiry.lock();
-    leases.iter().flat_map(|lease| table.keys_of(*lease)).chain(ttl_keys).map(|key| KeyRange::of_key(key)).collect()
+    leases
+        .iter()
+        .flat_map(|lease| table.keys_of(*lease))
+        .chain(ttl_keys)
+        .map(|key| KeyRange::of_key(key))
+        .collect()
 }
 
 /// Records the lease clock in the log.
@@ -94,7 +105,8 @@ pub(super) async fn record(group: &Group) -> Result<(), CallError> {
     propose(group, EndStep::Time).await.map(drop)
 }
 
-/// Compares a follower's lease clock with the leader's, so that neither of them extends leases by running behind.
+/// Compares a follower's lease clock with the leader's, so that neither of them extends leases by
+/// running behind.
 pub(super) async fn compare(network: &Network, group: &Group) -> Result<(), CallError> {
     let client = network.client(STEP_WITHIN)?;
     if let Some(leader) = group.leader() {
@@ -102,7 +114,11 @@ pub(super) async fn compare(network: &Network, group: &Group) -> Result<(), Call
     }
     let ask = |applied_index, lease_clock_ms| async move {
         let reply = client
-            .reshape_step(group.partition(), None, ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms })
+            .reshape_step(
+                group.partition(),
+                None,
+                ReshapeStep::CompareTime { applied_index, led_ms: lease_clock_ms },
+            )
             .await;
         reply.map(|reply| reply == Reply::None)
     };
@@ -113,8 +129,8 @@ pub(super) async fn compare(network: &Network, group: &Group) -> Result<(), Call
     agreed.map(drop)
 }
 
-/// Takes as many leases as one log entry can delete with all their keys, but at least one lease. Returns the leases, and the
-/// number of further keys that the entry has room for.
+/// Takes as many leases as one log entry can delete with all their keys, but at least one lease.
+/// Returns the leases, and the number of further keys that the entry has room for.
 fn fitting(table: &Table, leases: impl Iterator<Item = LeaseId>) -> (Vec<LeaseId>, usize) {
     let mut taken = Vec::new();
     let mut room = LEASE_KEYS_MAX;
@@ -142,7 +158,13 @@ pub(super) async fn expire(metrics: &Metrics, group: &Group) -> Result<(), CallE
                 bytes += key.len();
                 bytes < ENTRY_BYTES_MAX
             };
-            let keys: Vec<_> = table.timed_over(now_ms).map(|(_, key)| key).take(room).take_while(has_room).cloned().collect();
+            let keys: Vec<_> = table
+                .timed_over(now_ms)
+                .map(|(_, key)| key)
+                .take(room)
+                .take_while(has_room)
+                .cloned()
+                .collect();
             let is_full = keys.len() == room || bytes >= ENTRY_BYTES_MAX;
             (leases, keys, table.over(now_ms).next(), is_full)
         };
@@ -152,11 +174,13 @@ pub(super) async fn expire(metrics: &Metrics, group: &Group) -> Result<(), CallE
 
         let asked_for_keys = !keys.is_empty();
         let (leases, keys) = deleter.delete(group, &EndStep::Expire { leases, keys }).await?;
-        let late = earliest.filter(|_| leases > 0).map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
+        let late = earliest
+            .filter(|_| leases > 0)
+            .map(|(deadline, _)| Duration::from_millis(now_ms - deadline));
         metrics.leases.expired(leases, keys, late);
 
-        // If the log entry was not full, whatever is left was renewed or is locked by a transaction. Leave it to the next tick,
-        // unless the claim on locked keys must be kept.
+        // If the log entry was not full, whatever is left was renewed or is locked by a
+        // transaction. Leave it to the next tick, unless the claim on locked keys must be kept.
         if !deleter.is_blocked && (!is_full || (leases == 0 && !asked_for_keys)) {
             break;
         }
@@ -184,7 +208,8 @@ pub(super) async fn finish(disk: &Disk, metrics: &Metrics, group: &Group) -> Res
     record(group).await?;
 
     // The first search of a process reads all deadlines, so a series of short runs shares one.
-    let is_search_due = now_ms / SEARCH_EVERY_MS > recorded_ms / SEARCH_EVERY_MS || !expiry.lock().has_deadlines();
+    let is_search_due =
+        now_ms / SEARCH_EVERY_MS > recorded_ms / SEARCH_EVERY_MS || !expiry.lock().has_deadlines();
     if is_search_due && expiry.lock().needs_walk(u64::MAX) {
         expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
         walk(disk, group).await?;
@@ -198,14 +223,18 @@ async fn walk(disk: &Disk, group: &Group) -> Result<(), CallError> {
     let mut from = Some(Bytes::new());
     while let Some(key) = from {
         let reader = group.reader().clone();
-        let page = disk.blocking(move || reader.walk_timed(&key)).await.map_err(CallError::from).and_then(|page| page);
+        let page = disk
+            .blocking(move || reader.walk_timed(&key))
+            .await
+            .map_err(CallError::from)
+            .and_then(|page| page);
         from = page.inspect_err(|_| expiry.lock().forget_soon())?;
     }
     Ok(())
 }
 
-/// Deletes the keys attached to those `remotes` (leases stored in another partition) that have expired or been
-/// revoked. The keys stay as long as that partition does not respond.
+/// Deletes the keys attached to those `remotes` (leases stored in another partition) that have
+/// expired or been revoked. The keys stay as long as that partition does not respond.
 pub(super) async fn check_remote(
     network: &Network,
     metrics: &Metrics,
@@ -214,8 +243,16 @@ pub(super) async fn check_remote(
 ) -> Result<(), CallError> {
     let asked_at = group.reader().clock();
     let client = network.client(STEP_WITHIN)?;
-    let ttls = client.renew_leases(remotes, true).await.map_err(|error| CallError::unavailable(error.message()))?;
-    let mut gone: Vec<_> = remotes.iter().zip(ttls).filter(|(_, ttl_ms)| *ttl_ms == 0).map(|(remote, _)| remote.id).collect();
+    let ttls = client
+        .renew_leases(remotes, true)
+        .await
+        .map_err(|error| CallError::unavailable(error.message()))?;
+    let mut gone: Vec<_> = remotes
+        .iter()
+        .zip(ttls)
+        .filter(|(_, ttl_ms)| *ttl_ms == 0)
+        .map(|(remote, _)| remote.id)
+        .collect();
     while !gone.is_empty() {
         let (leases, _) = fitting(&group.reader().ends().lock(), gone.iter().copied());
         gone.drain(..leases.len());
@@ -229,9 +266,10 @@ pub(super) async fn check_remote(
     Ok(())
 }
 
-/// Deletes keys that were written before their lease was granted, because they belong to an earlier lease with the same id. All
-/// `remotes` (remote leases) are stored in the same partition. Any replica of that partition may report their grant versions,
-/// because a stale version only causes fewer keys to be deleted.
+/// Deletes keys that were written before their lease was granted, because they belong to an earlier
+/// lease with the same id. All `remotes` (remote leases) are stored in the same partition. Any
+/// replica of that partition may report their grant versions, because a stale version only causes
+/// fewer keys to be deleted.
 async fn delete_superseded(
     network: &Network,
     metrics: &Metrics,
@@ -240,31 +278,41 @@ async fn delete_superseded(
     asked_at: Version,
 ) -> Result<(), CallError> {
     let client = network.client(STEP_WITHIN)?;
-    let Some(home) = remotes.first().and_then(|first| Some(client.map().lookup(&first.at)?.id)) else { return Ok(()) };
-    let leases = remotes.iter().map(|remote| (remote.id, remote.at.clone())).collect();
-    let versions = match client.reshape_step(home, None, ReshapeStep::GrantVersions { leases }).await? {
-        Reply::Steps(mut replies) => replies.pop(),
-        _ => None,
+    let Some(home) = remotes.first().and_then(|first| Some(client.map().lookup(&first.at)?.id))
+    else {
+        return Ok(());
     };
+    let leases = remotes.iter().map(|remote| (remote.id, remote.at.clone())).collect();
+    let versions =
+        match client.reshape_step(home, None, ReshapeStep::GrantVersions { leases }).await? {
+            Reply::Steps(mut replies) => replies.pop(),
+            _ => None,
+        };
     let Some(StepReply::GrantVersions(versions)) = versions else {
-        return Err(CallError::unavailable(format!("{home} has not reported when its leases were granted")));
+        return Err(CallError::unavailable(format!(
+            "{home} has not reported when its leases were granted"
+        )));
     };
 
     let mut superseded: Vec<_> = {
         let expiry = group.reader().ends();
         let table = expiry.lock();
         let bound = |(remote, granted_at): (&LeaseRef, Version)| {
-            // Cap the version at `asked_at`, because a key written later may belong to a lease with the same id and a different
-            // home key.
+            // Cap the version at `asked_at`, because a key written later may belong to a lease with
+            // the same id and a different home key.
             let upto = Version(granted_at.0.checked_sub(1)?).min(asked_at);
-            let has_keys = table.place_of(remote.id) == Some(&remote.at) && table.keys_up_to(remote.id, upto).next().is_some();
+            let has_keys = table.place_of(remote.id) == Some(&remote.at)
+                && table.keys_up_to(remote.id, upto).next().is_some();
             has_keys.then_some((remote.id, upto))
         };
         remotes.iter().zip(versions).filter_map(bound).collect()
     };
 
     while !superseded.is_empty() {
-        let count = fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease)).0.len();
+        let count =
+            fitting(&group.reader().ends().lock(), superseded.iter().map(|(lease, _)| *lease))
+                .0
+                .len();
         let leases = superseded.drain(..count).collect();
         let deleted = delete_remote(group, EndStep::Superseded { leases }).await?;
         metrics.leases.followed(deleted);

@@ -1,5 +1,5 @@
-//! The access control calls of [`Local`], and the authorization of clock advances, which depends on the partitions' clocks as
-//! well as on the access rules.
+//! The access control calls of [`Local`], and the authorization of clock advances, which depends on
+//! the partitions' clocks as well as on the access rules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +23,8 @@ use crate::cluster::system::system_write;
 const STILL_LEADS_EVERY: Duration = Duration::from_secs(2);
 
 impl Local {
-    /// Queues an audit row if a user requested the change. The placement driver makes the same kinds of change, and those are not
-    /// audited.
+    /// Queues an audit row if a user requested the change. The placement driver makes the same
+    /// kinds of change, and those are not audited.
     pub(super) fn audit_later(&self, change: String) {
         let Self { this, origin, .. } = self;
         if this.authorizer.as_if_closed(origin, Need::Node).is_err()
@@ -32,13 +32,22 @@ impl Local {
             && let Err(full) = this.audit.try_send((user, change))
         {
             let (user, change) = full.into_inner();
-            tracing::warn!(target: "kontiki::audit", user, "{change} (no audit row is written: the queue is full)");
+            tracing::warn!(
+                target: "kontiki::audit",
+                user,
+                "{change} (no audit row is written: the queue is full)"
+            );
         }
     }
 
-    /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the future, and an admin as far as the
-    /// replica allows. Anyone may advance it to another partition's clock, as a scan across partitions must.
-    pub(super) async fn authorize_advance(&self, partition: PartitionId, to: Version) -> Result<(), CallError> {
+    /// Authorizes advancing a partition's clock. A user may advance it at most a minute into the
+    /// future, and an admin as far as the replica allows. Anyone may advance it to another
+    /// partition's clock, as a scan across partitions must.
+    pub(super) async fn authorize_advance(
+        &self,
+        partition: PartitionId,
+        to: Version,
+    ) -> Result<(), CallError> {
         let Self { this, origin, .. } = self;
         self.authorize("advance_clock", Need::Partition(partition))?;
         let mut newest = Version::from_ms(this.wall_ms().saturating_add(USER_CLOCK_AHEAD_MS_MAX));
@@ -53,20 +62,31 @@ impl Local {
         if to <= newest { Ok(()) } else { self.check_reached(&group, to, newest).await }
     }
 
-    /// Lets a replica's clock advance beyond `newest` to a version that some partition has reached, as after a wall clock was ahead.
-    pub(super) async fn check_reached(&self, group: &Group, version: Version, newest: Version) -> Result<(), CallError> {
+    /// Lets a replica's clock advance beyond `newest` to a version that some partition has reached,
+    /// as after a wall clock was ahead.
+    pub(super) async fn check_reached(
+        &self,
+        group: &Group,
+        version: Version,
+        newest: Version,
+    ) -> Result<(), CallError> {
         let this = &self.this;
         let map = this.map.current();
         // The clock of a pinned partition counts revisions, which an import may set.
-        let has_reached = |partition, clock| clock >= version && map.get(partition).is_none_or(|one| !one.is_pinned());
+        let has_reached = |partition, clock| {
+            clock >= version && map.get(partition).is_none_or(|one| !one.is_pinned())
+        };
 
-        if !this.replicas.all().iter().any(|own| has_reached(own.partition(), own.reader().clock())) {
+        if !this.replicas.all().iter().any(|own| has_reached(own.partition(), own.reader().clock()))
+        {
             let members = map.nodes.iter().filter(|node| node.state.is_member());
             let statuses = join_all(members.map(|node| changes::answer(this, node))).await;
             let mut replicas = statuses.iter().flatten().flat_map(|status| &status.partitions);
             let is_reached = replicas.any(|replica| has_reached(replica.id, replica.clock));
             if !is_reached && statuses.iter().any(Option::is_none) {
-                return Err(CallError::unavailable(format!("no node that answers has reached version {version}")));
+                return Err(CallError::unavailable(format!(
+                    "no node that answers has reached version {version}"
+                )));
             }
             if !is_reached {
                 return Err(Reject::VersionInFuture { version, newest }.into());
@@ -85,7 +105,8 @@ impl Local {
         let sees_all = this.authorizer.may(origin, Need::Admin);
         let own = this.authorizer.caller_name(origin);
         let rules = policy.rules();
-        let shown = rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
+        let shown =
+            rules.users.iter().filter(|(name, _)| with_users && (sees_all || **name == own));
         Ok(Users {
             version: rules.head.version,
             mode: this.access.mode(&policy),
@@ -102,11 +123,18 @@ impl Local {
     }
 
     /// Serves a request about etcd's accounts and roles.
-    pub(super) async fn answer_logins(self, request: NodeRequest, within: Duration) -> Result<NodeResponse, CallError> {
+    pub(super) async fn answer_logins(
+        self,
+        request: NodeRequest,
+        within: Duration,
+    ) -> Result<NodeResponse, CallError> {
         let Self { this, origin, .. } = &self;
         if let NodeRequest::ChangeLogins(change, after) = &request {
             let changing = access_change::change_logins(this, origin, change, *after);
-            return self.bounded("change_access", within, changing, CallError::ambiguous).await.map(NodeResponse::ChangeLogins);
+            return self
+                .bounded("change_access", within, changing, CallError::ambiguous)
+                .await
+                .map(NodeResponse::ChangeLogins);
         }
         self.bounded("users", within, system_write::newest(this), CallError::unavailable).await?;
         self.authorize("Access/Logins", Need::Known)?;
@@ -122,11 +150,16 @@ impl Local {
         Ok(())
     }
 
-    pub(super) async fn audit_rows(&self, after: u64, follow: bool) -> Result<Answers<AuditRow>, CallError> {
+    pub(super) async fn audit_rows(
+        &self,
+        after: u64,
+        follow: bool,
+    ) -> Result<Answers<AuditRow>, CallError> {
         system_write::newest(&self.this).await?;
         self.authorize("Access/Audit", Need::Admin)?;
         let pages = stream::try_unfold((self.clone(), after), move |(local, after)| async move {
-            let page = local.this.stopping.run_until_cancelled(local.audit_page(after, follow)).await;
+            let page =
+                local.this.stopping.run_until_cancelled(local.audit_page(after, follow)).await;
             let page = page.ok_or_else(|| CallError::unavailable("the node is stopping"))??;
             let last = page.last().map(|row| row.number);
             Ok::<_, CallError>(last.map(|last| (stream::iter(page).map(Ok), (local, last))))
@@ -134,14 +167,16 @@ impl Local {
         Ok(pages.try_flatten().boxed())
     }
 
-    /// Returns the next page of audit rows, waiting for some if `follow` is set. Each page is authorized separately.
+    /// Returns the next page of audit rows, waiting for some if `follow` is set. Each page is
+    /// authorized separately.
     async fn audit_page(&self, after: u64, follow: bool) -> Result<Vec<AuditRow>, CallError> {
         let mut changes = self.this.system.changes();
         loop {
             changes.mark_unchanged();
             let reader = system_write::newest(&self.this).await?.reader().clone();
             self.authorize("Access/Audit", Need::Admin)?;
-            let rows = self.this.replicas.read_blocking(move || read_audit(&reader, after)).await??;
+            let rows =
+                self.this.replicas.read_blocking(move || read_audit(&reader, after)).await??;
             if !follow || !rows.is_empty() {
                 return Ok(rows);
             }

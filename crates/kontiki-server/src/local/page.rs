@@ -1,7 +1,8 @@
-//! Serves small scan pages without a change of threads, which takes ten times as long as reading a few cached rows.
+//! Serves small scan pages without a change of threads, which takes ten times as long as reading a
+//! few cached rows.
 //!
-//! **Invariant:** a page never waits in its caller's task. A paused stream stops polling in the middle of a page, and would keep
-//! that page's admission slot.
+//! **Invariant:** a page never waits in its caller's task. A paused stream stops polling in the
+//! middle of a page, and would keep that page's admission slot.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -14,11 +15,13 @@ use tokio::task::coop::{consume_budget, unconstrained};
 
 use super::Local;
 
-/// The rows that count as one operation of the caller's task, which tokio makes yield after 128 operations.
+/// The rows that count as one operation of the caller's task, which tokio makes yield after 128
+/// operations.
 const ROWS_PER_OPERATION: usize = 16;
 
 impl Local {
-    /// Polls a read once in the caller's task. If it has to wait, for a quorum or a disk, it goes on in a task of its own.
+    /// Polls a read once in the caller's task. If it has to wait, for a quorum or a disk, it goes
+    /// on in a task of its own.
     pub(super) fn begun_inline(&self, mut page: Answer<ReadReply>) -> Answer<ReadReply> {
         let local = self.clone();
         Box::pin(async move {

@@ -7,7 +7,8 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::lease::LeaseId;
 use kontiki_types::pinned::{
-    Answer, Body, Call, Change, Freshness, Import, Lease, NO_LEASE, Op, OpReply, Pair, PinnedStep, Query, Txn, TxnReply,
+    Answer, Body, Call, Change, Freshness, Import, Lease, NO_LEASE, Op, OpReply, Pair, PinnedStep,
+    Query, Txn, TxnReply,
 };
 use kontiki_types::read::Changes;
 use kontiki_types::txn::ReadRange;
@@ -18,13 +19,15 @@ use crate::cluster::namespaces::{full, pinning, total, usage};
 use crate::cluster::replicas::disk_space;
 use crate::state::tenants::Demand;
 
-/// How long a status query waits after a compaction for the size of a full namespace to be measured again. The wait is short,
-/// because the etcd front end tracks the leader with these queries.
+/// How long a status query waits after a compaction for the size of a full namespace to be measured
+/// again. The wait is short, because the etcd front end tracks the leader with these queries.
 const STATUS_RECOUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns the number of key-value pairs in a reply, and their total size.
 fn returned(reply: &TxnReply) -> (usize, usize) {
-    let of_pairs = |pairs: &[Pair]| (pairs.len(), pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum());
+    let of_pairs = |pairs: &[Pair]| {
+        (pairs.len(), pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum())
+    };
     let each = reply.replies.iter().map(|reply| match reply {
         OpReply::Range(_, page) => of_pairs(&page.pairs),
         OpReply::Block(inner) => returned(inner),
@@ -44,16 +47,29 @@ impl Local {
         Ok((group, key::namespace_of(&own.range.start)))
     }
 
-    /// Checks that the caller has any permission in a pinned namespace. A large call must pass this check before it is decoded,
-    /// because decoding can take many times its size in memory.
-    pub(crate) async fn admit_pinned(&self, route: Route, within: Duration) -> Result<(), CallError> {
+    /// Checks that the caller has any permission in a pinned namespace. A large call must pass this
+    /// check before it is decoded, because decoding can take many times its size in memory.
+    pub(crate) async fn admit_pinned(
+        &self,
+        route: Route,
+        within: Duration,
+    ) -> Result<(), CallError> {
         let found = tokio::time::timeout(within, self.pinned_group(route)).await;
-        let (_, namespace) = found.map_err(|_| CallError::unavailable(format!("{} is not ready", route.partition)))??;
+        let (_, namespace) = found
+            .map_err(|_| CallError::unavailable(format!("{} is not ready", route.partition)))??;
         self.authorize("Pinned/Call", Need::Within(&KeyRange::namespace(namespace)))
     }
 
-    pub(super) async fn pinned_now(&self, route: Route, call: Call, wait: Duration) -> Result<Answer, CallError> {
-        let follower_rules = self.follower_rules(route, matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)))?;
+    pub(super) async fn pinned_now(
+        &self,
+        route: Route,
+        call: Call,
+        wait: Duration,
+    ) -> Result<Answer, CallError> {
+        let follower_rules = self.follower_rules(
+            route,
+            matches!(call, Call::Query(Query::Read(_), Freshness::Linearizable)),
+        )?;
         let (group, namespace) = self.pinned_group(route).await?;
         let is_small = call.is_small();
         self.this.authorizer.check_namespace(namespace)?;
@@ -65,16 +81,30 @@ impl Local {
             Call::Renew(lease) => {
                 let ttls = group.renew(route.epoch, vec![LeaseId(lease.cast_unsigned())]).await?;
                 self.this.metrics.leases.renewals.inc();
-                let lease =
-                    ttls.first().filter(|ttl_ms| **ttl_ms > 0).map(|&ttl_ms| Lease { ttl_ms, left_ms: ttl_ms, keys: Vec::new() });
-                let answer = group.query_pinned(Query::Members, (Freshness::AtLeast(0), true), wait).await?;
+                let lease = ttls.first().filter(|ttl_ms| **ttl_ms > 0).map(|&ttl_ms| Lease {
+                    ttl_ms,
+                    left_ms: ttl_ms,
+                    keys: Vec::new(),
+                });
+                let answer =
+                    group.query_pinned(Query::Members, (Freshness::AtLeast(0), true), wait).await?;
                 Ok(Answer { body: Ok(Body::Lease(lease)), ..answer })
             }
             Call::Query(query, freshness) => {
-                let again = (!self.this.authorizer.is_exempt(&self.origin)).then(|| Call::Query(query.clone(), freshness));
-                let answer = self.query_pinned(&group, namespace, query, (freshness, is_small), follower_rules, wait).await?;
-                // Authorize again if the access rules have changed. A query may wait, and must not return data written after the
-                // caller's permission was revoked.
+                let again = (!self.this.authorizer.is_exempt(&self.origin))
+                    .then(|| Call::Query(query.clone(), freshness));
+                let answer = self
+                    .query_pinned(
+                        &group,
+                        namespace,
+                        query,
+                        (freshness, is_small),
+                        follower_rules,
+                        wait,
+                    )
+                    .await?;
+                // Authorize again if the access rules have changed. A query may wait, and must not
+                // return data written after the caller's permission was revoked.
                 if let Some(call) = again.filter(|_| authorized_by != self.this.access.version()) {
                     self.authorize_pinned(&group, namespace, &call)?;
                 }
@@ -96,11 +126,16 @@ impl Local {
                 if let Err(refusal) = txn.check_raised() {
                     return Ok(Answer { revision: 0, compacted: 0, term: 0, body: Err(refusal) });
                 }
-                let puts_when_full =
-                    self.this.access.tenants().full(namespace).is_some() && txn.ops().any(|op| matches!(op, Op::Put(_)));
-                (txn.ops().count(), puts_when_full && !Box::pin(full::accepts_pinned(group, txn, wait / 2)).await?)
+                let puts_when_full = self.this.access.tenants().full(namespace).is_some()
+                    && txn.ops().any(|op| matches!(op, Op::Put(_)));
+                (
+                    txn.ops().count(),
+                    puts_when_full && !Box::pin(full::accepts_pinned(group, txn, wait / 2)).await?,
+                )
             }
-            Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => (pairs.len(), true),
+            Change::Import(Import::Copy { pairs, .. } | Import::Follow { changes: pairs }) => {
+                (pairs.len(), true)
+            }
             change => (0, matches!(change, Change::Grant { .. })),
         };
 
@@ -115,7 +150,8 @@ impl Local {
             change => matches!(change, Change::Revoke(_)),
         };
 
-        // As in etcd, the size limit applies to a transaction with a put in any branch, and to a lease grant.
+        // As in etcd, the size limit applies to a transaction with a put in any branch, and to a
+        // lease grant.
         if grows || (!only_removes && matches!(step.change, Change::Txn(_))) {
             if self.this.fitness.is_any_full() {
                 disk_space::check_room(&self.this, &group.descriptor())?;
@@ -123,14 +159,24 @@ impl Local {
             total::check_room(&self.this, group, wait / 4).await?;
         }
 
-        let _ticket = self.this.access.tenants().admit(namespace, Demand::of_write(keys, bytes).removing(only_removes)).await?;
+        let _ticket = self
+            .this
+            .access
+            .tenants()
+            .admit(namespace, Demand::of_write(keys, bytes).removing(only_removes))
+            .await?;
         let _admitted = self.this.admission.write(bytes)?;
         self.this.meters.pinned(group.partition(), keys, Some(bytes));
 
         let answer = group.change_pinned_within(step, Some(wait / 2)).await?;
         if compacts && answer.body.is_ok() {
             let group = group.clone();
-            tokio::spawn(self.this.stopping.clone().run_until_cancelled_owned(async move { pinning::trim(&group).await }));
+            tokio::spawn(
+                self.this
+                    .stopping
+                    .clone()
+                    .run_until_cancelled_owned(async move { pinning::trim(&group).await }),
+            );
         }
         Ok(answer)
     }
@@ -144,11 +190,19 @@ impl Local {
         follower_rules: Option<u64>,
         wait: Duration,
     ) -> Result<Answer, CallError> {
-        // Watches and cluster queries count toward no quota. Other queries count as a get or a small page.
-        let like = if how.1 { Read::Clock } else { ReadRange { range: KeyRange::all(), since: Version::ZERO }.first_change() };
+        // Watches and cluster queries count toward no quota. Other queries count as a get or a
+        // small page.
+        let like = if how.1 {
+            Read::Clock
+        } else {
+            ReadRange { range: KeyRange::all(), since: Version::ZERO }.first_change()
+        };
         let is_counted = matches!(query, Query::Read(_) | Query::Hash(_));
-        let mut ticket =
-            if is_counted { self.this.access.tenants().admit(namespace, Demand::of_read(&like)).await? } else { None };
+        let mut ticket = if is_counted {
+            self.this.access.tenants().admit(namespace, Demand::of_read(&like)).await?
+        } else {
+            None
+        };
         let is_waiting = matches!(&query, Query::History(asked) if asked.is_live);
         let _admitted = self.this.admission.read(if is_waiting { &Read::Clock } else { &like })?;
 
@@ -162,15 +216,24 @@ impl Local {
             Ok(Body::Txn(reply)) => {
                 let (pairs, bytes) = returned(reply);
                 self.this.meters.pinned(group.partition(), pairs, None);
-                ticket.iter_mut().for_each(|ticket| ticket.returned(bytes, (!how.1).then_some(pairs)));
+                ticket
+                    .iter_mut()
+                    .for_each(|ticket| ticket.returned(bytes, (!how.1).then_some(pairs)));
             }
             Ok(Body::Lease(Some(lease))) if !self.this.authorizer.is_exempt(&self.origin) => {
-                let may_read = |user: &Bytes| Read::Get { keys: vec![key::internal(namespace, user)] };
-                lease.keys.retain(|user| self.this.authorizer.may(&self.origin, Need::Read(group.partition(), &may_read(user))));
+                let may_read =
+                    |user: &Bytes| Read::Get { keys: vec![key::internal(namespace, user)] };
+                lease.keys.retain(|user| {
+                    self.this
+                        .authorizer
+                        .may(&self.origin, Need::Read(group.partition(), &may_read(user)))
+                });
             }
             Ok(Body::Status(status)) => {
                 status.is_full = self.this.access.tenants().full(namespace).is_some();
-                if let Some((bytes, quota)) = total::measure(&self.this, group, STATUS_RECOUNT_TIMEOUT.min(wait / 4)).await {
+                if let Some((bytes, quota)) =
+                    total::measure(&self.this, group, STATUS_RECOUNT_TIMEOUT.min(wait / 4)).await
+                {
                     status.bytes = bytes;
                     status.is_full = status.is_full || bytes >= quota;
                 }
@@ -180,9 +243,15 @@ impl Local {
         Ok(answer)
     }
 
-    /// Checks the caller's permissions for both branches of a transaction, as etcd does. Granting a lease requires write
-    /// permission somewhere in the namespace. Using, renewing or revoking one requires write permission on all its keys.
-    fn authorize_pinned(&self, group: &Group, namespace: NamespaceId, call: &Call) -> Result<(), CallError> {
+    /// Checks the caller's permissions for both branches of a transaction, as etcd does. Granting a
+    /// lease requires write permission somewhere in the namespace. Using, renewing or revoking one
+    /// requires write permission on all its keys.
+    fn authorize_pinned(
+        &self,
+        group: &Group,
+        namespace: NamespaceId,
+        call: &Call,
+    ) -> Result<(), CallError> {
         if self.this.authorizer.is_exempt(&self.origin) {
             return Ok(());
         }
@@ -191,11 +260,17 @@ impl Local {
         let whole = || KeyRange::namespace(namespace);
         let internal = |user: &KeyRange| KeyRange::in_namespace(namespace, &user.start, &user.end);
         let read = |user: &KeyRange| {
-            let read = Read::Changes(Changes { range: internal(user), after: Version::ZERO, rows_max: 1, bytes_max: 1 });
+            let read = Read::Changes(Changes {
+                range: internal(user),
+                after: Version::ZERO,
+                rows_max: 1,
+                bytes_max: 1,
+            });
             authorize(Need::Read(group.partition(), &read))
         };
         let write = |user: &KeyRange, with_previous: bool| {
-            authorize(Need::WriteRange(&internal(user))).and_then(|()| if with_previous { read(user) } else { Ok(()) })
+            authorize(Need::WriteRange(&internal(user)))
+                .and_then(|()| if with_previous { read(user) } else { Ok(()) })
         };
 
         let of_lease = |lease: i64| {
@@ -208,8 +283,11 @@ impl Local {
                 bounds.map(|(first, last)| KeyRange::new(first.clone(), key::successor(last)))
             };
 
-            // Fast path: a single permission usually covers all keys of a lease, however many there are.
-            if span.is_none_or(|span| self.this.authorizer.may(&self.origin, Need::WriteRange(&span))) {
+            // Fast path: a single permission usually covers all keys of a lease, however many there
+            // are.
+            if span
+                .is_none_or(|span| self.this.authorizer.may(&self.origin, Need::WriteRange(&span)))
+            {
                 return Ok(());
             }
 
@@ -221,16 +299,20 @@ impl Local {
             txn.compares().try_for_each(|compare| read(&compare.range))?;
             txn.ops().try_for_each(|op| match op {
                 Op::Range(range) => read(&range.range),
-                Op::Put(put) => write(&KeyRange::of_key(&put.key), put.with_previous)
-                    .and_then(|()| put.lease.filter(|lease| *lease != NO_LEASE).map_or(Ok(()), of_lease)),
+                Op::Put(put) => {
+                    write(&KeyRange::of_key(&put.key), put.with_previous).and_then(|()| {
+                        put.lease.filter(|lease| *lease != NO_LEASE).map_or(Ok(()), of_lease)
+                    })
+                }
                 Op::Delete(delete) => write(&delete.range, delete.with_previous),
                 Op::Block(_) => Ok(()),
             })
         };
 
-        // A permission on any range implies a permission in the namespace, so transactions, the most frequent calls, skip the
-        // separate namespace check.
-        if let Call::Change(PinnedStep { change: Change::Txn(txn), .. }) | Call::Query(Query::Read(txn), _) = call
+        // A permission on any range implies a permission in the namespace, so transactions, the
+        // most frequent calls, skip the separate namespace check.
+        if let Call::Change(PinnedStep { change: Change::Txn(txn), .. })
+        | Call::Query(Query::Read(txn), _) = call
             && txn.ops().any(|op| !matches!(op, Op::Block(_)))
         {
             return of_txn(txn);
@@ -242,14 +324,19 @@ impl Local {
                 Change::Txn(txn) => of_txn(txn),
                 Change::Grant { .. } => authorize(Need::WriteWithin(&whole())),
                 Change::Revoke(lease) => of_lease(*lease),
-                Change::Compact(_) | Change::Trim | Change::Import(_) => authorize(Need::WriteRange(&whole())),
+                Change::Compact(_) | Change::Trim | Change::Import(_) => {
+                    authorize(Need::WriteRange(&whole()))
+                }
                 Change::SetMember(_) | Change::RemoveMember(_) => authorize(Need::Admin),
             },
             Call::Query(Query::Read(txn), _) => of_txn(txn),
             Call::Query(Query::History(asked), _) => read(&asked.range),
             Call::Query(Query::Hash(_), _) => read(&KeyRange::all()),
             Call::Renew(lease) => of_lease(*lease),
-            Call::Query(Query::Lease { .. } | Query::Leases | Query::Members | Query::Status, _) => Ok(()),
+            Call::Query(
+                Query::Lease { .. } | Query::Leases | Query::Members | Query::Status,
+                _,
+            ) => Ok(()),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Builds the timing report of a call that was slow or traced, or whose caller asked for an explanation. The report names the
-//! peer, disk or lock that the call waited for.
+//! Builds the timing report of a call that was slow or traced, or whose caller asked for an
+//! explanation. The report names the peer, disk or lock that the call waited for.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use tracing::{Span, debug_span};
 
 use super::Local;
 
-/// Times a call, and reports it when it ends. A slow call is also reported if its caller stops waiting for it.
+/// Times a call, and reports it when it ends. A slow call is also reported if its caller stops
+/// waiting for it.
 pub(super) struct Timed<'a> {
     pub(super) stopwatch: Stopwatch,
     local: &'a Local,
@@ -25,7 +26,12 @@ pub(super) struct Timed<'a> {
 
 impl<'a> Timed<'a> {
     #[inline]
-    pub(super) fn start(local: &'a Local, operation: &'static str, partition: Option<PartitionId>, since: Instant) -> Self {
+    pub(super) fn start(
+        local: &'a Local,
+        operation: &'static str,
+        partition: Option<PartitionId>,
+        since: Instant,
+    ) -> Self {
         let mut stopwatch = Stopwatch::start(since);
         if let Some(partition) = partition.filter(|_| kontiki_observe::may_trace()) {
             stopwatch.trace(local.span(operation, partition));
@@ -47,7 +53,10 @@ impl<'a> Timed<'a> {
         if let Some(partition) = self.partition.take()
             && (is_slow || kontiki_observe::is_explaining() || self.stopwatch.span().is_some())
         {
-            self.local.report(&Ended { operation: self.operation, partition, took, at, error: error() }, &mut self.stopwatch);
+            self.local.report(
+                &Ended { operation: self.operation, partition, took, at, error: error() },
+                &mut self.stopwatch,
+            );
         }
         took
     }
@@ -75,11 +84,19 @@ impl Local {
     /// Returns the span in which this node serves a call.
     #[cold]
     fn span(&self, operation: &'static str, partition: PartitionId) -> Span {
-        debug_span!(target: TRACE_TARGET, "serve", operation, %partition, node = %self.this.node, stages = Empty, error = Empty)
+        debug_span!(
+            target: TRACE_TARGET,
+            "serve",
+            operation,
+            %partition,
+            node = %self.this.node,
+            stages = Empty,
+            error = Empty
+        )
     }
 
-    /// Builds a call's report, and adds it to the call's tracing span, to the caller's explanation and, if the call was slow, to
-    /// the node's list of slow calls.
+    /// Builds a call's report, and adds it to the call's tracing span, to the caller's explanation
+    /// and, if the call was slow, to the node's list of slow calls.
     #[cold]
     fn report(&self, call: &Ended, stopwatch: &mut Stopwatch) {
         let mut report = CallReport::new(call.operation, call.took);
@@ -98,12 +115,19 @@ impl Local {
         if let Some(span) = stopwatch.span() {
             span.record("stages", report.summary()).record("error", report.error.as_deref());
         }
-        // Some reads deliberately wait for a future write, so that wait does not count towards the slow-call threshold.
-        let intended: Duration = report.stages.iter().filter(|time| time.stage == Stage::Version).map(|time| time.took).sum();
+        // Some reads deliberately wait for a future write, so that wait does not count towards the
+        // slow-call threshold.
+        let intended: Duration = report
+            .stages
+            .iter()
+            .filter(|time| time.stage == Stage::Version)
+            .map(|time| time.took)
+            .sum();
         self.publish(report, call.took.saturating_sub(intended));
     }
 
-    /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` reaches the slow-call threshold.
+    /// Adds a report to the caller's explanation, and to the node's slow calls if `delay` reaches
+    /// the slow-call threshold.
     pub(super) fn publish(&self, mut report: CallReport, delay: Duration) {
         report.node = Some(self.this.node);
         report.ended_ms = self.this.wall_ms();
@@ -111,14 +135,18 @@ impl Local {
         if delay >= slow_calls.threshold {
             slow_calls.add(&report);
         }
-        if kontiki_observe::is_explaining() && !self.this.authorizer.may(&self.origin, Need::Observe) {
+        if kontiki_observe::is_explaining()
+            && !self.this.authorizer.may(&self.origin, Need::Observe)
+        {
             report.stages.iter_mut().for_each(|time| time.cause.clear());
         }
         kontiki_observe::collect(report);
     }
 
     fn stages_of_write(&self, call: &Ended, stopwatch: &Stopwatch) -> Vec<StageTime> {
-        let (Some(group), Some(queued_at)) = (self.this.replicas.get(call.partition), stopwatch.queued_at()) else {
+        let (Some(group), Some(queued_at)) =
+            (self.this.replicas.get(call.partition), stopwatch.queued_at())
+        else {
             return Vec::new();
         };
         group.stages_of_write(queued_at, call.at, &|node| self.about(node), self.engine_trouble())
@@ -126,25 +154,31 @@ impl Local {
 
     fn cause(&self, stage: Stage, partition: PartitionId, stopwatch: &Stopwatch) -> String {
         match stage {
-            Stage::Lock => stopwatch.blocker().map(|blocker| blocker.to_string()).unwrap_or_default(),
+            Stage::Lock => {
+                stopwatch.blocker().map(|blocker| blocker.to_string()).unwrap_or_default()
+            }
             Stage::Engine => self.engine_trouble(),
             Stage::Confirm => {
                 let map = self.this.map.current();
                 let trips = self.this.peers.round_trips_us();
-                let others = map.get(partition).into_iter().flat_map(|descriptor| &descriptor.replicas);
+                let others =
+                    map.get(partition).into_iter().flat_map(|descriptor| &descriptor.replicas);
                 let trip = |node: NodeId| match trips.get(&node) {
-                    Some(us) => format!("round trip to {node} {}", Millis::from(Duration::from_micros(*us))),
+                    Some(us) => {
+                        format!("round trip to {node} {}", Millis::from(Duration::from_micros(*us)))
+                    }
                     None => format!("no ping answered by {node}"),
                 };
-                let others = others.filter(|replica| replica.votes() && replica.node != self.this.node);
+                let others =
+                    others.filter(|replica| replica.votes() && replica.node != self.this.node);
                 others.map(|replica| trip(replica.node)).collect::<Vec<_>>().join("; ")
             }
             _ => String::new(),
         }
     }
 
-    /// Returns a clause with a peer's round-trip time and fsync latency as measured by pings, to be appended to a sentence about
-    /// that peer. The clause is empty if these figures are unknown.
+    /// Returns a clause with a peer's round-trip time and fsync latency as measured by pings, to be
+    /// appended to a sentence about that peer. The clause is empty if these figures are unknown.
     fn about(&self, peer: NodeId) -> String {
         let Some((trip, fsync)) = self.this.peers.latencies(peer) else { return String::new() };
         format!(", its round trip is {} and its fsync {}", Millis::from(trip), Millis::from(fsync))
@@ -154,7 +188,9 @@ impl Local {
         let Some(groups) = self.this.replicas.groups() else { return String::new() };
         match groups.disk_hang() {
             Some(hang) => hang.to_string(),
-            None if groups.engine_stats().stalled => "the engine holds writes back until its compactions catch up".to_owned(),
+            None if groups.engine_stats().stalled => {
+                "the engine holds writes back until its compactions catch up".to_owned()
+            }
             None => String::new(),
         }
     }

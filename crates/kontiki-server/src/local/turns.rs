@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use super::Local;
 use crate::state::turns::{Contender, KEY_WAITERS_MAX, WAIT_MAX, Waited};
 
-/// How long a first run may keep a turn: this time, and as many round trips as several reads and a two-phase commit take.
+/// How long a first run may keep a turn: this time, and as many round trips as several reads and a
+/// two-phase commit take.
 const FIRST_TURN: Duration = Duration::from_millis(100);
 const FIRST_TURN_ROUND_TRIPS: u32 = 12;
 
@@ -41,7 +42,10 @@ impl Local {
         let is_busy = |at: &u32| turn.contended.contains(at) || turns.is_busy(&keys[*at as usize]);
         let busy: Vec<_> = (0..keys.len() as u32).filter(is_busy).take(TURNS_MAX).collect();
         if busy.is_empty() || !self.leads(route) {
-            return self.read(route, level, read, timeout).map_ok(|reply| (reply, Vec::new())).boxed();
+            return self
+                .read(route, level, read, timeout)
+                .map_ok(|reply| (reply, Vec::new()))
+                .boxed();
         }
 
         let local = self.clone();
@@ -52,16 +56,30 @@ impl Local {
         self.this.replicas.get(route.partition).is_some_and(|group| group.is_leader())
     }
 
-    fn end_turns(&self, route: Route, read: &Read, turn: &TurnRequest) -> Result<InTurn, CallError> {
+    fn end_turns(
+        &self,
+        route: Route,
+        read: &Read,
+        turn: &TurnRequest,
+    ) -> Result<InTurn, CallError> {
         self.authorize_read("read", route, read)?;
         for key in turn_keys(read).iter().take(TURNS_MAX) {
             self.this.transactions.turns().give_up(key, turn.transaction, turn.run);
         }
-        Ok((ReadReply { clock: Version::ZERO, age_ms: 0, data: ReadData::Values(Vec::new()) }, Vec::new()))
+        Ok((
+            ReadReply { clock: Version::ZERO, age_ms: 0, data: ReadData::Values(Vec::new()) },
+            Vec::new(),
+        ))
     }
 
     /// Authorizes a read, and returns a token that satisfies its level and needs no further wait.
-    async fn confirm(&self, route: Route, level: ReadLevel, read: &Read, timeout: Duration) -> Result<Token, CallError> {
+    async fn confirm(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: &Read,
+        timeout: Duration,
+    ) -> Result<Token, CallError> {
         let clock = self.this.replicas.get(route.partition).map(|group| group.reader().clock());
         if let ReadLevel::AtLeast(token) = &level
             && clock.is_some_and(|clock| token.at(route.partition) <= clock)
@@ -107,7 +125,10 @@ impl Local {
         let mut held = Vec::new();
         let served = async {
             for at in busy {
-                match turns.take(&keys[at as usize], contender, turn.contended.contains(&at), until).await {
+                match turns
+                    .take(&keys[at as usize], contender, turn.contended.contains(&at), until)
+                    .await
+                {
                     Waited::Granted => held.push(at),
                     Waited::NotBusy => {}
                     Waited::Behind => return Err(behind()),
@@ -121,7 +142,8 @@ impl Local {
 
         let served = served.await;
         if served.is_err() {
-            held.iter().for_each(|at| turns.give_up(&keys[*at as usize], turn.transaction, turn.run));
+            held.iter()
+                .for_each(|at| turns.give_up(&keys[*at as usize], turn.transaction, turn.run));
         }
         Ok((served?, held))
     }

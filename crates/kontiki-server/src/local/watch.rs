@@ -23,7 +23,13 @@ impl Local {
         history_queue: HistoryQueue,
         within: Duration,
     ) -> Result<Answers<Delivery>, CallError> {
-        self.bounded("watch", within, self.watch_now(route, asked, history_queue), CallError::unavailable).await
+        self.bounded(
+            "watch",
+            within,
+            self.watch_now(route, asked, history_queue),
+            CallError::unavailable,
+        )
+        .await
     }
 
     async fn watch_now(
@@ -42,12 +48,16 @@ impl Local {
         }
 
         if !group.reader().has_state() {
-            return Err(CallError::unavailable(format!("the replica of {} is being caught up", route.partition)));
+            return Err(CallError::unavailable(format!(
+                "the replica of {} is being caught up",
+                route.partition
+            )));
         }
         let deliveries = watch::watch(&self.this, &group, route, asked, history_queue)?;
 
-        // In rehearsal mode (a dry run of access control), a would-be refusal of the watch is counted only once. The stream holds
-        // no reference to the replica, so that an unread stream cannot keep the node from closing.
+        // In rehearsal mode (a dry run of access control), a would-be refusal of the watch is
+        // counted only once. The stream holds no reference to the replica, so that an unread stream
+        // cannot keep the node from closing.
         let local = self.called_from(Origin { is_counted: true, ..self.origin.clone() });
         let authorized = deliveries.map(move |next| match next {
             Err(error) => match local.this.replicas.get(route.partition) {
@@ -55,9 +65,12 @@ impl Local {
                 None => Err(error),
             },
             Ok(delivery) => {
-                // Authorize after reading, so that nothing written after the caller's permission was revoked is delivered.
+                // Authorize after reading, so that nothing written after the caller's permission
+                // was revoked is delivered.
                 let authorized = local.authorize_read("watch", route, &read);
-                authorized.inspect_err(|error| local.this.metrics.watch.ended(error)).map(|()| delivery)
+                authorized
+                    .inspect_err(|error| local.this.metrics.watch.ended(error))
+                    .map(|()| delivery)
             }
         });
         Ok(authorized.boxed())
@@ -67,15 +80,28 @@ impl Local {
     pub(crate) fn maps_now(&self) -> Answers<PartitionMap> {
         let mut maps = self.this.map.subscribe();
         maps.mark_changed();
-        let next = |(local, mut maps): (Self, tokio::sync::watch::Receiver<std::sync::Arc<PartitionMap>>)| async move {
-            if !matches!(local.this.stopping.run_until_cancelled(maps.changed()).await, Some(Ok(()))) {
-                return Err(CallError::unavailable(format!("{} is stopping; ask another node", local.this.node)));
+        let next = |(local, mut maps): (
+            Self,
+            tokio::sync::watch::Receiver<std::sync::Arc<PartitionMap>>,
+        )| async move {
+            if !matches!(
+                local.this.stopping.run_until_cancelled(maps.changed()).await,
+                Some(Ok(()))
+            ) {
+                return Err(CallError::unavailable(format!(
+                    "{} is stopping; ask another node",
+                    local.this.node
+                )));
             }
             local.authorize("Watch/Partitions", Need::Map)?;
             maps.mark_unchanged();
             let map = std::sync::Arc::unwrap_or_clone(local.this.standing.verified_map().await?);
             Ok(Some((map, (local, maps))))
         };
-        stream::try_unfold((self.called_from(Origin { is_counted: true, ..self.origin.clone() }), maps), next).boxed()
+        stream::try_unfold(
+            (self.called_from(Origin { is_counted: true, ..self.origin.clone() }), maps),
+            next,
+        )
+        .boxed()
     }
 }

@@ -15,14 +15,19 @@ use crate::local::Local;
 use crate::state::status;
 
 impl NodeService {
-    async fn transfer(&self, request: Request<v1::TransferLeaderRequest>) -> Result<v1::TransferLeaderResponse, Status> {
-        let (local, time, v1::TransferLeaderRequest { partition_id, to_node_id, local_only }) = self.open(request);
+    async fn transfer(
+        &self,
+        request: Request<v1::TransferLeaderRequest>,
+    ) -> Result<v1::TransferLeaderResponse, Status> {
+        let (local, time, v1::TransferLeaderRequest { partition_id, to_node_id, local_only }) =
+            self.open(request);
         let partition = PartitionId(partition_id);
         let to = NodeId(to_node_id);
         if local_only {
             local.transfer_leader(partition, to, time).await.map_err(failed)?;
         } else {
-            let done = administering(&self.client, &local, time).transfer_leader(partition, to).await;
+            let done =
+                administering(&self.client, &local, time).transfer_leader(partition, to).await;
             done.map_err(client_failed)?;
         }
         Ok(v1::TransferLeaderResponse {})
@@ -46,34 +51,68 @@ impl NodeService {
                 client.change_replicas(partition, conf, add, remove).await.map(|()| None)
             }
             ClusterChange::Decommission(node) => client.decommission(node).await.map(|()| None),
-            ClusterChange::Remove { node, force } => client.remove_node(node, force).await.map(|()| None),
+            ClusterChange::Remove { node, force } => {
+                client.remove_node(node, force).await.map(|()| None)
+            }
         };
         done.map_err(client_failed)
     }
 
-    /// Serves a request about readmissions or replication factors on this node, or forwards it to the node that decides it.
-    async fn ask(&self, local: Local, request: NodeRequest, local_only: bool, time: Duration) -> Result<NodeResponse, Status> {
+    /// Serves a request about readmissions or replication factors on this node, or forwards it to
+    /// the node that decides it.
+    async fn ask(
+        &self,
+        local: Local,
+        request: NodeRequest,
+        local_only: bool,
+        time: Duration,
+    ) -> Result<NodeResponse, Status> {
         if local_only {
             return local.handle(request, time).await.map_err(failed);
         }
-        administering(&self.client, &local, time).ask_membership(request).await.map_err(client_failed)
+        administering(&self.client, &local, time)
+            .ask_membership(request)
+            .await
+            .map_err(client_failed)
     }
 
     async fn take_in(&self, request: Request<v1::JoinRequest>) -> Result<v1::JoinResponse, Status> {
         let (local, time, message) = self.open(request);
-        let v1::JoinRequest { addr, store_id, zone, cluster_name, former_node_id, local_only, known_level } = message;
+        let v1::JoinRequest {
+            addr,
+            store_id,
+            zone,
+            cluster_name,
+            former_node_id,
+            local_only,
+            known_level,
+        } = message;
         let store = convert::store_id(&store_id).map_err(failed)?;
-        let store =
-            store.ok_or_else(|| failed(Reject::invalid("store_id is not set; a node joins with its data directory's id")))?;
+        let store = store.ok_or_else(|| {
+            failed(Reject::invalid(
+                "store_id is not set; a node joins with its data directory's id",
+            ))
+        })?;
         let addr = kontiki_types::address::without_url(&addr).to_owned();
         if addr.is_empty() {
-            return Err(failed(Reject::invalid("addr is not set; give the address that the node will serve at, as host:port")));
+            return Err(failed(Reject::invalid(
+                "addr is not set; give the address that the node will serve at, as host:port",
+            )));
         }
         // A member that has moved may be needed for the quorum that records its address.
         self.local.this().map.note_announced(store, &addr);
-        let join = Join { addr, store, zone, cluster_name, former: former_node_id.map(NodeId), level: known_level.into() };
-        let joined = self.change_cluster(local, ClusterChange::Join(join), local_only, time).await?;
-        let joined = joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;
+        let join = Join {
+            addr,
+            store,
+            zone,
+            cluster_name,
+            former: former_node_id.map(NodeId),
+            level: known_level.into(),
+        };
+        let joined =
+            self.change_cluster(local, ClusterChange::Join(join), local_only, time).await?;
+        let joined =
+            joined.ok_or_else(|| Status::internal("the response to a join has no node id"))?;
         Ok(joined.into())
     }
 }
@@ -81,24 +120,45 @@ impl NodeService {
 implement!(
     #[async_trait]
     impl Cluster for NodeService {
-        async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+        async fn status(
+            &self,
+            _: Request<v1::StatusRequest>,
+        ) -> Result<Response<v1::StatusResponse>, Status> {
             let status = status::now(self.local.this());
-            counted(&self.local, "Cluster/Status", Ok(v1::StatusResponse { status: Some((&status).into()) }))
+            counted(
+                &self.local,
+                "Cluster/Status",
+                Ok(v1::StatusResponse { status: Some((&status).into()) }),
+            )
         }
 
-        async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
+        async fn nodes(
+            &self,
+            _: Request<v1::NodesRequest>,
+        ) -> Result<Response<v1::NodesResponse>, Status> {
             let map = self.local.this().standing.verified_map().await.map_err(failed);
-            let response = map.map(|map| v1::NodesResponse { nodes: map.nodes.iter().map(convert::node_info_to).collect() });
+            let response = map.map(|map| v1::NodesResponse {
+                nodes: map.nodes.iter().map(convert::node_info_to).collect(),
+            });
             counted(&self.local, "Cluster/Nodes", response)
         }
 
-        async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<v1::PartitionsResponse>, Status> {
+        async fn partitions(
+            &self,
+            request: Request<v1::PartitionsRequest>,
+        ) -> Result<Response<v1::PartitionsResponse>, Status> {
             let map = match self.local.this().standing.verified_map().await {
                 Ok(map) => self.local.this().authorizer.map_for(&origin(request.extensions()), map),
-                Err(error) => return counted(&self.local, "Cluster/Partitions", Err(failed(error))),
+                Err(error) => {
+                    return counted(&self.local, "Cluster/Partitions", Err(failed(error)));
+                }
             };
-            let mut response = Response::new(convert::partitions_response(&map, &self.local.this().replicas.leaders()));
-            // Omit the cluster id while it is provisional, because a client keeps the first id that it receives.
+            let mut response = Response::new(convert::partitions_response(
+                &map,
+                &self.local.this().replicas.leaders(),
+            ));
+            // Omit the cluster id while it is provisional, because a client keeps the first id that
+            // it receives.
             if !self.local.this().own.is_id_provisional()
                 && let Ok(cluster) = self.local.this().own.identity().cluster.to_string().parse()
             {
@@ -116,7 +176,10 @@ implement!(
             counted(&self.local, "Cluster/TransferLeader", self.transfer(request).await)
         }
 
-        async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
+        async fn join(
+            &self,
+            request: Request<v1::JoinRequest>,
+        ) -> Result<Response<v1::JoinResponse>, Status> {
             counted(&self.local, "Cluster/Join", self.take_in(request).await)
         }
 
@@ -125,7 +188,13 @@ implement!(
             request: Request<v1::ChangeReplicasRequest>,
         ) -> Result<Response<v1::ChangeReplicasResponse>, Status> {
             let (local, time, message) = self.open(request);
-            let v1::ChangeReplicasRequest { partition_id, conf, add_node_ids, remove_replica_ids, local_only } = message;
+            let v1::ChangeReplicasRequest {
+                partition_id,
+                conf,
+                add_node_ids,
+                remove_replica_ids,
+                local_only,
+            } = message;
             let change = ClusterChange::Replicas {
                 partition: PartitionId(partition_id),
                 conf,
@@ -133,7 +202,11 @@ implement!(
                 remove: remove_replica_ids.into_iter().map(ReplicaId).collect(),
             };
             let done = self.change_cluster(local, change, local_only, time).await;
-            counted(&self.local, "Cluster/ChangeReplicas", done.map(|_| v1::ChangeReplicasResponse {}))
+            counted(
+                &self.local,
+                "Cluster/ChangeReplicas",
+                done.map(|_| v1::ChangeReplicasResponse {}),
+            )
         }
 
         async fn decommission(
@@ -146,14 +219,21 @@ implement!(
             counted(&self.local, "Cluster/Decommission", done.map(|_| v1::DecommissionResponse {}))
         }
 
-        async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Result<Response<v1::RemoveNodeResponse>, Status> {
-            let (local, time, v1::RemoveNodeRequest { node_id, local_only, force }) = self.open(request);
+        async fn remove_node(
+            &self,
+            request: Request<v1::RemoveNodeRequest>,
+        ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
+            let (local, time, v1::RemoveNodeRequest { node_id, local_only, force }) =
+                self.open(request);
             let change = ClusterChange::Remove { node: NodeId(node_id), force };
             let done = self.change_cluster(local, change, local_only, time).await;
             counted(&self.local, "Cluster/RemoveNode", done.map(|_| v1::RemoveNodeResponse {}))
         }
 
-        async fn readmit(&self, request: Request<v1::ReadmitRequest>) -> Result<Response<v1::ReadmitResponse>, Status> {
+        async fn readmit(
+            &self,
+            request: Request<v1::ReadmitRequest>,
+        ) -> Result<Response<v1::ReadmitResponse>, Status> {
             let (local, time, v1::ReadmitRequest { addr, local_only }) = self.open(request);
             let done = self.ask(local, NodeRequest::Readmit(addr), local_only, time).await;
             counted(&self.local, "Cluster/Readmit", done.map(|_| v1::ReadmitResponse {}))
@@ -181,7 +261,11 @@ implement!(
             let response = answer.and_then(|answer| match answer {
                 NodeResponse::Replication(factors) => Ok(v1::ReplicationResponse {
                     replicas: factors.cluster,
-                    namespaces: factors.namespaces.into_iter().map(|(id, replicas)| (id.0, replicas)).collect(),
+                    namespaces: factors
+                        .namespaces
+                        .into_iter()
+                        .map(|(id, replicas)| (id.0, replicas))
+                        .collect(),
                 }),
                 _ => Err(mixed_up()),
             });
@@ -192,13 +276,17 @@ implement!(
             &self,
             request: Request<v1::SetReplicasRequest>,
         ) -> Result<Response<v1::SetReplicasResponse>, Status> {
-            let (local, time, v1::SetReplicasRequest { replicas, namespace, inherit, local_only }) = self.open(request);
+            let (local, time, v1::SetReplicasRequest { replicas, namespace, inherit, local_only }) =
+                self.open(request);
             let done = if inherit && replicas != 0 {
-                Err(failed(Reject::invalid("the request has both replicas and inherit; give one of them")))
+                Err(failed(Reject::invalid(
+                    "the request has both replicas and inherit; give one of them",
+                )))
             } else {
                 let namespace = (!namespace.is_empty()).then_some(namespace);
                 let replicas = (!inherit).then_some(replicas);
-                self.ask(local, NodeRequest::SetReplicas { namespace, replicas }, local_only, time).await
+                self.ask(local, NodeRequest::SetReplicas { namespace, replicas }, local_only, time)
+                    .await
             };
             counted(&self.local, "Cluster/SetReplicas", done.map(|_| v1::SetReplicasResponse {}))
         }

@@ -1,4 +1,5 @@
-//! `kontiki.v1.Diagnostics`, and the explanations and trace context that requests to the other services may carry.
+//! `kontiki.v1.Diagnostics`, and the explanations and trace context that requests to the other
+//! services may carry.
 
 use std::convert::Infallible;
 
@@ -20,7 +21,8 @@ use super::{NodeService, counted, failed};
 use crate::state::status;
 
 impl NodeService {
-    /// Serves a call of a replica check. `response` converts the reply, and returns `None` for a reply of another kind.
+    /// Serves a call of a replica check. `response` converts the reply, and returns `None` for a
+    /// reply of another kind.
     async fn check<M, T>(
         &self,
         method: &'static str,
@@ -31,7 +33,9 @@ impl NodeService {
         let (local, time, message) = self.open(request);
         let serve = async {
             let reply = local.check(call(message)?, time).await?;
-            response(reply).ok_or_else(|| CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply"))))
+            response(reply).ok_or_else(|| {
+                CallError::from(Fault::Invariant(format!("{method} has the wrong kind of reply")))
+            })
         };
         counted(&self.local, method, serve.await.map_err(failed))
     }
@@ -40,34 +44,60 @@ impl NodeService {
 implement!(
     #[async_trait]
     impl Diagnostics for NodeService {
-        async fn slow_calls(&self, _: Request<v1::SlowCallsRequest>) -> Result<Response<v1::SlowCallsResponse>, Status> {
+        async fn slow_calls(
+            &self,
+            _: Request<v1::SlowCallsRequest>,
+        ) -> Result<Response<v1::SlowCallsResponse>, Status> {
             let calls = self.local.this().slow_calls.recent().into_iter().map(Into::into).collect();
-            counted(&self.local, "Diagnostics/SlowCalls", Ok(v1::SlowCallsResponse { node_id: self.local.this().node.0, calls }))
+            counted(
+                &self.local,
+                "Diagnostics/SlowCalls",
+                Ok(v1::SlowCallsResponse { node_id: self.local.this().node.0, calls }),
+            )
         }
 
-        async fn problems(&self, _: Request<v1::ProblemsRequest>) -> Result<Response<v1::ProblemsResponse>, Status> {
-            counted(&self.local, "Diagnostics/Problems", Ok(status::own_problems(self.local.this()).into()))
+        async fn problems(
+            &self,
+            _: Request<v1::ProblemsRequest>,
+        ) -> Result<Response<v1::ProblemsResponse>, Status> {
+            counted(
+                &self.local,
+                "Diagnostics/Problems",
+                Ok(status::own_problems(self.local.this()).into()),
+            )
         }
 
-        async fn check_span(&self, request: Request<v1::CheckSpanRequest>) -> Result<Response<v1::CheckSpanResponse>, Status> {
+        async fn check_span(
+            &self,
+            request: Request<v1::CheckSpanRequest>,
+        ) -> Result<Response<v1::CheckSpanResponse>, Status> {
             let call = |v1::CheckSpanRequest { route, from, discard_diverged }| {
-                let route = route.ok_or_else(|| Reject::invalid("the request has no route; take one from Cluster.Partitions"))?;
+                let route = route.ok_or_else(|| {
+                    Reject::invalid("the request has no route; take one from Cluster.Partitions")
+                })?;
                 Ok(CheckCall::Span { route: convert::route_from(route), from, discard_diverged })
             };
-            let response = |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
+            let response =
+                |reply| if let CheckReply::Span(span) = reply { Some(span.into()) } else { None };
             self.check("Diagnostics/CheckSpan", request, call, response).await
         }
 
-        async fn check_page(&self, request: Request<v1::CheckPageRequest>) -> Result<Response<v1::CheckPageResponse>, Status> {
+        async fn check_page(
+            &self,
+            request: Request<v1::CheckPageRequest>,
+        ) -> Result<Response<v1::CheckPageResponse>, Status> {
             let call = |wire: v1::CheckPageRequest| {
-                let mut page: PageRequest =
-                    encoding::decode(&wire.page).map_err(|error| Reject::invalid(format!("the page does not parse: {error}")))?;
+                let mut page: PageRequest = encoding::decode(&wire.page).map_err(|error| {
+                    Reject::invalid(format!("the page does not parse: {error}"))
+                })?;
                 page.stops = wire.stops;
                 page.releases = wire.releases;
                 Ok(CheckCall::Page(page))
             };
             let response = |reply| match reply {
-                CheckReply::Page(page) => Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() }),
+                CheckReply::Page(page) => {
+                    Some(v1::CheckPageResponse { reply: encoding::encode(&page).into() })
+                }
                 CheckReply::Span(_) => None,
             };
             self.check("Diagnostics/CheckPage", request, call, response).await
@@ -75,11 +105,16 @@ implement!(
     }
 );
 
-/// Returns the tracing span of a request to `method`. Only a request that reads or writes data may start a new trace. Other
-/// requests get a span only if they have a `traceparent`.
+/// Returns the tracing span of a request to `method`. Only a request that reads or writes data may
+/// start a new trace. Other requests get a span only if they have a `traceparent`.
 pub(super) fn span_of(method: &'static str, traceparent: Option<&str>) -> Span {
-    let is_for_data = (method.starts_with("Kv/") || method == "Pinned/Call") && !matches!(method, "Kv/Step" | "Kv/Stream");
-    if is_for_data || traceparent.is_some() { kontiki_observe::request_span(method, traceparent) } else { Span::none() }
+    let is_for_data = (method.starts_with("Kv/") || method == "Pinned/Call")
+        && !matches!(method, "Kv/Step" | "Kv/Stream");
+    if is_for_data || traceparent.is_some() {
+        kontiki_observe::request_span(method, traceparent)
+    } else {
+        Span::none()
+    }
 }
 
 /// Returns the `traceparent` of a request.
@@ -91,8 +126,8 @@ pub(super) fn traceparent(headers: &HeaderMap) -> Option<&str> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Explain {
     Nothing,
-    /// Only the duration of each stage. The causes of delays name other nodes' disks and other users' transactions, so they
-    /// require the permission `observe`.
+    /// Only the duration of each stage. The causes of delays name other nodes' disks and other
+    /// users' transactions, so they require the permission `observe`.
     Times,
     Causes,
 }
@@ -110,11 +145,15 @@ pub(super) fn observed(
     Box::pin(async move {
         let (Ok(mut response), explanation) = kontiki_observe::explained(response).await;
         let mut metadata = MetadataMap::from_headers(std::mem::take(response.headers_mut()));
-        // A forwarded response already has reports from the node that served the request, so add to those.
+        // A forwarded response already has reports from the node that served the request, so add to
+        // those.
         let mut reports = convert::explanation(&metadata);
         reports.extend(explanation.reports);
         if explain == Explain::Times {
-            reports.iter_mut().flat_map(|report| &mut report.stages).for_each(|time| time.cause.clear());
+            reports
+                .iter_mut()
+                .flat_map(|report| &mut report.stages)
+                .for_each(|time| time.cause.clear());
         }
         convert::attach_explanation(&mut metadata, reports);
         *response.headers_mut() = metadata.into_headers();

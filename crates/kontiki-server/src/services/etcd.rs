@@ -12,7 +12,10 @@ use kontiki_raft::Group;
 use kontiki_tls::{Leaf, is_same_secret, login};
 use kontiki_types::access::{self, Need, Policy, Proof, Rules};
 use kontiki_types::namespace::Quotas;
-use kontiki_types::{Bytes, CallError, ClusterId, Denial, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionMap};
+use kontiki_types::{
+    Bytes, CallError, ClusterId, Denial, Descriptor, Error, KeyRange, NamespaceId, NodeId,
+    PartitionMap,
+};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
@@ -29,7 +32,8 @@ use crate::state::origin::{ETCD_ANONYMOUS, Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::state::{metrics, status};
 
-/// The memory that a list request reserves before it reads. Its actual size is not known until then.
+/// The memory that a list request reserves before it reads. Its actual size is not known until
+/// then.
 const LIST_BYTES: usize = 4 * 1024 * 1024;
 
 /// This node, as the front end's `Host`.
@@ -49,8 +53,18 @@ impl Host for EtcdHost {
     }
 
     fn pinned(&self, name: &str) -> Option<NamespaceId> {
-        let id = self.0.access.policy().namespaces().named(name).filter(|found| found.gone_at_ms.is_none())?.id;
-        self.map().lookup(&KeyRange::namespace(id).start).is_some_and(Descriptor::is_pinned).then_some(id)
+        let id = self
+            .0
+            .access
+            .policy()
+            .namespaces()
+            .named(name)
+            .filter(|found| found.gone_at_ms.is_none())?
+            .id;
+        self.map()
+            .lookup(&KeyRange::namespace(id).start)
+            .is_some_and(Descriptor::is_pinned)
+            .then_some(id)
     }
 
     fn has_auth(&self) -> bool {
@@ -71,7 +85,12 @@ impl Host for EtcdHost {
 
     fn token_for(&self, policy: &Policy, user: &str) -> String {
         let logins = policy.logins();
-        login::sign(logins.token_key(), user, logins.accounts.get(user).map_or(0, |account| account.stamp), self.0.wall_ms())
+        login::sign(
+            logins.token_key(),
+            user,
+            logins.accounts.get(user).map_or(0, |account| account.stamp),
+            self.0.wall_ms(),
+        )
     }
 
     fn is_silent(&self, node: NodeId) -> bool {
@@ -94,22 +113,39 @@ impl Host for EtcdHost {
         self.0.replicas.disk_hang().is_some()
     }
 
-    /// Whether the engine's files are damaged, or a replica check has stopped one of the node's current replicas.
+    /// Whether the engine's files are damaged, or a replica check has stopped one of the node's
+    /// current replicas.
     fn is_corrupt(&self) -> bool {
         let is_blamed = |group: &Group| {
             let state = group.reader().check_state();
-            state.finding.as_ref().is_some_and(|(finding, _)| finding.replaced.iter().any(|found| found.id == group.replica()))
+            state.finding.as_ref().is_some_and(|(finding, _)| {
+                finding.replaced.iter().any(|found| found.id == group.replica())
+            })
         };
         self.0.fitness.own().is_damaged || self.0.replicas.all().iter().any(is_blamed)
     }
 
     fn metrics(&self, namespace: &str) -> String {
-        let quota = self.0.access.policy().namespaces().named(namespace).map(|found| found.quotas.total_bytes);
+        let quota = self
+            .0
+            .access
+            .policy()
+            .namespaces()
+            .named(namespace)
+            .map(|found| found.quotas.total_bytes);
         let fsyncs = self.0.replicas.groups().map(|groups| groups.fsync_histogram());
-        metrics::etcd::text(&self.0.peers, fsyncs, quota.filter(|bytes| *bytes != Quotas::UNLIMITED))
+        metrics::etcd::text(
+            &self.0.peers,
+            fsyncs,
+            quota.filter(|bytes| *bytes != Quotas::UNLIMITED),
+        )
     }
 
-    fn snapshot(&self, client: Client, namespace: &str) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
+    fn snapshot(
+        &self,
+        client: Client,
+        namespace: &str,
+    ) -> Option<BoxStream<'static, Result<Bytes, Error>>> {
         self.2.map(|write| write(client, namespace.to_owned()))
     }
 }
@@ -128,7 +164,10 @@ pub(crate) struct EtcdPort {
 }
 
 impl EtcdPort {
-    pub(crate) fn new(NodeOptions { etcd, security, .. }: &NodeOptions, advertised: Vec<Scheme>) -> Self {
+    pub(crate) fn new(
+        NodeOptions { etcd, security, .. }: &NodeOptions,
+        advertised: Vec<Scheme>,
+    ) -> Self {
         Self {
             hashes: HashQueue::new(),
             tokens: Tokens::new(etcd.token_ttl),
@@ -140,7 +179,8 @@ impl EtcdPort {
     }
 }
 
-/// The token that a connection has presented last, so that further calls with it need no signature check.
+/// The token that a connection has presented last, so that further calls with it need no signature
+/// check.
 struct Verified {
     token: String,
     rules_version: u64,
@@ -162,14 +202,21 @@ pub(crate) struct EtcdCaller {
     /// Whether this caller is a result of [`Caller::certified_user`].
     is_certified: bool,
     verified: Mutex<Option<Verified>>,
-    /// The cached client that makes calls on behalf of this caller, and the version of the access rules when it was created.
+    /// The cached client that makes calls on behalf of this caller, and the version of the access
+    /// rules when it was created.
     named: Mutex<Option<(u64, Client)>>,
-    /// Only a connection's oldest list request competes for memory, so that memory is shared fairly among connections.
+    /// Only a connection's oldest list request competes for memory, so that memory is shared fairly
+    /// among connections.
     lists: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl EtcdCaller {
-    pub(crate) fn new(this: ThisNode, connection: Origin, port: Arc<EtcdPort>, address: Served) -> Self {
+    pub(crate) fn new(
+        this: ThisNode,
+        connection: Origin,
+        port: Arc<EtcdPort>,
+        address: Served,
+    ) -> Self {
         let origin = connection.clone();
         let mut own = Self {
             this,
@@ -190,16 +237,23 @@ impl EtcdCaller {
         own
     }
 
-    /// Returns an origin on this connection's host. Refusing it does not close the connection, as refusing a certificate does.
+    /// Returns an origin on this connection's host. Refusing it does not close the connection, as
+    /// refusing a certificate does.
     fn origin_of(&self, caller: access::Caller) -> Origin {
         Origin::over(Link::new(&format!("{}:0", self.host()), Proof::of(caller)))
     }
 
-    /// Returns a caller on the same connection, with the permissions of the first of `names` that is a user. This node vouches for
-    /// the names, as a certificate authority does for those in a certificate.
+    /// Returns a caller on the same connection, with the permissions of the first of `names` that
+    /// is a user. This node vouches for the names, as a certificate authority does for those in a
+    /// certificate.
     fn acting(&self, names: Vec<String>) -> Self {
-        let own = Self::new(self.this.clone(), self.connection.clone(), self.port.clone(), self.address);
-        Self { origin: self.origin_of(access::Caller::Certified(names)), lists: self.lists.clone(), ..own }
+        let own =
+            Self::new(self.this.clone(), self.connection.clone(), self.port.clone(), self.address);
+        Self {
+            origin: self.origin_of(access::Caller::Certified(names)),
+            lists: self.lists.clone(),
+            ..own
+        }
     }
 
     fn acting_for(&self, user: String) -> Arc<dyn Caller> {
@@ -222,18 +276,22 @@ impl EtcdCaller {
         self.proof().is_some_and(|proof| matches!(proof.caller, access::Caller::Node { .. }))
     }
 
-    /// Returns whether the port admits this connection without asking for a user. A node's certificate needs no such admission, and
-    /// that of a removed node must not get it.
+    /// Returns whether the port admits this connection without asking for a user. A node's
+    /// certificate needs no such admission, and that of a removed node must not get it.
     fn is_anonymous(&self) -> bool {
         let takes_certificates = self.port.has_own_authorities || self.port.options.any_certificate;
-        self.port.options.is_open || (takes_certificates && self.has_trusted_certificate() && !self.is_node())
+        self.port.options.is_open
+            || (takes_certificates && self.has_trusted_certificate() && !self.is_node())
     }
 
-    /// Returns the user names in a certificate. etcd takes only the exact common name. With the cluster's authorities, the names
-    /// that identify a user on the other ports count too.
+    /// Returns the user names in a certificate. etcd takes only the exact common name. With the
+    /// cluster's authorities, the names that identify a user on the other ports count too.
     fn names_in(&self, leaf: &Leaf) -> Vec<String> {
-        let mut names = Vec::from_iter(leaf.common_name.clone().filter(|_| leaf.as_client.until_ms.is_some()));
-        if let (access::Caller::Certified(others), false) = (&leaf.as_client.caller, self.port.has_own_authorities) {
+        let mut names =
+            Vec::from_iter(leaf.common_name.clone().filter(|_| leaf.as_client.until_ms.is_some()));
+        if let (access::Caller::Certified(others), false) =
+            (&leaf.as_client.caller, self.port.has_own_authorities)
+        {
             names.extend_from_slice(others);
         }
         names.dedup();
@@ -247,10 +305,20 @@ impl EtcdCaller {
     fn meter_of(&self, is_stream: bool) -> Option<Arc<dyn Meter>> {
         let buffers = self.this.buffers.as_ref()?;
         let account = self.connection.account();
-        let upload = Upload::new(if is_stream { &buffers.control } else { &buffers.requests }.clone(), account);
+        let upload = Upload::new(
+            if is_stream { &buffers.control } else { &buffers.requests }.clone(),
+            account,
+        );
         let responses = buffers.responses.clone();
         let lists = self.lists.clone();
-        Some(Arc::new(CallMeter { upload, is_stream, responses, account, lists, reserved: Mutex::default() }))
+        Some(Arc::new(CallMeter {
+            upload,
+            is_stream,
+            responses,
+            account,
+            lists,
+            reserved: Mutex::default(),
+        }))
     }
 }
 
@@ -261,8 +329,9 @@ impl Caller for EtcdCaller {
         }
         let version = self.this.access.version();
         let mut named = self.named.lock();
-        if let Some((_, client)) =
-            named.as_ref().filter(|(at, client)| *at == version && client.namespace_id() == own.namespace_id())
+        if let Some((_, client)) = named
+            .as_ref()
+            .filter(|(at, client)| *at == version && client.namespace_id() == own.namespace_id())
         {
             return client.clone();
         }
@@ -279,22 +348,39 @@ impl Caller for EtcdCaller {
         let mut verified = self.verified.lock();
         let rules_version = policy.rules().head.version;
         let is_current = |last: &&Verified| last.rules_version == rules_version && now < last.until;
-        if let Some(last) = verified.as_ref().filter(is_current).filter(|last| is_same_secret(token, &last.token)) {
+        if let Some(last) =
+            verified.as_ref().filter(is_current).filter(|last| is_same_secret(token, &last.token))
+        {
             return Some(last.caller.clone());
         }
-        let Some(user) = self.port.tokens.user_of(policy.logins(), token, self.this.wall_ms()) else {
-            return signed_for(policy.logins(), token).filter(|_| may_be_expired).map(|(user, _)| self.acting_for(user));
+        let Some(user) = self.port.tokens.user_of(policy.logins(), token, self.this.wall_ms())
+        else {
+            return signed_for(policy.logins(), token)
+                .filter(|_| may_be_expired)
+                .map(|(user, _)| self.acting_for(user));
         };
         let caller = self.acting_for(user);
         let until = now + self.port.tokens.trusted_for();
-        *verified = Some(Verified { token: token.to_owned(), rules_version, until, caller: caller.clone() });
+        *verified = Some(Verified {
+            token: token.to_owned(),
+            rules_version,
+            until,
+            caller: caller.clone(),
+        });
         Some(caller)
     }
 
     fn by_certificate(&self) -> Option<Arc<dyn Caller>> {
-        // Refuse if the access rules are unknown or too old, because authentication may have been enabled since.
-        (self.is_anonymous() && self.this.access.version() != Rules::ASSUMED && self.this.authorizer.check_rules_age().is_ok())
-            .then(|| self.anonymous.get_or_init(|| Arc::new(self.acting(ETCD_ANONYMOUS.map(str::to_owned).to_vec()))).clone())
+        // Refuse if the access rules are unknown or too old, because authentication may have been
+        // enabled since.
+        (self.is_anonymous()
+            && self.this.access.version() != Rules::ASSUMED
+            && self.this.authorizer.check_rules_age().is_ok())
+        .then(|| {
+            self.anonymous
+                .get_or_init(|| Arc::new(self.acting(ETCD_ANONYMOUS.map(str::to_owned).to_vec())))
+                .clone()
+        })
     }
 
     fn certified_user(&self) -> Option<Arc<dyn Caller>> {
@@ -304,9 +390,13 @@ impl Caller for EtcdCaller {
         if is_removed_node || (self.port.has_own_authorities && !options.has_client_cert_auth) {
             return None;
         }
-        let user = self.certified.get_or_init(|| Arc::new(Self { is_certified: true, ..self.acting(self.names_in(leaf)) }));
-        // Under the cluster's own rules, a certificate that names no user keeps its meaning on the other ports.
-        (options.any_certificate || options.follows_etcd() || user.name().is_some()).then(|| user.clone())
+        let user = self.certified.get_or_init(|| {
+            Arc::new(Self { is_certified: true, ..self.acting(self.names_in(leaf)) })
+        });
+        // Under the cluster's own rules, a certificate that names no user keeps its meaning on the
+        // other ports.
+        (options.any_certificate || options.follows_etcd() || user.name().is_some())
+            .then(|| user.clone())
     }
 
     fn check_certificate(&self, is_api: bool) -> Result<(), String> {
@@ -320,9 +410,18 @@ impl Caller for EtcdCaller {
         if !is_required || self.has_trusted_certificate() || self.name().is_some() {
             return Ok(());
         }
-        let option = if self.port.has_own_authorities { "--etcd-trusted-ca-file" } else { "--etcd-any-certificate" };
-        let flaw = self.proof().and_then(|proof| proof.flaw.as_deref()).unwrap_or("connect with one from a trusted authority");
-        let why = format!("this address requires a client certificate, because the node has {option}; {flaw}");
+        let option = if self.port.has_own_authorities {
+            "--etcd-trusted-ca-file"
+        } else {
+            "--etcd-any-certificate"
+        };
+        let flaw = self
+            .proof()
+            .and_then(|proof| proof.flaw.as_deref())
+            .unwrap_or("connect with one from a trusted authority");
+        let why = format!(
+            "this address requires a client certificate, because the node has {option}; {flaw}"
+        );
         self.this.authorizer.count_uncertified(&self.connection, &why);
         Err(why)
     }
@@ -332,7 +431,8 @@ impl Caller for EtcdCaller {
     }
 
     fn is_barred_from_gateway(&self) -> bool {
-        self.port.options.has_client_cert_auth && self.leaf().is_some_and(|leaf| leaf.common_name.is_some())
+        self.port.options.has_client_cert_auth
+            && self.leaf().is_some_and(|leaf| leaf.common_name.is_some())
     }
 
     fn url_scheme(&self) -> Option<&'static str> {
@@ -340,11 +440,14 @@ impl Caller for EtcdCaller {
         if advertises(Scheme::Https) {
             None
         } else if self.is_encrypted() {
-            // An address with `http://` accepts TLS too, and a caller that uses it must not be led to plaintext.
+            // An address with `http://` accepts TLS too, and a caller that uses it must not be led
+            // to plaintext.
             advertises(Scheme::Http).then_some("https")
         } else {
-            // A member with TLS records `https` if its address has no scheme. Up to version 0.1.2, it does so for every address.
-            let may_have_older_members = self.this.access.has_logins() && !self.port.options.follows_etcd();
+            // A member with TLS records `https` if its address has no scheme. Up to version 0.1.2,
+            // it does so for every address.
+            let may_have_older_members =
+                self.this.access.has_logins() && !self.port.options.follows_etcd();
             (advertises(Scheme::Unstated) || may_have_older_members).then_some("http")
         }
     }
@@ -368,7 +471,8 @@ impl Caller for EtcdCaller {
     fn run_hashing(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(turn) = self.port.hashes.turn(self.host()).await else { return };
-            // Move the permit into the closure, because the hashing continues even if the caller disconnects.
+            // Move the permit into the closure, because the hashing continues even if the caller
+            // disconnects.
             let hashing = move || {
                 let _turn = turn;
                 work();
@@ -382,11 +486,16 @@ impl Caller for EtcdCaller {
     }
 
     fn judge(&self, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
-        self.this.authorizer.authorize(&self.origin, method, need).map_err(|error| match error {
-            // To etcd, a certificate that names no user is authenticated, and has no permissions.
-            CallError::Denied(denied) if self.is_certified => Denial::PermissionDenied.because(denied.message).into(),
-            other => other,
-        })?;
+        self.this.authorizer.authorize(&self.origin, method, need).map_err(
+            |error| match error {
+                // To etcd, a certificate that names no user is authenticated, and has no
+                // permissions.
+                CallError::Denied(denied) if self.is_certified => {
+                    Denial::PermissionDenied.because(denied.message).into()
+                }
+                other => other,
+            },
+        )?;
         if let Some(link) = &self.connection.link {
             link.admitted.get_or_init(|| ());
         }
@@ -425,7 +534,11 @@ struct CallMeter {
 
 impl Meter for CallMeter {
     fn request(&self, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
-        if self.is_stream { self.upload.count_stream(body, is_grpc, status) } else { self.upload.count(body, is_grpc, status) }
+        if self.is_stream {
+            self.upload.count_stream(body, is_grpc, status)
+        } else {
+            self.upload.count(body, is_grpc, status)
+        }
     }
 
     fn charge(&self, bytes: usize) -> Result<(), CallError> {
@@ -441,6 +554,11 @@ impl Meter for CallMeter {
     }
 
     fn response(&self, body: Body) -> Body {
-        Download::count(body, self.responses.clone(), self.account, WhenFull::Send(self.reserved.lock().take()))
+        Download::count(
+            body,
+            self.responses.clone(),
+            self.account,
+            WhenFull::Send(self.reserved.lock().take()),
+        )
     }
 }

@@ -1,5 +1,6 @@
-//! The layer in front of all gRPC services. It identifies each call's original caller from the request metadata, and checks the
-//! permission that the method requires. Access to keys is authorized later, where a replica is read or written (`local`).
+//! The layer in front of all gRPC services. It identifies each call's original caller from the
+//! request metadata, and checks the permission that the method requires. Access to keys is
+//! authorized later, where a replica is read or written (`local`).
 //!
 //! **Invariant:** a method without a row in [`METHODS`] is not served.
 
@@ -30,7 +31,8 @@ use crate::transport::KEEP_ALIVE;
 
 const PACKAGE: &str = "/kontiki.v1.";
 
-/// The methods of the `kontiki.v1` package and the permission that each requires, most frequent first.
+/// The methods of the `kontiki.v1` package and the permission that each requires, most frequent
+/// first.
 const METHODS: &[(&str, Need<'static>)] = &[
     ("Kv/Get", Need::Known),
     ("Kv/Put", Need::Known),
@@ -97,8 +99,11 @@ const METHODS: &[(&str, Need<'static>)] = &[
 ];
 
 /// The services that need no authorization.
-const PUBLIC: [&str; 3] =
-    ["/grpc.health.v1.Health/", "/grpc.reflection.v1.ServerReflection/", "/grpc.reflection.v1alpha.ServerReflection/"];
+const PUBLIC: [&str; 3] = [
+    "/grpc.health.v1.Health/",
+    "/grpc.reflection.v1.ServerReflection/",
+    "/grpc.reflection.v1alpha.ServerReflection/",
+];
 
 /// Authorizes each gRPC call by its method before passing it to a service.
 #[derive(Clone)]
@@ -107,7 +112,10 @@ pub(crate) struct Gate {
     pub(super) routes: Routes,
 }
 
-type GateFuture = Either<<Routes as Service<Request<Body>>>::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
+type GateFuture = Either<
+    <Routes as Service<Request<Body>>>::Future,
+    BoxFuture<'static, Result<Response<Body>, Infallible>>,
+>;
 
 fn refuse(status: Status) -> GateFuture {
     Either::Right(ready(Ok(status.into_http())).boxed())
@@ -116,12 +124,21 @@ fn refuse(status: Status) -> GateFuture {
 impl Gate {
     fn pass_public(&mut self, request: Request<Body>) -> GateFuture {
         let link = super::origin(request.extensions()).link;
-        let Some(stranger) = link.filter(|link| self.this.access.is_closed() && link.admitted.get().is_none()) else {
+        let Some(stranger) =
+            link.filter(|link| self.this.access.is_closed() && link.admitted.get().is_none())
+        else {
             return Either::Left(self.routes.call(request));
         };
         match stranger.public_calls.clone().try_acquire_owned() {
-            Ok(place) => Either::Right(self.routes.call(request).map(|answer| Ok(super::relay::holding(answer?, place))).boxed()),
-            Err(_) => refuse(Status::resource_exhausted("this connection has too many calls under way; end some")),
+            Ok(place) => Either::Right(
+                self.routes
+                    .call(request)
+                    .map(|answer| Ok(super::relay::holding(answer?, place)))
+                    .boxed(),
+            ),
+            Err(_) => refuse(Status::resource_exhausted(
+                "this connection has too many calls under way; end some",
+            )),
         }
     }
 
@@ -133,7 +150,9 @@ impl Gate {
     ) -> GateFuture {
         let this = &self.this;
         let link = origin.link.as_deref();
-        if let Some(link) = link.filter(|link| link.proof.caller == Caller::Anonymous && this.access.has_tls()) {
+        if let Some(link) =
+            link.filter(|link| link.proof.caller == Caller::Anonymous && this.access.has_tls())
+        {
             link.keyless.get_or_init(|| this.access.note_keyless(&link.host, this.wall_ms()));
         }
         origin.is_counted = match this.authorizer.authorize_counting(&origin, method, need) {
@@ -146,7 +165,9 @@ impl Gate {
             if method.starts_with("Peer/") {
                 link.activity.set_timeout(KEEP_ALIVE.timeout);
                 link.activity.enable_reports();
-            } else if !link.activity.sends_reports() && request.headers().contains_key(ATTEMPT_METADATA) {
+            } else if !link.activity.sends_reports()
+                && request.headers().contains_key(ATTEMPT_METADATA)
+            {
                 link.activity.enable_reports();
             }
         }
@@ -157,13 +178,16 @@ impl Gate {
             true => Explain::Times,
         };
 
-        let span =
-            kontiki_observe::may_trace().then(|| diagnostics::span_of(method, diagnostics::traceparent(request.headers())));
+        let span = kontiki_observe::may_trace()
+            .then(|| diagnostics::span_of(method, diagnostics::traceparent(request.headers())));
 
-        // The frequent calls are spared this cost, because `local` authorizes each of them when it runs.
+        // The frequent calls are spared this cost, because `local` authorizes each of them when it
+        // runs.
         if !matches!(method, "Kv/Get" | "Kv/Put" | "Kv/Write" | "Kv/Stream" | "Pinned/Call") {
             let origin = Some(origin.clone());
-            request = request.map(|body| Body::new(Reauthorized { body, this: this.clone(), origin, method, need }));
+            request = request.map(|body| {
+                Body::new(Reauthorized { body, this: this.clone(), origin, method, need })
+            });
         }
 
         if origin.is_counted || origin.on_behalf.is_some() {
@@ -172,17 +196,25 @@ impl Gate {
 
         match span.filter(|span| !span.is_disabled()) {
             None if explain == Explain::Nothing => Either::Left(self.routes.call(request)),
-            span => {
-                Either::Right(diagnostics::observed(self.routes.call(request), span.unwrap_or_else(tracing::Span::none), explain))
-            }
+            span => Either::Right(diagnostics::observed(
+                self.routes.call(request),
+                span.unwrap_or_else(tracing::Span::none),
+                explain,
+            )),
         }
     }
 }
 
-/// Returns whether a request must be refused because a web page has caused it. A page cannot send gRPC's content type to this port
-/// by itself, so a call that has that type and no certificate comes from a gRPC-Web proxy.
+/// Returns whether a request must be refused because a web page has caused it. A page cannot send
+/// gRPC's content type to this port by itself, so a call that has that type and no certificate
+/// comes from a gRPC-Web proxy.
 fn is_from_page(request: &Request<Body>) -> bool {
-    let is_grpc = || request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    let is_grpc = || {
+        request
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    };
     // Browsers name the origin of every POST, so a program's call costs one lookup.
     (request.headers().contains_key(ORIGIN) || request.method() != Method::POST)
         && super::is_other_origin(request)
@@ -195,10 +227,12 @@ fn named_origin(request: &Request<Body>) -> Result<Origin, CallError> {
     if !request.headers().contains_key(CALLER_METADATA) {
         return Ok(origin);
     }
-    let bytes =
-        MetadataMap::from_headers(request.headers().clone()).get_bin(CALLER_METADATA).and_then(|value| value.to_bytes().ok());
-    let bytes =
-        bytes.ok_or_else(|| Reject::invalid(format!("the metadata {CALLER_METADATA} is not valid base64; leave it out")))?;
+    let bytes = MetadataMap::from_headers(request.headers().clone())
+        .get_bin(CALLER_METADATA)
+        .and_then(|value| value.to_bytes().ok());
+    let bytes = bytes.ok_or_else(|| {
+        Reject::invalid(format!("the metadata {CALLER_METADATA} is not valid base64; leave it out"))
+    })?;
     Ok(origin.naming(Arc::new(OnBehalf::decode(&bytes)?)))
 }
 
@@ -216,9 +250,16 @@ impl Service<Request<Body>> for Gate {
             return refuse(Status::permission_denied(browser::OTHER_ORIGIN));
         }
         let path = request.uri().path();
-        let Some(&row) = path.strip_prefix(PACKAGE).and_then(|name| METHODS.iter().find(|(method, _)| *method == name)) else {
+        let Some(&row) = path
+            .strip_prefix(PACKAGE)
+            .and_then(|name| METHODS.iter().find(|(method, _)| *method == name))
+        else {
             let is_public = PUBLIC.iter().any(|service| path.starts_with(service));
-            return if is_public { self.pass_public(request) } else { refuse(Status::unimplemented("")) };
+            return if is_public {
+                self.pass_public(request)
+            } else {
+                refuse(Status::unimplemented(""))
+            };
         };
         let origin = match named_origin(&request) {
             Ok(origin) if self.this.authorizer.lags_behind(&origin) => origin,
@@ -247,26 +288,51 @@ mod tests {
         let files = FileDescriptorSet::decode(kontiki_proto::FILE_DESCRIPTOR_SET).unwrap().file;
         let services = files.iter().flat_map(|file| &file.service);
         let mut methods: Vec<_> = services
-            .flat_map(|service| service.method.iter().map(|method| format!("{}/{}", service.name(), method.name())))
+            .flat_map(|service| {
+                service.method.iter().map(|method| format!("{}/{}", service.name(), method.name()))
+            })
             .collect();
         let mut rows: Vec<_> = METHODS.iter().map(|(method, _)| *method).collect();
         methods.sort();
         rows.sort_unstable();
         assert_eq!(methods, rows);
 
-        for request in files.iter().flat_map(|file| &file.message_type).filter(|message| message.name().ends_with("Request")) {
+        for request in files
+            .iter()
+            .flat_map(|file| &file.message_type)
+            .filter(|message| message.name().ends_with("Request"))
+        {
             let has = |name: &str| request.field.iter().any(|field| field.name() == name);
-            let has_keys = ["key", "keys", "prefix", "start", "ops", "reads", "leases"].into_iter().any(has);
-            assert!(!has_keys || (has("namespace") && has("namespace_id")), "{} names no namespace", request.name());
+            let has_keys =
+                ["key", "keys", "prefix", "start", "ops", "reads", "leases"].into_iter().any(has);
+            assert!(
+                !has_keys || (has("namespace") && has("namespace_id")),
+                "{} names no namespace",
+                request.name()
+            );
         }
 
-        // The gate authorizes only the multiplexed stream as a whole, so no call inside it may require a higher permission than
-        // the stream does. A transaction step is the exception and is authorized again where it is served, which
+        // The gate authorizes only the multiplexed stream as a whole, so no call inside it may
+        // require a higher permission than the stream does. A transaction step is the exception and
+        // is authorized again where it is served, which
         // `tests/integration/security/transactions.rs` checks.
-        let call = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "StreamCall").unwrap();
-        for kind in call.field.iter().filter(|field| field.oneof_index.is_some() && field.name() != "step") {
-            let name = kind.type_name().replace(".kontiki.v1.", "Kv/").replace("Request", "").replace("Kv/Pinned", "Pinned/Call");
-            assert!(METHODS.iter().any(|(method, need)| *method == name && matches!(need, Need::Known)), "{name}");
+        let call = files
+            .iter()
+            .flat_map(|file| &file.message_type)
+            .find(|message| message.name() == "StreamCall")
+            .unwrap();
+        for kind in
+            call.field.iter().filter(|field| field.oneof_index.is_some() && field.name() != "step")
+        {
+            let name = kind
+                .type_name()
+                .replace(".kontiki.v1.", "Kv/")
+                .replace("Request", "")
+                .replace("Kv/Pinned", "Pinned/Call");
+            assert!(
+                METHODS.iter().any(|(method, need)| *method == name && matches!(need, Need::Known)),
+                "{name}"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The gRPC server of a node. It serves Kontiki's services, the standard health service and reflection on one port, and limits
-//! all resources that callers can use.
+//! The gRPC server of a node. It serves Kontiki's services, the standard health service and
+//! reflection on one port, and limits all resources that callers can use.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -24,7 +24,8 @@ use kontiki_proto::v1::peer_server::PeerServer;
 use kontiki_proto::v1::pinned_server::PinnedServer;
 use kontiki_proto::v1::watch_server::WatchServer;
 use kontiki_types::limits::{
-    ANSWER_BYTES_MAX, CLIENT_SILENCE_MS_MAX, LOG_RECORD_BYTES_MAX, MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+    ANSWER_BYTES_MAX, CLIENT_SILENCE_MS_MAX, LOG_RECORD_BYTES_MAX, MESSAGE_BYTES_MAX,
+    PEER_MESSAGE_BYTES_MAX,
 };
 use kontiki_types::{Error, ErrorKind, grpc_timeout};
 use tokio::time::{sleep, timeout};
@@ -38,19 +39,23 @@ use tonic_health::server::HealthReporter;
 
 use super::routes::Routes;
 use crate::local::Local;
-use crate::services::{Gate, KvService, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster};
+use crate::services::{
+    Gate, KvService, NodeService, PeerService, Relay, only_this_cluster, only_this_founded_cluster,
+};
 use crate::state::origin::{Link, Origin};
 use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
 use crate::transport::{KEEP_ALIVE, Peers, batching};
 
-/// The maximum size of a health or reflection request, which holds just one name. Unauthenticated callers may send them,
-/// and each is buffered whole.
+/// The maximum size of a health or reflection request, which holds just one name. Unauthenticated
+/// callers may send them, and each is buffered whole.
 const PUBLIC_REQUEST_BYTES_MAX: usize = 4096;
 /// The services that report their health by name; the empty name is the node as a whole.
 const NAMED: [&str; 3] = ["", "kontiki.v1.Kv", "kontiki.v1.Cluster"];
-/// The keep-alive settings of a new connection. For connections from other nodes, `Gate` shortens the timeout.
-const CLIENT_KEEP_ALIVE: KeepAlive = KeepAlive::new(KEEP_ALIVE.interval, Duration::from_millis(CLIENT_SILENCE_MS_MAX));
+/// The keep-alive settings of a new connection. For connections from other nodes, `Gate` shortens
+/// the timeout.
+const CLIENT_KEEP_ALIVE: KeepAlive =
+    KeepAlive::new(KEEP_ALIVE.interval, Duration::from_millis(CLIENT_SILENCE_MS_MAX));
 static TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The services, ready to be served.
@@ -71,7 +76,13 @@ impl Services {
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
 
-        let refused = |error| Error::with_source(ErrorKind::Internal, format!("the reflection service: {error}"), error);
+        let refused = |error| {
+            Error::with_source(
+                ErrorKind::Internal,
+                format!("the reflection service: {error}"),
+                error,
+            )
+        };
         let reflection_v1 = reflection().build_v1().map_err(refused)?;
 
         // Tools from before 2023 know the reflection protocol only as `v1alpha`.
@@ -83,8 +94,8 @@ impl Services {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX);
 
-        let pinned =
-            PinnedServer::new(KvService::new(local.clone(), client.clone())).max_decoding_message_size(LOG_RECORD_BYTES_MAX);
+        let pinned = PinnedServer::new(KvService::new(local.clone(), client.clone()))
+            .max_decoding_message_size(LOG_RECORD_BYTES_MAX);
         let pinned = Relay::new(pinned, &this, &peers);
         let service = NodeService { local, client };
         let access = Relay::new(AccessServer::new(service.clone()), &this, &peers);
@@ -117,20 +128,33 @@ impl Services {
             .with(peer, |_| Ok(()))
             .with(health_service.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
             .with(reflection_v1.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()))
-            .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| Ok(()));
+            .with(reflection_v1alpha.max_decoding_message_size(PUBLIC_REQUEST_BYTES_MAX), |_| {
+                Ok(())
+            });
 
-        let http2 = this.buffers.as_ref().map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
+        let http2 = this
+            .buffers
+            .as_ref()
+            .map_or(Http2::NODE, |buffers| Http2::NODE.within(buffers.window_bytes));
         Ok(Self { gate: Gate { this, routes }, health, http2 })
     }
 
-    /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the connections are closed.
+    /// Serves until `stopped` is cancelled, and then until the calls in flight have finished or the
+    /// connections are closed.
     pub(crate) async fn serve(self, incoming: Incoming, stopped: CancellationToken) {
         let http2 = self.http2.server(CLIENT_KEEP_ALIVE).http2_only();
         let tasks = TaskTracker::new();
         let mut connections = incoming.into_stream().boxed();
-        while let Some(Some(Ok(connection))) = stopped.run_until_cancelled(connections.next()).await {
+        while let Some(Some(Ok(connection))) = stopped.run_until_cancelled(connections.next()).await
+        {
             let link = connection.link();
-            tasks.spawn(serve_connection(http2.clone(), connection, link, self.gate.clone(), stopped.child_token()));
+            tasks.spawn(serve_connection(
+                http2.clone(),
+                connection,
+                link,
+                self.gate.clone(),
+                stopped.child_token(),
+            ));
         }
         // Close the port now, or new callers would wait for a node that never accepts them.
         drop(connections);
@@ -140,7 +164,13 @@ impl Services {
 }
 
 /// Serves a connection until it closes. Once `stopped` is cancelled, it accepts no more calls.
-async fn serve_connection(http2: Builder<TokioExecutor>, io: impl Io, link: Arc<Link>, gate: Gate, stopped: CancellationToken) {
+async fn serve_connection(
+    http2: Builder<TokioExecutor>,
+    io: impl Io,
+    link: Arc<Link>,
+    gate: Gate,
+    stopped: CancellationToken,
+) {
     // The service holds one reference, and so does each call until its response begins.
     let caller = Arc::new(Origin::over(link.clone()));
     let holders = Arc::downgrade(&caller);
@@ -171,16 +201,22 @@ async fn answer(
     caller: Arc<Origin>,
     mut request: Request<hyper::body::Incoming>,
 ) -> Result<Response<Body>, Infallible> {
-    let within = request.headers().get(&TIMEOUT_HEADER).and_then(|stated| grpc_timeout::parse(stated.to_str().ok()?));
+    let within = request
+        .headers()
+        .get(&TIMEOUT_HEADER)
+        .and_then(|stated| grpc_timeout::parse(stated.to_str().ok()?));
     request.extensions_mut().insert(Origin::clone(&caller));
     let response = gate.call(request.map(Body::new));
     let Some(within) = within else { return response.await };
     // This is the status that tonic's own server sends, and with it earlier versions.
-    timeout(within, response).await.unwrap_or_else(|_| Ok(Status::cancelled(tonic::TimeoutExpired(()).to_string()).into_http()))
+    timeout(within, response).await.unwrap_or_else(|_| {
+        Ok(Status::cancelled(tonic::TimeoutExpired(()).to_string()).into_http())
+    })
 }
 
-/// Keeps the health service up to date until the node stops. It checks at the interval `every` until the node is ready, and
-/// then less often, because the cost grows with the number of partitions.
+/// Keeps the health service up to date until the node stops. It checks at the interval `every`
+/// until the node is ready, and then less often, because the cost grows with the number of
+/// partitions.
 pub(crate) async fn report_health(this: ThisNode, health: HealthReporter, every: Duration) {
     let mut told = None;
     loop {

@@ -1,5 +1,6 @@
-//! Finds the versions and sessions that a caller obtained from earlier calls and includes in a request. If the request refers to
-//! its namespace by name, those versions and sessions may come from an earlier namespace with the same name.
+//! Finds the versions and sessions that a caller obtained from earlier calls and includes in a
+//! request. If the request refers to its namespace by name, those versions and sessions may come
+//! from an earlier namespace with the same name.
 
 use kontiki_proto::v1;
 use kontiki_types::namespace::Held;
@@ -8,8 +9,8 @@ use kontiki_types::{PartitionId, RequestId, SessionId, Version};
 
 /// A request with keys.
 pub(super) trait Holding {
-    /// Returns the versions and sessions in the request. Malformed parts are skipped, because converting the request
-    /// rejects them.
+    /// Returns the versions and sessions in the request. Malformed parts are skipped, because
+    /// converting the request rejects them.
     fn held(&self) -> Vec<Held> {
         Vec::new()
     }
@@ -25,8 +26,13 @@ fn snapshot(level: Option<&v1::ReadLevel>) -> Option<Held> {
 fn request(id: Option<&v1::RequestId>) -> Option<Held> {
     let id = id?;
     let session = id.session.as_ref()?;
-    let session = SessionId { partition: PartitionId(session.partition_id), opened: Version(session.opened) };
-    Some(Held::Request(RequestId { session, sequence: id.sequence, acknowledged_below: id.acknowledged_below }))
+    let session =
+        SessionId { partition: PartitionId(session.partition_id), opened: Version(session.opened) };
+    Some(Held::Request(RequestId {
+        session,
+        sequence: id.sequence,
+        acknowledged_below: id.acknowledged_below,
+    }))
 }
 
 macro_rules! holding {
@@ -45,7 +51,9 @@ holding!(request(request_id): PutRequest DeleteRequest DeleteRangeRequest);
 impl Holding for v1::WriteRequest {
     fn held(&self) -> Vec<Held> {
         let since = self.conditions.iter().filter_map(|condition| match &condition.test {
-            Some(v1::condition::Test::Unchanged(unchanged)) => Some(Held::After(Version(unchanged.since_version))),
+            Some(v1::condition::Test::Unchanged(unchanged)) => {
+                Some(Held::After(Version(unchanged.since_version)))
+            }
             _ => None,
         });
         request(self.request_id.as_ref()).into_iter().chain(since).collect()
@@ -60,7 +68,8 @@ impl Holding for v1::ValidateRequest {
 
 impl Holding for v1::ChangesRequest {
     fn held(&self) -> Vec<Held> {
-        let snapshot = (self.snapshot_version > 0).then_some(Held::Snapshot(Version(self.snapshot_version)));
+        let snapshot =
+            (self.snapshot_version > 0).then_some(Held::Snapshot(Version(self.snapshot_version)));
         snapshot.into_iter().chain([Held::After(Version(self.after_version))]).collect()
     }
 }
@@ -75,9 +84,9 @@ impl Holding for v1::CreateWatch {
     fn held(&self) -> Vec<Held> {
         let after = match &self.from {
             Some(v1::create_watch::From::AfterVersion(version)) => Some(Version(*version)),
-            Some(v1::create_watch::From::Mark(resume_token)) => {
-                Mark::from_bytes(resume_token).ok().and_then(|resume_token| resume_token.bare_version())
-            }
+            Some(v1::create_watch::From::Mark(resume_token)) => Mark::from_bytes(resume_token)
+                .ok()
+                .and_then(|resume_token| resume_token.bare_version()),
             None => None,
         };
         after.map(Held::After).into_iter().collect()

@@ -1,6 +1,7 @@
-//! The HTTP endpoints for operators and schedulers: `/metrics`, `/livez` (the process works) and `/readyz` (the node serves
-//! everything it should, or the body says what is missing). The program may add pages at `/`. In a cluster that requires
-//! authentication, only callers with the `observe` permission get metrics, pages and failure reasons.
+//! The HTTP endpoints for operators and schedulers: `/metrics`, `/livez` (the process works) and
+//! `/readyz` (the node serves everything it should, or the body says what is missing). The program
+//! may add pages at `/`. In a cluster that requires authentication, only callers with the `observe`
+//! permission get metrics, pages and failure reasons.
 
 use std::sync::{Arc, OnceLock};
 
@@ -27,7 +28,8 @@ use crate::state::this_node::ThisNode;
 use crate::transport::incoming::Incoming;
 
 /// Answers the requests for `/`.
-type Pages = Box<dyn Fn(&http::Request<()>) -> BoxFuture<'static, http::Response<Bytes>> + Send + Sync>;
+type Pages =
+    Box<dyn Fn(&http::Request<()>) -> BoxFuture<'static, http::Response<Bytes>> + Send + Sync>;
 
 /// The maximum number of requests for pages that are being answered or waiting.
 const PAGES_QUEUED_MAX: usize = 16;
@@ -45,7 +47,8 @@ impl Default for PageQueue {
 }
 
 impl PageQueue {
-    /// Renders a page after those that are already queued. Returns `None` at once if the queue is full.
+    /// Renders a page after those that are already queued. Returns `None` at once if the queue is
+    /// full.
     async fn run<F: Future>(&self, render: impl FnOnce() -> F) -> Option<F::Output> {
         let _place = self.places.try_acquire().ok()?;
         let _turn = self.turn.lock().await;
@@ -53,8 +56,9 @@ impl PageQueue {
     }
 }
 
-/// The state behind the endpoints: the startup progress at first, then the node. A scheduler probes from the first moment, and
-/// must not conclude that a node is dead while it waits for its cluster or reads a long log.
+/// The state behind the endpoints: the startup progress at first, then the node. A scheduler probes
+/// from the first moment, and must not conclude that a node is dead while it waits for its cluster
+/// or reads a long log.
 #[derive(Clone, Default)]
 pub(crate) struct Probes {
     waits_for: Arc<Mutex<String>>,
@@ -86,17 +90,29 @@ impl Probes {
         self.failing(origin, &why)
     }
 
-    /// Returns `None` if the caller has the `observe` permission, and otherwise the response that denies access to `what`.
-    fn refusal(&self, this: &ThisNode, origin: &Origin, path: &'static str, what: &str) -> Option<Response> {
+    /// Returns `None` if the caller has the `observe` permission, and otherwise the response that
+    /// denies access to `what`.
+    fn refusal(
+        &self,
+        this: &ThisNode,
+        origin: &Origin,
+        path: &'static str,
+        what: &str,
+    ) -> Option<Response> {
         if !self.is_open
             && let Err(error) = this.authorizer.authorize(origin, path, Need::Observe)
         {
             let code = match &error {
-                CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => StatusCode::UNAUTHORIZED,
+                CallError::Denied(denied) if denied.reason == Denial::Unauthenticated => {
+                    StatusCode::UNAUTHORIZED
+                }
                 CallError::Denied(_) => StatusCode::FORBIDDEN,
                 _ => StatusCode::SERVICE_UNAVAILABLE,
             };
-            let why = format!("{error}\n{what} need a certificate (kontiki cert user NAME), or --http-open on the node\n");
+            let why = format!(
+                "{error}\n{what} need a certificate (kontiki cert user NAME), or --http-open on \
+                 the node\n"
+            );
             return Some((code, why).into_response());
         }
         if let Some(link) = &origin.link {
@@ -106,14 +122,21 @@ impl Probes {
     }
 
     fn failing(&self, origin: &Origin, why: &str) -> (StatusCode, String) {
-        let may_know = self.is_open || self.node.get().is_some_and(|this| this.authorizer.may(origin, Need::Observe));
-        (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", if may_know { why } else { "not ok; the node's log says why" }))
+        let may_know = self.is_open
+            || self.node.get().is_some_and(|this| this.authorizer.may(origin, Need::Observe));
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("{}\n", if may_know { why } else { "not ok; the node's log says why" }),
+        )
     }
 }
 
 /// Serves until `stopped`.
 pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: CancellationToken) {
-    let routes = Router::new().route("/metrics", get(metrics_text)).route("/livez", get(livez)).route("/readyz", get(readyz));
+    let routes = Router::new()
+        .route("/metrics", get(metrics_text))
+        .route("/livez", get(livez))
+        .route("/readyz", get(readyz));
     let routes = routes.route("/", any(page)).layer(map_request(check_origin));
     let routes = routes.with_state(probes).into_make_service_with_connect_info::<Origin>();
     let serving = axum::serve(incoming, routes).with_graceful_shutdown(stopped.cancelled_owned());
@@ -122,44 +145,66 @@ pub(crate) async fn serve(incoming: Incoming, probes: Probes, stopped: Cancellat
     }
 }
 
-async fn check_origin(ConnectInfo(origin): ConnectInfo<Origin>, request: Request) -> Result<Request, (StatusCode, &'static str)> {
+async fn check_origin(
+    ConnectInfo(origin): ConnectInfo<Origin>,
+    request: Request,
+) -> Result<Request, (StatusCode, &'static str)> {
     if origin.has_certificate() && super::is_other_origin(&request) {
         return Err((StatusCode::FORBIDDEN, browser::OTHER_ORIGIN));
     }
     Ok(request)
 }
 
-async fn metrics_text(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, headers: HeaderMap) -> Response {
+async fn metrics_text(
+    State(probes): State<Probes>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+    headers: HeaderMap,
+) -> Response {
     let is_encrypted = origin.link.as_ref().is_some_and(|link| link.proof.is_encrypted);
-    if !is_encrypted && browser::may_be_rebound(|name| headers.get(name).map(http::HeaderValue::as_bytes)) {
+    if !is_encrypted
+        && browser::may_be_rebound(|name| headers.get(name).map(http::HeaderValue::as_bytes))
+    {
         return (StatusCode::FORBIDDEN, browser::REBOUND).into_response();
     }
     let Some(this) = probes.node.get() else { return probes.starting(&origin).into_response() };
     if let Some(refusal) = probes.refusal(this, &origin, "/metrics", "metrics") {
         return refusal;
     }
-    let accepted: Vec<&str> = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
+    let accepted: Vec<&str> =
+        headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
     let form = Form::accepted(&accepted.join(","));
     let text = status::metrics_text(this, form);
     ([(CONTENT_TYPE, form.content_type()), (VARY, "accept")], text).into_response()
 }
 
-async fn page(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>, request: Request) -> Response {
-    let (Some(this), Some(pages)) = (probes.node.get(), probes.pages.get()) else { return StatusCode::NOT_FOUND.into_response() };
+async fn page(
+    State(probes): State<Probes>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+    request: Request,
+) -> Response {
+    let (Some(this), Some(pages)) = (probes.node.get(), probes.pages.get()) else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
     if let Some(refusal) = probes.refusal(this, &origin, "/", "these pages") {
         return refusal;
     }
     match probes.page_queue.run(move || pages(&request.map(drop))).await {
         Some(response) => response.map(Into::into),
         None => {
-            let why = format!("{PAGES_QUEUED_MAX} requests for pages are already queued on this node; try again in a moment\n");
+            let why = format!(
+                "{PAGES_QUEUED_MAX} requests for pages are already queued on this node; try again \
+                 in a moment\n"
+            );
             (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], why).into_response()
         }
     }
 }
 
 /// Fails for a node that a scheduler should restart.
-async fn livez(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
+async fn livez(
+    State(probes): State<Probes>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+) -> (StatusCode, String) {
     let Some(this) = probes.node.get() else { return (StatusCode::OK, "ok\n".to_owned()) };
     match this.standing.not_live() {
         None => (StatusCode::OK, "ok\n".to_owned()),
@@ -167,7 +212,10 @@ async fn livez(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Or
     }
 }
 
-async fn readyz(State(probes): State<Probes>, ConnectInfo(origin): ConnectInfo<Origin>) -> (StatusCode, String) {
+async fn readyz(
+    State(probes): State<Probes>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+) -> (StatusCode, String) {
     let Some(this) = probes.node.get() else { return probes.starting(&origin) };
     match this.standing.not_ready() {
         None => (StatusCode::OK, "ok\n".to_owned()),
@@ -186,7 +234,8 @@ mod tests {
     #[test]
     fn a_full_queue_refuses_pages_until_a_caller_leaves() {
         let queue = PageQueue::default();
-        let mut queued: Vec<_> = (0..PAGES_QUEUED_MAX).map(|_| Box::pin(queue.run(pending::<()>))).collect();
+        let mut queued: Vec<_> =
+            (0..PAGES_QUEUED_MAX).map(|_| Box::pin(queue.run(pending::<()>))).collect();
         assert!(queued.iter_mut().all(|page| page.now_or_never().is_none()));
         assert_eq!(queue.run(|| ready(())).now_or_never(), Some(None));
         drop(queued);

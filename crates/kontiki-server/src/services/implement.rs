@@ -1,7 +1,9 @@
-//! Implements a generated gRPC service as `#[async_trait]` does, in half the compile time of this crate.
+//! Implements a generated gRPC service as `#[async_trait]` does, in half the compile time of this
+//! crate.
 //!
-//! The methods of such a trait have lifetime bounds, under which the compiler caches no proof. It would prove for each method
-//! again that all of a node's state is `Send`. Here each future is boxed in a function without bounds.
+//! The methods of such a trait have lifetime bounds, under which the compiler caches no proof. It
+//! would prove for each method again that all of a node's state is `Send`. Here each future is
+//! boxed in a function without bounds.
 
 macro_rules! implement {
     // Without the attribute, rustfmt would take the argument for a type, and leave it unformatted.

@@ -1,13 +1,15 @@
-//! `kontiki.v1.Kv`: keys and values over gRPC. If a request has a route (it names a partition and its epoch), the caller has
-//! chosen this node, which serves or rejects the request. Without a route, the node's own client finds the right node, with
-//! retries and sessions as for any embedded caller.
+//! `kontiki.v1.Kv`: keys and values over gRPC. If a request has a route (it names a partition and
+//! its epoch), the caller has chosen this node, which serves or rejects the request. Without a
+//! route, the node's own client finds the right node, with retries and sessions as for any embedded
+//! caller.
 //!
 //! ```text
 //!   route: Some ──> Local (this node's replica)
 //!   route: None ──> Client ──> Local | another node
 //! ```
 //!
-//! `calls` has the calls that can be made individually or over a multiplexed stream. `answers` implements that stream.
+//! `calls` has the calls that can be made individually or over a multiplexed stream. `answers`
+//! implements that stream.
 
 mod answers;
 mod calls;
@@ -42,7 +44,8 @@ use crate::state::admission::ForwardPlace;
 use crate::state::buffers::{Hold, SMALL_REQUEST_BYTES_MAX};
 use crate::state::origin::Origin;
 
-/// The minimum number of bytes that protobuf tags and lengths add to each operation of an encoded request.
+/// The minimum number of bytes that protobuf tags and lengths add to each operation of an encoded
+/// request.
 const ITEM_FRAMING_BYTES: usize = 6;
 
 /// `kontiki.v1.Kv`. Cheap to clone.
@@ -54,7 +57,9 @@ pub(crate) struct KvService {
 
 /// Converts a request's route, or rejects the request if it has none.
 fn route_of(route: Option<v1::Route>) -> Result<Route, Status> {
-    route.map(convert::route_from).ok_or_else(|| failed(Reject::invalid("the request has no route")))
+    route
+        .map(convert::route_from)
+        .ok_or_else(|| failed(Reject::invalid("the request has no route")))
 }
 
 impl KvService {
@@ -72,7 +77,8 @@ impl KvService {
         Self { local: self.local.called_from(origin), client: self.client.clone() }
     }
 
-    /// Counts the result of a call in the metrics. It is not an `async fn`, because that future would store `work` twice.
+    /// Counts the result of a call in the metrics. It is not an `async fn`, because that future
+    /// would store `work` twice.
     fn count<T>(
         &self,
         method: &'static str,
@@ -93,15 +99,30 @@ impl KvService {
         Answerer { node: self.local.this().node, partition: route.partition }
     }
 
-    async fn read_here(&self, route: Route, (level, read): (ReadLevel, Read), time: Duration) -> Result<ReadReply, Status> {
+    async fn read_here(
+        &self,
+        route: Route,
+        (level, read): (ReadLevel, Read),
+        time: Duration,
+    ) -> Result<ReadReply, Status> {
         self.local.read(route, level, read, time).await.map_err(failed)
     }
 
-    async fn advance_here(&self, route: Route, to: Version, time: Duration) -> Result<Version, Status> {
+    async fn advance_here(
+        &self,
+        route: Route,
+        to: Version,
+        time: Duration,
+    ) -> Result<Version, Status> {
         self.local.advance_clock(route, to, time).await.map_err(failed)
     }
 
-    async fn write_here(&self, route: Route, write: Write<Bytes>, time: Duration) -> Result<WriteReply, Status> {
+    async fn write_here(
+        &self,
+        route: Route,
+        write: Write<Bytes>,
+        time: Duration,
+    ) -> Result<WriteReply, Status> {
         Ok(self.local.commit(route, write.into(), time).await.map_err(failed)?.1)
     }
 
@@ -110,25 +131,41 @@ impl KvService {
         space_of(&self.local, request).map_err(failed)
     }
 
-    /// Returns the node's own client with the caller's namespace, timeout and permissions, and an admission slot for a
-    /// forwarded call.
+    /// Returns the node's own client with the caller's namespace, timeout and permissions, and an
+    /// admission slot for a forwarded call.
     fn forward(&self, space: Space, time: Duration) -> Result<(Client, ForwardPlace), Status> {
-        let place = self.local.this().admission.forward_in(self.local.this().access.tenants(), space.id()).map_err(failed)?;
+        let place = self
+            .local
+            .this()
+            .admission
+            .forward_in(self.local.this().access.tenants(), space.id())
+            .map_err(failed)?;
         let this = self.local.this();
         let origin = self.local.origin();
         let client = self.client.in_namespace(space.id()).with_timeout(time);
-        Ok((if names_caller(this, origin) { client.on_behalf(this.authorizer.forwarded(origin)) } else { client }, place))
+        Ok((
+            if names_caller(this, origin) {
+                client.on_behalf(this.authorizer.forwarded(origin))
+            } else {
+                client
+            },
+            place,
+        ))
     }
 
-    /// Reserves memory for a write that is being forwarded. The memory is charged to the write's namespace, so that one namespace
-    /// cannot use up the whole pool while its quota delays its writes.
+    /// Reserves memory for a write that is being forwarded. The memory is charged to the write's
+    /// namespace, so that one namespace cannot use up the whole pool while its quota delays its
+    /// writes.
     fn count_forwarded(&self, txn: &Txn) -> Result<Option<Hold>, Status> {
         let Some(buffers) = self.local.this().buffers.as_ref() else { return Ok(None) };
-        // Charge for each list item as the `requests` pool does, so that the `requests` pool cannot fill up before the
-        // `forwarded` pool.
-        let items = txn.write.conditions.len() + txn.write.ops.len() + txn.otherwise.as_ref().map_or(0, Vec::len);
+        // Charge for each list item as the `requests` pool does, so that the `requests` pool cannot
+        // fill up before the `forwarded` pool.
+        let items = txn.write.conditions.len()
+            + txn.write.ops.len()
+            + txn.otherwise.as_ref().map_or(0, Vec::len);
         let encoded = txn.size_bytes() + items * ITEM_FRAMING_BYTES;
-        let bytes = if encoded > SMALL_REQUEST_BYTES_MAX { encoded + items * ITEM_BYTES } else { encoded };
+        let bytes =
+            if encoded > SMALL_REQUEST_BYTES_MAX { encoded + items * ITEM_BYTES } else { encoded };
         buffers.forwarded.admit(txn.namespace().0 as usize, bytes).map_err(failed)
     }
 
@@ -136,13 +173,20 @@ impl KvService {
     fn calls_of(&self, body: &Undecoded) -> Calls {
         let this = self.local.this();
         let origin = self.local.origin();
-        let is_node = origin.link.as_ref().is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
+        let is_node = origin
+            .link
+            .as_ref()
+            .is_some_and(|link| matches!(link.proof.caller, Caller::Node { .. }));
         let may_step = !this.access.is_closed() || (is_node && origin.on_behalf.is_none());
-        Calls::new(body, this.buffers.as_ref().map(|buffers| (buffers.requests.clone(), origin.account())), may_step)
+        Calls::new(
+            body,
+            this.buffers.as_ref().map(|buffers| (buffers.requests.clone(), origin.account())),
+            may_step,
+        )
     }
 
-    /// Sends a write to the right node on the caller's behalf. Returns the branch taken, the reply, and a header with the read
-    /// token.
+    /// Sends a write to the right node on the caller's behalf. Returns the branch taken, the reply,
+    /// and a header with the read token.
     async fn write_anywhere(
         &self,
         txn: Txn,
@@ -156,19 +200,30 @@ impl KvService {
         Ok((seen.value, header))
     }
 
-    async fn scan_page(&self, mut request: v1::ScanRequest, time: Duration) -> Result<v1::ScanResponse, Status> {
+    async fn scan_page(
+        &self,
+        mut request: v1::ScanRequest,
+        time: Duration,
+    ) -> Result<v1::ScanResponse, Status> {
         let route = route_of(request.route)?;
         let turn = request.turn.take().map(convert::turn).transpose().map_err(failed)?;
         let (level, read) = convert::read_of_scan(request).map_err(failed)?.body;
         let (reply, held) = match turn {
-            Some(turn) => self.local.read_in_turn(route, level, read, turn, time).await.map_err(failed)?,
+            Some(turn) => {
+                self.local.read_in_turn(route, level, read, turn, time).await.map_err(failed)?
+            }
             None => (self.read_here(route, (level, read), time).await?, Vec::new()),
         };
         let response = convert::scan_response(self.answerer(route), reply).map_err(failed)?;
         Ok(v1::ScanResponse { has_turn: !held.is_empty(), ..response })
     }
 
-    fn scan_all(&self, space: Space, request: v1::ScanRequest, time: Duration) -> Result<Scanned, Status> {
+    fn scan_all(
+        &self,
+        space: Space,
+        request: v1::ScanRequest,
+        time: Duration,
+    ) -> Result<Scanned, Status> {
         let options = ScanOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
@@ -185,26 +240,38 @@ impl KvService {
         Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))
     }
 
-    /// Wraps a stream so that it ends with an error if the node stops. Otherwise a caller would mistake a partial result
-    /// for a complete one.
+    /// Wraps a stream so that it ends with an error if the node stops. Otherwise a caller would
+    /// mistake a partial result for a complete one.
     fn until_stopped<T: Send + 'static>(
         &self,
         pages: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<T, Status>> {
         let ended = self.local.this().aborting.clone();
-        let ending = stream::once(async move { ended.is_cancelled().then(|| Err(Status::unavailable("the node is stopping"))) });
+        let ending = stream::once(async move {
+            ended.is_cancelled().then(|| Err(Status::unavailable("the node is stopping")))
+        });
         let until_stopped = pages.take_until(self.local.this().aborting.clone().cancelled_owned());
         until_stopped.chain(ending.filter_map(std::future::ready)).boxed()
     }
 
-    async fn changes_page(&self, request: v1::ChangesRequest, time: Duration) -> Result<v1::ChangesResponse, Status> {
+    async fn changes_page(
+        &self,
+        request: v1::ChangesRequest,
+        time: Duration,
+    ) -> Result<v1::ChangesResponse, Status> {
         let route = route_of(request.route)?;
         let (at, changes) = convert::read_of_changes(request).map_err(failed)?.body;
-        let reply = self.read_here(route, (ReadLevel::Snapshot(at), Read::Changes(changes)), time).await?;
+        let reply =
+            self.read_here(route, (ReadLevel::Snapshot(at), Read::Changes(changes)), time).await?;
         convert::changes_response(self.answerer(route), reply).map_err(failed)
     }
 
-    fn changes_all(&self, space: Space, request: v1::ChangesRequest, time: Duration) -> Result<Changed, Status> {
+    fn changes_all(
+        &self,
+        space: Space,
+        request: v1::ChangesRequest,
+        time: Duration,
+    ) -> Result<Changed, Status> {
         let options = ChangesOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
@@ -227,7 +294,10 @@ type Changed = BoxStream<'static, Result<v1::ChangesResponse, Status>>;
 implement!(
     #[async_trait]
     impl Pinned for KvService {
-        async fn call(&self, request: Request<v1::PinnedRequest>) -> Result<Response<v1::PinnedResponse>, Status> {
+        async fn call(
+            &self,
+            request: Request<v1::PinnedRequest>,
+        ) -> Result<Response<v1::PinnedResponse>, Status> {
             let service = self.caller(&request);
             let time = time_for(&request);
             service.answer_pinned(request.into_inner(), time).await.map(Response::new)
@@ -239,28 +309,41 @@ implement!(
     #[async_trait]
     impl Kv for KvService {
         type ScanStream = Pin<Box<dyn Stream<Item = Result<v1::ScanResponse, Status>> + Send>>;
-        type ChangesStream = Pin<Box<dyn Stream<Item = Result<v1::ChangesResponse, Status>> + Send>>;
+        type ChangesStream =
+            Pin<Box<dyn Stream<Item = Result<v1::ChangesResponse, Status>> + Send>>;
         type StreamStream = Answers;
 
-        async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        async fn get(
+            &self,
+            request: Request<v1::GetRequest>,
+        ) -> Result<Response<v1::GetResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_get(request.into_inner(), time).await.map(Response::new)
         }
 
-        async fn batch_get(&self, request: Request<v1::BatchGetRequest>) -> Result<Response<v1::BatchGetResponse>, Status> {
+        async fn batch_get(
+            &self,
+            request: Request<v1::BatchGetRequest>,
+        ) -> Result<Response<v1::BatchGetResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_batch_get(request.into_inner(), time).await.map(Response::new)
         }
 
-        async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
+        async fn put(
+            &self,
+            request: Request<v1::PutRequest>,
+        ) -> Result<Response<v1::PutResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_put(request.into_inner(), time).await.map(Response::new)
         }
 
-        async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
+        async fn delete(
+            &self,
+            request: Request<v1::DeleteRequest>,
+        ) -> Result<Response<v1::DeleteResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_delete(request.into_inner(), time).await.map(Response::new)
@@ -279,11 +362,13 @@ implement!(
                 let asked = convert::write_of_delete_range(request).map_err(failed)?;
                 if let Some(route) = asked.route {
                     let reply = kv.write_here(route, asked.body, time).await?;
-                    return convert::delete_range_response(kv.answerer(route), &reply).map_err(failed);
+                    return convert::delete_range_response(kv.answerer(route), &reply)
+                        .map_err(failed);
                 }
                 let (client, _place) = kv.forward(space, time)?;
                 let seen = client.delete_pages(start, end).await.map_err(client_failed)?;
-                let header = Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
+                let header =
+                    Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeleteRangeResponse { header, deleted: seen.value, resume: None })
             })
             .await
@@ -301,13 +386,17 @@ implement!(
                 let (start, end) = convert::bounds_of_prefix(request.prefix).map_err(failed)?;
                 let (client, _place) = kv.forward(space, time)?;
                 let seen = client.delete_pages(start, end).await.map_err(client_failed)?;
-                let header = Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
+                let header =
+                    Some(header_with_token(kv.local.this().node, &seen.token, seen.age_ms));
                 Ok(v1::DeletePrefixResponse { header, deleted: seen.value })
             })
             .await
         }
 
-        async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        async fn scan(
+            &self,
+            request: Request<v1::ScanRequest>,
+        ) -> Result<Response<Self::ScanStream>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             let mut request = request.into_inner();
@@ -322,7 +411,10 @@ implement!(
             .await
         }
 
-        async fn changes(&self, request: Request<v1::ChangesRequest>) -> Result<Response<Self::ChangesStream>, Status> {
+        async fn changes(
+            &self,
+            request: Request<v1::ChangesRequest>,
+        ) -> Result<Response<Self::ChangesStream>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             let mut request = request.into_inner();
@@ -337,19 +429,28 @@ implement!(
             .await
         }
 
-        async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        async fn write(
+            &self,
+            request: Request<v1::WriteRequest>,
+        ) -> Result<Response<v1::WriteResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_write(request.into_inner(), time).await.map(Response::new)
         }
 
-        async fn validate(&self, request: Request<v1::ValidateRequest>) -> Result<Response<v1::ValidateResponse>, Status> {
+        async fn validate(
+            &self,
+            request: Request<v1::ValidateRequest>,
+        ) -> Result<Response<v1::ValidateResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_validate(request.into_inner(), time).await.map(Response::new)
         }
 
-        async fn step(&self, request: Request<v1::StepRequest>) -> Result<Response<v1::StepResponse>, Status> {
+        async fn step(
+            &self,
+            request: Request<v1::StepRequest>,
+        ) -> Result<Response<v1::StepResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_step(request.into_inner(), time).await.map(Response::new)
@@ -363,7 +464,9 @@ implement!(
             let time = time_for(&request);
             kv.counted("Kv/Transactions", async {
                 let listed = kv.local.transactions(time).await.map_err(failed)?;
-                Ok(v1::TransactionsResponse { transactions: listed.into_iter().map(Into::into).collect() })
+                Ok(v1::TransactionsResponse {
+                    transactions: listed.into_iter().map(Into::into).collect(),
+                })
             })
             .await
         }
@@ -386,23 +489,38 @@ implement!(
                 let seen = client.open_session(request.key).await.map_err(client_failed)?;
                 let from = Answerer { node: kv.local.this().node, partition: seen.value.partition };
                 let header = Some(header_with_token(kv.local.this().node, &seen.token, 0));
-                Ok(v1::OpenSessionResponse { header, ..convert::open_session_response(from, seen.value) })
+                Ok(v1::OpenSessionResponse {
+                    header,
+                    ..convert::open_session_response(from, seen.value)
+                })
             })
             .await
         }
 
-        async fn clock(&self, request: Request<v1::ClockRequest>) -> Result<Response<v1::ClockResponse>, Status> {
+        async fn clock(
+            &self,
+            request: Request<v1::ClockRequest>,
+        ) -> Result<Response<v1::ClockResponse>, Status> {
             let kv = self.caller(&request);
             let time = time_for(&request);
             kv.answer_clock(request.into_inner(), time).await.map(Response::new)
         }
 
-        async fn stream(&self, request: Request<Streaming<v1::StreamRequest>>) -> Result<Response<Self::StreamStream>, Status> {
+        async fn stream(
+            &self,
+            request: Request<Streaming<v1::StreamRequest>>,
+        ) -> Result<Response<Self::StreamStream>, Status> {
             let mut kv = self.caller(&request);
-            let stated = request.metadata().get(ROWS_BYTES_METADATA).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+            let stated = request
+                .metadata()
+                .get(ROWS_BYTES_METADATA)
+                .and_then(|bytes| bytes.to_str().ok()?.parse().ok());
             kv.local.rows_bytes_max = stated.unwrap_or(u32::MAX);
 
-            let body = request.extensions().get::<Undecoded>().expect("invariant: the service is wrapped in `Metered`");
+            let body = request
+                .extensions()
+                .get::<Undecoded>()
+                .expect("invariant: the service is wrapped in `Metered`");
             let calls = kv.calls_of(body);
             kv.counted("Kv/Stream", async { Ok(Answers::new(kv.clone(), calls)) }).await
         }

@@ -1,4 +1,5 @@
-//! Counts the bytes of calls against the node's memory budget (`state/buffers.rs`), below the layer that decodes them.
+//! Counts the bytes of calls against the node's memory budget (`state/buffers.rs`), below the layer
+//! that decodes them.
 //!
 //! ```text
 //!   unary request ──── upload: counted from its announced length ── lists: items counted ──> decoder ──> service
@@ -7,9 +8,9 @@
 //!   large response <── download: counted until the last piece is taken <──────────────────── encoder <── service
 //! ```
 //!
-//! A request that does not fit is rejected rather than queued, because HTTP/2 would buffer the bytes of all waiting
-//! requests. Messages between replicas, transaction steps and lease renewals are never counted. The limit on list items
-//! applies even without a budget.
+//! A request that does not fit is rejected rather than queued, because HTTP/2 would buffer the
+//! bytes of all waiting requests. Messages between replicas, transaction steps and lease renewals
+//! are never counted. The limit on list items applies even without a budget.
 
 mod calls;
 mod download;
@@ -64,7 +65,12 @@ impl<S: NamedService> NamedService for Metered<S> {
 
 impl<S> Service<Request<Body>> for Metered<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = BoxFuture<Response<Body>, Infallible>>,
+    S: Service<
+            Request<Body>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future = BoxFuture<Response<Body>, Infallible>,
+        >,
     S: NamedService,
 {
     type Response = Response<Body>;
@@ -85,22 +91,33 @@ where
 
         let account = head.extensions.get::<Origin>().map_or(0, Origin::account);
 
-        // Transaction steps and lease renewals are exempt. A step's coordinator has already been admitted and must be able to
-        // finish, and a refused renewal would let leases expire.
-        let buffers = self.buffers.as_ref().filter(|_| !matches!(name, "kontiki.v1.Kv/Step" | "kontiki.v1.Leases/Renew"));
+        // Transaction steps and lease renewals are exempt. A step's coordinator has already been
+        // admitted and must be able to finish, and a refused renewal would let leases expire.
+        let buffers = self
+            .buffers
+            .as_ref()
+            .filter(|_| !matches!(name, "kontiki.v1.Kv/Step" | "kontiki.v1.Leases/Renew"));
         let is_data = matches!(S::NAME, "kontiki.v1.Kv" | "kontiki.v1.Pinned");
-        let upload =
-            buffers.map(|buffers| Upload::new(if is_data { &buffers.requests } else { &buffers.control }.clone(), account));
+        let upload = buffers.map(|buffers| {
+            Upload::new(if is_data { &buffers.requests } else { &buffers.control }.clone(), account)
+        });
         if let Some(upload) = &upload {
             let is_stream = name == "kontiki.v1.Watch/Stream";
-            body = if is_stream { upload.count_stream(body, true, status) } else { upload.count(body, true, status) };
+            body = if is_stream {
+                upload.count_stream(body, true, status)
+            } else {
+                upload.count(body, true, status)
+            };
         }
 
         if let Some(lists) = SCHEMA.lists(name) {
             body = Checked::wrap(body, lists, upload.clone());
         }
 
-        let is_read = matches!(name.strip_prefix("kontiki.v1.Kv/"), Some("Get" | "BatchGet" | "Scan" | "Changes"));
+        let is_read = matches!(
+            name.strip_prefix("kontiki.v1.Kv/"),
+            Some("Get" | "BatchGet" | "Scan" | "Changes")
+        );
         let responses = buffers.filter(|_| is_read).map(|buffers| buffers.responses.clone());
         let response = self.service.call(Request::from_parts(head, body));
         let Some(upload) = upload else { return response };
@@ -108,7 +125,9 @@ where
             let response = response.await?;
             drop(upload);
             Ok(match responses {
-                Some(pool) => response.map(|body| Download::count(body, pool, account, WhenFull::Refuse)),
+                Some(pool) => {
+                    response.map(|body| Download::count(body, pool, account, WhenFull::Refuse))
+                }
                 None => response,
             })
         })

@@ -1,6 +1,6 @@
-//! The gRPC services. They only convert requests into calls to the layer below, and results into responses. This node serves the
-//! requests that have a route (that name a partition and its epoch). The others go to the node's own client, which finds the
-//! right node.
+//! The gRPC services. They only convert requests into calls to the layer below, and results into
+//! responses. This node serves the requests that have a route (that name a partition and its
+//! epoch). The others go to the node's own client, which finds the right node.
 
 mod access;
 mod cluster;
@@ -55,7 +55,11 @@ struct NodeService {
 impl NodeService {
     /// Returns the local endpoint for a request's caller, the request's timeout, and its message.
     fn open<T>(&self, request: Request<T>) -> (Local, Duration, T) {
-        (self.local.called_from(origin(request.extensions())), time_for(&request), request.into_inner())
+        (
+            self.local.called_from(origin(request.extensions())),
+            time_for(&request),
+            request.into_inner(),
+        )
     }
 }
 
@@ -70,24 +74,35 @@ fn client_failed(error: Error) -> Status {
 }
 
 /// Counts the result of a call in the metrics, and returns it as the response.
-fn counted<T>(local: &Local, method: &'static str, result: Result<T, Status>) -> Result<Response<T>, Status> {
+fn counted<T>(
+    local: &Local,
+    method: &'static str,
+    result: Result<T, Status>,
+) -> Result<Response<T>, Status> {
     local.this().metrics.grpc(method, &result);
     result.map(Response::new)
 }
 
-/// Returns the origin of a request (its connection and callers), as recorded by the connection and by `Gate`.
+/// Returns the origin of a request (its connection and callers), as recorded by the connection and
+/// by `Gate`.
 fn origin(extensions: &::http::Extensions) -> Origin {
     extensions.get().cloned().unwrap_or_else(|| Origin::over(Link::new("", Proof::PLAIN)))
 }
 
 /// Returns whether a browser makes a request for a web page of another origin.
 fn is_other_origin<B>(request: &::http::Request<B>) -> bool {
-    let header = |name: &'static str| request.headers().get(name).map(::http::HeaderValue::as_bytes);
+    let header =
+        |name: &'static str| request.headers().get(name).map(::http::HeaderValue::as_bytes);
     let authority = request.uri().authority().map(::http::uri::Authority::as_str);
-    kontiki_types::browser::is_other_origin(request.method() == ::http::Method::GET, authority, header)
+    kontiki_types::browser::is_other_origin(
+        request.method() == ::http::Method::GET,
+        authority,
+        header,
+    )
 }
 
-/// Resolves a request's namespace. A name is replaced by the id, which is the field that the conversions read.
+/// Resolves a request's namespace. A name is replaced by the id, which is the field that the
+/// conversions read.
 #[inline]
 fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<Space, CallError> {
     let (name, id) = request.namespace_fields();
@@ -95,56 +110,82 @@ fn space_of(local: &Local, request: &mut (impl Namespaced + Holding)) -> Result<
         (true, 0) => {}
         (true, _) => local.this().authorizer.check_namespace_known(Space::named(*id).id())?,
         (false, 0) => {
-            let found = local.this().authorizer.namespace_called(local.origin(), &std::mem::take(name))?;
+            let found =
+                local.this().authorizer.namespace_called(local.origin(), &std::mem::take(name))?;
             *id = found.0;
-            let named_at = local.this().access.policy().namespaces().get(found).map_or(Version::ZERO, |one| one.named_at);
+            let named_at = local
+                .this()
+                .access
+                .policy()
+                .namespaces()
+                .get(found)
+                .map_or(Version::ZERO, |one| one.named_at);
             if named_at > Version::ZERO {
                 request.held().into_iter().try_for_each(|held| held.check(named_at))?;
             }
             return Ok(Space::named(found.0));
         }
-        (false, _) => return Err(Reject::invalid("the request has a namespace and a namespace_id; give one of them").into()),
+        (false, _) => {
+            return Err(Reject::invalid(
+                "the request has a namespace and a namespace_id; give one of them",
+            )
+            .into());
+        }
     }
     Ok(Space::named(*id))
 }
 
-/// Returns whether a forwarded call must identify its original caller. A node with TLS always does so, because the receiver may
-/// already know that the cluster requires authentication, and would otherwise give the call a node's permissions.
+/// Returns whether a forwarded call must identify its original caller. A node with TLS always does
+/// so, because the receiver may already know that the cluster requires authentication, and would
+/// otherwise give the call a node's permissions.
 fn names_caller(this: &ThisNode, origin: &Origin) -> bool {
     !this.access.is_unused() || origin.on_behalf.is_some()
 }
 
-/// Returns the node's client with the permissions of `local`'s caller. The client identifies the caller even where other calls
-/// would not, because a watch is long-lived and the cluster may start requiring authentication meanwhile.
+/// Returns the node's client with the permissions of `local`'s caller. The client identifies the
+/// caller even where other calls would not, because a watch is long-lived and the cluster may start
+/// requiring authentication meanwhile.
 fn forwarding(client: &Client, local: &Local) -> Client {
     client.on_behalf(local.this().authorizer.forwarded(local.origin()))
 }
 
-/// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears in the audit row.
+/// Returns the node's client for an administrative call on behalf of `local`'s caller, who appears
+/// in the audit row.
 fn administering(client: &Client, local: &Local, time: Duration) -> Client {
     forwarding(&client.with_timeout(time), local)
 }
 
 /// Rejects calls addressed to another cluster, before anything else is checked.
-pub(crate) fn only_this_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
+pub(crate) fn only_this_cluster(
+    this: ThisNode,
+) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
     move |metadata| {
         let Some(said) = metadata.get(CLUSTER_METADATA) else { return Ok(()) };
         let asked = said.to_str().ok().and_then(ClusterId::parse);
         let asked = asked.ok_or_else(|| {
-            Reject::invalid(format!("the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it out"))
+            Reject::invalid(format!(
+                "the metadata {CLUSTER_METADATA} is not a UUID; give the cluster's id or leave it \
+                 out"
+            ))
         });
         asked.and_then(|asked| this.own.check_cluster(Some(asked))).map_err(failed)
     }
 }
 
-/// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls that carry a cluster id while
-/// this node's cluster id is provisional. The provisional id may also be that of a former cluster with the same members, and that
-/// cluster's clients must not open a stream that survives into the new cluster.
-pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
+/// Like [`only_this_cluster`], for the services that have streams or data. It also rejects calls
+/// that carry a cluster id while this node's cluster id is provisional. The provisional id may also
+/// be that of a former cluster with the same members, and that cluster's clients must not open a
+/// stream that survives into the new cluster.
+pub(crate) fn only_this_founded_cluster(
+    this: ThisNode,
+) -> impl Fn(&::http::HeaderMap) -> Result<(), Status> + Clone {
     let check_id = only_this_cluster(this.clone());
     move |metadata| {
         if this.own.is_id_provisional() && metadata.contains_key(CLUSTER_METADATA) {
-            let why = format!("{} does not know its cluster yet: the cluster is being created", this.node);
+            let why = format!(
+                "{} does not know its cluster yet: the cluster is being created",
+                this.node
+            );
             return Err(error::to_status(&CallError::unavailable(why)));
         }
         check_id(metadata)
@@ -155,14 +196,23 @@ pub(crate) fn only_this_founded_cluster(this: ThisNode) -> impl Fn(&::http::Head
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 /// The maximum timeout of a call, whatever its caller requests.
 const DEADLINE_MAX: Duration = Duration::from_secs(300);
-/// Subtracted from the caller's timeout, so that a response that explains the outcome still arrives in time.
+/// Subtracted from the caller's timeout, so that a response that explains the outcome still arrives
+/// in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
 
-/// Returns a call's timeout: that of the `grpc-timeout` header, or the per-attempt timeout if it is shorter.
+/// Returns a call's timeout: that of the `grpc-timeout` header, or the per-attempt timeout if it is
+/// shorter.
 fn time_for<T>(request: &Request<T>) -> Duration {
     let header = |name: &str| request.metadata().get(name)?.to_str().ok();
-    let attempt = header(ATTEMPT_METADATA).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
-    time_within(header("grpc-timeout").and_then(kontiki_types::grpc_timeout::parse).into_iter().chain(attempt).min())
+    let attempt =
+        header(ATTEMPT_METADATA).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
+    time_within(
+        header("grpc-timeout")
+            .and_then(kontiki_types::grpc_timeout::parse)
+            .into_iter()
+            .chain(attempt)
+            .min(),
+    )
 }
 
 /// Returns a call's effective timeout, given the one that its caller requested, if any.
@@ -177,7 +227,9 @@ mod tests {
 
     fn with_timeout(value: &'static str) -> tonic::Request<()> {
         let mut request = tonic::Request::new(());
-        request.metadata_mut().insert("grpc-timeout", tonic::metadata::MetadataValue::from_static(value));
+        request
+            .metadata_mut()
+            .insert("grpc-timeout", tonic::metadata::MetadataValue::from_static(value));
         request
     }
 
@@ -187,7 +239,11 @@ mod tests {
         assert_eq!(time_for(&with_timeout("8m")), Duration::from_millis(6));
         assert_eq!(time_for(&with_timeout("99999999H")), DEADLINE_MAX - DEADLINE_MARGIN);
         for nonsense in ["", "S", "1", "1x", "123456789S", "-1S"] {
-            assert_eq!(time_for(&with_timeout(nonsense)), DEADLINE_DEFAULT - DEADLINE_MARGIN, "{nonsense}");
+            assert_eq!(
+                time_for(&with_timeout(nonsense)),
+                DEADLINE_DEFAULT - DEADLINE_MARGIN,
+                "{nonsense}"
+            );
         }
         let mut attempt = with_timeout("60S");
         attempt.metadata_mut().insert(ATTEMPT_METADATA, 2000.into());

@@ -20,7 +20,10 @@ implement!(
             let list = if message.local_only {
                 local.namespaces(message.into(), time).await.map_err(failed)
             } else {
-                administering(&self.client, &local, time).list_namespaces(message.into()).await.map_err(client_failed)
+                administering(&self.client, &local, time)
+                    .list_namespaces(message.into())
+                    .await
+                    .map_err(client_failed)
             };
             counted(&self.local, "Namespaces/List", list.map(Into::into))
         }
@@ -32,22 +35,39 @@ implement!(
             let (local, time, message) = self.open(request);
             let changed = match (message.after_version, message.try_into()) {
                 (_, Err(reject)) => Err(failed(reject)),
-                (Some(after), Ok(change)) => {
-                    local.change_namespace(change, after, time).await.map(|version| (version, vec![])).map_err(failed)
-                }
+                (Some(after), Ok(change)) => local
+                    .change_namespace(change, after, time)
+                    .await
+                    .map(|version| (version, vec![]))
+                    .map_err(failed),
                 (None, Ok(change)) => {
-                    let changed = administering(&self.client, &local, time).change_namespace(change).await.map_err(client_failed);
-                    changed.map(|changed| (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect()))
+                    let changed = administering(&self.client, &local, time)
+                        .change_namespace(change)
+                        .await
+                        .map_err(client_failed);
+                    changed.map(|changed| {
+                        (changed.version, changed.unconfirmed.iter().map(|node| node.0).collect())
+                    })
                 }
             };
-            let response = |(version, unconfirmed_node_ids)| v1::ChangeNamespaceResponse { version, unconfirmed_node_ids };
+            let response = |(version, unconfirmed_node_ids)| v1::ChangeNamespaceResponse {
+                version,
+                unconfirmed_node_ids,
+            };
             counted(&self.local, "Namespaces/Change", changed.map(response))
         }
 
-        async fn usage(&self, request: Request<v1::UsageRequest>) -> Result<Response<v1::UsageResponse>, Status> {
+        async fn usage(
+            &self,
+            request: Request<v1::UsageRequest>,
+        ) -> Result<Response<v1::UsageResponse>, Status> {
             let (local, time, message) = self.open(request);
             let usages = local.usages(message.into(), time).await.map_err(failed);
-            counted(&self.local, "Namespaces/Usage", usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }))
+            counted(
+                &self.local,
+                "Namespaces/Usage",
+                usages.map(|usages| v1::UsageResponse { usages: usages_to(usages) }),
+            )
         }
     }
 );

@@ -49,12 +49,24 @@ impl NodeService {
 implement!(
     #[async_trait]
     impl Partitioning for NodeService {
-        async fn split(&self, request: Request<v1::ReshapeRequest>) -> Result<Response<v1::ReshapeResponse>, Status> {
-            self.answer("Partitioning/Split", request, |local, asked, time| self.reshape(local, Bound::Add, asked, time)).await
+        async fn split(
+            &self,
+            request: Request<v1::ReshapeRequest>,
+        ) -> Result<Response<v1::ReshapeResponse>, Status> {
+            self.answer("Partitioning/Split", request, |local, asked, time| {
+                self.reshape(local, Bound::Add, asked, time)
+            })
+            .await
         }
 
-        async fn merge(&self, request: Request<v1::ReshapeRequest>) -> Result<Response<v1::ReshapeResponse>, Status> {
-            self.answer("Partitioning/Merge", request, |local, asked, time| self.reshape(local, Bound::Remove, asked, time)).await
+        async fn merge(
+            &self,
+            request: Request<v1::ReshapeRequest>,
+        ) -> Result<Response<v1::ReshapeResponse>, Status> {
+            self.answer("Partitioning/Merge", request, |local, asked, time| {
+                self.reshape(local, Bound::Remove, asked, time)
+            })
+            .await
         }
 
         async fn settings(
@@ -64,15 +76,24 @@ implement!(
             let work = |local: Local, asked: v1::PartitionSettingsRequest, time| async move {
                 let change = asked.change.map(Into::into).unwrap_or_default();
                 if asked.local_only {
-                    return local.partition_settings(change, time).await.map(Into::into).map_err(failed);
+                    return local
+                        .partition_settings(change, time)
+                        .await
+                        .map(Into::into)
+                        .map_err(failed);
                 }
-                let settings = administering(&self.client, &local, time).change_partition_settings(change).await;
+                let settings = administering(&self.client, &local, time)
+                    .change_partition_settings(change)
+                    .await;
                 settings.map(Into::into).map_err(client_failed)
             };
             self.answer("Partitioning/Settings", request, work).await
         }
 
-        async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportResponse>, Status> {
+        async fn report(
+            &self,
+            request: Request<v1::ReportRequest>,
+        ) -> Result<Response<v1::ReportResponse>, Status> {
             let work = |local: Local, asked: v1::ReportRequest, time| async move {
                 let settings = asked.settings.map(TryInto::try_into).transpose().map_err(failed)?;
                 let reports = local.reports(settings, time).await.map_err(failed)?;
@@ -81,11 +102,18 @@ implement!(
             self.answer("Partitioning/Report", request, work).await
         }
 
-        async fn step(&self, request: Request<v1::ReshapeStepRequest>) -> Result<Response<v1::ReshapeStepResponse>, Status> {
+        async fn step(
+            &self,
+            request: Request<v1::ReshapeStepRequest>,
+        ) -> Result<Response<v1::ReshapeStepResponse>, Status> {
             let work = |local: Local, asked: v1::ReshapeStepRequest, time| async move {
-                let step = encoding::decode(&asked.step)
-                    .map_err(|error| failed(Reject::invalid(format!("the step does not parse: {error}"))))?;
-                let reply = local.reshape_step(PartitionId(asked.partition_id), step, time).await.map_err(failed)?;
+                let step = encoding::decode(&asked.step).map_err(|error| {
+                    failed(Reject::invalid(format!("the step does not parse: {error}")))
+                })?;
+                let reply = local
+                    .reshape_step(PartitionId(asked.partition_id), step, time)
+                    .await
+                    .map_err(failed)?;
                 Ok(v1::ReshapeStepResponse { reply: encoding::encode(&reply).into() })
             };
             self.answer("Partitioning/Step", request, work).await

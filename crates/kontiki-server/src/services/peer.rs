@@ -1,4 +1,5 @@
-//! `kontiki.v1.Peer`: Raft messages from other nodes. `Groups` checks the ids in each message before anything else.
+//! `kontiki.v1.Peer`: Raft messages from other nodes. `Groups` checks the ids in each message
+//! before anything else.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,14 +42,21 @@ impl PeerService {
         Sender { this: self.this.clone(), origin }
     }
 
-    /// Authorizes a call again now that its body has arrived, because the rules may have changed since its headers were admitted.
+    /// Authorizes a call again now that its body has arrived, because the rules may have changed
+    /// since its headers were admitted.
     fn check_node<T>(&self, request: &Request<T>, method: &'static str) -> Result<(), Status> {
-        self.this.authorizer.authorize(&origin(request.extensions()), method, Need::Node).map_err(super::failed)
+        self.this
+            .authorizer
+            .authorize(&origin(request.extensions()), method, Need::Node)
+            .map_err(super::failed)
     }
 
     fn check_cluster(&self, asked: &[u8]) -> Result<(), Status> {
         if asked != self.this.own.identity().cluster.0 {
-            return Err(to_status(TransportError::refused(Refusal::Misdelivered, "the request is meant for another cluster")));
+            return Err(to_status(TransportError::refused(
+                Refusal::Misdelivered,
+                "the request is meant for another cluster",
+            )));
         }
         Ok(())
     }
@@ -64,7 +72,8 @@ impl Sender {
     /// Reads a message, and checks that it is from this sender.
     fn read(&self, wire: v1::Envelope) -> Result<Envelope, TransportError> {
         let message = from_wire(wire)?;
-        let checked = self.this.authorizer.check_sender(&self.origin, message.from_node, message.from_store);
+        let checked =
+            self.this.authorizer.check_sender(&self.origin, message.from_node, message.from_store);
         checked.map_err(|denied| TransportError::Unreachable(denied.message))?;
 
         if message.to_store == self.this.own.identity().store {
@@ -84,9 +93,16 @@ implement!(
         type AppendStream = Envelopes;
         type SnapshotStream = Self::AppendStream;
 
-        async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
+        async fn converse(
+            &self,
+            request: Request<Streaming<v1::PeerCalls>>,
+        ) -> Result<Response<Self::ConverseStream>, Status> {
             let groups = self.this.replicas.groups().ok_or_else(stopping)?;
-            Ok(Response::new(self.until_stopped(Answers::new(groups, self.sender(&request), request.into_inner()))))
+            Ok(Response::new(self.until_stopped(Answers::new(
+                groups,
+                self.sender(&request),
+                request.into_inner(),
+            ))))
         }
 
         async fn open_replica(
@@ -98,7 +114,10 @@ implement!(
             Ok(Response::new(v1::OpenReplicaResponse {}))
         }
 
-        async fn ping(&self, request: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
+        async fn ping(
+            &self,
+            request: Request<v1::PingRequest>,
+        ) -> Result<Response<v1::PingResponse>, Status> {
             let own = self.this.own.identity();
             let origin = origin(request.extensions());
             let asked = request.into_inner();
@@ -106,10 +125,17 @@ implement!(
                 && cluster != own.cluster
             {
                 let host = origin.link.as_ref().map(|link| link.host.clone()).unwrap_or_default();
-                self.this.peers.foreign.note(ForeignSender { cluster, host, addr: asked.from_address });
+                self.this.peers.foreign.note(ForeignSender {
+                    cluster,
+                    host,
+                    addr: asked.from_address,
+                });
             }
             if asked.cluster_id != own.cluster.0[..] || asked.to_node_id != own.node.0 {
-                let why = format!("the ping is meant for n{} or another cluster, this is {}", asked.to_node_id, own.node);
+                let why = format!(
+                    "the ping is meant for n{} or another cluster, this is {}",
+                    asked.to_node_id, own.node
+                );
                 return Err(to_status(TransportError::refused(Refusal::Misdelivered, why)));
             }
             self.this.network.note_reached();
@@ -123,11 +149,13 @@ implement!(
             if let Some(link) = origin.link.filter(|_| distrust.is_some()) {
                 link.refused.notify_one();
             }
-            // Read the age of the access rules before their version, so that the age is also valid for that version.
+            // Read the age of the access rules before their version, so that the age is also valid
+            // for that version.
             let rules_age_ms = self.this.system.rules_age().map(|age| age.as_millis() as u64 + 1);
             let rules_version = self.this.access.version();
             let Condition { is_full, is_damaged } = self.this.fitness.own();
-            let unreached_node_ids = self.this.peers.unreached().iter().map(|node| node.0).collect();
+            let unreached_node_ids =
+                self.this.peers.unreached().iter().map(|node| node.0).collect();
             Ok(Response::new(v1::PingResponse {
                 fsync_us,
                 rules_age_ms,
@@ -139,20 +167,30 @@ implement!(
             }))
         }
 
-        async fn rules(&self, request: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
-            // Read the rules before authorizing the caller, so that the returned rules are never newer than those that authorized it.
+        async fn rules(
+            &self,
+            request: Request<v1::RulesRequest>,
+        ) -> Result<Response<v1::RulesResponse>, Status> {
+            // Read the rules before authorizing the caller, so that the returned rules are never
+            // newer than those that authorized it.
             let policy = self.this.access.policy();
             self.check_node(&request, "Peer/Rules")?;
             let asked = request.into_inner();
             self.check_cluster(&asked.cluster_id)?;
             let is_newer = policy.rules().head.version > asked.known_version;
-            Ok(Response::new(v1::RulesResponse { rules: if is_newer { policy.encode().into() } else { Bytes::new() } }))
+            Ok(Response::new(v1::RulesResponse {
+                rules: if is_newer { policy.encode().into() } else { Bytes::new() },
+            }))
         }
 
-        async fn record(&self, request: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
-            // Require a node as the caller even in a cluster without authentication, so that unauthenticated callers cannot write
-            // audit rows in users' names.
-            let is_node = self.this.authorizer.as_if_closed(&origin(request.extensions()), Need::Node);
+        async fn record(
+            &self,
+            request: Request<v1::RecordRequest>,
+        ) -> Result<Response<v1::RecordResponse>, Status> {
+            // Require a node as the caller even in a cluster without authentication, so that
+            // unauthenticated callers cannot write audit rows in users' names.
+            let is_node =
+                self.this.authorizer.as_if_closed(&origin(request.extensions()), Need::Node);
             is_node.map_err(|denied| Status::permission_denied(denied.message))?;
             let asked = request.into_inner();
             self.check_cluster(&asked.cluster_id)?;
@@ -162,13 +200,21 @@ implement!(
             Ok(Response::new(v1::RecordResponse {}))
         }
 
-        async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
+        async fn append(
+            &self,
+            request: Request<Streaming<v1::Envelope>>,
+        ) -> Result<Response<Self::AppendStream>, Status> {
             let metrics = self.this.metrics.clone();
             let count = move |_: &Envelope| metrics.append_message();
-            self.serve(request, |groups, messages| groups.receive_stream(messages.inspect(count).boxed()))
+            self.serve(request, |groups, messages| {
+                groups.receive_stream(messages.inspect(count).boxed())
+            })
         }
 
-        async fn snapshot(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
+        async fn snapshot(
+            &self,
+            request: Request<Streaming<v1::Envelope>>,
+        ) -> Result<Response<Self::SnapshotStream>, Status> {
             let peers = self.peers.clone();
             let link = origin(request.extensions()).link;
             let note_sender = move |message: &Envelope| {
@@ -176,7 +222,9 @@ implement!(
                     peers.note_snapshot_from(message.from_node, &link.activity);
                 }
             };
-            self.serve(request, |groups, messages| groups.receive_snapshot(messages.inspect(note_sender).boxed()))
+            self.serve(request, |groups, messages| {
+                groups.receive_snapshot(messages.inspect(note_sender).boxed())
+            })
         }
     }
 );
@@ -193,23 +241,30 @@ impl PeerService {
         let groups = self.this.replicas.groups().ok_or_else(stopping)?;
         let unreadable = Unreadable::default();
         let messages = readable(unreadable.clone(), self.sender(&request), request.into_inner());
-        // An unreadable message ends the stream. Report that cause to the sender, rather than just the end of the stream.
+        // An unreadable message ends the stream. Report that cause to the sender, rather than just
+        // the end of the stream.
         let first = unreadable.clone();
-        let answers = receive(&groups, messages)
-            .map(move |answer| answer.map(to_wire).map_err(|error| to_status(first.lock().take().unwrap_or(error))));
-        let refused = stream::once(async move { unreadable.lock().take().map(|error| Err(to_status(error))) });
+        let answers = receive(&groups, messages).map(move |answer| {
+            answer.map(to_wire).map_err(|error| to_status(first.lock().take().unwrap_or(error)))
+        });
+        let refused =
+            stream::once(
+                async move { unreadable.lock().take().map(|error| Err(to_status(error))) },
+            );
         let answers = answers.chain(refused.filter_map(std::future::ready));
         Ok(Response::new(self.until_stopped(answers)))
     }
 
-    /// Wraps a stream so that it ends with an error if the node stops, and is not mistaken for a completed one.
+    /// Wraps a stream so that it ends with an error if the node stops, and is not mistaken for a
+    /// completed one.
     fn until_stopped<T: Send + 'static>(
         &self,
         answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
     ) -> Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>> {
         let token = self.this.stopping.clone();
         let until_stopped = answers.take_until(token.clone().cancelled_owned());
-        let ending = stream::once(async move { token.is_cancelled().then(|| Err(stopping())) }).filter_map(std::future::ready);
+        let ending = stream::once(async move { token.is_cancelled().then(|| Err(stopping())) })
+            .filter_map(std::future::ready);
         until_stopped.chain(ending).boxed()
     }
 }
@@ -221,7 +276,10 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
     let to = NodeId(wire.to_node_id);
     let store = store_from_wire("to_store_id", &wire.to_store_id)?;
     if wire.cluster_id != own.cluster.0[..] || to != own.node {
-        return misdelivered(format!("the request is meant for {to} of another cluster, or this is {} at its address", own.node));
+        return misdelivered(format!(
+            "the request is meant for {to} of another cluster, or this is {} at its address",
+            own.node
+        ));
     }
     if store != StoreId::default() && store != own.store {
         let why = format!("the request is meant for store {store}, this is {}", own.store);
@@ -234,15 +292,22 @@ async fn open(this: &ThisNode, wire: v1::OpenReplicaRequest) -> Result<(), Trans
 
     let partition = descriptor.id;
     let Some(replica) = descriptor.replica_on(own.node).map(|replica| replica.id) else {
-        return misdelivered(format!("the descriptor gives {} no replica of {partition}", own.node));
+        return misdelivered(format!(
+            "the descriptor gives {} no replica of {partition}",
+            own.node
+        ));
     };
-    if let Some(held) = this.replicas.get(partition).map(|group| group.replica()).filter(|held| *held != replica) {
+    if let Some(held) =
+        this.replicas.get(partition).map(|group| group.replica()).filter(|held| *held != replica)
+    {
         this.map.suspect(Suspicion::UnknownReplica { partition });
         return Err(TransportError::Unreachable(format!(
             "replica {held} of {partition} is still here and must be deleted first"
         )));
     }
-    replica::open(this, descriptor).await.map_err(|fault| TransportError::Unreachable(fault.to_string()))
+    replica::open(this, descriptor)
+        .await
+        .map_err(|fault| TransportError::Unreachable(fault.to_string()))
 }
 
 /// The error that ended a stream early, if any.
@@ -259,7 +324,9 @@ fn readable(
         let message = message.and_then(|wire| sender.read(wire));
         message.map_err(|error| *unreadable.lock() = Some(error)).ok()
     });
-    read.take_while(|message| std::future::ready(message.is_some())).filter_map(std::future::ready).boxed()
+    read.take_while(|message| std::future::ready(message.is_some()))
+        .filter_map(std::future::ready)
+        .boxed()
 }
 
 fn stopping() -> Status {

@@ -1,17 +1,18 @@
-//! Forwards calls that are addressed to another node. A client that cannot reach a node directly, because of a tunnel or a
-//! partial network failure, sends the call here with that node's id in the metadata. This node forwards the call and the
-//! response without reading them. It adds the caller's identity, so that the receiver does not authorize the call as this
-//! node's own.
+//! Forwards calls that are addressed to another node. A client that cannot reach a node directly,
+//! because of a tunnel or a partial network failure, sends the call here with that node's id in the
+//! metadata. This node forwards the call and the response without reading them. It adds the
+//! caller's identity, so that the receiver does not authorize the call as this node's own.
 //!
 //! ```text
 //!   caller ── Kv.Write, kontiki-node: 2 ──> n1 ── Kv.Write ──> n2
 //! ```
 //!
-//! **Invariant:** a call is forwarded at most once. The forwarded call no longer names a node, so its receiver serves it.
+//! **Invariant:** a call is forwarded at most once. The forwarded call no longer names a node, so
+//! its receiver serves it.
 //!
-//! **Invariant:** a forwarded call holds its admission slot only until its response begins. The number of responses that callers
-//! have stopped reading is limited separately, because unread data fills the flow control window of the one connection that all
-//! forwarded calls to a node share.
+//! **Invariant:** a forwarded call holds its admission slot only until its response begins. The
+//! number of responses that callers have stopped reading is limited separately, because unread data
+//! fills the flow control window of the one connection that all forwarded calls to a node share.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -52,39 +53,58 @@ pub(crate) struct Relay<S> {
 }
 
 impl<S> Relay<Metered<S>> {
-    /// Serves this node's calls with `service`, within the memory budget, and forwards the others over `peers`.
+    /// Serves this node's calls with `service`, within the memory budget, and forwards the others
+    /// over `peers`.
     pub(crate) fn new(service: S, this: &ThisNode, peers: &Arc<Peers>) -> Self {
-        Self { service: Metered::new(service, this.buffers.as_ref()), this: this.clone(), peers: peers.clone() }
+        Self {
+            service: Metered::new(service, this.buffers.as_ref()),
+            this: this.clone(),
+            peers: peers.clone(),
+        }
     }
 }
 
 /// Forwards a call and returns its response.
-async fn pass_on(this: ThisNode, peers: Arc<Peers>, to: NodeId, mut request: Request<Body>) -> Result<Response<Body>, CallError> {
+async fn pass_on(
+    this: ThisNode,
+    peers: Arc<Peers>,
+    to: NodeId,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, CallError> {
     this.standing.check_verified(&this.map.current())?;
     let _place = this.admission.forward()?;
     request.headers_mut().remove(NODE_METADATA);
     let origin = super::origin(request.extensions());
     if super::names_caller(&this, &origin) {
         let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-        metadata.insert_bin(CALLER_METADATA, MetadataValue::from_bytes(&this.authorizer.forwarded(&origin).encode()));
+        metadata.insert_bin(
+            CALLER_METADATA,
+            MetadataValue::from_bytes(&this.authorizer.forwarded(&origin).encode()),
+        );
         *request.headers_mut() = metadata.into_headers();
     }
     let told = |why: String| format!("{} cannot forward the call to {to}: {why}", this.node);
-    let mut node = peers.calls(to).map_err(|error| CallError::unavailable(told(error.to_string())))?;
+    let mut node =
+        peers.calls(to).map_err(|error| CallError::unavailable(told(error.to_string())))?;
     let answer = async {
         poll_fn(|cx| node.poll_ready(cx)).await?;
         node.call(request).await
     };
     // The request is not decoded here, so assume that it may be a write.
-    let answer = answer.await.map_err(|error| match error::from_status(&Status::from_error(Box::new(error)), true) {
-        CallError::Retry(Retry::Unavailable { reason }) => CallError::unavailable(told(reason)),
-        CallError::Denied(denied) => CallError::unavailable(told(denied.message)),
-        error => error,
+    let answer = answer.await.map_err(|error| {
+        match error::from_status(&Status::from_error(Box::new(error)), true) {
+            CallError::Retry(Retry::Unavailable { reason }) => CallError::unavailable(told(reason)),
+            CallError::Denied(denied) => CallError::unavailable(told(denied.message)),
+            error => error,
+        }
     })?;
-    Ok(answer.map(|body| if body.is_end_stream() { body } else { relayed(body, peers.paused_relays.clone()) }))
+    Ok(answer.map(|body| {
+        if body.is_end_stream() { body } else { relayed(body, peers.paused_relays.clone()) }
+    }))
 }
 
-/// Reads a response body in its own task. The response is aborted if too many callers have stopped reading.
+/// Reads a response body in its own task. The response is aborted if too many callers have stopped
+/// reading.
 fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
     let (sender, frames) = mpsc::channel(1);
     let reading = tokio::spawn(async move {
@@ -111,8 +131,8 @@ fn relayed(mut body: Body, paused: Arc<PausedStreams>) -> Body {
 
 /// Another node's response on its way to the caller.
 struct Relayed {
-    /// `None` marks the end of the response. If the channel closes without that marker, the response was aborted because too many
-    /// callers had stopped reading.
+    /// `None` marks the end of the response. If the channel closes without that marker, the
+    /// response was aborted because too many callers had stopped reading.
     frames: mpsc::Receiver<Option<Result<Frame<Bytes>, Status>>>,
     _reading: AbortOnDropHandle<()>,
 }
@@ -121,10 +141,17 @@ impl HttpBody for Relayed {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        // A body error resets the HTTP/2 stream. Sending a gRPC status would claim that the call had no effect, which is not
-        // known here.
-        let evicted = || Some(Err(Status::unavailable("too many callers of forwarded calls have stopped reading")));
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        // A body error resets the HTTP/2 stream. Sending a gRPC status would claim that the call
+        // had no effect, which is not known here.
+        let evicted = || {
+            Some(Err(Status::unavailable(
+                "too many callers of forwarded calls have stopped reading",
+            )))
+        };
         self.frames.poll_recv(cx).map(|frame| frame.unwrap_or_else(evicted))
     }
 }
@@ -138,8 +165,11 @@ pub(super) fn holding(answer: Response<Body>, place: OwnedSemaphorePermit) -> Re
 fn meant_for(headers: &HeaderMap) -> Result<Option<NodeId>, Reject> {
     let Some(said) = headers.get(NODE_METADATA) else { return Ok(None) };
     let number = said.to_str().ok().and_then(|number| number.parse().ok());
-    let wrong =
-        || Reject::invalid(format!("the metadata {NODE_METADATA} is {said:?}; give the number of a node, or leave it out"));
+    let wrong = || {
+        Reject::invalid(format!(
+            "the metadata {NODE_METADATA} is {said:?}; give the number of a node, or leave it out"
+        ))
+    };
     number.map(|number| Some(NodeId(number))).ok_or_else(wrong)
 }
 
@@ -149,7 +179,12 @@ impl<S: NamedService> NamedService for Relay<S> {
 
 impl<S> Service<Request<Body>> for Relay<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = BoxFuture<Response<Body>, Infallible>>,
+    S: Service<
+            Request<Body>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future = BoxFuture<Response<Body>, Infallible>,
+        >,
 {
     type Response = Response<Body>;
     type Error = Infallible;
@@ -164,10 +199,14 @@ where
             Ok(None) => return self.service.call(request),
             Ok(Some(node)) if node == self.this.node => return self.service.call(request),
             Ok(Some(node)) => node,
-            Err(reject) => return async move { Ok(error::to_status(&reject.into()).into_http()) }.boxed(),
+            Err(reject) => {
+                return async move { Ok(error::to_status(&reject.into()).into_http()) }.boxed();
+            }
         };
         let passed = pass_on(self.this.clone(), self.peers.clone(), to, request);
-        passed.map(|answer| Ok(answer.unwrap_or_else(|error| error::to_status(&error).into_http()))).boxed()
+        passed
+            .map(|answer| Ok(answer.unwrap_or_else(|error| error::to_status(&error).into_http())))
+            .boxed()
     }
 }
 
@@ -181,7 +220,10 @@ impl HttpBody for Held {
     type Data = <Body as HttpBody>::Data;
     type Error = <Body as HttpBody>::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         Pin::new(&mut self.body).poll_frame(cx)
     }
 

@@ -1,5 +1,6 @@
-//! Passes a gRPC call to the service that its path names. tonic's router and interceptors would do the same, but they copy the
-//! path, box the service, and box the bodies of the request and the response several times for each call.
+//! Passes a gRPC call to the service that its path names. tonic's router and interceptors would do
+//! the same, but they copy the path, box the service, and box the bodies of the request and the
+//! response several times for each call.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,16 +20,22 @@ type Handler = Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>;
 pub(crate) struct Routes(Arc<Vec<(&'static str, Handler)>>);
 
 impl Routes {
-    /// Adds a service for the calls whose metadata passes `check`. The service must always be ready, as generated ones are.
-    pub(super) fn with<S>(mut self, service: S, check: impl Fn(&HeaderMap) -> Result<(), Status> + Send + Sync + 'static) -> Self
+    /// Adds a service for the calls whose metadata passes `check`. The service must always be
+    /// ready, as generated ones are.
+    pub(super) fn with<S>(
+        mut self,
+        service: S,
+        check: impl Fn(&HeaderMap) -> Result<(), Status> + Send + Sync + 'static,
+    ) -> Self
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>,
         S: NamedService + Clone + Send + Sync + 'static,
     {
-        let handler: Handler = Arc::new(move |request: Request<Body>| match check(request.headers()) {
-            Ok(()) => service.clone().call(request),
-            Err(status) => refuse(status),
-        });
+        let handler: Handler =
+            Arc::new(move |request: Request<Body>| match check(request.headers()) {
+                Ok(()) => service.clone().call(request),
+                Err(status) => refuse(status),
+            });
         Arc::make_mut(&mut self.0).push((S::NAME, handler));
         self
     }

@@ -19,19 +19,39 @@ implement!(
         type StreamStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
         type PartitionsStream = BoxStream<'static, Result<v1::PartitionsResponse, Status>>;
 
-        async fn stream(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::StreamStream>, Status> {
-            let sources = Sources::new(self.local.called_from(origin(request.extensions())), self.client.clone());
-            counted(&self.local, "Watch/Stream", Ok(stream::responses(sources, request.into_inner().boxed())))
+        async fn stream(
+            &self,
+            request: Request<Streaming<v1::WatchRequest>>,
+        ) -> Result<Response<Self::StreamStream>, Status> {
+            let sources = Sources::new(
+                self.local.called_from(origin(request.extensions())),
+                self.client.clone(),
+            );
+            counted(
+                &self.local,
+                "Watch/Stream",
+                Ok(stream::responses(sources, request.into_inner().boxed())),
+            )
         }
 
-        async fn partitions(&self, request: Request<v1::PartitionsRequest>) -> Result<Response<Self::PartitionsStream>, Status> {
+        async fn partitions(
+            &self,
+            request: Request<v1::PartitionsRequest>,
+        ) -> Result<Response<Self::PartitionsStream>, Status> {
             let origin = origin(request.extensions());
             let this = self.local.this().clone();
             let maps = self.local.called_from(origin.clone()).maps_now();
             let maps = maps.map_ok(move |map| {
-                convert::partitions_response(&this.authorizer.map_for(&origin, map.into()), &this.replicas.leaders())
+                convert::partitions_response(
+                    &this.authorizer.map_for(&origin, map.into()),
+                    &this.replicas.leaders(),
+                )
             });
-            counted(&self.local, "Watch/Partitions", Ok(maps.map_err(|error| error::to_status(&error)).boxed()))
+            counted(
+                &self.local,
+                "Watch/Partitions",
+                Ok(maps.map_err(|error| error::to_status(&error)).boxed()),
+            )
         }
     }
 );

@@ -35,7 +35,8 @@ use crate::state::metrics::Metrics;
 use crate::state::slow_calls::{SLOW_FROM_DEFAULT, SlowCalls};
 use crate::state::this_node::{Parts, ThisNode};
 use crate::state::{
-    Authorizer, Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, Start, SystemPartition,
+    Authorizer, Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing,
+    Start, SystemPartition,
 };
 use crate::transport::Peers;
 use crate::transport::handshake::Acceptor;
@@ -69,8 +70,13 @@ struct Links {
 
 /// Starts a node on the current runtime, which is `own` unless the node shares the host's.
 ///
-/// The ports come first because a port in use is the most common mistake, and must not leave a partly initialized directory behind.
-pub(super) async fn assemble(env: Env, options: NodeOptions, own: Option<OwnRuntime>) -> Result<Assembled, Error> {
+/// The ports come first because a port in use is the most common mistake, and must not leave a
+/// partly initialized directory behind.
+pub(super) async fn assemble(
+    env: Env,
+    options: NodeOptions,
+    own: Option<OwnRuntime>,
+) -> Result<Assembled, Error> {
     let mut settings = Settings::check(env, options)?;
     let mut ports = Ports::open(&settings).await?;
     let member = Member::establish(&mut settings, &mut ports).await?;
@@ -83,7 +89,8 @@ pub(super) async fn assemble(env: Env, options: NodeOptions, own: Option<OwnRunt
 
     let this = &node.this;
     let clients = &node.clients;
-    let loops = Loops { this, clients, settings: &settings, member: &member, transport: &links.peers };
+    let loops =
+        Loops { this, clients, settings: &settings, member: &member, transport: &links.peers };
     let started = async {
         node.run(loops.of_the_node(ended_connections, audit_rows, exposure));
         let opens_system = wake_replicas(this, &settings.options).await?;
@@ -95,23 +102,46 @@ pub(super) async fn assemble(env: Env, options: NodeOptions, own: Option<OwnRunt
         return Err(error);
     }
     upkeep::after_start(this).await;
-    tracing::info!(node = %this.node, cluster = %this.own.identity().cluster, addr = %node.addr, "the node has started");
+    tracing::info!(
+        node = %this.node,
+        cluster = %this.own.identity().cluster,
+        addr = %node.addr,
+        "the node has started"
+    );
     Ok(node)
 }
 
-/// Opens the engine, the log and the replicas, with their transport. `ended` receives the peer of each connection that closes.
-async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender<NodeId>) -> Result<(Links, Ground), Error> {
+/// Opens the engine, the log and the replicas, with their transport. `ended` receives the peer of
+/// each connection that closes.
+async fn open_replicas(
+    settings: &Settings,
+    member: &Member,
+    ended: mpsc::Sender<NodeId>,
+) -> Result<(Links, Ground), Error> {
     let Settings { env, options, memory: Memory { shares, .. }, .. } = settings;
     let Member { dir, identity, addr, last_members, level, lineage, had_log, .. } = member;
-    let map = Arc::new(MapCopy::new(identity.members_now(addr, options)).with(last_members).with(&identity.members));
+    let map = Arc::new(
+        MapCopy::new(identity.members_now(addr, options))
+            .with(last_members)
+            .with(&identity.members),
+    );
     let (changed, changes) = watch::channel(0);
     let peers = Arc::new(Peers::new(map.clone(), env.dial.clone(), ended));
-    let ground = Ground::open(settings, (identity, lineage, *had_log), level, dir.clone(), (&map, &peers), changed).await?;
+    let ground = Ground::open(
+        settings,
+        (identity, lineage, *had_log),
+        level,
+        dir.clone(),
+        (&map, &peers),
+        changed,
+    )
+    .await?;
     if !had_log {
         let store = identity.store;
         let dir = dir.clone();
         // A failure is not fatal. The disk may be full now, and the next start tries again.
-        if let Err(error) = env.blocking(move || incarnation::note_log(dir.as_ref(), store)).await? {
+        if let Err(error) = env.blocking(move || incarnation::note_log(dir.as_ref(), store)).await?
+        {
             tracing::warn!(%error, "it could not be noted that this directory has a log");
         }
     }
@@ -125,17 +155,34 @@ async fn open_replicas(settings: &Settings, member: &Member, ended: mpsc::Sender
 }
 
 /// Creates the state that all loops and services share.
-fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Links, ground: &Ground) -> (ThisNode, AuditRows) {
+fn shared_state(
+    settings: &Settings,
+    ports: &Ports,
+    member: &Member,
+    links: &Links,
+    ground: &Ground,
+) -> (ThisNode, AuditRows) {
     let Settings { env, options, memory: Memory { admission, shares, .. }, .. } = settings;
     let event_buffer_bytes = shares.map_or(TAIL_BYTES_MAX, |shares| shares.event_buffer_bytes);
     let (audit, audit_rows) = mpsc::channel(audit::WAITING_MAX);
     let disk = Disk::new(&member.dir, ground.groups.watched_exec());
     let led_within = LED_WITHIN_BEATS * Duration::from_millis(options.raft.heartbeat_ms);
     let replicas = Arc::new(Replicas::new(ground.groups.clone(), led_within));
-    let system = Arc::new(SystemPartition::new(replicas.clone(), member.access.clone(), disk.clone(), links.changes.clone()));
+    let system = Arc::new(SystemPartition::new(
+        replicas.clone(),
+        member.access.clone(),
+        disk.clone(),
+        links.changes.clone(),
+    ));
     let metrics = Arc::new(Metrics::new(member.access.tenants().clone()));
-    let authorizer =
-        Authorizer::new(member.identity.node, member.access.clone(), system.clone(), links.map.clone(), metrics.clone(), env);
+    let authorizer = Authorizer::new(
+        member.identity.node,
+        member.access.clone(),
+        system.clone(),
+        links.map.clone(),
+        metrics.clone(),
+        env,
+    );
     let start = Start {
         addr: member.addr.clone(),
         listening: ports.sockets.addr.clone(),
@@ -145,12 +192,28 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         version: options.version.unwrap_or(env!("CARGO_PKG_VERSION")),
         at: Instant::now(),
     };
-    let own =
-        Arc::new(OwnIdentity::new(member.identity.clone(), start, member.level.clone(), links.map.clone(), replicas.clone()));
-    let network = Arc::new(Network::new(env.dial.clone(), member.bare_dial.clone(), own.clone(), replicas.clone()));
+    let own = Arc::new(OwnIdentity::new(
+        member.identity.clone(),
+        start,
+        member.level.clone(),
+        links.map.clone(),
+        replicas.clone(),
+    ));
+    let network = Arc::new(Network::new(
+        env.dial.clone(),
+        member.bare_dial.clone(),
+        own.clone(),
+        replicas.clone(),
+    ));
     let loops = ground.groups.loops().clone();
-    let standing =
-        Standing::new(own.clone(), links.map.clone(), replicas.clone(), system.clone(), loops.clone(), ports.stopping.clone());
+    let standing = Standing::new(
+        own.clone(),
+        links.map.clone(),
+        replicas.clone(),
+        system.clone(),
+        loops.clone(),
+        ports.stopping.clone(),
+    );
     let parts = Parts {
         node: member.identity.node,
         level: member.level.clone(),
@@ -167,7 +230,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
         wall_ms: env.wall_ms.clone(),
         audit,
         admission: Arc::new(Admission::new(admission.clone())),
-        buffers: shares.map(|shares| Arc::new(Buffers::new(admission.write_bytes_max, shares.response_bytes))),
+        buffers: shares
+            .map(|shares| Arc::new(Buffers::new(admission.write_bytes_max, shares.response_bytes))),
         feeds: Feeds::new(Duration::from_millis(options.history.retention_ms), event_buffer_bytes),
         metrics,
         slow_calls: SlowCalls::new(options.slow_call.unwrap_or(SLOW_FROM_DEFAULT)),
@@ -188,7 +252,8 @@ fn shared_state(settings: &Settings, ports: &Ports, member: &Member, links: &Lin
 
 fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     let embedded = |number, endpoint: &Arc<dyn Endpoint>| {
-        let options = ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
+        let options =
+            ClientOptions { seed: Some(env.seed.wrapping_add(number)), ..ClientOptions::default() };
         Client::embedded(this.node, endpoint.clone(), env.dial.clone(), options)
     };
     let local: Arc<dyn Endpoint> = Arc::new(Local::new(this.clone()));
@@ -196,15 +261,17 @@ fn clients(env: &Env, this: &ThisNode, own: Option<&OwnRuntime>) -> Clients {
     let services = embedded(1, &local);
     let steps = embedded(2, &internal);
     this.network.set_client(Some(steps.clone()));
-    let Some(own) = own else { return Clients { host: services.clone(), endpoint: local, services, steps } };
+    let Some(own) = own else {
+        return Clients { host: services.clone(), endpoint: local, services, steps };
+    };
     let endpoint: Arc<dyn Endpoint> = Arc::new(Handoff { local, runtime: own.handle.clone() });
     let host = embedded(3, &endpoint);
     host.renew_leases_on(own.handle.clone(), own.users.clone(), services.clone());
     Clients { host, endpoint, services, steps }
 }
 
-/// Checks that the options fit the stored cluster, and prompts the replicas to elect leaders. Returns whether the node still has
-/// to open its first replica of the system partition.
+/// Checks that the options fit the stored cluster, and prompts the replicas to elect leaders.
+/// Returns whether the node still has to open its first replica of the system partition.
 async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, Error> {
     let has_peers = !this.map.others(this.node).is_empty();
     match this.own.identity().check_members(options, &this.map.current()) {
@@ -216,13 +283,14 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
     if !options.listens() && has_peers {
         return Err(Error::new(
             ErrorKind::Config,
-            "the node has no network, but its cluster has other members; give it one with `Node::builder` and `listen`",
+            "the node has no network, but its cluster has other members; give it one with \
+             `Node::builder` and `listen`",
         ));
     }
 
     if let Some(system) = this.replicas.get(PartitionId::SYSTEM) {
-        // Read the system partition to adopt its access rules, which may be newer than those in the file ACCESS. A replica
-        // that cannot be read is reported below.
+        // Read the system partition to adopt its access rules, which may be newer than those in the
+        // file ACCESS. A replica that cannot be read is reported below.
         let _ = this.system.read(&system).await;
     }
 
@@ -231,9 +299,12 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
         this.replicas.note_broken(partition, Some(fault.to_string()));
     }
 
-    let was_moved_away = this.disk.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
-    let was_moved_away = was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
-    let has_system = this.replicas.get(PartitionId::SYSTEM).is_some() || this.replicas.is_broken(PartitionId::SYSTEM);
+    let was_moved_away =
+        this.disk.blocking(move || groups.was_removed(PartitionId::SYSTEM)).await.flatten();
+    let was_moved_away =
+        was_moved_away.map_err(|fault| Error::new(ErrorKind::Storage, fault.to_string()))?;
+    let has_system = this.replicas.get(PartitionId::SYSTEM).is_some()
+        || this.replicas.is_broken(PartitionId::SYSTEM);
     for group in this.replicas.all() {
         replica::wake(this.node, &this.access, &this.stopping, &group);
     }
@@ -242,16 +313,38 @@ async fn wake_replicas(this: &ThisNode, options: &NodeOptions) -> Result<bool, E
 
 impl Assembled {
     /// Takes over the duty to stop everything, and returns the sockets that are not served yet.
-    fn new(this: ThisNode, clients: Clients, ports: Ports, ground: Ground, own: Option<&OwnRuntime>) -> (Self, Sockets) {
+    fn new(
+        this: ThisNode,
+        clients: Clients,
+        ports: Ports,
+        ground: Ground,
+        own: Option<&OwnRuntime>,
+    ) -> (Self, Sockets) {
         let Ports { sockets, probes, http, until_it_runs, .. } = ports;
         let ended = CancellationToken::new();
-        let mut running = Running::new(this.clone(), ground, (ended.clone().drop_guard(), own.map(|own| own.users.token())));
+        let mut running = Running::new(
+            this.clone(),
+            ground,
+            (ended.clone().drop_guard(), own.map(|own| own.users.token())),
+        );
         until_it_runs.into_iter().for_each(|guard| drop(guard.disarm()));
         let (serving, http_addr) = http.unzip();
         running.tasks.extend(serving);
         let etcd_addr = sockets.etcd.first().map(|(_, addr)| addr.clone());
         let addr = sockets.addr.clone();
-        (Self { this, clients, addr, http_addr, etcd_addr, probes, ended, running: Some(running).into() }, sockets)
+        (
+            Self {
+                this,
+                clients,
+                addr,
+                http_addr,
+                etcd_addr,
+                probes,
+                ended,
+                running: Some(running).into(),
+            },
+            sockets,
+        )
     }
 
     /// Keeps tasks until the node stops.
@@ -266,7 +359,8 @@ impl Assembled {
         let this = &self.this;
         let client = &self.clients.services;
         let options = &settings.options;
-        let places = sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
+        let places =
+            sockets.descriptors_max / GRPC_SHARE / (1 + u64::from(!sockets.etcd.is_empty()));
         #[cfg(feature = "etcd")]
         if !sockets.etcd.is_empty() {
             let front = super::etcd::start(
@@ -283,7 +377,8 @@ impl Assembled {
         if options.listens() {
             let services = grpc::Services::new(this.clone(), client.clone(), links.peers.clone())?;
             let acceptor = acceptor(this.access.guard().cloned(), this);
-            let acceptor = acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
+            let acceptor = acceptor
+                .map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.grpc, ..acceptor });
             let incoming = Incoming::new(sockets.grpc, acceptor, places, this.aborting.clone());
             this.problems.monitor_port(incoming.limit.clone());
             self.run([
@@ -291,7 +386,8 @@ impl Assembled {
                     "reporting health over gRPC",
                     grpc::report_health(this.clone(), services.health.clone(), HEALTH_EVERY),
                 ),
-                this.loops.spawn_vital("serving gRPC", services.serve(incoming, this.stopping.clone())),
+                this.loops
+                    .spawn_vital("serving gRPC", services.serve(incoming, this.stopping.clone())),
             ]);
         }
 

@@ -1,4 +1,5 @@
-//! The builder for applications that embed a node: one method per option, each with a default that suits a single node.
+//! The builder for applications that embed a node: one method per option, each with a default that
+//! suits a single node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,18 +19,19 @@ use crate::base::options::{AdmissionOptions, NodeOptions};
 use crate::start::node::Node;
 
 impl Node {
-    /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The node listens on no port, so
-    /// only this process can reach it, through [`Node::client`].
+    /// Opens a single-node store in `data_dir`, and creates the directory if it is missing. The
+    /// node listens on no port, so only this process can reach it, through [`Node::client`].
     ///
-    /// This is short for `Node::builder(data_dir).start()`, and fails like [`NodeBuilder::start`]. To grow the store
-    /// into a cluster, start the same directory with [`NodeBuilder::listen`], and let other nodes [`NodeBuilder::join`] it.
-    /// From then on, `open` fails with `ErrorKind::Config`.
+    /// This is short for `Node::builder(data_dir).start()`, and fails like [`NodeBuilder::start`].
+    /// To grow the store into a cluster, start the same directory with [`NodeBuilder::listen`], and
+    /// let other nodes [`NodeBuilder::join`] it. From then on, `open` fails with
+    /// `ErrorKind::Config`.
     pub async fn open(data_dir: impl Into<PathBuf>) -> Result<Self, Error> {
         Self::builder(data_dir).start().await
     }
 
-    /// Returns a builder for a node that keeps its data in `data_dir`. By default the node forms a single-node cluster,
-    /// serves this process, and listens on no port.
+    /// Returns a builder for a node that keeps its data in `data_dir`. By default the node forms a
+    /// single-node cluster, serves this process, and listens on no port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {
         let options = NodeOptions { data_dir: data_dir.into(), ..NodeOptions::default() };
         NodeBuilder { options, is_listen_empty: false }
@@ -41,44 +43,49 @@ impl Node {
 #[must_use = "a builder does nothing until it is started"]
 pub struct NodeBuilder {
     options: NodeOptions,
-    /// An empty address is refused at the start, because an unset variable would otherwise silently close the port.
+    /// An empty address is refused at the start, because an unset variable would otherwise silently
+    /// close the port.
     is_listen_empty: bool,
 }
 
 impl NodeBuilder {
-    /// This node's id in its cluster, starting at 1. Without an id, the node finds itself in [`NodeBuilder::members`] by its
-    /// address.
+    /// This node's id in its cluster, starting at 1. Without an id, the node finds itself in
+    /// [`NodeBuilder::members`] by its address.
     pub fn node_id(mut self, id: impl Into<NodeId>) -> Self {
         self.options.node_id = id.into();
         self.options.naming.finds_itself = false;
         self
     }
 
-    /// The cluster's name, the same on all members. A data directory with another name is refused. By default, the node adopts the
-    /// name of its directory or of the cluster that it joins, and a new cluster is called `kontiki`.
+    /// The cluster's name, the same on all members. A data directory with another name is refused.
+    /// By default, the node adopts the name of its directory or of the cluster that it joins, and a
+    /// new cluster is called `kontiki`.
     pub fn cluster_name(mut self, name: impl Into<String>) -> Self {
         self.options.cluster_name = name.into();
         self
     }
 
-    /// Where to serve gRPC, `host:port`. An address that other machines can reach needs a [secret](NodeBuilder::secret),
-    /// [certificates](NodeBuilder::certificates) or [`NodeBuilder::insecure`]. Port 0 selects any free port, and is only for a
-    /// single node. With the prefix `https://`, the node neither accepts nor makes gRPC connections without TLS. Default: no port.
+    /// Where to serve gRPC, `host:port`. An address that other machines can reach needs a
+    /// [secret](NodeBuilder::secret), [certificates](NodeBuilder::certificates) or
+    /// [`NodeBuilder::insecure`]. Port 0 selects any free port, and is only for a single node. With
+    /// the prefix `https://`, the node neither accepts nor makes gRPC connections without TLS.
+    /// Default: no port.
     pub fn listen(mut self, addr: impl Into<String>) -> Self {
         self.options.listen = addr.into();
         self.is_listen_empty = self.options.listen.is_empty();
         self
     }
 
-    /// The address at which others reach this node, if it differs from its member address (or, for a single node, from the
-    /// listen address).
+    /// The address at which others reach this node, if it differs from its member address (or, for
+    /// a single node, from the listen address).
     pub fn advertise(mut self, addr: impl Into<String>) -> Self {
         self.options.advertise = Some(addr.into());
         self
     }
 
-    /// Where to serve `/metrics`, `/livez` and `/readyz`, `host:port`. An address that other machines can reach needs credentials
-    /// or [`NodeBuilder::http_open`]. With the prefix `https://`, the port refuses plaintext. Default: no port.
+    /// Where to serve `/metrics`, `/livez` and `/readyz`, `host:port`. An address that other
+    /// machines can reach needs credentials or [`NodeBuilder::http_open`]. With the prefix
+    /// `https://`, the port refuses plaintext. Default: no port.
     pub fn http(mut self, addr: impl Into<String>) -> Self {
         self.options.http_listen = Some(addr.into());
         self
@@ -90,21 +97,24 @@ impl NodeBuilder {
         self
     }
 
-    /// Where to serve etcd clients, `host:port`. Needs the cargo feature `etcd`, and credentials as [`NodeBuilder::listen`] does.
+    /// Where to serve etcd clients, `host:port`. Needs the cargo feature `etcd`, and credentials as
+    /// [`NodeBuilder::listen`] does.
     pub fn etcd(mut self, addr: impl Into<String>) -> Self {
         self.options.etcd.listen = Some(addr.into());
         self
     }
 
-    /// The settings of the etcd front end. An address from [`NodeBuilder::etcd`] stays, unless they have their own.
+    /// The settings of the etcd front end. An address from [`NodeBuilder::etcd`] stays, unless they
+    /// have their own.
     pub fn etcd_options(mut self, mut etcd: EtcdOptions) -> Self {
         etcd.listen = etcd.listen.or(self.options.etcd.listen.take());
         self.options.etcd = etcd;
         self
     }
 
-    /// Lets etcd clients save snapshots. Pass `kontiki_backup::etcd_snapshot`, which streams a backup of the named namespace as
-    /// one file. Without this setting, the node answers `Snapshot` with `UNIMPLEMENTED`.
+    /// Lets etcd clients save snapshots. Pass `kontiki_backup::etcd_snapshot`, which streams a
+    /// backup of the named namespace as one file. Without this setting, the node answers `Snapshot`
+    /// with `UNIMPLEMENTED`.
     pub fn etcd_snapshots(
         mut self,
         write: fn(kontiki_client::Client, String) -> BoxStream<'static, Result<Bytes, Error>>,
@@ -113,40 +123,48 @@ impl NodeBuilder {
         self
     }
 
-    /// The founding members of the cluster. All nodes must be given the same list. On later starts, it supplies the
-    /// members' current addresses, and may be omitted.
+    /// The founding members of the cluster. All nodes must be given the same list. On later starts,
+    /// it supplies the members' current addresses, and may be omitted.
     ///
-    /// Without [`NodeBuilder::node_id`], the node finds itself in the list by the address that it advertises or listens on. A
-    /// node that is not listed joins the cluster, and [`NodeBuilder::start`] waits until it has joined. The same settings thus
-    /// serve to create the cluster, restart a node, add a node, and replace a lost disk.
-    pub fn members<I: Into<NodeId>, A: Into<String>>(mut self, members: impl IntoIterator<Item = (I, A)>) -> Self {
-        self.options.members = members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
+    /// Without [`NodeBuilder::node_id`], the node finds itself in the list by the address that it
+    /// advertises or listens on. A node that is not listed joins the cluster, and
+    /// [`NodeBuilder::start`] waits until it has joined. The same settings thus serve to create the
+    /// cluster, restart a node, add a node, and replace a lost disk.
+    pub fn members<I: Into<NodeId>, A: Into<String>>(
+        mut self,
+        members: impl IntoIterator<Item = (I, A)>,
+    ) -> Self {
+        self.options.members =
+            members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
         self.options.naming.is_list_plain = false;
         self
     }
 
-    /// Like [`NodeBuilder::members`], but without ids, and in any order. It cannot be combined with [`NodeBuilder::node_id`].
+    /// Like [`NodeBuilder::members`], but without ids, and in any order. It cannot be combined with
+    /// [`NodeBuilder::node_id`].
     pub fn member_addresses(self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let mut builder = self.members((1..).map(NodeId).zip(addrs));
         builder.options.naming.is_list_plain = true;
         builder
     }
 
-    /// Nodes of an existing cluster (`host:port`), which a node with a new directory joins. On later starts, they help to find
-    /// members that have moved.
+    /// Nodes of an existing cluster (`host:port`), which a node with a new directory joins. On
+    /// later starts, they help to find members that have moved.
     pub fn join(mut self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.join = addrs.into_iter().map(Into::into).collect();
         self
     }
 
-    /// The node's failure domain, such as a rack. The replicas of a partition are placed in different zones where possible.
+    /// The node's failure domain, such as a rack. The replicas of a partition are placed in
+    /// different zones where possible.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.options.zone = zone.into();
         self
     }
 
-    /// The [zone](NodeBuilder::zone) whose nodes lead the partitions, even when they are busy. A partition without a healthy replica
-    /// there is led elsewhere. Give all members the same value. Default: none.
+    /// The [zone](NodeBuilder::zone) whose nodes lead the partitions, even when they are busy. A
+    /// partition without a healthy replica there is led elsewhere. Give all members the same value.
+    /// Default: none.
     pub fn leader_zone(mut self, zone: impl Into<String>) -> Self {
         self.options.leader_zone = zone.into();
         self
@@ -154,29 +172,33 @@ impl NodeBuilder {
 
     /// Whether leaders are always spread evenly over the nodes. Give all members the same value.
     ///
-    /// By default, the leaders of a small cluster stay on one node until it is busy. That saves messages and fsyncs, but a crash of
-    /// that node interrupts all their partitions at once.
+    /// By default, the leaders of a small cluster stay on one node until it is busy. That saves
+    /// messages and fsyncs, but a crash of that node interrupts all their partitions at once.
     pub fn spread_leaders(mut self, always: bool) -> Self {
         self.options.spreads_leaders = Some(always);
         self
     }
 
-    /// The number of replicas per partition, once there are enough nodes. Used only when the cluster is created;
-    /// [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes it later. An even number is rounded down. Default: 3.
+    /// The number of replicas per partition, once there are enough nodes. Used only when the
+    /// cluster is created; [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes
+    /// it later. An even number is rounded down. Default: 3.
     pub fn replicas(mut self, count: u32) -> Self {
         self.options.replicas = count;
         self
     }
 
-    /// How long a node may be unresponsive before its replicas are rebuilt on other nodes. Default: 10 min.
+    /// How long a node may be unresponsive before its replicas are rebuilt on other nodes. Default:
+    /// 10 min.
     pub fn dead_after(mut self, silence: Duration) -> Self {
         self.options.dead_after = silence;
         self
     }
 
-    /// How long a version stays readable after a newer one has replaced it. Must be the same on all members.
+    /// How long a version stays readable after a newer one has replaced it. Must be the same on all
+    /// members.
     pub fn retention(mut self, retention: Duration) -> Self {
-        self.options.history.retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+        self.options.history.retention_ms =
+            u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
         self
     }
 
@@ -186,8 +208,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Whether the cluster places leaders, spreads and replaces replicas, and splits and merges partitions by itself. Give all
-    /// members the same value. Default: true.
+    /// Whether the cluster places leaders, spreads and replaces replicas, and splits and merges
+    /// partitions by itself. Give all members the same value. Default: true.
     pub fn balance(mut self, is_on: bool) -> Self {
         self.options.balance = is_on;
         self
@@ -201,7 +223,8 @@ impl NodeBuilder {
 
     /// Sorted split keys for a new cluster, as an alternative to `partitions`.
     pub fn boundaries(mut self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Self {
-        self.options.boundaries = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
+        self.options.boundaries =
+            keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
         self
     }
 
@@ -212,65 +235,74 @@ impl NodeBuilder {
     }
 
     /// A call that takes this long is logged with its stages, and listed by
-    /// [`Client::slow_calls`](kontiki_client::Client::slow_calls). `Duration::MAX` turns that off. Default: 250 ms.
+    /// [`Client::slow_calls`](kontiki_client::Client::slow_calls). `Duration::MAX` turns that off.
+    /// Default: 250 ms.
     pub fn slow_call(mut self, threshold: std::time::Duration) -> Self {
         self.options.slow_call = Some(threshold);
         self
     }
 
-    /// The period of background replica checks: the replicas of each partition that this node leads are compared once per period.
-    /// Must be at least a second. `Duration::MAX` turns background checks off, but
-    /// [`Client::check_replicas`](kontiki_client::Client::check_replicas) still works. Default: a week.
+    /// The period of background replica checks: the replicas of each partition that this node leads
+    /// are compared once per period. Must be at least a second. `Duration::MAX` turns background
+    /// checks off, but [`Client::check_replicas`](kontiki_client::Client::check_replicas) still
+    /// works. Default: a week.
     pub fn check_period(mut self, period: Duration) -> Self {
         self.options.check_period = Some(period);
         self
     }
 
-    /// The node's memory budget in bytes, at least [`MEMORY_BYTES_MIN`](kontiki_types::limits::MEMORY_BYTES_MIN). The sizes of
-    /// its caches, memtables and buffers derive from it, and large calls that do not fit get `Overloaded`. Nothing is allocated
-    /// in advance.
+    /// The node's memory budget in bytes, at least
+    /// [`MEMORY_BYTES_MIN`](kontiki_types::limits::MEMORY_BYTES_MIN). The sizes of its caches,
+    /// memtables and buffers derive from it, and large calls that do not fit get `Overloaded`.
+    /// Nothing is allocated in advance.
     ///
-    /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`] and [`NodeBuilder::admission`]. A memtable never
-    /// exceeds a 64th of the volume, though. Default: no budget, and the sizes of [`RocksOptions`] and [`AdmissionOptions`].
+    /// Explicit settings win: [`NodeBuilder::engine`], [`NodeBuilder::cache_size`] and
+    /// [`NodeBuilder::admission`]. A memtable never exceeds a 64th of the volume, though. Default:
+    /// no budget, and the sizes of [`RocksOptions`] and [`AdmissionOptions`].
     pub fn memory(mut self, bytes: usize) -> Self {
         self.options.memory_bytes = Some(bytes);
         self
     }
 
-    /// The size of the storage engine's block cache in bytes. Overrides the cache size that follows from
-    /// [`NodeBuilder::memory`] or [`NodeBuilder::engine`].
+    /// The size of the storage engine's block cache in bytes. Overrides the cache size that follows
+    /// from [`NodeBuilder::memory`] or [`NodeBuilder::engine`].
     pub fn cache_size(mut self, bytes: usize) -> Self {
         self.options.cache_bytes = Some(bytes);
         self
     }
 
-    /// The number of threads for the storage engine's flushes and compactions, at least 2. By default it is half of the cores,
-    /// from 2 to 16, and at most one for each 32 MiB of [`NodeBuilder::memory`]. Overrides [`NodeBuilder::engine`].
+    /// The number of threads for the storage engine's flushes and compactions, at least 2. By
+    /// default it is half of the cores, from 2 to 16, and at most one for each 32 MiB of
+    /// [`NodeBuilder::memory`]. Overrides [`NodeBuilder::engine`].
     pub fn background_jobs(mut self, count: u32) -> Self {
         self.options.background_jobs = Some(count);
         self
     }
 
-    /// Runs the node on `count` worker threads of its own, from 1 to 1024, until it is stopped or dropped. The node then outlives
-    /// the runtime that starts it. The threads log to the `tracing` subscriber of the caller of [`NodeBuilder::start`], and renew
-    /// the leases of [`Node::client`]. Do not call such a node from a runtime whose clock is paused.
+    /// Runs the node on `count` worker threads of its own, from 1 to 1024, until it is stopped or
+    /// dropped. The node then outlives the runtime that starts it. The threads log to the `tracing`
+    /// subscriber of the caller of [`NodeBuilder::start`], and renew the leases of
+    /// [`Node::client`]. Do not call such a node from a runtime whose clock is paused.
     ///
-    /// By default, a node gets as many threads as the caller's multi-threaded runtime has workers, and stops when that runtime
-    /// shuts down. On a current-thread runtime, the default is [`NodeBuilder::share_runtime`].
+    /// By default, a node gets as many threads as the caller's multi-threaded runtime has workers,
+    /// and stops when that runtime shuts down. On a current-thread runtime, the default is
+    /// [`NodeBuilder::share_runtime`].
     pub fn threads(mut self, count: usize) -> Self {
         self.options.threads = Threads::Own(count);
         self
     }
 
-    /// Runs the node on the runtime that starts it. That saves calls a change of threads, but every task that computes or blocks
-    /// there delays the node, and with it the writes of the whole cluster.
+    /// Runs the node on the runtime that starts it. That saves calls a change of threads, but every
+    /// task that computes or blocks there delays the node, and with it the writes of the whole
+    /// cluster.
     pub fn share_runtime(mut self) -> Self {
         self.options.threads = Threads::Shared;
         self
     }
 
-    /// Keeps the cluster level from rising above `level`, so that the service can be rolled back to its previous version of
-    /// Kontiki. Give the current level, which is `cluster_level` in [`Node::status`]. A lower one fails the start.
+    /// Keeps the cluster level from rising above `level`, so that the service can be rolled back to
+    /// its previous version of Kontiki. Give the current level, which is `cluster_level` in
+    /// [`Node::status`]. A lower one fails the start.
     #[doc(alias = "hold_level")]
     pub fn level_max(mut self, level: Level) -> Self {
         self.options.level_max = level;
@@ -289,34 +321,38 @@ impl NodeBuilder {
         self
     }
 
-    /// How the Raft log is divided into segments. By default, a segment takes at most a 64th of the volume.
+    /// How the Raft log is divided into segments. By default, a segment takes at most a 64th of the
+    /// volume.
     pub fn log(mut self, log: LogOptions) -> Self {
         self.options.log = Some(log);
         self
     }
 
-    /// How much of the Raft log is kept. By default, a node keeps less on a small volume, and more while another node is down.
+    /// How much of the Raft log is kept. By default, a node keeps less on a small volume, and more
+    /// while another node is down.
     pub fn log_retention(mut self, retention: LogRetention) -> Self {
         self.options.log_retention = Some(retention);
         self
     }
 
-    /// The most bytes of snapshots that the node sends in a second, at least 256 KiB. A quarter of it applies while clients write.
-    /// Default: 64 MiB, or four times the rate of writes if that is more.
+    /// The most bytes of snapshots that the node sends in a second, at least 256 KiB. A quarter of
+    /// it applies while clients write. Default: 64 MiB, or four times the rate of writes if that is
+    /// more.
     pub fn snapshot_rate(mut self, bytes_per_second: u64) -> Self {
         self.options.snapshot_rate = Some(bytes_per_second);
         self
     }
 
-    /// With less free disk space than this, the disk counts as full, and writes that add data are refused. Default: 128 MiB plus the
-    /// size of the data, but at most 2 GiB or a quarter of the volume. It must be smaller than the volume.
+    /// With less free disk space than this, the disk counts as full, and writes that add data are
+    /// refused. Default: 128 MiB plus the size of the data, but at most 2 GiB or a quarter of the
+    /// volume. It must be smaller than the volume.
     pub fn disk_reserve(mut self, bytes: u64) -> Self {
         self.options.disk_reserve = Some(bytes);
         self
     }
 
-    /// The cluster's secret, as printed by `kontiki secret`. Must be the same on all members. The node then uses TLS, and
-    /// requires authentication.
+    /// The cluster's secret, as printed by `kontiki secret`. Must be the same on all members. The
+    /// node then uses TLS, and requires authentication.
     pub fn secret(mut self, secret: impl Into<Secret>) -> Self {
         self.options.security.secret = Some(secret.into());
         self
@@ -334,15 +370,17 @@ impl NodeBuilder {
         self
     }
 
-    /// Refuses users' calls once the node has been unable to confirm for this long, at least 5 s, that its access rules are current.
-    /// By default, an isolated node keeps using the rules that it has.
+    /// Refuses users' calls once the node has been unable to confirm for this long, at least 5 s,
+    /// that its access rules are current. By default, an isolated node keeps using the rules that
+    /// it has.
     pub fn rules_max_age(mut self, age: Duration) -> Self {
         self.options.security.rules_max_age = Some(age);
         self
     }
 
-    /// Lets every caller do everything, even from other machines, until the cluster is closed explicitly. Together with a secret or
-    /// certificates, the node accepts both TLS and plaintext, so that a running cluster can be closed without downtime.
+    /// Lets every caller do everything, even from other machines, until the cluster is closed
+    /// explicitly. Together with a secret or certificates, the node accepts both TLS and plaintext,
+    /// so that a running cluster can be closed without downtime.
     pub fn insecure(mut self) -> Self {
         self.options.security.insecure = true;
         self
@@ -355,24 +393,25 @@ impl NodeBuilder {
         self
     }
 
-    /// Marks a new cluster's split keys as taken over from a former cluster, as `restore` and `recover` do. It is then unknown
-    /// which of them a user requested, so the cluster starts with merging off. Has no effect on an existing cluster.
+    /// Marks a new cluster's split keys as taken over from a former cluster, as `restore` and
+    /// `recover` do. It is then unknown which of them a user requested, so the cluster starts with
+    /// merging off. Has no effect on an existing cluster.
     #[doc(hidden)]
     pub fn inherited_boundaries(mut self, is_inherited: bool) -> Self {
         self.options.inherits_split_keys = is_inherited;
         self
     }
 
-    /// The version that the node reports in its status and metrics. The `kontiki` program adds its commit here, so that this
-    /// crate need not be compiled for each commit.
+    /// The version that the node reports in its status and metrics. The `kontiki` program adds its
+    /// commit here, so that this crate need not be compiled for each commit.
     #[doc(hidden)]
     pub fn version(mut self, version: &'static str) -> Self {
         self.options.version = Some(version);
         self
     }
 
-    /// Names the function that makes the node's [`Dial`], for its connections to other nodes. `kontiki local` uses it to cut and
-    /// delay links.
+    /// Names the function that makes the node's [`Dial`], for its connections to other nodes.
+    /// `kontiki local` uses it to cut and delay links.
     #[doc(hidden)]
     pub fn dial_with(mut self, make: fn() -> Arc<dyn Dial>) -> Self {
         self.options.dial = Some(make);
@@ -399,21 +438,24 @@ impl NodeBuilder {
         &self.options
     }
 
-    /// Starts the node. It serves as soon as its partitions have leaders, which for a single node is within about a second, or
-    /// two at its first start on a fixed port. [`Node::ready`] waits for that, and calls through its client wait automatically.
+    /// Starts the node. It serves as soon as its partitions have leaders, which for a single node
+    /// is within about a second, or two at its first start on a fixed port. [`Node::ready`] waits
+    /// for that, and calls through its client wait automatically.
     ///
-    /// Must be called inside a tokio runtime with time and I/O enabled. Errors: `Config` (invalid options, an address in
-    /// use, an exposed port without credentials), `Storage` (a directory that is foreign, damaged, locked, unreadable, or on a full disk).
+    /// Must be called inside a tokio runtime with time and I/O enabled. Errors: `Config` (invalid
+    /// options, an address in use, an exposed port without credentials), `Storage` (a directory
+    /// that is foreign, damaged, locked, unreadable, or on a full disk).
     ///
     /// On a multi-threaded runtime, the node gets [threads of its own](NodeBuilder::threads).
     ///
-    /// It first waits for nodes of this process that were just dropped or are stopping, because they may still hold the
-    /// directory or ports that this node needs.
+    /// It first waits for nodes of this process that were just dropped or are stopping, because
+    /// they may still hold the directory or ports that this node needs.
     pub async fn start(self) -> Result<Node, Error> {
         Node::start(self.finish()?).await
     }
 
-    /// Starts the node in an environment that the caller supplies, and always on the caller's runtime. For tests.
+    /// Starts the node in an environment that the caller supplies, and always on the caller's
+    /// runtime. For tests.
     #[doc(hidden)]
     pub async fn start_in(self, env: crate::base::env::Env) -> Result<Node, Error> {
         Node::start_in(env, self.finish()?).await
@@ -421,7 +463,10 @@ impl NodeBuilder {
 
     fn finish(self) -> Result<NodeOptions, Error> {
         if self.is_listen_empty {
-            return Err(Error::new(ErrorKind::Config, "listen is empty; give host:port, such as 127.0.0.1:7601"));
+            return Err(Error::new(
+                ErrorKind::Config,
+                "listen is empty; give host:port, such as 127.0.0.1:7601",
+            ));
         }
         Ok(self.options)
     }
@@ -437,7 +482,10 @@ mod tests {
     /// Returns, for each setting, whether it keeps its default value on a small volume.
     fn kept(builder: &NodeBuilder) -> [bool; 2] {
         let fitted = volume::fit(builder.options(), 512 * MIB);
-        [fitted.log.segment_bytes == LogOptions::default().segment_bytes, fitted.log_retention == LogRetention::default()]
+        [
+            fitted.log.segment_bytes == LogOptions::default().segment_bytes,
+            fitted.log_retention == LogRetention::default(),
+        ]
     }
 
     #[test]

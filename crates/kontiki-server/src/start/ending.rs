@@ -1,6 +1,6 @@
-//! Tracks the nodes of this process that are shutting down in the background, because they were dropped or the caller of
-//! `stop` did not wait. They hold their directory and ports a moment longer, and a node that is started in their place
-//! waits for them.
+//! Tracks the nodes of this process that are shutting down in the background, because they were
+//! dropped or the caller of `stop` did not wait. They hold their directory and ports a moment
+//! longer, and a node that is started in their place waits for them.
 
 use std::time::Duration;
 
@@ -8,16 +8,17 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// One token per node that is shutting down, cancelled when it has finished. Finished ones are pruned, so the list stays
-/// small.
+/// One token per node that is shutting down, cancelled when it has finished. Finished ones are
+/// pruned, so the list stays small.
 static LEAVING: Mutex<Vec<CancellationToken>> = Mutex::new(Vec::new());
 
-/// How long a start waits for other nodes to shut down, which is much longer than a shutdown takes. After this time, a stuck node
-/// shows up as an error about the directory or port that it still holds.
+/// How long a start waits for other nodes to shut down, which is much longer than a shutdown takes.
+/// After this time, a stuck node shows up as an error about the directory or port that it still
+/// holds.
 const LEFT_WITHIN: Duration = Duration::from_secs(10);
 
-/// Registers a node that has begun shutting down. It counts as finished when the guard is dropped, even if that happens
-/// because its runtime has shut down.
+/// Registers a node that has begun shutting down. It counts as finished when the guard is dropped,
+/// even if that happens because its runtime has shut down.
 pub(crate) fn begin() -> DropGuard {
     let ended = CancellationToken::new();
     register(ended.clone());
@@ -30,7 +31,8 @@ fn register(ended: CancellationToken) {
     leaving.push(ended);
 }
 
-/// A start on the node's own threads. If it fails or is cancelled, the node counts as shutting down until those threads have ended.
+/// A start on the node's own threads. If it fails or is cancelled, the node counts as shutting down
+/// until those threads have ended.
 pub(crate) struct UnfinishedStart(Option<CancellationToken>);
 
 impl UnfinishedStart {
@@ -58,6 +60,8 @@ pub(crate) async fn wait() {
         }
     };
     if timeout(LEFT_WITHIN, all).await.is_err() {
-        tracing::warn!("a node that was dropped in this process has not ended within {LEFT_WITHIN:?}");
+        tracing::warn!(
+            "a node that was dropped in this process has not ended within {LEFT_WITHIN:?}"
+        );
     }
 }

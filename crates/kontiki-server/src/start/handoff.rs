@@ -1,8 +1,9 @@
 //! The endpoint through which the host calls a node that has its own threads.
 //!
-//! A call that is polled by the host also spawns its tasks and opens its connections there. If it coordinated a transaction, for
-//! example, a busy host would hold that transaction's locks. So calls move to the node's threads, except for those that no other
-//! caller waits for and that a change of threads would slow down: reads, streams and plain puts.
+//! A call that is polled by the host also spawns its tasks and opens its connections there. If it
+//! coordinated a transaction, for example, a busy host would hold that transaction's locks. So
+//! calls move to the node's threads, except for those that no other caller waits for and that a
+//! change of threads would slow down: reads, streams and plain puts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use kontiki_client::{
-    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeRequest, NodeResponse, NodeStatus,
+    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Joined, NodeRequest, NodeResponse,
+    NodeStatus,
 };
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::command::Route;
@@ -22,8 +24,8 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
-    Reply, SessionId, Version, Write, WriteReply, pinned,
+    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId,
+    PartitionMap, Read, ReadLevel, ReadReply, Reply, SessionId, Version, Write, WriteReply, pinned,
 };
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -36,15 +38,22 @@ pub(super) struct Handoff {
 }
 
 impl Handoff {
-    /// Runs a call on the node's threads. `late` builds the error for a call whose runtime shuts down.
-    fn moved<T: Send + 'static>(&self, late: fn(&'static str) -> CallError, call: Answer<T>) -> Answer<T> {
+    /// Runs a call on the node's threads. `late` builds the error for a call whose runtime shuts
+    /// down.
+    fn moved<T: Send + 'static>(
+        &self,
+        late: fn(&'static str) -> CallError,
+        call: Answer<T>,
+    ) -> Answer<T> {
         if self.local.contact() == Contact::Over {
             // A stopped node refuses the call at once, so the caller knows that it was not applied.
             return call;
         }
         let runtime = self.runtime.clone();
         Box::pin(async move {
-            let task = AbortOnDropHandle::new(runtime.spawn(kontiki_observe::inherit(call).in_current_span()));
+            let task = AbortOnDropHandle::new(
+                runtime.spawn(kontiki_observe::inherit(call).in_current_span()),
+            );
             task.await.unwrap_or_else(|_| Err(late("the node was stopped meanwhile")))
         })
     }
@@ -77,7 +86,13 @@ impl Endpoint for Handoff {
         self.commit_among(route, txn, Vec::new(), timeout)
     }
 
-    fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
+    fn commit_among(
+        &self,
+        route: Route,
+        txn: Txn,
+        others: Vec<PartitionId>,
+        timeout: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
         let is_one_key = matches!(txn.write.ops[..], [Op::Put { .. } | Op::Delete { .. }]);
         let is_plain = is_one_key && txn.write.conditions.is_empty() && txn.otherwise.is_none();
         let call = self.local.commit_among(route, txn, others, timeout);
@@ -85,15 +100,33 @@ impl Endpoint for Handoff {
     }
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
-        Some(Arc::new(Self { local: self.local.on_behalf(callers)?, runtime: self.runtime.clone() }))
+        Some(Arc::new(Self {
+            local: self.local.on_behalf(callers)?,
+            runtime: self.runtime.clone(),
+        }))
     }
 
     inline! {
         fn read(route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply>;
-        fn read_in_turn(route: Route, level: ReadLevel, read: Read, turn: TurnRequest, timeout: Duration) -> Answer<(ReadReply, Vec<u32>)>;
-        fn validate(route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>>;
+        fn read_in_turn(
+            route: Route,
+            level: ReadLevel,
+            read: Read,
+            turn: TurnRequest,
+            timeout: Duration,
+        ) -> Answer<(ReadReply, Vec<u32>)>;
+        fn validate(
+            route: Route,
+            reads: Vec<ReadRange>,
+            timeout: Duration,
+        ) -> Answer<Option<Version>>;
         fn key_ttl(route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>>;
-        fn lifetimes(route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes>;
+        fn lifetimes(
+            route: Route,
+            range: KeyRange,
+            at: Version,
+            timeout: Duration,
+        ) -> Answer<Lifetimes>;
         fn watch(route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>>;
         fn audit(after: u64, follow: bool, timeout: Duration) -> Answer<Answers<AuditRow>>;
         fn maps(timeout: Duration) -> Answer<Answers<PartitionMap>>;

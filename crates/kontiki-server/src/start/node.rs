@@ -5,7 +5,8 @@
 //!   stop:  not ready ─> hand leaderships over ─> loops, services ─> upkeep ─> connections cut ─> groups ─> directory ─> threads
 //! ```
 //!
-//! Nothing here terminates the host process. Every failure is an error of [`NodeBuilder::start`](crate::NodeBuilder::start) or a fault in [`Node::status`].
+//! Nothing here terminates the host process. Every failure is an error of
+//! [`NodeBuilder::start`](crate::NodeBuilder::start) or a fault in [`Node::status`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ use crate::state::status;
 /// How often readiness is checked for callers of [`Node::ready`].
 const READY_EVERY: Duration = Duration::from_millis(10);
 
-/// A running node. Dropping it stops it immediately, without transferring its leaderships. [`Node::stop`] stops it
-/// gracefully.
+/// A running node. Dropping it stops it immediately, without transferring its leaderships.
+/// [`Node::stop`] stops it gracefully.
 pub struct Node {
     parts: Assembled,
     threads: Threads,
@@ -43,7 +44,10 @@ pub struct Node {
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("id", &self.id()).field("addr", &self.parts.addr).finish_non_exhaustive()
+        f.debug_struct("Node")
+            .field("id", &self.id())
+            .field("addr", &self.parts.addr)
+            .finish_non_exhaustive()
     }
 }
 
@@ -52,7 +56,8 @@ impl Node {
     pub(super) async fn start(options: NodeOptions) -> Result<Self, Error> {
         ending::wait().await;
         // The program may change its working directory later.
-        let data_dir = std::path::absolute(&options.data_dir).unwrap_or_else(|_| options.data_dir.clone());
+        let data_dir =
+            std::path::absolute(&options.data_dir).unwrap_or_else(|_| options.data_dir.clone());
         let options = NodeOptions { data_dir, ..options };
         let mut env = Env::production();
         if let Some(make) = options.dial {
@@ -70,7 +75,12 @@ impl Node {
         let parts = match task.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(started) => started?,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            Err(Err(_)) => return Err(Error::new(ErrorKind::Stopped, "the runtime has shut down while the node was starting")),
+            Err(Err(_)) => {
+                return Err(Error::new(
+                    ErrorKind::Stopped,
+                    "the runtime has shut down while the node was starting",
+                ));
+            }
         };
         unfinished.finish();
         Ok(Self { parts, threads })
@@ -80,16 +90,20 @@ impl Node {
         Ok(Self { parts: Self::boxed_start(env, options, None).await?, threads: Threads::Shared })
     }
 
-    /// Boxes the start future, which contains all loops and services. As an `async fn` it would be compiled in each crate that
-    /// awaits it. Boxed, it is compiled only once.
+    /// Boxes the start future, which contains all loops and services. As an `async fn` it would be
+    /// compiled in each crate that awaits it. Boxed, it is compiled only once.
     #[inline(never)]
-    fn boxed_start(env: Env, options: NodeOptions, own: Option<OwnRuntime>) -> BoxFuture<'static, Result<Assembled, Error>> {
+    fn boxed_start(
+        env: Env,
+        options: NodeOptions,
+        own: Option<OwnRuntime>,
+    ) -> BoxFuture<'static, Result<Assembled, Error>> {
         Box::pin(assemble(env, options, own))
     }
 
-    /// Waits until the node has received its replicas and they have caught up with their leaders. For a new node, that
-    /// includes copying their data. Afterwards, only a fault on the node itself makes it unready. On timeout, it returns
-    /// `Unavailable` with what was still missing.
+    /// Waits until the node has received its replicas and they have caught up with their leaders.
+    /// For a new node, that includes copying their data. Afterwards, only a fault on the node
+    /// itself makes it unready. On timeout, it returns `Unavailable` with what was still missing.
     pub async fn ready(&self, within: Duration) -> Result<(), Error> {
         let waited = timeout(within, async {
             while !self.parts.this.standing.is_ready() {
@@ -97,25 +111,34 @@ impl Node {
             }
         });
         waited.await.map_err(|_| {
-            let why = self.parts.this.standing.not_ready().unwrap_or_else(|| "it became ready just now".to_owned());
-            let message = format!("{} is not ready after {} ms: {why}", self.id(), within.as_millis());
+            let why = self
+                .parts
+                .this
+                .standing
+                .not_ready()
+                .unwrap_or_else(|| "it became ready just now".to_owned());
+            let message =
+                format!("{} is not ready after {} ms: {why}", self.id(), within.as_millis());
             Error::new(ErrorKind::Unavailable, message)
         })
     }
 
     /// Checks whether the cluster would keep serving without this node. See [`Client::can_stop`].
     ///
-    /// That is never so for a node that holds the only replica of a partition. Stop a single node without waiting for this check.
+    /// That is never so for a node that holds the only replica of a partition. Stop a single node
+    /// without waiting for this check.
     pub async fn can_stop(&self) -> Result<StopCheck, Error> {
         self.parts.clients.host.can_stop(&[self.id()]).await
     }
 
-    /// Stops the node gracefully. It transfers its leaderships to nodes that can take them immediately, refuses new
-    /// requests, briefly lets running ones finish, and releases the data directory. A single node first records the time that
-    /// its TTLs have run, and spends up to two seconds on overdue upkeep, such as removing old versions.
+    /// Stops the node gracefully. It transfers its leaderships to nodes that can take them
+    /// immediately, refuses new requests, briefly lets running ones finish, and releases the data
+    /// directory. A single node first records the time that its TTLs have run, and spends up to two
+    /// seconds on overdue upkeep, such as removing old versions.
     ///
-    /// Usually takes well under two seconds, and under fifteen if the disk hangs. In that case the directory is
-    /// released once the disk responds. Idempotent, and runs to completion even if the caller stops waiting.
+    /// Usually takes well under two seconds, and under fifteen if the disk hangs. In that case the
+    /// directory is released once the disk responds. Idempotent, and runs to completion even if the
+    /// caller stops waiting.
     pub async fn stop(&self) {
         let Some(running) = self.parts.running.lock().take() else { return };
         if running.stop().await.is_ok() {
@@ -123,22 +146,28 @@ impl Node {
         }
     }
 
-    /// Leaves the cluster for good: moves this node's replicas to other nodes, waits until it is no longer a member, and stops.
-    /// Call it instead of [`Node::stop`] if the data directory will not come back. Afterwards, the directory can be deleted.
+    /// Leaves the cluster for good: moves this node's replicas to other nodes, waits until it is no
+    /// longer a member, and stops. Call it instead of [`Node::stop`] if the data directory will not
+    /// come back. Afterwards, the directory can be deleted.
     ///
-    /// If the other nodes cannot hold the replicas, the node serves on, and waits for a replacement to join. Several nodes may leave
-    /// at once. Finish your own calls first, because a cluster with a secret refuses the client of a node that has left.
+    /// If the other nodes cannot hold the replicas, the node serves on, and waits for a replacement
+    /// to join. Several nodes may leave at once. Finish your own calls first, because a cluster
+    /// with a secret refuses the client of a node that has left.
     ///
-    /// If the directory is started again with [`join`](crate::NodeBuilder::join), it joins the same cluster as a new node.
+    /// If the directory is started again with [`join`](crate::NodeBuilder::join), it joins the same
+    /// cluster as a new node.
     ///
     /// # Errors
     ///
-    /// An error does not stop the node, so call this again or call [`Node::stop`]. Once the cluster has accepted the request, it
-    /// goes on moving the replicas, even if this call fails or is dropped.
+    /// An error does not stop the node, so call this again or call [`Node::stop`]. Once the cluster
+    /// has accepted the request, it goes on moving the replicas, even if this call fails or is
+    /// dropped.
     ///
-    /// - `Unavailable` if the node has not left `within` this time. The message says what it was waiting for.
+    /// - `Unavailable` if the node has not left `within` this time. The message says what it was
+    ///   waiting for.
     /// - `Stopped` if the node was stopped first.
-    /// - `Storage` if its data directory is [lost](Node::lost), or is not the one that the cluster knows.
+    /// - `Storage` if its data directory is [lost](Node::lost), or is not the one that the cluster
+    ///   knows.
     #[doc(alias = "decommission", alias = "drain")]
     pub async fn leave(&self, within: Duration) -> Result<(), Error> {
         let this = &self.parts.this;
@@ -154,9 +183,9 @@ impl Node {
 
 /// Access to a running node.
 impl Node {
-    /// Returns an in-process client. It reaches this node by function calls and other nodes over the network. After this
-    /// node has stopped, the client continues with the other nodes. If none of them serves, its calls fail quickly with
-    /// `ErrorKind::Stopped`.
+    /// Returns an in-process client. It reaches this node by function calls and other nodes over
+    /// the network. After this node has stopped, the client continues with the other nodes. If none
+    /// of them serves, its calls fail quickly with `ErrorKind::Stopped`.
     pub fn client(&self) -> Client {
         self.parts.clients.host.clone()
     }
@@ -167,8 +196,8 @@ impl Node {
         self.parts.clients.host = client;
     }
 
-    /// Returns the address on which the node listens for gRPC, with the port that was actually bound. The port is 0 if the
-    /// node was started without [`listen`](crate::NodeBuilder::listen).
+    /// Returns the address on which the node listens for gRPC, with the port that was actually
+    /// bound. The port is 0 if the node was started without [`listen`](crate::NodeBuilder::listen).
     pub fn addr(&self) -> &str {
         &self.parts.addr
     }
@@ -178,17 +207,22 @@ impl Node {
         self.parts.http_addr.as_deref()
     }
 
-    /// Lets `pages` answer the requests for `/` on the HTTP port, from callers that may read `/metrics`. Only the first call has
-    /// an effect. The `kontiki` program passes its web console here, so that this crate need not depend on the console.
+    /// Lets `pages` answer the requests for `/` on the HTTP port, from callers that may read
+    /// `/metrics`. Only the first call has an effect. The `kontiki` program passes its web console
+    /// here, so that this crate need not depend on the console.
     #[doc(hidden)]
     pub fn serve_pages(
         &self,
-        pages: impl Fn(&::http::Request<()>) -> BoxFuture<'static, ::http::Response<bytes::Bytes>> + Send + Sync + 'static,
+        pages: impl Fn(&::http::Request<()>) -> BoxFuture<'static, ::http::Response<bytes::Bytes>>
+        + Send
+        + Sync
+        + 'static,
     ) {
         let _ = self.parts.probes.pages.set(Box::new(pages));
     }
 
-    /// Returns the address on which the node serves etcd clients, if any. If there are several, returns the first.
+    /// Returns the address on which the node serves etcd clients, if any. If there are several,
+    /// returns the first.
     pub fn etcd_addr(&self) -> Option<&str> {
         self.parts.etcd_addr.as_deref()
     }
@@ -203,7 +237,8 @@ impl Node {
         status::now(&self.parts.this)
     }
 
-    /// Returns what is wrong with the cluster as this node sees it, the most urgent first. `kontiki doctor` prints the same list.
+    /// Returns what is wrong with the cluster as this node sees it, the most urgent first.
+    /// `kontiki doctor` prints the same list.
     pub async fn problems(&self) -> Result<Vec<Problem>, Error> {
         self.parts.clients.host.problems().await
     }
@@ -214,65 +249,82 @@ impl Node {
         self.parts.this.problems.note("program", [problem.on(self.id())]);
     }
 
-    /// Returns the node's metrics in the Prometheus text format 0.0.4, as `/metrics` serves them. Use it to serve them from
-    /// your own HTTP endpoint. It needs no port and checks no permission.
+    /// Returns the node's metrics in the Prometheus text format 0.0.4, as `/metrics` serves them.
+    /// Use it to serve them from your own HTTP endpoint. It needs no port and checks no permission.
     pub fn metrics(&self) -> String {
         status::metrics_text(&self.parts.this, Form::Text)
     }
 
-    /// Returns a function that sets the metrics of scheduled backups: their interval, and the time of the newest one. It exists
-    /// for `kontiki-backup`, on which this crate cannot depend.
+    /// Returns a function that sets the metrics of scheduled backups: their interval, and the time
+    /// of the newest one. It exists for `kontiki-backup`, on which this crate cannot depend.
     #[doc(hidden)]
     pub fn backup_gauges(&self) -> Arc<dyn Fn(Duration, Option<SystemTime>) + Send + Sync> {
         let gauges = self.parts.this.metrics.backups.clone();
         Arc::new(move |interval: Duration, newest: Option<SystemTime>| gauges.set(interval, newest))
     }
 
-    /// Like [`Node::backup_gauges`], but sets the schedule's problems, and the time of its newest proven backup.
+    /// Like [`Node::backup_gauges`], but sets the schedule's problems, and the time of its newest
+    /// proven backup.
     #[doc(hidden)]
     pub fn backup_findings(&self) -> Arc<dyn Fn(Vec<Problem>, Option<SystemTime>) + Send + Sync> {
         let backups = self.parts.this.metrics.backups.clone();
-        Arc::new(move |problems: Vec<Problem>, proven: Option<SystemTime>| backups.set_findings(problems, proven))
+        Arc::new(move |problems: Vec<Problem>, proven: Option<SystemTime>| {
+            backups.set_findings(problems, proven)
+        })
     }
 
-    /// Returns why the node as a whole has failed, if it has. Individual replicas that have stopped are reported by
-    /// [`Node::status`].
+    /// Returns why the node as a whole has failed, if it has. Individual replicas that have stopped
+    /// are reported by [`Node::status`].
     pub fn fault(&self) -> Option<String> {
         self.parts.this.standing.fault()
     }
 
-    /// Waits until the data directory is deleted, moved or replaced while the node runs, and returns the reason. The node then no
-    /// longer takes part in the cluster, and must be restarted. With an empty directory, it joins as a new node.
+    /// Waits until the data directory is deleted, moved or replaced while the node runs, and
+    /// returns the reason. The node then no longer takes part in the cluster, and must be
+    /// restarted. With an empty directory, it joins as a new node.
     ///
-    /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a new node. In that case, stop
-    /// the node and start it again with the same options. That happens when a former member has been
-    /// [readmitted](Client::readmit), when the cluster completes a [leave](Node::leave) that a restart had interrupted, and when a
-    /// node without data discovers a cluster that it should join, such as one that expects a member at its address.
+    /// This also returns, with the kind `Unavailable`, if the next start will join the cluster as a
+    /// new node. In that case, stop the node and start it again with the same options. That happens
+    /// when a former member has been [readmitted](Client::readmit), when the cluster completes a
+    /// [leave](Node::leave) that a restart had interrupted, and when a node without data discovers
+    /// a cluster that it should join, such as one that expects a member at its address.
     ///
-    /// It also returns if a copy of the directory runs elsewhere. The message then explains how to proceed.
+    /// It also returns if a copy of the directory runs elsewhere. The message then explains how to
+    /// proceed.
     pub async fn lost(&self) -> Error {
         let standing = &self.parts.this.standing;
         let why = standing.lost().await;
-        Error::new(if standing.has(Cause::StartsAgain) { ErrorKind::Unavailable } else { ErrorKind::Storage }, why)
+        Error::new(
+            if standing.has(Cause::StartsAgain) {
+                ErrorKind::Unavailable
+            } else {
+                ErrorKind::Storage
+            },
+            why,
+        )
     }
 
-    /// The replicas, for tools that observe a node from inside its process; `None` once it has stopped. Holding them
-    /// keeps the data directory open.
+    /// The replicas, for tools that observe a node from inside its process; `None` once it has
+    /// stopped. Holding them keeps the data directory open.
     #[doc(hidden)]
     pub fn groups(&self) -> Option<Arc<Groups>> {
         self.parts.this.replicas.groups()
     }
 
-    /// The node's copy of the partition map, even if it withholds the map from callers. For the simulator's invariants.
+    /// The node's copy of the partition map, even if it withholds the map from callers. For the
+    /// simulator's invariants.
     #[doc(hidden)]
     pub fn held_map(&self) -> PartitionMap {
         Arc::unwrap_or_clone(self.parts.this.standing.advertised_map())
     }
 
-    /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and `recover`, whose node is the
-    /// only voter.
+    /// Revokes the certificate keys of nodes that a former cluster had removed. For `restore` and
+    /// `recover`, whose node is the only voter.
     #[doc(hidden)]
-    pub async fn revoke_node_keys(&self, keys: &BTreeMap<Fingerprint, NodeId>) -> Result<(), Error> {
+    pub async fn revoke_node_keys(
+        &self,
+        keys: &BTreeMap<Fingerprint, NodeId>,
+    ) -> Result<(), Error> {
         if !keys.is_empty() {
             access_change::revoke_keys(&self.parts.this, keys).await?;
         }

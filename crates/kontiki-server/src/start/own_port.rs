@@ -1,7 +1,9 @@
-//! Finds out where a listed address leads, before the node has an identity. A probe connects and sends nothing. A node that is
-//! looking for itself answers with the store id of its directory, and other nodes close the connection.
+//! Finds out where a listed address leads, before the node has an identity. A probe connects and
+//! sends nothing. A node that is looking for itself answers with the store id of its directory, and
+//! other nodes close the connection.
 //!
-//! **Invariant:** a node listens before it probes. So of two nodes behind one name, at least one finds the other.
+//! **Invariant:** a node listens before it probes. So of two nodes behind one name, at least one
+//! finds the other.
 
 use std::convert::Infallible;
 use std::io;
@@ -18,9 +20,11 @@ use crate::base::env::{Listen, Listener};
 
 /// How long a node waits for a lookup, and for the answer to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the port waits for a request before it treats a connection as a probe. Other callers send a request at once.
+/// How long the port waits for a request before it treats a connection as a probe. Other callers
+/// send a request at once.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
-/// This many probes in a row must lead to this node, because a load balancer may choose it by chance.
+/// This many probes in a row must lead to this node, because a load balancer may choose it by
+/// chance.
 const REPEATS: u32 = 16;
 
 /// Where a connection has led.
@@ -53,25 +57,35 @@ pub(super) struct Prober<'a> {
 }
 
 impl Prober<'_> {
-    /// Returns whether an address leads to this node's port. This recognizes the node even if it is listed by a host name instead
-    /// of its IP address, by a short name, or by a forwarded port.
+    /// Returns whether an address leads to this node's port. This recognizes the node even if it is
+    /// listed by a host name instead of its IP address, by a short name, or by a forwarded port.
     pub(super) async fn leads_here(self, addr: &str) -> bool {
         self.probe(addr).await == Destination::ThisNode
     }
 
-    /// Finds out whether an address leads both to this node and to others, as the name of a headless service does.
+    /// Finds out whether an address leads both to this node and to others, as the name of a
+    /// headless service does.
     pub(super) async fn sharing(self, addr: &str) -> Sharing {
         let ips = self.addresses(addr).await;
-        let targets = if ips.is_empty() { vec![addr.to_owned()] } else { ips.iter().map(SocketAddr::to_string).collect() };
+        let targets = if ips.is_empty() {
+            vec![addr.to_owned()]
+        } else {
+            ips.iter().map(SocketAddr::to_string).collect()
+        };
         let found = join_all(targets.iter().map(|target| self.probe_repeatedly(target))).await;
         let has = |destination| found.contains(&destination);
-        if has(Destination::Several) || (has(Destination::ThisNode) && has(Destination::AnotherProcess)) {
+        if has(Destination::Several)
+            || (has(Destination::ThisNode) && has(Destination::AnotherProcess))
+        {
             return Sharing::Proven;
         }
 
-        // One machine may have several interfaces, a loopback address, and an address of each family.
-        let leading = |to| ips.iter().zip(&found).filter(move |(_, led)| **led == to).map(|(ip, _)| *ip);
-        let own: Vec<_> = leading(Destination::ThisNode).filter(|ip| !ip.ip().is_loopback()).collect();
+        // One machine may have several interfaces, a loopback address, and an address of each
+        // family.
+        let leading =
+            |to| ips.iter().zip(&found).filter(move |(_, led)| **led == to).map(|(ip, _)| *ip);
+        let own: Vec<_> =
+            leading(Destination::ThisNode).filter(|ip| !ip.ip().is_loopback()).collect();
         let unanswered: Vec<_> = leading(Destination::Nowhere).collect();
         for ip in unanswered {
             if own.iter().any(|own| own.is_ipv4() == ip.is_ipv4()) && !self.is_local(ip).await {
@@ -81,7 +95,8 @@ impl Prober<'_> {
         Sharing::No
     }
 
-    /// Returns the loopback address to which a host name other than `localhost` leads on this machine.
+    /// Returns the loopback address to which a host name other than `localhost` leads on this
+    /// machine.
     pub(super) async fn loopback_of(self, addr: &str) -> Option<SocketAddr> {
         self.addresses(addr).await.into_iter().find(|ip| ip.ip().is_loopback())
     }
@@ -118,10 +133,17 @@ impl Prober<'_> {
 
     async fn probe(self, addr: &str) -> Destination {
         let probing = async {
-            let Ok(mut connection) = self.dial.dial(addr.to_owned()).await else { return Destination::Nowhere };
+            let Ok(mut connection) = self.dial.dial(addr.to_owned()).await else {
+                return Destination::Nowhere;
+            };
             let mut told = StoreId::default();
-            let is_told = connection.shutdown().await.is_ok() && connection.read_exact(&mut told.0).await.is_ok();
-            if is_told && told == self.store { Destination::ThisNode } else { Destination::AnotherProcess }
+            let is_told = connection.shutdown().await.is_ok()
+                && connection.read_exact(&mut told.0).await.is_ok();
+            if is_told && told == self.store {
+                Destination::ThisNode
+            } else {
+                Destination::AnotherProcess
+            }
         };
         timeout(PROBE_TIMEOUT, probing).await.unwrap_or(Destination::Nowhere)
     }

@@ -1,5 +1,5 @@
-//! The parts of a running node, and how they are stopped: in order, within time limits, even if the caller stops
-//! waiting.
+//! The parts of a running node, and how they are stopped: in order, within time limits, even if the
+//! caller stops waiting.
 //!
 //! ```text
 //!   Running ─ tasks (loops, services)
@@ -33,17 +33,18 @@ use crate::state::map::MapCopy;
 use crate::state::this_node::ThisNode;
 use crate::transport::Peers;
 
-/// The time limit for transferring leaderships. A transfer saves the other nodes an election timeout, but a stop must be
-/// quick.
+/// The time limit for transferring leaderships. A transfer saves the other nodes an election
+/// timeout, but a stop must be quick.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long calls in flight may continue when the node stops.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(200);
-/// The time limit for the final flush. It only saves the next start a replay, because acknowledged writes are in the log.
+/// The time limit for the final flush. It only saves the next start a replay, because acknowledged
+/// writes are in the log.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a task may take to finish after it is cancelled.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a stop waits for the replicas and for disk work in progress, such as a flush. The directory cannot be reopened until
-/// they have finished.
+/// How long a stop waits for the replicas and for disk work in progress, such as a flush. The
+/// directory cannot be reopened until they have finished.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval while waiting for something to finish.
 const POLL_EVERY: Duration = Duration::from_millis(5);
@@ -59,11 +60,13 @@ pub(crate) struct Running {
     alive: Alive,
 }
 
-/// Dropped when the node has ended. That signals the end, and releases the node's own threads if it has any.
+/// Dropped when the node has ended. That signals the end, and releases the node's own threads if it
+/// has any.
 type Alive = (DropGuard, Option<TaskTrackerToken>);
 
-/// The replicas, and the engine, log and directory below them. The engine and the log are each stored with the `Arc` reference
-/// count that they had before the replicas were opened. They can be closed once their counts are back at those values.
+/// The replicas, and the engine, log and directory below them. The engine and the log are each
+/// stored with the `Arc` reference count that they had before the replicas were opened. They can be
+/// closed once their counts are back at those values.
 pub(crate) struct Ground {
     pub(crate) groups: Arc<Groups>,
     exec: Arc<CountedExec>,
@@ -91,15 +94,24 @@ impl Ground {
         };
         let fitted = volume::fit(options, volume_bytes);
 
-        let memtable_bytes = staggered(identity.node, settings.memory.engine.memtable_bytes.min(fitted.memtable_bytes_max));
+        let memtable_bytes = staggered(
+            identity.node,
+            settings.memory.engine.memtable_bytes.min(fitted.memtable_bytes_max),
+        );
         let opening = dir.clone();
         let engine_options = RocksOptions { memtable_bytes, ..settings.memory.engine.clone() };
         let engine = env.blocking(move || opening.engine(&engine_options)).await?;
-        let engine = engine.map_err(|fault| in_dir(dir.as_ref(), "the storage engine cannot be opened", fault))?;
+        let engine = engine
+            .map_err(|fault| in_dir(dir.as_ref(), "the storage engine cannot be opened", fault))?;
         let opening = dir.clone();
         let log = env.blocking(move || opening.log()).await?;
-        let log =
-            log.map_err(|error| in_dir(dir.as_ref(), "the log cannot be opened", Fault::io("opening its directory", error)))?;
+        let log = log.map_err(|error| {
+            in_dir(
+                dir.as_ref(),
+                "the log cannot be opened",
+                Fault::io("opening its directory", error),
+            )
+        })?;
 
         let of = engine.clone();
         let known = map.clone();
@@ -131,12 +143,18 @@ impl Ground {
             exec: exec.clone(),
             effects: Arc::new(move |_, effect| match effect {
                 // After either change, the node must check again which replicas it should hold.
-                Effect::MapChanged | Effect::DescriptorChanged(_) => changed.send_modify(|count| *count += 1),
+                Effect::MapChanged | Effect::DescriptorChanged(_) => {
+                    changed.send_modify(|count| *count += 1)
+                }
                 // `Groups` handles these itself.
-                Effect::Born(_) | Effect::Absorbed(..) | Effect::CheckBegun | Effect::CheckEnded => {}
+                Effect::Born(_)
+                | Effect::Absorbed(..)
+                | Effect::CheckBegun
+                | Effect::CheckEnded => {}
             }),
             options: options.raft.clone(),
-            // Trimming a log requires a flush, so stagger the size limits to keep the nodes from all flushing at once.
+            // Trimming a log requires a flush, so stagger the size limits to keep the nodes from
+            // all flushing at once.
             retention: LogRetention {
                 bytes_per_group: identity.node.staggered(fitted.log_retention.bytes_per_group),
                 node_bytes: identity.node.staggered(fitted.log_retention.node_bytes),
@@ -146,9 +164,11 @@ impl Ground {
             snapshots: fitted.snapshots,
         };
         let groups = Groups::open(config).await;
-        let groups = groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
+        let groups =
+            groups.map_err(|fault| in_dir(dir.as_ref(), "the replicas cannot be opened", fault))?;
 
-        // Keep extra log for lagging nodes only with the default retention, so that limits set by an operator are never exceeded.
+        // Keep extra log for lagging nodes only with the default retention, so that limits set by
+        // an operator are never exceeded.
         if options.log_retention.is_none() {
             groups.keep_log_for_catch_up(options.dead_after);
         }
@@ -164,8 +184,8 @@ impl Ground {
         // Waiting does not help if the disk hangs.
         let close_timeout = if groups.disk_hang().is_some() { END_TIMEOUT } else { SETTLE_TIMEOUT };
 
-        // Wait for the replicas to stop, which may be slow on a busy machine. A process that exits while they still use the
-        // engine can abort in RocksDB.
+        // Wait for the replicas to stop, which may be slow on a busy machine. A process that exits
+        // while they still use the engine can abort in RocksDB.
         let deadline = Instant::now() + END_TIMEOUT + close_timeout;
         if timeout_at(deadline, groups.shutdown()).await.is_err() {
             tracing::warn!("the replicas did not stop in time; they are left to the runtime");
@@ -179,7 +199,11 @@ impl Ground {
             }
         });
         if closed.await.is_err() {
-            let user = if settled.is_err() { "the disk is slow, and work on it is" } else { "the replicas are" };
+            let user = if settled.is_err() {
+                "the disk is slow, and work on it is"
+            } else {
+                "the replicas are"
+            };
             tracing::warn!("{user} still using the data directory; it is released when that ends");
         }
 
@@ -198,9 +222,10 @@ fn staggered(node: NodeId, most: usize) -> usize {
     usize::try_from(node.staggered(most as u64)).unwrap_or(most)
 }
 
-/// Reads the map from this node's replica of the system partition, if it has one. This must happen before any replica is opened,
-/// because replicas vote and must know each node's store id from the first message on. Otherwise a node that has lost its disk
-/// would briefly be trusted, and could help elect a leader that lacks acknowledged entries.
+/// Reads the map from this node's replica of the system partition, if it has one. This must happen
+/// before any replica is opened, because replicas vote and must know each node's store id from the
+/// first message on. Otherwise a node that has lost its disk would briefly be trusted, and could
+/// help elect a leader that lacks acknowledged entries.
 fn learn(engine: Arc<dyn Engine>, map: &MapCopy) {
     // A read error is a fault of that replica, which is reported when the replica is opened.
     if let Ok(Some(system)) = Machine::open(engine, PartitionId::SYSTEM)
@@ -214,21 +239,33 @@ fn learn(engine: Arc<dyn Engine>, map: &MapCopy) {
 fn in_dir(dir: &dyn DataDir, what: &str, fault: Fault) -> Error {
     let advice = match &fault {
         _ if fault.is_disk_full() => Fault::DISK_FULL_ADVICE.to_owned(),
-        Fault::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => "check that disk".to_owned(),
+        Fault::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
+            "check that disk".to_owned()
+        }
         Fault::Io { .. } | Fault::Corrupt { .. } => {
-            let replace = "do not start it again as it is: move the directory away, and bring the node back under a new id";
+            let replace = "do not start it again as it is: move the directory away, and bring the \
+                           node back under a new id";
             // A fault of the open engine has this advice already.
             let is_advised = fault.to_string().contains(Fault::DAMAGE_ADVICE);
-            if is_advised { format!("otherwise, {replace}") } else { format!("{replace}; {}", Fault::DAMAGE_ADVICE) }
+            if is_advised {
+                format!("otherwise, {replace}")
+            } else {
+                format!("{replace}; {}", Fault::DAMAGE_ADVICE)
+            }
         }
         Fault::Format { .. } => "start the version that wrote it, or a newer one".to_owned(),
         Fault::Invariant(_) => "keep the directory for the report".to_owned(),
     };
-    Error::with_source(ErrorKind::Storage, format!("data directory {}: {what}: {fault}; {advice}", dir.path().display()), fault)
+    Error::with_source(
+        ErrorKind::Storage,
+        format!("data directory {}: {what}: {fault}; {advice}", dir.path().display()),
+        fault,
+    )
 }
 
-/// Transfers the leadership of one partition, retrying until another node leads. `turn` makes different partitions choose
-/// different nodes. Returns immediately if this node is the only voter, and never returns if no other voter can take over.
+/// Transfers the leadership of one partition, retrying until another node leads. `turn` makes
+/// different partitions choose different nodes. Returns immediately if this node is the only voter,
+/// and never returns if no other voter can take over.
 async fn hand_over(own: NodeId, group: Group, turn: usize) {
     while group.is_leader() {
         if group.status().voters.iter().all(|node| *node == own) {
@@ -247,8 +284,8 @@ fn release(this: &ThisNode) {
     this.network.set_client(None);
 }
 
-/// Marks the node as stopped if its runtime shuts down before the node is stopped. Clients in use on other runtimes then
-/// get an error immediately, and keep no files open.
+/// Marks the node as stopped if its runtime shuts down before the node is stopped. Clients in use
+/// on other runtimes then get an error immediately, and keep no files open.
 struct Unstopped {
     this: ThisNode,
 }
@@ -290,8 +327,8 @@ impl Running {
             let _ = timeout(self.this.network.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
             refuse_new_work(&self.this);
             let _ = timeout(self.this.network.allow(FINISH_TIMEOUT, 2), self.idle()).await;
-            // Do not flush if the data directory was deleted, moved or replaced. Another directory with the same file names may
-            // have taken its place.
+            // Do not flush if the data directory was deleted, moved or replaced. Another directory
+            // with the same file names may have taken its place.
             if !self.this.standing.is_lost() {
                 upkeep::before_stop(&self.this).await;
                 let _ = timeout(FLUSH_TIMEOUT, self.ground.groups.flush()).await;
@@ -301,7 +338,8 @@ impl Running {
         stopping.await
     }
 
-    /// Stops the node immediately, in the background. The handle completes when the directory has been released.
+    /// Stops the node immediately, in the background. The handle completes when the directory has
+    /// been released.
     pub(crate) fn abandon(self) -> JoinHandle<()> {
         refuse_new_work(&self.this);
         self.this.aborting.cancel();
@@ -312,8 +350,8 @@ impl Running {
         })
     }
 
-    /// Transfers the leadership of every partition that this node leads to another voter. The transfers run concurrently,
-    /// because each takes an election.
+    /// Transfers the leadership of every partition that this node leads to another voter. The
+    /// transfers run concurrently, because each takes an election.
     async fn hand_over(&self) {
         let led = self.this.replicas.all().into_iter().filter(Group::is_leader);
         let transfers = led.zip(0..).map(|(group, turn)| hand_over(self.this.node, group, turn));
@@ -358,12 +396,20 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn whose_disk_is_whose_is_known_before_there_are_replicas() {
         let folder = tempfile::tempdir().expect("a folder");
-        let options =
-            NodeOptions { data_dir: folder.path().join("node"), listen: "127.0.0.1:0".to_owned(), ..NodeOptions::default() };
+        let options = NodeOptions {
+            data_dir: folder.path().join("node"),
+            listen: "127.0.0.1:0".to_owned(),
+            ..NodeOptions::default()
+        };
         let node = Node::start(options.clone()).await.expect("starts");
         node.ready(Duration::from_secs(30)).await.expect("ready");
         let registered = async {
-            while node.client().refresh_map().await.is_ok_and(|map| map.nodes.iter().any(|info| info.store.is_none())) {
+            while node
+                .client()
+                .refresh_map()
+                .await
+                .is_ok_and(|map| map.nodes.iter().any(|info| info.store.is_none()))
+            {
                 sleep(POLL_EVERY).await;
             }
         };
@@ -382,8 +428,11 @@ mod tests {
         let level = level::open(dir.as_ref(), Level::NEWEST).expect("known");
         let level = ClusterLevel::new(level, Level::NEWEST);
         let settings = Settings::check(env, options).expect("valid");
-        let ground = Ground::open(&settings, start, &level, dir, (&map, &peers), changed).await.expect("opens");
-        let known: Vec<Option<StoreId>> = map.current().nodes.iter().map(|info| info.store).collect();
+        let ground = Ground::open(&settings, start, &level, dir, (&map, &peers), changed)
+            .await
+            .expect("opens");
+        let known: Vec<Option<StoreId>> =
+            map.current().nodes.iter().map(|info| info.store).collect();
         assert_eq!(known, [Some(identity.store)]);
         ground.close().await;
     }

@@ -1,4 +1,5 @@
-//! What a node needs before it can open its data: valid settings, its ports, and a locked directory with an identity.
+//! What a node needs before it can open its data: valid settings, its ports, and a locked directory
+//! with an identity.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,9 @@ impl Settings {
         let list = MemberList::of(&mut options)?;
         let finds_itself = list.is_some();
         let is_list_plain = list.as_ref().is_some_and(|list| list.is_plain);
-        let check_period = checks::valid_period(options.check_period.unwrap_or_else(|| env.data_dirs.check_period()))?;
+        let check_period = checks::valid_period(
+            options.check_period.unwrap_or_else(|| env.data_dirs.check_period()),
+        )?;
         Ok(Self { env, options, memory, check_period, finds_itself, is_list_plain, list, tls_only })
     }
 }
@@ -71,18 +74,25 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    pub(super) async fn open(Settings { env, options, tls_only, .. }: &Settings) -> Result<Self, Error> {
+    pub(super) async fn open(
+        Settings { env, options, tls_only, .. }: &Settings,
+    ) -> Result<Self, Error> {
         let mut sockets = Sockets::take(env, options, *tls_only).await?;
         let exposure = exposure::check(env, options, &sockets)?;
         let stopping = CancellationToken::new();
         let aborting = CancellationToken::new();
         let until_it_runs = [stopping.clone().drop_guard(), aborting.clone().drop_guard()];
         let probes = Probes::new(&options.security);
-        // Build the TLS acceptor even without an HTTP port, so that wrong credentials are detected before the directory is partly
-        // initialized.
+        // Build the TLS acceptor even without an HTTP port, so that wrong credentials are detected
+        // before the directory is partly initialized.
         let acceptor = http_acceptor(env, options, &sockets)?;
         let http = sockets.http.take().map(|(listener, addr)| {
-            let incoming = Incoming::new(listener, acceptor, sockets.descriptors_max / HTTP_SHARE, aborting.clone());
+            let incoming = Incoming::new(
+                listener,
+                acceptor,
+                sockets.descriptors_max / HTTP_SHARE,
+                aborting.clone(),
+            );
             (tokio::spawn(http::serve(incoming, probes.clone(), stopping.clone())), addr)
         });
         Ok(Self { sockets, exposure, probes, http, stopping, aborting, until_it_runs })
@@ -96,20 +106,25 @@ pub(super) struct Member {
     /// The address at which others reach the node.
     pub(super) addr: String,
     pub(super) access: Arc<Access>,
-    /// Dials without TLS, for the failure detector, which only tests whether a port refuses connections.
+    /// Dials without TLS, for the failure detector, which only tests whether a port refuses
+    /// connections.
     pub(super) bare_dial: Arc<dyn Dial>,
     pub(super) last_members: Vec<(NodeId, String)>,
     pub(super) level: ClusterLevel,
     pub(super) lineage: Lineage,
     pub(super) had_log: bool,
-    /// Whether the node joins again as soon as the cluster has completed the departure that an earlier start has begun.
+    /// Whether the node joins again as soon as the cluster has completed the departure that an
+    /// earlier start has begun.
     pub(super) rejoins: bool,
 }
 
 impl Member {
-    /// Locks the directory, gives a new one its identity, and counts this start. From here on, the environment in `settings`
-    /// secures the connections that it dials.
-    pub(super) async fn establish(settings: &mut Settings, ports: &mut Ports) -> Result<Self, Error> {
+    /// Locks the directory, gives a new one its identity, and counts this start. From here on, the
+    /// environment in `settings` secures the connections that it dials.
+    pub(super) async fn establish(
+        settings: &mut Settings,
+        ports: &mut Ports,
+    ) -> Result<Self, Error> {
         let mut list = settings.list.take();
         let finds_itself = settings.finds_itself;
         let Settings { env, options, tls_only, .. } = settings;
@@ -127,19 +142,40 @@ impl Member {
             list.resolve(options, known.as_mut(), prober, sockets.grpc.as_mut()).await?;
         }
 
-        let guard = options.security.guard(env, store, vec![advertised(options, known.as_ref(), &sockets.addr)], "h2")?;
+        let guard = options.security.guard(
+            env,
+            store,
+            vec![advertised(options, known.as_ref(), &sockets.addr)],
+            "h2",
+        )?;
         let access = Arc::new(Access::new(guard, rules, &options.security));
         let bare_dial = env.dial.clone();
         env.dial = secured(&bare_dial, &access, tls_only.grpc);
 
         let identity = match known {
             // During this check, requests from other nodes to this one wait.
-            Some(identity) => joining::check_cluster(env, options, identity, &last_members, finds_itself).await?,
+            Some(identity) => {
+                joining::check_cluster(env, options, identity, &last_members, finds_itself).await?
+            }
             None => {
                 let is_unlisted = list.as_ref().is_some_and(|list| list.own.is_none());
                 let port = sockets.grpc.as_mut();
-                let meanwhile = async move { if is_unlisted { answer_probes(port, store).await } else { turn_away(port).await } };
-                let newcomer = Newcomer { env, bare_dial: &bare_dial, dir: &dir, store, probes, list, readmitted };
+                let meanwhile = async move {
+                    if is_unlisted {
+                        answer_probes(port, store).await
+                    } else {
+                        turn_away(port).await
+                    }
+                };
+                let newcomer = Newcomer {
+                    env,
+                    bare_dial: &bare_dial,
+                    dir: &dir,
+                    store,
+                    probes,
+                    list,
+                    readmitted,
+                };
                 tokio::select! {
                     settled = newcomer.settle(options, &sockets.addr) => settled?,
                     never = meanwhile => match never {},
@@ -153,10 +189,14 @@ impl Member {
         let seed = env.seed;
         let known = options.level_max;
         let counted = env.blocking(move || {
-            // Check the directory's cluster level before writing anything, so that a program version that is too old changes
-            // nothing.
+            // Check the directory's cluster level before writing anything, so that a program
+            // version that is too old changes nothing.
             let level = level::open(counting.as_ref(), known)?;
-            Ok::<_, Error>((level, incarnation::next(counting.as_ref(), level, seed)?, incarnation::had_log(counting.as_ref())?))
+            Ok::<_, Error>((
+                level,
+                incarnation::next(counting.as_ref(), level, seed)?,
+                incarnation::had_log(counting.as_ref())?,
+            ))
         });
         let (level, lineage, had_log) = counted.await??;
         Ok(Self {
@@ -174,10 +214,17 @@ impl Member {
     }
 }
 
-/// Builds the TLS acceptor of the HTTP port. The port serves before the data directory is open, so its certificate contains no
-/// store id.
-fn http_acceptor(env: &Env, options: &NodeOptions, sockets: &Sockets) -> Result<Option<Acceptor>, Error> {
-    let addrs = [advertised(options, None, &sockets.addr)].into_iter().chain(options.http_listen.clone()).collect();
+/// Builds the TLS acceptor of the HTTP port. The port serves before the data directory is open, so
+/// its certificate contains no store id.
+fn http_acceptor(
+    env: &Env,
+    options: &NodeOptions,
+    sockets: &Sockets,
+) -> Result<Option<Acceptor>, Error> {
+    let addrs = [advertised(options, None, &sockets.addr)]
+        .into_iter()
+        .chain(options.http_listen.clone())
+        .collect();
     let guard = options.security.guard(env, StoreId::default(), addrs, "http/1.1")?;
     let acceptor = guard.map(|guard| Acceptor::new(guard, env.wall_ms.clone()));
     Ok(acceptor.map(|acceptor| Acceptor { is_tls_only: sockets.tls_only.http, ..acceptor }))
@@ -198,20 +245,37 @@ struct Opened {
 }
 
 impl Opened {
-    /// Asks the cluster whether the unclaimed departure is this store's, records the answer, and unlocks the directory.
-    async fn settle_departure(self, env: &Env, options: &NodeOptions, bound: &str, is_tls_only: bool) -> Result<(), Error> {
-        let (Some(identity), Some(members)) = (self.known, self.unclaimed_departure) else { return Ok(()) };
-        let guard = options.security.guard(env, identity.store, vec![advertised(options, Some(&identity), bound)], "h2")?;
+    /// Asks the cluster whether the unclaimed departure is this store's, records the answer, and
+    /// unlocks the directory.
+    async fn settle_departure(
+        self,
+        env: &Env,
+        options: &NodeOptions,
+        bound: &str,
+        is_tls_only: bool,
+    ) -> Result<(), Error> {
+        let (Some(identity), Some(members)) = (self.known, self.unclaimed_departure) else {
+            return Ok(());
+        };
+        let guard = options.security.guard(
+            env,
+            identity.store,
+            vec![advertised(options, Some(&identity), bound)],
+            "h2",
+        )?;
         let access = Arc::new(Access::new(guard, self.rules, &options.security));
         let dial = secured(&env.dial, &access, is_tls_only);
 
-        let is_active = unclaimed_departure::is_active(&dial, &identity, members.iter().chain(&options.join)).await;
+        let is_active =
+            unclaimed_departure::is_active(&dial, &identity, members.iter().chain(&options.join))
+                .await;
         let own = (!is_active).then_some(Departure::Completed { members });
         unclaimed_departure::settle(env, self.dir, &identity, own).await
     }
 }
 
-/// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's node id is checked later.
+/// Opens the data directory. If the node has no configured id (`finds_itself`), the directory's
+/// node id is checked later.
 async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Result<Opened, Error> {
     let dirs = env.data_dirs.clone();
     let options = options.clone();
@@ -225,7 +289,11 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
         }
 
         let mut readmitted = Readmitted::resume(dir.as_ref())?;
-        let any_node = finds_itself.then(|| NodeOptions { node_id: NodeId(1), members: Vec::new(), ..options.clone() });
+        let any_node = finds_itself.then(|| NodeOptions {
+            node_id: NodeId(1),
+            members: Vec::new(),
+            ..options.clone()
+        });
         let mut known = Identity::open(dir.as_ref(), any_node.as_ref().unwrap_or(&options))?;
 
         let told_to_join = known.as_ref().filter(|_| !options.join.is_empty());
@@ -242,10 +310,21 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
             readmitted = Readmitted::resume(dir.as_ref())?;
         }
 
-        let store = known.as_ref().map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
+        let store = known
+            .as_ref()
+            .map_or_else(|| identity::new_store(dir.as_ref(), seed), |known| Ok(known.store))?;
         let rules = directory::rules::open(dir.as_ref(), known.is_none(), &options)?;
         let last_members = directory::members::read(dir.as_ref());
-        Ok(Opened { last_members, dir, known, store, rules, readmitted, rejoins, unclaimed_departure })
+        Ok(Opened {
+            last_members,
+            dir,
+            known,
+            store,
+            rules,
+            readmitted,
+            rejoins,
+            unclaimed_departure,
+        })
     })
     .await?
 }

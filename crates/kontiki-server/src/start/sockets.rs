@@ -27,7 +27,11 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    pub(super) async fn take(env: &Env, options: &NodeOptions, tls_only: TlsOnly) -> Result<Self, Error> {
+    pub(super) async fn take(
+        env: &Env,
+        options: &NodeOptions,
+        tls_only: TlsOnly,
+    ) -> Result<Self, Error> {
         let (grpc, addr) = if options.listens() {
             listen(env, "listen", &options.listen).await?
         } else {
@@ -57,29 +61,49 @@ pub(super) fn acceptor(guard: Option<Arc<dyn Guard>>, this: &ThisNode) -> Option
     Some(Acceptor::new(guard?, Arc::new(move || clock.wall_ms())))
 }
 
-async fn listen(env: &Env, option: &str, address: &str) -> Result<(Box<dyn Listener>, String), Error> {
-    let taken = env.listen.listen(address.to_owned()).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
+async fn listen(
+    env: &Env,
+    option: &str,
+    address: &str,
+) -> Result<(Box<dyn Listener>, String), Error> {
+    let taken = env
+        .listen
+        .listen(address.to_owned())
+        .await
+        .and_then(|listener| Ok((listener.local_addr()?, listener)));
     match taken {
         Ok((addr, listener)) => Ok((listener, addr)),
         Err(error) => {
             let advice = match error.kind() {
-                std::io::ErrorKind::AddrInUse => "another process uses that port: stop it, or choose another port",
-                std::io::ErrorKind::AddrNotAvailable => "this machine has no such address: correct the host",
-                std::io::ErrorKind::PermissionDenied => "this process may not use that port: choose one above 1023",
+                std::io::ErrorKind::AddrInUse => {
+                    "another process uses that port: stop it, or choose another port"
+                }
+                std::io::ErrorKind::AddrNotAvailable => {
+                    "this machine has no such address: correct the host"
+                }
+                std::io::ErrorKind::PermissionDenied => {
+                    "this process may not use that port: choose one above 1023"
+                }
                 _ => "correct the address",
             };
-            let message = format!("{option} is {address}, which cannot be listened on: {error}; {advice}");
+            let message =
+                format!("{option} is {address}, which cannot be listened on: {error}; {advice}");
             Err(Error::with_source(ErrorKind::Config, message, error))
         }
     }
 }
 
-/// Warns of a host name that was bound on loopback. Debian and Ubuntu map a machine's own name to 127.0.1.1.
+/// Warns of a host name that was bound on loopback. Debian and Ubuntu map a machine's own name to
+/// 127.0.1.1.
 fn loopback_warning(listen: &str, bound: &str) -> Option<String> {
-    let bound = bound.parse::<SocketAddr>().ok().filter(|bound| bound.ip().is_loopback() && is_name(listen))?;
+    let bound = bound
+        .parse::<SocketAddr>()
+        .ok()
+        .filter(|bound| bound.ip().is_loopback() && is_name(listen))?;
     Some(format!(
-        "listen is {listen}, which leads to the loopback address {} here, so no other machine can reach this node; correct \
-         /etc/hosts, or listen on 0.0.0.0:{} and give the name in advertise",
+        "listen is {listen}, which leads to the loopback address {} here, so no other machine can \
+         reach this node; correct /etc/hosts, or listen on 0.0.0.0:{} and give the name in \
+         advertise",
         bound.ip(),
         bound.port()
     ))
@@ -104,8 +128,13 @@ mod tests {
 
     #[test]
     fn only_a_name_that_leads_to_loopback_draws_a_warning() {
-        assert!(loopback_warning("db1:7601", "127.0.1.1:7601").is_some_and(|warning| warning.contains("127.0.1.1")));
-        for (listen, bound) in [("db1:1", "10.0.0.1:1"), ("localhost:1", "[::1]:1"), ("127.0.0.1:0", "127.0.0.1:1")] {
+        assert!(
+            loopback_warning("db1:7601", "127.0.1.1:7601")
+                .is_some_and(|warning| warning.contains("127.0.1.1"))
+        );
+        for (listen, bound) in
+            [("db1:1", "10.0.0.1:1"), ("localhost:1", "[::1]:1"), ("127.0.0.1:0", "127.0.0.1:1")]
+        {
             assert_eq!(loopback_warning(listen, bound), None);
         }
     }

@@ -1,5 +1,5 @@
-//! Decides whose departure a file of version 0.1.11 records. It names no store, and after a rollback and a readmission it lies in
-//! the directory of a live member, which must keep its data.
+//! Decides whose departure a file of version 0.1.11 records. It names no store, and after a
+//! rollback and a readmission it lies in the directory of a live member, which must keep its data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,15 @@ use crate::directory::identity::Identity;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns whether the nodes at these addresses list this node as active. A node that has left may get no answer at all.
-pub(super) async fn is_active(dial: &Arc<dyn Dial>, identity: &Identity, addrs: impl Iterator<Item = &String>) -> bool {
-    let nodes: Vec<_> = addrs.filter_map(|addr| remote(dial, addr, None, &ClientOptions::default()).ok()).collect();
+/// Returns whether the nodes at these addresses list this node as active. A node that has left may
+/// get no answer at all.
+pub(super) async fn is_active(
+    dial: &Arc<dyn Dial>,
+    identity: &Identity,
+    addrs: impl Iterator<Item = &String>,
+) -> bool {
+    let nodes: Vec<_> =
+        addrs.filter_map(|addr| remote(dial, addr, None, &ClientOptions::default()).ok()).collect();
     let requests: Vec<_> = nodes.iter().map(|node| belonging::ask(node, REQUEST_TIMEOUT)).collect();
 
     let mut states = Vec::new();
@@ -33,14 +39,25 @@ pub(super) async fn is_active(dial: &Arc<dyn Dial>, identity: &Identity, addrs: 
 }
 
 /// Replaces the file with the departure of this store, or removes it if there is none.
-pub(super) async fn settle(env: &Env, dir: Arc<dyn DataDir>, identity: &Identity, own: Option<Departure>) -> Result<(), Error> {
+pub(super) async fn settle(
+    env: &Env,
+    dir: Arc<dyn DataDir>,
+    identity: &Identity,
+    own: Option<Departure>,
+) -> Result<(), Error> {
     let store = identity.store;
     env.blocking(move || {
         let settled = match own {
             Some(departure) => departure.keep(dir.as_ref(), store),
             None => Departure::remove(dir.as_ref()),
         };
-        settled.map_err(|error| io_error(dir.path(), &format!("has a file {DEPARTURE_FILE} that cannot be replaced"), error))
+        settled.map_err(|error| {
+            io_error(
+                dir.path(),
+                &format!("has a file {DEPARTURE_FILE} that cannot be replaced"),
+                error,
+            )
+        })
     })
     .await?
 }

@@ -1,4 +1,5 @@
-//! Upkeep at the end and at the beginning of a node's life, for processes that end before their loops get to it.
+//! Upkeep at the end and at the beginning of a node's life, for processes that end before their
+//! loops get to it.
 
 use std::time::Duration;
 
@@ -14,7 +15,9 @@ const UPKEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Catches up if earlier processes have left a long log, because they ended without a stop.
 pub(super) async fn after_start(this: &ThisNode) {
-    if let Some(groups) = this.replicas.groups().filter(|groups| groups.has_long_log() && groups.is_alone()) {
+    if let Some(groups) =
+        this.replicas.groups().filter(|groups| groups.has_long_log() && groups.is_alone())
+    {
         in_time(this, groups.run_overdue_upkeep()).await;
     }
 }
@@ -33,9 +36,12 @@ pub(super) async fn before_stop(this: &ThisNode) {
 }
 
 async fn in_time(this: &ThisNode, upkeep: impl Future<Output = ()>) {
-    let has_sound_disk =
-        this.replicas.groups().is_some_and(|groups| !groups.is_disk_stalled(this.node) && groups.damage().is_none());
-    let may_write = has_sound_disk && this.standing.fault().is_none() && this.level.allows(Level::OLDEST);
+    let has_sound_disk = this
+        .replicas
+        .groups()
+        .is_some_and(|groups| !groups.is_disk_stalled(this.node) && groups.damage().is_none());
+    let may_write =
+        has_sound_disk && this.standing.fault().is_none() && this.level.allows(Level::OLDEST);
     if may_write && timeout(UPKEEP_TIMEOUT, upkeep).await.is_err() {
         tracing::debug!(node = %this.node, "some upkeep is left for later");
     }

@@ -1,7 +1,9 @@
-//! This node's TLS layer (`Guard`), its copy of the access rules, and when that copy was last known to be current.
-//! `cluster/access/rules.rs` keeps the copy up to date, and `authorizer.rs` authorizes calls with it.
+//! This node's TLS layer (`Guard`), its copy of the access rules, and when that copy was last known
+//! to be current. `cluster/access/rules.rs` keeps the copy up to date, and `authorizer.rs`
+//! authorizes calls with it.
 //!
-//! **Invariant:** a node with credentials is closed, whatever mode the rules state, unless it was started as insecure.
+//! **Invariant:** a node with credentials is closed, whatever mode the rules state, unless it was
+//! started as insecure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,18 +45,23 @@ pub(crate) struct Access {
     /// Enforces the quotas of the namespaces in the rules.
     tenants: Arc<Tenants>,
     policy: ArcSwap<Policy>,
-    /// Whether the node is open (unauthenticated) and etcd's authentication is disabled. Authorizing a call then reads only
-    /// this flag.
+    /// Whether the node is open (unauthenticated) and etcd's authentication is disabled.
+    /// Authorizing a call then reads only this flag.
     is_open: AtomicBool,
     /// The latest time at which the rules were known to be current.
     confirmed: Mutex<Option<Instant>>,
-    /// Cancelling this token closes the outgoing connections on which this node has fallen back from TLS to plaintext.
+    /// Cancelling this token closes the outgoing connections on which this node has fallen back
+    /// from TLS to plaintext.
     plaintext: Mutex<CancellationToken>,
 }
 
 impl Access {
     /// Starts with the rules from the data directory.
-    pub(crate) fn new(guard: Option<Arc<dyn Guard>>, policy: Policy, security: &SecurityOptions) -> Self {
+    pub(crate) fn new(
+        guard: Option<Arc<dyn Guard>>,
+        policy: Policy,
+        security: &SecurityOptions,
+    ) -> Self {
         let is_always_closed = security.is_always_closed();
         let rules = policy.rules();
         let tenants = Arc::<Tenants>::default();
@@ -69,7 +76,9 @@ impl Access {
             behind: Notify::new(),
             changing: tokio::sync::Mutex::default(),
             refusals: Mutex::default(),
-            is_open: AtomicBool::new(!is_always_closed && rules.head.mode == Mode::Open && !policy.logins().enabled),
+            is_open: AtomicBool::new(
+                !is_always_closed && rules.head.mode == Mode::Open && !policy.logins().enabled,
+            ),
             policy: ArcSwap::from_pointee(policy),
             confirmed: Mutex::default(),
             plaintext: Mutex::default(),
@@ -211,7 +220,8 @@ impl Access {
         let _ = self.kept.subscribe().wait_for(|kept| *kept >= version).await.map(drop);
     }
 
-    /// Waits for the earlier changes of the rules on this node. The next one waits until the guard is dropped.
+    /// Waits for the earlier changes of the rules on this node. The next one waits until the guard
+    /// is dropped.
     pub(crate) async fn begin_change(&self) -> MutexGuard<'_, ()> {
         self.changing.lock().await
     }
@@ -222,7 +232,14 @@ impl Access {
     }
 
     /// Counts a refusal, and returns whether it should be logged.
-    pub(crate) fn note_refusal(&self, user: &str, host: &str, method: &'static str, denied: &Denied, now_ms: u64) -> bool {
+    pub(crate) fn note_refusal(
+        &self,
+        user: &str,
+        host: &str,
+        method: &'static str,
+        denied: &Denied,
+        now_ms: u64,
+    ) -> bool {
         self.refusals.lock().note(user, host, method, denied, now_ms)
     }
 
@@ -245,10 +262,12 @@ impl Access {
         self.confirmed.lock().map(|at| at.elapsed())
     }
 
-    /// Returns the token that closes a plaintext connection made now, or `None` if the node must not make one.
+    /// Returns the token that closes a plaintext connection made now, or `None` if the node must
+    /// not make one.
     pub(crate) fn plaintext(&self) -> Option<CancellationToken> {
         let ending = self.plaintext.lock().clone();
-        // A new node is closed until it has its cluster's rules, which it may have to fetch from members without TLS.
+        // A new node is closed until it has its cluster's rules, which it may have to fetch from
+        // members without TLS.
         let asks_for_rules = !self.is_always_closed && self.version() == Rules::ASSUMED;
         (asks_for_rules || !self.is_protected()).then_some(ending)
     }

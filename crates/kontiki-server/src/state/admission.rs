@@ -1,6 +1,7 @@
-//! Admission control, which limits the number of concurrent requests on this node. A request is either admitted or rejected
-//! immediately with a retry delay, because a queue in front of an overloaded node only makes all callers late. Raft
-//! messages bypass admission control, so that they never wait behind user load.
+//! Admission control, which limits the number of concurrent requests on this node. A request is
+//! either admitted or rejected immediately with a retry delay, because a queue in front of an
+//! overloaded node only makes all callers late. Raft messages bypass admission control, so that
+//! they never wait behind user load.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::base::options::AdmissionOptions;
 use crate::state::paused::{InlineBudget, PausedStreams, hold_if_waiting};
 use crate::state::tenants::{Crowd, Tenants};
 
-/// The retry delay for a rejected caller, in ms. It is a few times the duration of a request on a busy node.
+/// The retry delay for a rejected caller, in ms. It is a few times the duration of a request on a
+/// busy node.
 const RETRY_AFTER_MS: u64 = 50;
 
 /// A large scan page counts as this many small ones, which have at most `SMALL_ROWS_MAX` rows.
@@ -28,7 +30,8 @@ pub(crate) type ForwardPlace = (OwnedSemaphorePermit, Option<Arc<()>>);
 /// The admission limits and their current usage.
 pub(crate) struct Admission {
     options: AdmissionOptions,
-    /// Set when the node begins to stop. Every call asks, and a cancellation token would take a lock.
+    /// Set when the node begins to stop. Every call asks, and a cancellation token would take a
+    /// lock.
     is_closed: AtomicBool,
     reads: Slots,
     scans: Slots,
@@ -50,7 +53,17 @@ impl Admission {
         let inline_reads = InlineBudget::of(options.reads_max);
         let inline_write_bytes = InlineBudget::of(options.write_bytes_max);
         let is_closed = AtomicBool::new(false);
-        Self { options, is_closed, reads, scans, write_bytes, forwards, paused_scans, inline_reads, inline_write_bytes }
+        Self {
+            options,
+            is_closed,
+            reads,
+            scans,
+            write_bytes,
+            forwards,
+            paused_scans,
+            inline_reads,
+            inline_write_bytes,
+        }
     }
 
     pub(crate) fn close(&self) {
@@ -67,25 +80,35 @@ impl Admission {
         Ok(self.room_for(read)?.take())
     }
 
-    /// Checks that there is room for a read, without taking it yet. The limit can thus be exceeded by one read for each thread.
+    /// Checks that there is room for a read, without taking it yet. The limit can thus be exceeded
+    /// by one read for each thread.
     pub(crate) fn room_for(&self, read: &Read) -> Result<Room<'_>, Retry> {
         match read {
             Read::Scan(Scan { rows_max, .. }) | Read::Changes(Changes { rows_max, .. }) => {
                 let count = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES };
-                self.scans.room(count).ok_or_else(|| full("concurrent scan pages", self.options.scans_max))
+                self.scans
+                    .room(count)
+                    .ok_or_else(|| full("concurrent scan pages", self.options.scans_max))
             }
-            Read::Get { .. } | Read::Clock => self.reads.room(1).ok_or_else(|| full("concurrent reads", self.options.reads_max)),
+            Read::Get { .. } | Read::Clock => {
+                self.reads.room(1).ok_or_else(|| full("concurrent reads", self.options.reads_max))
+            }
         }
     }
 
-    /// Admits a write with this payload size. A write that has only conditions still takes at least one byte of the limit.
+    /// Admits a write with this payload size. A write that has only conditions still takes at least
+    /// one byte of the limit.
     pub(crate) fn write(&self, size_bytes: usize) -> Result<Admitted<'_>, Retry> {
-        // Only a change to a pinned namespace can be larger than a message. Such a change reserves at most three quarters of the
-        // limit, because a steady flow of small writes would otherwise starve it.
+        // Only a change to a pinned namespace can be larger than a message. Such a change reserves
+        // at most three quarters of the limit, because a steady flow of small writes would
+        // otherwise starve it.
         let most = self.options.write_bytes_max;
-        let most = if size_bytes > kontiki_types::limits::MESSAGE_BYTES_MAX { most / 4 * 3 } else { most };
+        let most =
+            if size_bytes > kontiki_types::limits::MESSAGE_BYTES_MAX { most / 4 * 3 } else { most };
         let permits = size_bytes.min(most).max(1);
-        self.write_bytes.take(permits).ok_or_else(|| full("bytes of concurrent writes", self.options.write_bytes_max))
+        self.write_bytes
+            .take(permits)
+            .ok_or_else(|| full("bytes of concurrent writes", self.options.write_bytes_max))
     }
 
     /// Admits a call that this node forwards for its caller.
@@ -94,18 +117,26 @@ impl Admission {
         place.map_err(|_| full("concurrently forwarded calls", self.options.forwards_max))
     }
 
-    /// Like [`Admission::forward`], for a call in a namespace. One namespace gets at most half of the slots, because its calls
-    /// could otherwise fill all slots while its quota delays them.
-    pub(crate) fn forward_in(&self, tenants: &Tenants, id: NamespaceId) -> Result<ForwardPlace, Retry> {
+    /// Like [`Admission::forward`], for a call in a namespace. One namespace gets at most half of
+    /// the slots, because its calls could otherwise fill all slots while its quota delays them.
+    pub(crate) fn forward_in(
+        &self,
+        tenants: &Tenants,
+        id: NamespaceId,
+    ) -> Result<ForwardPlace, Retry> {
         let half = self.options.forwards_max.div_ceil(2);
         let own = tenants.is_used().then(|| tenants.join(id, Crowd::Forwarded, half));
-        let own = own.map(|own| own.ok_or_else(|| full("concurrently forwarded calls of one namespace", half))).transpose()?;
+        let own = own
+            .map(|own| {
+                own.ok_or_else(|| full("concurrently forwarded calls of one namespace", half))
+            })
+            .transpose()?;
         Ok((self.forward()?, own))
     }
 
-    /// Counts a stream as paused while this future is awaited. A paused stream holds no slot, but keeps its pages in
-    /// memory. So when too many are paused, the future completes for the stream that has been paused longest, which must
-    /// then end.
+    /// Counts a stream as paused while this future is awaited. A paused stream holds no slot, but
+    /// keeps its pages in memory. So when too many are paused, the future completes for the stream
+    /// that has been paused longest, which must then end.
     pub(crate) async fn evicted(&self) -> Retry {
         self.paused_scans.evicted().await;
         full("scans whose callers have stopped reading", self.options.forwards_max)
@@ -115,7 +146,10 @@ impl Admission {
     pub(crate) fn is_idle(&self) -> bool {
         let Self { options, reads, scans, write_bytes, forwards, .. } = self;
         let is_unused = |slots: &Slots| slots.taken.load(Ordering::Acquire) == 0;
-        is_unused(reads) && is_unused(scans) && is_unused(write_bytes) && forwards.available_permits() == options.forwards_max
+        is_unused(reads)
+            && is_unused(scans)
+            && is_unused(write_bytes)
+            && forwards.available_permits() == options.forwards_max
     }
 }
 
@@ -135,7 +169,12 @@ impl Slots {
         let mut taken = self.taken.load(Ordering::Relaxed);
         loop {
             let with_count = taken.checked_add(count).filter(|taken| *taken <= self.max)?;
-            match self.taken.compare_exchange_weak(taken, with_count, Ordering::Acquire, Ordering::Relaxed) {
+            match self.taken.compare_exchange_weak(
+                taken,
+                with_count,
+                Ordering::Acquire,
+                Ordering::Relaxed,
+            ) {
                 Ok(_) => return Some(Admitted { slots: self, count }),
                 Err(now) => taken = now,
             }
@@ -143,7 +182,8 @@ impl Slots {
     }
 
     fn room(&self, count: usize) -> Option<Room<'_>> {
-        (self.taken.load(Ordering::Relaxed) + count <= self.max).then_some(Room { slots: self, count })
+        (self.taken.load(Ordering::Relaxed) + count <= self.max)
+            .then_some(Room { slots: self, count })
     }
 }
 
@@ -161,9 +201,12 @@ impl<'a> Room<'a> {
         Admitted { slots, count }
     }
 
-    /// Awaits a call, which takes the slots only once it has to wait. A call that never waits is limited by the number of threads,
-    /// and so need not write to a counter that they all share.
-    pub(crate) fn take_if_waiting<F: Future>(self, call: Pin<&mut F>) -> impl Future<Output = F::Output> {
+    /// Awaits a call, which takes the slots only once it has to wait. A call that never waits is
+    /// limited by the number of threads, and so need not write to a counter that they all share.
+    pub(crate) fn take_if_waiting<F: Future>(
+        self,
+        call: Pin<&mut F>,
+    ) -> impl Future<Output = F::Output> {
         hold_if_waiting(call, move || self.take())
     }
 }
@@ -198,10 +241,17 @@ mod tests {
 
     #[test]
     fn a_full_bound_refuses_at_once_and_a_finished_request_makes_room() {
-        let admission = Admission::new(AdmissionOptions { reads_max: 1, write_bytes_max: 10, ..AdmissionOptions::default() });
+        let admission = Admission::new(AdmissionOptions {
+            reads_max: 1,
+            write_bytes_max: 10,
+            ..AdmissionOptions::default()
+        });
         let first = admission.read(&Read::Clock).expect("room for one");
         let error = admission.read(&Read::Clock).expect_err("full");
-        assert_eq!(error.to_string(), "overloaded: concurrent reads is at its limit of 1; try again in 50 ms");
+        assert_eq!(
+            error.to_string(),
+            "overloaded: concurrent reads is at its limit of 1; try again in 50 ms"
+        );
         drop(first);
         assert!(admission.read(&Read::Clock).is_ok());
         let large = admission.write(8).expect("8 of 10 bytes");
@@ -216,9 +266,13 @@ mod tests {
 
     #[test]
     fn a_read_holds_its_slot_only_while_it_waits() {
-        let admission = Admission::new(AdmissionOptions { reads_max: 1, ..AdmissionOptions::default() });
+        let admission =
+            Admission::new(AdmissionOptions { reads_max: 1, ..AdmissionOptions::default() });
         let room = admission.room_for(&Read::Clock).expect("room for one");
-        assert_eq!(room.take_if_waiting(pin!(async { admission.is_idle() })).now_or_never(), Some(true));
+        assert_eq!(
+            room.take_if_waiting(pin!(async { admission.is_idle() })).now_or_never(),
+            Some(true)
+        );
 
         let call = pin!(pending::<()>());
         let mut waiting = room.take_if_waiting(call);
@@ -230,11 +284,20 @@ mod tests {
 
     #[test]
     fn small_pages_take_less_of_the_room_than_large_ones() {
-        let admission = Admission::new(AdmissionOptions { scans_max: 2, ..AdmissionOptions::default() });
-        let page =
-            |rows_max| Read::Scan(Scan { range: KeyRange::default(), reverse: false, keys_only: false, rows_max, bytes_max: 1 });
+        let admission =
+            Admission::new(AdmissionOptions { scans_max: 2, ..AdmissionOptions::default() });
+        let page = |rows_max| {
+            Read::Scan(Scan {
+                range: KeyRange::default(),
+                reverse: false,
+                keys_only: false,
+                rows_max,
+                bytes_max: 1,
+            })
+        };
         let large = admission.read(&page(SCAN_ROWS_MAX)).expect("the first of two");
-        let small: Vec<_> = std::iter::from_fn(|| admission.read(&page(SMALL_ROWS_MAX)).ok()).collect();
+        let small: Vec<_> =
+            std::iter::from_fn(|| admission.read(&page(SMALL_ROWS_MAX)).ok()).collect();
         assert_eq!(small.len(), SMALL_PAGES);
         drop(large);
         assert!(admission.read(&page(SMALL_ROWS_MAX + 1)).is_ok());

@@ -1,4 +1,5 @@
-//! Limits the cost of thorough size measurements with a token bucket: 1 % of a core, after a burst of two seconds.
+//! Limits the cost of thorough size measurements with a token bucket: 1 % of a core, after a burst
+//! of two seconds.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use tokio::time::Instant;
 const REPAYMENT_NS: u64 = 100;
 /// The debt up to which a doubtful sample is verified at once.
 const BURST: Duration = Duration::from_secs(200);
-/// The further debt that is reserved for the ranges that had to wait, so that the others cannot starve them.
+/// The further debt that is reserved for the ranges that had to wait, so that the others cannot
+/// starve them.
 const RESERVE: Duration = Duration::from_secs(10);
 
 /// What one loop may still spend on thorough measurements.
@@ -30,7 +32,10 @@ impl Allowance {
     pub(crate) fn spend(&self, effort_bytes: u64) {
         let now = Instant::now();
         let mut repaid_at = self.repaid_at.lock();
-        *repaid_at = Some(repaid_at.map_or(now, |at| at.max(now)) + Duration::from_nanos(effort_bytes * REPAYMENT_NS));
+        *repaid_at = Some(
+            repaid_at.map_or(now, |at| at.max(now))
+                + Duration::from_nanos(effort_bytes * REPAYMENT_NS),
+        );
     }
 
     #[cfg(test)]
@@ -39,6 +44,8 @@ impl Allowance {
     }
 
     fn debt(&self) -> Duration {
-        self.repaid_at.lock().map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
+        self.repaid_at
+            .lock()
+            .map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()))
     }
 }

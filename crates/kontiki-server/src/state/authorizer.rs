@@ -1,5 +1,5 @@
-//! May this caller do this? The authorizer follows the chain of forwarding callers back to the original one, consults the
-//! policy, and counts refusals.
+//! May this caller do this? The authorizer follows the chain of forwarding callers back to the
+//! original one, consults the policy, and counts refusals.
 //!
 //! | mode | a call that the rules forbid |
 //! |---|---|
@@ -7,7 +7,8 @@
 //! | rehearsing (dry run) | is treated as in open mode, and counted |
 //! | closed (authenticated) | is denied, or gets `Unavailable` if another node might decide differently |
 //!
-//! While etcd's authentication is enabled, the calls that it protects (`Policy::protects`) are treated as in closed mode.
+//! While etcd's authentication is enabled, the calls that it protects (`Policy::protects`) are
+//! treated as in closed mode.
 
 mod namespaces;
 
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::access::{
-    ANONYMOUS, AccessStatus, AuthorityId, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy, Rules, Subject,
+    ANONYMOUS, AccessStatus, AuthorityId, Caller, Facts, Fingerprint, Mode, Need, OnBehalf, Policy,
+    Rules, Subject,
 };
 use kontiki_types::{CallError, Denial, Denied, NodeId, StoreId};
 use tokio::time::timeout;
@@ -26,7 +28,8 @@ use crate::state::metrics::Metrics;
 use crate::state::origin::{Link, Origin, is_etcd_anonymous};
 use crate::state::{Access, MapCopy, SystemPartition};
 
-/// How long a forwarded call waits for this node to fetch access rules as new as the forwarding node's.
+/// How long a forwarded call waits for this node to fetch access rules as new as the forwarding
+/// node's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Authorizes calls by the node's copy of the access rules.
@@ -46,7 +49,10 @@ impl Facts for Authorizer {
 
     fn former_member(&self, store: StoreId) -> Option<NodeId> {
         let map = self.map.current();
-        map.nodes.iter().find(|node| !node.state.is_member() && node.store == Some(store)).map(|node| node.id)
+        map.nodes
+            .iter()
+            .find(|node| !node.state.is_member() && node.store == Some(store))
+            .map(|node| node.id)
     }
 
     fn is_own(&self, key: Fingerprint) -> bool {
@@ -70,8 +76,8 @@ struct Forbidden<'p> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Heed {
     All,
-    /// Only callers that restrict themselves to a user's permissions (`Caller::ActingAs`). In an open cluster, all others have
-    /// all permissions.
+    /// Only callers that restrict themselves to a user's permissions (`Caller::ActingAs`). In an
+    /// open cluster, all others have all permissions.
     Acting,
 }
 
@@ -88,15 +94,29 @@ impl Authorizer {
     }
 
     /// Authorizes a call. `method` identifies it in counters and logs.
-    pub(crate) fn authorize(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<(), CallError> {
+    pub(crate) fn authorize(
+        &self,
+        origin: &Origin,
+        method: &'static str,
+        need: Need<'_>,
+    ) -> Result<(), CallError> {
         self.authorize_counting(origin, method, need).map(drop)
     }
 
-    /// Like [`Self::authorize`]. Returns whether rehearsal mode (a dry run of access control) has counted the call as a
-    /// would-be refusal.
+    /// Like [`Self::authorize`]. Returns whether rehearsal mode (a dry run of access control) has
+    /// counted the call as a would-be refusal.
     #[inline]
-    pub(crate) fn authorize_counting(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
-        if self.is_exempt(origin) { Ok(false) } else { self.authorize_by_rules(origin, method, need) }
+    pub(crate) fn authorize_counting(
+        &self,
+        origin: &Origin,
+        method: &'static str,
+        need: Need<'_>,
+    ) -> Result<bool, CallError> {
+        if self.is_exempt(origin) {
+            Ok(false)
+        } else {
+            self.authorize_by_rules(origin, method, need)
+        }
     }
 
     /// Returns whether the caller is allowed everything, so that no check is needed.
@@ -105,7 +125,12 @@ impl Authorizer {
         origin.on_behalf.is_none() && (origin.link.is_none() || self.access.is_open())
     }
 
-    fn authorize_by_rules(&self, origin: &Origin, method: &'static str, need: Need<'_>) -> Result<bool, CallError> {
+    fn authorize_by_rules(
+        &self,
+        origin: &Origin,
+        method: &'static str,
+        need: Need<'_>,
+    ) -> Result<bool, CallError> {
         let policy = self.access.policy();
         match self.decide(&policy, origin, self.enforced(&policy, need), need) {
             Ok(subject) if subject.is_trusted() => {}
@@ -118,7 +143,8 @@ impl Authorizer {
         if self.access.mode(&policy) == Mode::Rehearsing
             && !origin.is_counted
             && let Err(forbidden) = self.decide(&policy, origin, Heed::All, need)
-            // The node that first received the call has already counted an unauthenticated caller, together with its host.
+            // The node that first received the call has already counted an unauthenticated caller,
+            // together with its host.
             && (origin.on_behalf.is_none() || forbidden.denied.reason != Denial::Unauthenticated)
         {
             self.count(origin, method, &forbidden, false);
@@ -128,10 +154,20 @@ impl Authorizer {
     }
 
     fn enforced(&self, policy: &Policy, need: Need<'_>) -> Heed {
-        if self.access.mode(policy) == Mode::Closed || policy.protects(need) { Heed::All } else { Heed::Acting }
+        if self.access.mode(policy) == Mode::Closed || policy.protects(need) {
+            Heed::All
+        } else {
+            Heed::Acting
+        }
     }
 
-    fn decide<'p>(&self, policy: &'p Policy, origin: &Origin, heed: Heed, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {
+    fn decide<'p>(
+        &self,
+        policy: &'p Policy,
+        origin: &Origin,
+        heed: Heed,
+        need: Need<'_>,
+    ) -> Result<Subject<'p>, Forbidden<'p>> {
         let mut subject = match &origin.link {
             Some(link) if heed == Heed::All => {
                 self.identify(policy, &link.proof.caller).map_err(|denied| with_flaw(link, denied))
@@ -143,10 +179,12 @@ impl Authorizer {
             if heed == Heed::Acting && !is_acting {
                 continue;
             }
-            let before = check(subject, Need::Known).map_err(|forbidden| Forbidden { by_forwarder: !is_acting, ..forbidden })?;
+            let before = check(subject, Need::Known)
+                .map_err(|forbidden| Forbidden { by_forwarder: !is_acting, ..forbidden })?;
             if !before.is_trusted() {
                 let user = before.name();
-                let denied = Denial::PermissionDenied.because(format!("{user} may not call on behalf of others: only root may"));
+                let denied = Denial::PermissionDenied
+                    .because(format!("{user} may not call on behalf of others: only root may"));
                 return Err(Forbidden { user, denied, by_forwarder: false });
             }
             subject = self.identify(policy, caller);
@@ -156,34 +194,51 @@ impl Authorizer {
 
     fn identify<'p>(&self, policy: &'p Policy, caller: &Caller) -> Result<Subject<'p>, Denied> {
         if policy.logins().enabled && is_etcd_anonymous(caller) {
-            return Err(Denial::Unauthenticated.because("etcd's authentication has been enabled; log in"));
+            return Err(
+                Denial::Unauthenticated.because("etcd's authentication has been enabled; log in")
+            );
         }
         policy.identify(caller, self)
     }
 
-    /// Builds the error for a forbidden call. A client does not retry after `Denied`, so a node whose rules may be out of date
-    /// returns `Unavailable`.
-    fn refusal(&self, policy: &Policy, origin: &Origin, Forbidden { denied, by_forwarder, .. }: Forbidden<'_>) -> CallError {
-        let is_keyless = origin.link.as_ref().is_some_and(|link| link.proof.caller == Caller::Anonymous);
+    /// Builds the error for a forbidden call. A client does not retry after `Denied`, so a node
+    /// whose rules may be out of date returns `Unavailable`.
+    fn refusal(
+        &self,
+        policy: &Policy,
+        origin: &Origin,
+        Forbidden { denied, by_forwarder, .. }: Forbidden<'_>,
+    ) -> CallError {
+        let is_keyless =
+            origin.link.as_ref().is_some_and(|link| link.proof.caller == Caller::Anonymous);
         let is_sure = policy.rules().head.version != Rules::ASSUMED
-            && (is_keyless || self.system.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
+            && (is_keyless
+                || self.system.rules_age().is_some_and(|age| age <= RULES_CURRENT_WITHIN));
 
         if by_forwarder {
-            CallError::unavailable(format!("{} does not accept the node that has forwarded the call: {denied}", self.node))
+            CallError::unavailable(format!(
+                "{} does not accept the node that has forwarded the call: {denied}",
+                self.node
+            ))
         } else if is_sure
             && denied.reason == Denial::Unauthenticated
             && self.access.mode(policy) != Mode::Closed
             && policy.logins().enabled
         {
-            let why = "etcd's authentication is enabled, so its keys and the cluster's administration need credentials on this port too";
-            let remedy =
-                if self.access.has_tls() { denied.message.as_str() } else { "restart the node with a secret, and call with it" };
+            let why = "etcd's authentication is enabled, so its keys and the cluster's \
+                       administration need credentials on this port too";
+            let remedy = if self.access.has_tls() {
+                denied.message.as_str()
+            } else {
+                "restart the node with a secret, and call with it"
+            };
             Denial::Unauthenticated.because(format!("{why}; {remedy}")).into()
         } else if is_sure {
             denied.into()
         } else {
             CallError::unavailable(format!(
-                "{} cannot confirm its rules at present; according to its last known access rules, {denied}",
+                "{} cannot confirm its rules at present; according to its last known access rules, \
+                 {denied}",
                 self.node
             ))
         }
@@ -202,7 +257,10 @@ impl Authorizer {
             let label = if method.ends_with("/Authenticate") { ANONYMOUS } else { user };
             self.metrics.access.refusal(label, method, denied.reason);
             let is_unknown = denied.reason == Denial::Unauthenticated || method.starts_with("Peer");
-            if let Some(link) = origin.link.as_ref().filter(|_| is_unknown && (origin.on_behalf.is_none() || *by_forwarder))
+            if let Some(link) = origin
+                .link
+                .as_ref()
+                .filter(|_| is_unknown && (origin.on_behalf.is_none() || *by_forwarder))
                 && (link.proof.flaw.is_some() || link.proof.until_ms.is_some())
             {
                 link.refused.notify_one();
@@ -212,7 +270,13 @@ impl Authorizer {
         let is_due = self.access.note_refusal(user, host, method, denied, self.now_ms());
         if is_due {
             let verb = if is_enforced { "is" } else { "would be" };
-            tracing::warn!(target: "kontiki::audit", user, host, method, "a call {verb} refused: {denied}");
+            tracing::warn!(
+                target: "kontiki::audit",
+                user,
+                host,
+                method,
+                "a call {verb} refused: {denied}"
+            );
         }
     }
 
@@ -220,16 +284,32 @@ impl Authorizer {
     #[cfg(feature = "etcd")]
     pub(crate) fn count_failed_login(&self, origin: &Origin, user: &str) {
         let denied = Denial::Unauthenticated.because("the user name or the password is wrong");
-        // An unauthenticated caller can send any name, so the name is recorded only if it belongs to an account.
-        let user = if self.access.policy().logins().accounts.contains_key(user) { user } else { ANONYMOUS };
-        self.count(origin, "etcdserverpb.Auth/Authenticate", &Forbidden { user, denied, by_forwarder: false }, true);
+        // An unauthenticated caller can send any name, so the name is recorded only if it belongs
+        // to an account.
+        let user = if self.access.policy().logins().accounts.contains_key(user) {
+            user
+        } else {
+            ANONYMOUS
+        };
+        self.count(
+            origin,
+            "etcdserverpb.Auth/Authenticate",
+            &Forbidden { user, denied, by_forwarder: false },
+            true,
+        );
     }
 
-    /// Counts and logs a request on a connection that lacks the client certificate that the etcd port requires.
+    /// Counts and logs a request on a connection that lacks the client certificate that the etcd
+    /// port requires.
     #[cfg(feature = "etcd")]
     pub(crate) fn count_uncertified(&self, origin: &Origin, why: &str) {
         let denied = Denial::Unauthenticated.because(why);
-        self.count(origin, "etcd", &Forbidden { user: ANONYMOUS, denied, by_forwarder: false }, true);
+        self.count(
+            origin,
+            "etcd",
+            &Forbidden { user: ANONYMOUS, denied, by_forwarder: false },
+            true,
+        );
     }
 
     /// Returns whether the call would be allowed, without counting anything.
@@ -238,7 +318,8 @@ impl Authorizer {
         self.decide(&policy, origin, self.enforced(&policy, need), need).is_ok()
     }
 
-    /// Returns the caller's name if the call would be allowed with authentication required, and otherwise the refusal.
+    /// Returns the caller's name if the call would be allowed with authentication required, and
+    /// otherwise the refusal.
     pub(crate) fn as_if_closed(&self, origin: &Origin, need: Need<'_>) -> Result<String, Denied> {
         let policy = self.access.policy();
         self.decide(&policy, origin, Heed::All, need)
@@ -248,18 +329,39 @@ impl Authorizer {
 
     /// The name of the caller, for an audit row.
     pub(crate) fn caller_name(&self, origin: &Origin) -> String {
-        let is_anonymous = origin.on_behalf.as_ref().and_then(|named| named.callers.last()).is_some_and(is_etcd_anonymous);
-        self.as_if_closed(origin, Need::Known).ok().filter(|_| !is_anonymous).unwrap_or_else(|| ANONYMOUS.to_owned())
+        let is_anonymous = origin
+            .on_behalf
+            .as_ref()
+            .and_then(|named| named.callers.last())
+            .is_some_and(is_etcd_anonymous);
+        self.as_if_closed(origin, Need::Known)
+            .ok()
+            .filter(|_| !is_anonymous)
+            .unwrap_or_else(|| ANONYMOUS.to_owned())
     }
 
-    /// Checks that a Raft message comes from the node that it claims to. Every message is checked, because rules and
-    /// members can change while a stream is open.
-    pub(crate) fn check_sender(&self, origin: &Origin, node: NodeId, store: StoreId) -> Result<(), Denied> {
-        let Some(link) = origin.link.as_ref().filter(|_| self.access.is_protected()) else { return Ok(()) };
-        self.access.policy().check_sender(&link.proof.caller, node, store, self).inspect_err(|denied| {
-            let user = &self.caller_name(origin);
-            self.count(origin, "Peer", &Forbidden { user, denied: denied.clone(), by_forwarder: false }, true);
-        })
+    /// Checks that a Raft message comes from the node that it claims to. Every message is checked,
+    /// because rules and members can change while a stream is open.
+    pub(crate) fn check_sender(
+        &self,
+        origin: &Origin,
+        node: NodeId,
+        store: StoreId,
+    ) -> Result<(), Denied> {
+        let Some(link) = origin.link.as_ref().filter(|_| self.access.is_protected()) else {
+            return Ok(());
+        };
+        self.access.policy().check_sender(&link.proof.caller, node, store, self).inspect_err(
+            |denied| {
+                let user = &self.caller_name(origin);
+                self.count(
+                    origin,
+                    "Peer",
+                    &Forbidden { user, denied: denied.clone(), by_forwarder: false },
+                    true,
+                );
+            },
+        )
     }
 
     /// Returns the chain of callers and the rules version to attach when this node forwards a call.
@@ -272,7 +374,10 @@ impl Authorizer {
     /// Whether the node that has forwarded a call has newer rules than this one.
     #[inline]
     pub(crate) fn lags_behind(&self, origin: &Origin) -> bool {
-        origin.on_behalf.as_ref().is_some_and(|named| named.rules_version > self.access.version().max(Rules::UNWRITTEN))
+        origin
+            .on_behalf
+            .as_ref()
+            .is_some_and(|named| named.rules_version > self.access.version().max(Rules::UNWRITTEN))
             && self.may(&Origin { on_behalf: None, ..origin.clone() }, Need::Admin)
     }
 
@@ -280,8 +385,12 @@ impl Authorizer {
     pub(crate) async fn catch_up(&self, origin: &Origin) -> Result<(), CallError> {
         let version = origin.on_behalf.as_ref().map_or(0, |named| named.rules_version);
         let reached = timeout(CATCH_UP_TIMEOUT, self.access.reach(version)).await;
-        reached
-            .map_err(|_| CallError::unavailable(format!("{} does not have version {version} of the access rules yet", self.node)))
+        reached.map_err(|_| {
+            CallError::unavailable(format!(
+                "{} does not have version {version} of the access rules yet",
+                self.node
+            ))
+        })
     }
 
     pub(crate) fn check_rules_age(&self) -> Result<(), CallError> {
@@ -290,7 +399,10 @@ impl Authorizer {
         if is_young(self.access.confirmed_ago()) || is_young(self.system.rules_age()) {
             return Ok(());
         }
-        Err(CallError::unavailable(format!("{} has not confirmed its rules within rules_max_age, {most:?}", self.node)))
+        Err(CallError::unavailable(format!(
+            "{} has not confirmed its rules within rules_max_age, {most:?}",
+            self.node
+        )))
     }
 
     pub(super) fn access_status(&self, distrusted: Option<String>) -> AccessStatus {
@@ -308,12 +420,21 @@ impl Authorizer {
     }
 }
 
-fn check<'p>(subject: Result<Subject<'p>, Denied>, need: Need<'_>) -> Result<Subject<'p>, Forbidden<'p>> {
-    let subject = subject.map_err(|denied| Forbidden { user: ANONYMOUS, denied, by_forwarder: false })?;
-    subject.check(need).map(|()| subject).map_err(|denied| Forbidden { user: subject.name(), denied, by_forwarder: false })
+fn check<'p>(
+    subject: Result<Subject<'p>, Denied>,
+    need: Need<'_>,
+) -> Result<Subject<'p>, Forbidden<'p>> {
+    let subject =
+        subject.map_err(|denied| Forbidden { user: ANONYMOUS, denied, by_forwarder: false })?;
+    subject.check(need).map(|()| subject).map_err(|denied| Forbidden {
+        user: subject.name(),
+        denied,
+        by_forwarder: false,
+    })
 }
 
-/// If the peer's certificate has a defect, reports that as the reason, because it is more informative than "unknown key".
+/// If the peer's certificate has a defect, reports that as the reason, because it is more
+/// informative than "unknown key".
 fn with_flaw(link: &Link, denied: Denied) -> Denied {
     link.proof.flaw.as_ref().map_or(denied, |flaw| Denial::Unauthenticated.because(flaw))
 }

@@ -1,11 +1,12 @@
-//! Counts the bytes of large requests and responses that a node with a memory budget holds for its callers.
+//! Counts the bytes of large requests and responses that a node with a memory budget holds for its
+//! callers.
 //!
-//! Each pool has a size, and one account (a connection or a namespace) may take three quarters of it. A single message may be
-//! larger than that, so that every valid call can succeed. Even then, the remaining quarter stays available to the other
-//! accounts.
+//! Each pool has a size, and one account (a connection or a namespace) may take three quarters of
+//! it. A single message may be larger than that, so that every valid call can succeed. Even then,
+//! the remaining quarter stays available to the other accounts.
 //!
-//! **Invariant:** a caller that has stopped sending or reading does not lock others out. When a pool is short of room, it
-//! aborts the transfers that have stalled.
+//! **Invariant:** a caller that has stopped sending or reading does not lock others out. When a
+//! pool is short of room, it aborts the transfers that have stalled.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -16,13 +17,14 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A request up to this size is not counted. The limits on the number of calls bound such requests, and they must get
-/// through while large ones fill the pool.
+/// A request up to this size is not counted. The limits on the number of calls bound such requests,
+/// and they must get through while large ones fill the pool.
 pub(crate) const SMALL_REQUEST_BYTES_MAX: usize = 4096;
-/// A transfer that has made no progress for this long is aborted when another account (connection or namespace) needs its memory.
+/// A transfer that has made no progress for this long is aborted when another account (connection
+/// or namespace) needs its memory.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// The longer stall timeout that applies when the transfer's own account needs the memory. The transfers of one slow connection
-/// make progress alternately, and must not abort each other.
+/// The longer stall timeout that applies when the transfer's own account needs the memory. The
+/// transfers of one slow connection make progress alternately, and must not abort each other.
 const OWN_STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The shortest interval between two searches for stalled transfers.
 const SEARCH_EVERY: Duration = Duration::from_millis(100);
@@ -34,17 +36,20 @@ pub(crate) type Account = usize;
 
 /// The memory pools of a node.
 pub(crate) struct Buffers {
-    /// The pool for read and write requests, which are counted from their first byte until they are answered.
+    /// The pool for read and write requests, which are counted from their first byte until they are
+    /// answered.
     pub(crate) requests: Arc<Pool>,
-    /// The pool for lease, watch and administrative calls. It is separate, so that they get through while writes fill `requests`.
+    /// The pool for lease, watch and administrative calls. It is separate, so that they get through
+    /// while writes fill `requests`.
     pub(crate) control: Arc<Pool>,
-    /// The pool for write requests that this node forwards for its callers. It is smaller than `requests`, which leaves room
-    /// there for the writes that other nodes forward to this one. Otherwise two full nodes would wait for each other.
+    /// The pool for write requests that this node forwards for its callers. It is smaller than
+    /// `requests`, which leaves room there for the writes that other nodes forward to this one.
+    /// Otherwise two full nodes would wait for each other.
     pub(crate) forwarded: Arc<Pool>,
     /// The pool for responses, which are counted until the connection has taken them.
     pub(crate) responses: Arc<Pool>,
-    /// The HTTP/2 flow control window: the bytes that a connection may send ahead. HTTP/2 buffers them before any pool can count
-    /// or reject them.
+    /// The HTTP/2 flow control window: the bytes that a connection may send ahead. HTTP/2 buffers
+    /// them before any pool can count or reject them.
     pub(crate) window_bytes: usize,
 }
 
@@ -62,8 +67,8 @@ impl Buffers {
 
 /// A request or response body whose progress depends on the caller sending or reading.
 pub(crate) trait Transfer: Send + Sync {
-    /// Aborts the transfer and drops its [`Hold`] if it has waited this long for its caller. Must not block, because this
-    /// transfer may itself be the one that needs room.
+    /// Aborts the transfer and drops its [`Hold`] if it has waited this long for its caller. Must
+    /// not block, because this transfer may itself be the one that needs room.
     fn abort_if_stalled(&self, stall_timeout: Duration);
 }
 
@@ -121,8 +126,13 @@ impl Pool {
         Hold { pool: self.clone(), account, bytes: 0, transfer: None }
     }
 
-    /// Reserves `bytes` for a request, or rejects it immediately. Returns `None` for a small request, which is not counted.
-    pub(crate) fn admit(self: &Arc<Self>, account: Account, bytes: usize) -> Result<Option<Hold>, Retry> {
+    /// Reserves `bytes` for a request, or rejects it immediately. Returns `None` for a small
+    /// request, which is not counted.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        account: Account,
+        bytes: usize,
+    ) -> Result<Option<Hold>, Retry> {
         if bytes <= SMALL_REQUEST_BYTES_MAX {
             return Ok(None);
         }
@@ -130,8 +140,9 @@ impl Pool {
         hold.try_grow_to(bytes).map(|()| Some(hold))
     }
 
-    /// Reserves `bytes` once they fit or a quarter of the pool is free, even if the pool is then over its size. Waiting for more
-    /// than a quarter could take indefinitely, because one slow caller may hold the rest.
+    /// Reserves `bytes` once they fit or a quarter of the pool is free, even if the pool is then
+    /// over its size. Waiting for more than a quarter could take indefinitely, because one slow
+    /// caller may hold the rest.
     #[cfg(any(feature = "etcd", test))]
     pub(crate) async fn reserve(self: &Arc<Self>, account: Account, bytes: usize) -> Hold {
         let (grant, mut granted) = oneshot::channel();
@@ -142,7 +153,8 @@ impl Pool {
                 return hold;
             }
 
-            // Search again from time to time, because there is no notification when a transfer stalls.
+            // Search again from time to time, because there is no notification when a transfer
+            // stalls.
             self.abort_stalled(account);
             if let Ok(Ok(hold)) = tokio::time::timeout(SEARCH_EVERY, &mut granted).await {
                 return hold;
@@ -150,7 +162,8 @@ impl Pool {
         }
     }
 
-    /// Grants reservations in the order of arrival. A waiter whose own account is full does not hold up the others.
+    /// Grants reservations in the order of arrival. A waiter whose own account is full does not
+    /// hold up the others.
     fn serve_waiters(self: &Arc<Self>) {
         let mut served = Vec::new();
         let mut state = self.state.lock();
@@ -181,7 +194,11 @@ impl Pool {
 
     /// The error for a call that does not fit into the pool.
     pub(crate) fn full(&self) -> Retry {
-        Retry::Overloaded { what: self.what.to_owned(), limit: self.bytes_max as u64, retry_after_ms: RETRY_AFTER_MS }
+        Retry::Overloaded {
+            what: self.what.to_owned(),
+            limit: self.bytes_max as u64,
+            retry_after_ms: RETRY_AFTER_MS,
+        }
     }
 
     fn abort_stalled(&self, needy: Account) {
@@ -195,7 +212,11 @@ impl Pool {
         };
         for (account, transfer) in transfers {
             if let Some(transfer) = transfer.upgrade() {
-                transfer.abort_if_stalled(if account == needy { OWN_STALLED_AFTER } else { STALLED_AFTER });
+                transfer.abort_if_stalled(if account == needy {
+                    OWN_STALLED_AFTER
+                } else {
+                    STALLED_AFTER
+                });
             }
         }
     }
@@ -219,7 +240,8 @@ impl Hold {
         if self.grow_if_room(bytes) { Ok(()) } else { Err(self.pool.full()) }
     }
 
-    /// Grows to at least `bytes`, even beyond the size of the pool. For data that already exists and must be delivered.
+    /// Grows to at least `bytes`, even beyond the size of the pool. For data that already exists
+    /// and must be delivered.
     pub(crate) fn grow_to(&mut self, bytes: usize) {
         if self.try_grow_to(bytes).is_err() {
             self.pool.state.lock().note(self, bytes);
@@ -236,7 +258,8 @@ impl Hold {
         let most = self.pool.account_bytes_max();
         let after = held - self.bytes + bytes;
         let of_others = state.bytes - held.min(most);
-        let has_room = (held == self.bytes || after <= most) && of_others + after.min(most) <= self.pool.bytes_max;
+        let has_room = (held == self.bytes || after <= most)
+            && of_others + after.min(most) <= self.pool.bytes_max;
         if has_room {
             state.note(self, bytes);
             self.bytes = bytes;
@@ -299,7 +322,10 @@ mod tests {
         drop((first, second));
         let huge = pool.admit(1, 999 * KIB).expect("an empty pool takes any message");
         assert!(pool.admit(2, 100 * KIB).is_ok() && pool.admit(2, 101 * KIB).is_err());
-        assert!(pool.reserve(2, 200 * KIB).now_or_never().is_some(), "a list does not wait for one slow caller");
+        assert!(
+            pool.reserve(2, 200 * KIB).now_or_never().is_some(),
+            "a list does not wait for one slow caller"
+        );
         drop(huge);
         let state = pool.state.lock();
         assert!(state.bytes == 0 && state.accounts.is_empty());
@@ -327,8 +353,11 @@ mod tests {
         let wake_ups = Arc::new(WakeUps::default());
         let waker = Waker::from(wake_ups.clone());
         let mut cx = Context::from_waker(&waker);
-        let mut waiters: Vec<_> =
-            [0].into_iter().chain(2..50).map(|account| Box::pin(pool.reserve(account, 100 * KIB))).collect();
+        let mut waiters: Vec<_> = [0]
+            .into_iter()
+            .chain(2..50)
+            .map(|account| Box::pin(pool.reserve(account, 100 * KIB)))
+            .collect();
         assert!(waiters.iter_mut().all(|waiter| waiter.poll_unpin(&mut cx).is_pending()));
         drop(waiters.remove(1));
 

@@ -1,10 +1,13 @@
 //! Orders the two-phase commits of this node that compete for the same keys.
 //!
-//! A commit takes three round trips, but one that runs into a lock takes about twelve, and leaves an abort in the log. So a commit
-//! first waits for the earlier ones that will lock the same keys. On a slow network every commit enters the queue, and a retry keeps
-//! the place of its caller's first attempt. Otherwise a commit enters only after a conflict, or if others already queue for its keys.
+//! A commit takes three round trips, but one that runs into a lock takes about twelve, and leaves
+//! an abort in the log. So a commit first waits for the earlier ones that will lock the same keys.
+//! On a slow network every commit enters the queue, and a retry keeps the place of its caller's
+//! first attempt. Otherwise a commit enters only after a conflict, or if others already queue for
+//! its keys.
 //!
-//! **Invariant:** the queue only delays commits and repeats their results. Locks and sessions alone make them correct.
+//! **Invariant:** the queue only delays commits and repeats their results. Locks and sessions alone
+//! make them correct.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +20,8 @@ use tokio::time::{Instant, timeout_at};
 
 pub(crate) type CommitResult = Result<(Branch, WriteReply), CallError>;
 
-/// How far a coordinator has come. Callers attribute their time to the corresponding stage in the call's report.
+/// How far a coordinator has come. Callers attribute their time to the corresponding stage in the
+/// call's report.
 #[derive(Clone)]
 pub(crate) enum Phase {
     Preparing,
@@ -43,7 +47,8 @@ struct Index {
 pub(crate) struct QueuedCommit {
     /// The id of the first attempt.
     pub(crate) id: TxnId,
-    /// The participants that the caller expects. A result is valid only for a caller that expects the same.
+    /// The participants that the caller expects. A result is valid only for a caller that expects
+    /// the same.
     pub(crate) expected: Vec<PartitionId>,
     /// The keys for which the commit queues. The start of a range stands for the range.
     pub(crate) keys: Vec<Bytes>,
@@ -77,9 +82,12 @@ impl QueuedCommit {
 }
 
 impl Index {
-    /// Returns the phase of an unanswered commit that needs one of the keys, and is the nearest before `number` for that key.
+    /// Returns the phase of an unanswered commit that needs one of the keys, and is the nearest
+    /// before `number` for that key.
     fn blocker(&self, keys: &[Bytes], number: u64) -> Option<watch::Receiver<Phase>> {
-        let mut ahead = keys.iter().flat_map(|key| self.by_key.range((key.clone(), 0)..(key.clone(), number)).rev());
+        let mut ahead = keys
+            .iter()
+            .flat_map(|key| self.by_key.range((key.clone(), 0)..(key.clone(), number)).rev());
         ahead.find(|(_, queued)| !queued.is_answered()).map(|(_, queued)| queued.phase.clone())
     }
 }
@@ -96,7 +104,10 @@ impl CommitQueue {
 
     pub(crate) fn enter(&self, commit: QueuedCommit) -> Entered {
         let mut index = self.0.lock();
-        if let Some(first) = index.by_id.get(&commit.id).filter(|first| first.expected == commit.expected && !first.has_failed())
+        if let Some(first) = index
+            .by_id
+            .get(&commit.id)
+            .filter(|first| first.expected == commit.expected && !first.has_failed())
         {
             let mut awaited_until = first.awaited_until.lock();
             *awaited_until = commit.awaited_until.into_inner().max(*awaited_until);
@@ -137,7 +148,10 @@ impl Place {
         {
             let answered = blocker.wait_for(|phase| matches!(phase, Phase::Answered(_)));
             // Without a sender, the node is stopping, and the blocker will never be answered.
-            if timeout_at(self.awaited_until(), answered).await.is_ok_and(|answered| answered.is_err()) {
+            if timeout_at(self.awaited_until(), answered)
+                .await
+                .is_ok_and(|answered| answered.is_err())
+            {
                 return;
             }
         }
@@ -150,7 +164,8 @@ impl Drop for Place {
         for key in &self.commit.keys {
             index.by_key.remove(&(key.clone(), self.number));
         }
-        if index.by_id.get(&self.commit.id).is_some_and(|latest| Arc::ptr_eq(latest, &self.commit)) {
+        if index.by_id.get(&self.commit.id).is_some_and(|latest| Arc::ptr_eq(latest, &self.commit))
+        {
             index.by_id.remove(&self.commit.id);
         }
     }

@@ -11,7 +11,8 @@ use crate::base::env::DataDir;
 /// The node's disk. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Disk {
-    /// The directory is unlocked when the node stops, even if a client still holds the node's state.
+    /// The directory is unlocked when the node stops, even if a client still holds the node's
+    /// state.
     dir: Weak<dyn DataDir>,
     exec: Arc<dyn Exec>,
 }
@@ -27,7 +28,10 @@ impl Disk {
     }
 
     /// Runs blocking work, such as reading the engine, off the runtime's threads.
-    pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Fault> {
         blocking(self.exec.as_ref(), work).await
     }
 }

@@ -1,6 +1,6 @@
-//! The state of this node's watched replicas. Each has a `Feed`, which tracks its progress and its subscriptions
-//! (`SharedSubscription`). A subscription records when its range was last written. A feed holds no events and no queue, so a
-//! watcher that is behind costs it nothing.
+//! The state of this node's watched replicas. Each has a `Feed`, which tracks its progress and its
+//! subscriptions (`SharedSubscription`). A subscription records when its range was last written. A
+//! feed holds no events and no queue, so a watcher that is behind costs it nothing.
 
 mod subscriptions;
 
@@ -21,8 +21,9 @@ use tokio::time::Instant;
 pub(crate) use self::subscriptions::SharedSubscription;
 use self::subscriptions::{Hits, SubscriptionIndex};
 
-/// The maximum number of watches without a route, which this node runs through its own client. Other nodes may send each watch as
-/// much data as its flow control credit allows, and that data is buffered here.
+/// The maximum number of watches without a route, which this node runs through its own client.
+/// Other nodes may send each watch as much data as its flow control credit allows, and that data is
+/// buffered here.
 const UNROUTED_MAX: usize = 16 * 1024;
 /// The maximum number of history pages that are read concurrently.
 const PAGES_MAX: usize = 4;
@@ -33,8 +34,8 @@ pub(crate) struct Feeds {
     slots: Arc<Semaphore>,
     unrouted: Arc<Semaphore>,
     pub(crate) pages: Semaphore,
-    /// The node's own runtime, for tasks that watchers share. An embedded watcher's runtime may be paused, so the tasks must not
-    /// run there.
+    /// The node's own runtime, for tasks that watchers share. An embedded watcher's runtime may be
+    /// paused, so the tasks must not run there.
     pub(crate) runtime: Handle,
     /// How long old versions are kept.
     pub(crate) retention: Duration,
@@ -46,7 +47,8 @@ pub(crate) struct Feeds {
 
 impl Feeds {
     pub(crate) fn new(retention: Duration, event_buffer_bytes: usize) -> Self {
-        let [slots, unrouted] = [WATCHES_MAX, UNROUTED_MAX].map(|most| Arc::new(Semaphore::new(most)));
+        let [slots, unrouted] =
+            [WATCHES_MAX, UNROUTED_MAX].map(|most| Arc::new(Semaphore::new(most)));
         Self {
             all: Mutex::default(),
             slots,
@@ -64,18 +66,31 @@ impl Feeds {
         take(&self.slots, slots, "the number of watches of this node", WATCHES_MAX)
     }
 
-    /// Takes admission slots for watches that name no partition (have no route), which this node runs on behalf of its callers.
+    /// Takes admission slots for watches that name no partition (have no route), which this node
+    /// runs on behalf of its callers.
     pub(crate) fn admit_unrouted(&self, slots: usize) -> Result<OwnedSemaphorePermit, Retry> {
-        take(&self.unrouted, slots, "the number of this node's watches without a route", UNROUTED_MAX)
+        take(
+            &self.unrouted,
+            slots,
+            "the number of this node's watches without a route",
+            UNROUTED_MAX,
+        )
     }
 }
 
-fn take(of: &Arc<Semaphore>, slots: usize, what: &str, limit: usize) -> Result<OwnedSemaphorePermit, Retry> {
-    let full = |_| Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: 500 };
+fn take(
+    of: &Arc<Semaphore>,
+    slots: usize,
+    what: &str,
+    limit: usize,
+) -> Result<OwnedSemaphorePermit, Retry> {
+    let full =
+        |_| Retry::Overloaded { what: what.to_owned(), limit: limit as u64, retry_after_ms: 500 };
     of.clone().try_acquire_many_owned(u32::try_from(slots).unwrap_or(u32::MAX)).map_err(full)
 }
 
-/// The state of one watched replica. It is valid for one range epoch, that is, until the next split or merge.
+/// The state of one watched replica. It is valid for one range epoch, that is, until the next split
+/// or merge.
 pub(crate) struct Feed {
     pub(crate) reader: MachineReader,
     pub(crate) range_epoch: u64,
@@ -94,10 +109,11 @@ struct State {
 /// A feed's progress.
 #[derive(Clone, Default)]
 pub(crate) struct Progress {
-    /// The closed version, at or below which no further write can appear. The subscriptions have recorded every write up to it.
+    /// The closed version, at or below which no further write can appear. The subscriptions have
+    /// recorded every write up to it.
     pub(crate) closed: Version,
-    /// A freshness guarantee, as an instant and a closed version. No write that was acknowledged before the instant has a higher
-    /// version.
+    /// A freshness guarantee, as an instant and a closed version. No write that was acknowledged
+    /// before the instant has a higher version.
     pub(crate) freshness: Option<(Instant, Version)>,
     /// Incremented when every watcher should be sent its resume token.
     pub(crate) ticks: u64,
@@ -115,7 +131,8 @@ impl Feed {
         Self { reader, range_epoch, state: RwLock::new(state), advanced: Notify::new() }
     }
 
-    /// Returns the subscription for a watch, which identical watches share. The watch releases it with [`Feed::unsubscribe`].
+    /// Returns the subscription for a watch, which identical watches share. The watch releases it
+    /// with [`Feed::unsubscribe`].
     pub(crate) fn subscribe(&self, asked: &Subscription) -> Arc<SharedSubscription> {
         let mut state = self.state.write();
         let closed = state.progress.closed;
@@ -134,7 +151,8 @@ impl Feed {
         if state.subscriptions.is_empty() { state.idle_since.elapsed() } else { Duration::ZERO }
     }
 
-    /// Returns the feed's progress, and the versions at which the subscription's range was written up to that point.
+    /// Returns the feed's progress, and the versions at which the subscription's range was written
+    /// up to that point.
     pub(crate) fn progress_of(&self, subscription: &SharedSubscription) -> (Progress, Hits) {
         let state = self.state.read();
         (state.progress.clone(), subscription.hits())
@@ -155,20 +173,35 @@ impl Feed {
         self.state.read().progress.ended.is_some()
     }
 
-    /// Advances the feed to version `closed`, and wakes the watchers whose ranges were written up to that version. With `ticks`,
-    /// it wakes all watchers.
-    pub(crate) fn advance(&self, closed: Version, freshness: Option<(Instant, Version)>, ticks: bool) {
+    /// Advances the feed to version `closed`, and wakes the watchers whose ranges were written up
+    /// to that version. With `ticks`, it wakes all watchers.
+    pub(crate) fn advance(
+        &self,
+        closed: Version,
+        freshness: Option<(Instant, Version)>,
+        ticks: bool,
+    ) {
         let mut state = self.state.write();
         let State { progress, subscriptions, .. } = &mut *state;
         let before = progress.closed;
         let mut woken = Vec::new();
         if closed > before && !subscriptions.is_empty() {
             let hit = |key: &[u8], version| {
-                woken.extend(subscriptions.of_key(key).filter(|subscription| subscription.hit(before, version, version)).cloned())
+                woken.extend(
+                    subscriptions
+                        .of_key(key)
+                        .filter(|subscription| subscription.hit(before, version, version))
+                        .cloned(),
+                )
             };
             if !self.reader.tail_keys(before, closed, hit) {
                 woken.extend(
-                    subscriptions.all().filter(|subscription| subscription.hit(before, Version(before.0 + 1), closed)).cloned(),
+                    subscriptions
+                        .all()
+                        .filter(|subscription| {
+                            subscription.hit(before, Version(before.0 + 1), closed)
+                        })
+                        .cloned(),
                 );
             }
         }

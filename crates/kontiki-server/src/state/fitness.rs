@@ -1,5 +1,6 @@
-//! Which nodes have a full disk or damaged data files, or are cut off from a majority. Such a node still votes, but should lead
-//! nothing. Each node reports its own condition and its links in its responses to pings.
+//! Which nodes have a full disk or damaged data files, or are cut off from a majority. Such a node
+//! still votes, but should lead nothing. Each node reports its own condition and its links in its
+//! responses to pings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -11,10 +12,11 @@ use tokio::time::{Duration, Instant};
 use crate::state::connectivity::Connectivity;
 use crate::state::peers::{Condition, KnownPeers};
 
-/// A node is cut off once this many rounds of pings in a row have shown it. After a pause or a restart of a node, its peers need a
-/// round or two to correct their reports.
+/// A node is cut off once this many rounds of pings in a row have shown it. After a pause or a
+/// restart of a node, its peers need a round or two to correct their reports.
 const CUT_OFF_ROUNDS_MIN: u32 = 3;
-/// A node that was cut off stays unfit for this long, so that a fault that comes and goes does not take the leaders with it.
+/// A node that was cut off stays unfit for this long, so that a fault that comes and goes does not
+/// take the leaders with it.
 const CUT_OFF_FOR: Duration = Duration::from_secs(30);
 
 /// The condition of this node, and the verdicts of the last round of pings.
@@ -72,7 +74,11 @@ impl Fitness {
             let count = rounds.entry(node).or_default();
             *count = count.saturating_add(1);
             if *count >= CUT_OFF_ROUNDS_MIN && cut_off_at.insert(node, Instant::now()).is_none() {
-                tracing::warn!(%node, "a node has no working links with a majority, so others lead; `kontiki doctor` says why");
+                tracing::warn!(
+                    %node,
+                    "a node has no working links with a majority, so others lead; `kontiki doctor` \
+                     says why"
+                );
             }
         }
         network.connectivity = connectivity;
@@ -83,7 +89,8 @@ impl Fitness {
         self.network.lock().cut_off_at.contains_key(&node)
     }
 
-    /// Returns the voters that should lead a partition instead of `own`, because `own` is cut off from it.
+    /// Returns the voters that should lead a partition instead of `own`, because `own` is cut off
+    /// from it.
     pub(crate) fn successors(&self, own: NodeId, partition: &Descriptor) -> Vec<NodeId> {
         let network = self.network.lock();
         let mut successors = network.connectivity.successors(own, partition);
@@ -91,7 +98,8 @@ impl Fitness {
         successors
     }
 
-    /// Whether any node's disk is full. This is all that a write pays for the reserve while none is.
+    /// Whether any node's disk is full. This is all that a write pays for the reserve while none
+    /// is.
     #[inline]
     pub(crate) fn is_any_full(&self) -> bool {
         self.is_full.load(Relaxed) || self.is_peer_full.load(Relaxed)

@@ -1,5 +1,6 @@
-//! Which other clusters count this node's address among their members? Their pings show it. A node that has lost its disk learns
-//! from them that its cluster exists, even if its options name no other node.
+//! Which other clusters count this node's address among their members? Their pings show it. A node
+//! that has lost its disk learns from them that its cluster exists, even if its options name no
+//! other node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,11 +39,20 @@ impl ForeignPings {
     }
 
     pub(crate) fn senders(&self) -> Vec<ForeignSender> {
-        self.0.lock().iter().filter(|(_, at)| at.elapsed() < KEPT_FOR).map(|(sender, _)| sender.clone()).collect()
+        self.0
+            .lock()
+            .iter()
+            .filter(|(_, at)| at.elapsed() < KEPT_FOR)
+            .map(|(sender, _)| sender.clone())
+            .collect()
     }
 
     /// Returns the addresses that the senders have told.
     pub(crate) fn addrs(&self) -> Vec<String> {
-        self.senders().into_iter().map(|sender| sender.addr).filter(|addr| !addr.is_empty()).collect()
+        self.senders()
+            .into_iter()
+            .map(|sender| sender.addr)
+            .filter(|addr| !addr.is_empty())
+            .collect()
     }
 }

@@ -1,8 +1,8 @@
-//! Counts the load of the partitions that this node leads, and keeps their size and load figures. `cluster/placement/measure.rs` creates
-//! and reads the meters.
+//! Counts the load of the partitions that this node leads, and keeps their size and load figures.
+//! `cluster/placement/measure.rs` creates and reads the meters.
 //!
-//! **Invariant:** counting a request takes no lock and allocates nothing, except for roughly a hundred samples per second
-//! on a heavily loaded partition.
+//! **Invariant:** counting a request takes no lock and allocates nothing, except for roughly a
+//! hundred samples per second on a heavily loaded partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,12 +51,14 @@ impl InFlight {
 struct Costs {
     /// The total cost of all requests so far, according to the cost model.
     price_ns: AtomicU64,
-    /// A request is sampled each time that its cost takes `price_ns` past a multiple of `1 << sample_shift`.
+    /// A request is sampled each time that its cost takes `price_ns` past a multiple of
+    /// `1 << sample_shift`.
     sample_shift: AtomicU32,
     samples: Mutex<Vec<Sample>>,
 }
 
-/// The load counters of one partition. They are valid until its leader changes, or it is split or merged.
+/// The load counters of one partition. They are valid until its leader changes, or it is split or
+/// merged.
 pub(crate) struct Meter {
     /// The range epoch.
     pub(crate) range_epoch: u64,
@@ -66,7 +68,8 @@ pub(crate) struct Meter {
     apply_ns: AtomicU64,
     writes: AtomicU64,
     written_bytes: AtomicU64,
-    /// Measures concurrency. It rises by 3 for a call that starts while another is in flight, and falls by 1 for any other call.
+    /// Measures concurrency. It rises by 3 for a call that starts while another is in flight, and
+    /// falls by 1 for any other call.
     overlap: AtomicI64,
     /// The size figures, once the size has been estimated.
     pub(crate) size: Mutex<Option<SizeFigures>>,
@@ -99,7 +102,13 @@ impl Meters {
 
     /// Returns the figures of a partition, if they were measured at this range epoch.
     pub(crate) fn figures(&self, partition: PartitionId, range_epoch: u64) -> Option<Figures> {
-        self.led.load().get(&partition).filter(|meter| meter.range_epoch == range_epoch)?.figures.lock().clone()
+        self.led
+            .load()
+            .get(&partition)
+            .filter(|meter| meter.range_epoch == range_epoch)?
+            .figures
+            .lock()
+            .clone()
     }
 
     /// Records the start of a read. [`InFlight::read`] counts its cost later.
@@ -108,7 +117,12 @@ impl Meters {
     }
 
     /// Records the start of a write of `bytes` bytes, and counts its cost.
-    pub(crate) fn write(&self, partition: PartitionId, write: &Write<Bytes>, bytes: usize) -> Option<InFlight> {
+    pub(crate) fn write(
+        &self,
+        partition: PartitionId,
+        write: &Write<Bytes>,
+        bytes: usize,
+    ) -> Option<InFlight> {
         self.led.load().get(&partition).map(|meter| {
             meter.write(write.ops.len(), write.conditions.len(), bytes, write.ops.iter());
             meter.begin()
@@ -119,13 +133,18 @@ impl Meters {
     pub(crate) fn step(&self, partition: PartitionId, step: &TxnStep) -> Option<InFlight> {
         let part = step.part()?;
         self.led.load().get(&partition).map(|meter| {
-            meter.write(part.ops().count(), part.conditions().count(), step.size_bytes(), part.ops());
+            meter.write(
+                part.ops().count(),
+                part.conditions().count(),
+                step.size_bytes(),
+                part.ops(),
+            );
             meter.begin()
         })
     }
 
-    /// Counts a call to a pinned partition: a write of `written` bytes, or a read if that is `None`. No key is sampled,
-    /// because a pinned partition is never split.
+    /// Counts a call to a pinned partition: a write of `written` bytes, or a read if that is
+    /// `None`. No key is sampled, because a pinned partition is never split.
     pub(crate) fn pinned(&self, partition: PartitionId, keys: usize, written: Option<usize>) {
         match (self.led.load().get(&partition), written) {
             (Some(meter), Some(bytes)) => meter.write(keys, 0, bytes, std::iter::empty()),
@@ -145,7 +164,11 @@ impl Meters {
 impl Meter {
     /// A meter that has counted nothing.
     pub(crate) fn new(range_epoch: u64) -> Self {
-        let costs = Costs { price_ns: AtomicU64::new(0), sample_shift: AtomicU32::new(NO_SAMPLES), samples: Mutex::default() };
+        let costs = Costs {
+            price_ns: AtomicU64::new(0),
+            sample_shift: AtomicU32::new(NO_SAMPLES),
+            samples: Mutex::default(),
+        };
         Self {
             range_epoch,
             costs: Arc::new(costs),
@@ -168,7 +191,8 @@ impl Meter {
         self.apply_ns.load(Relaxed)
     }
 
-    /// Returns whether more than a quarter of the calls since the last check have found another call in flight.
+    /// Returns whether more than a quarter of the calls since the last check have found another
+    /// call in flight.
     pub(crate) fn take_overlap(&self) -> bool {
         self.overlap.swap(0, Relaxed) > 0
     }
@@ -188,9 +212,12 @@ impl Meter {
         std::mem::take(&mut self.costs.samples.lock())
     }
 
-    /// Sets the sampling rate for an expected total request cost per tick. `None` disables sampling.
+    /// Sets the sampling rate for an expected total request cost per tick. `None` disables
+    /// sampling.
     pub(crate) fn sample_for(&self, tick_price_ns: Option<u64>) {
-        let shift = tick_price_ns.map_or(NO_SAMPLES, |price_ns| (price_ns / SAMPLES_PER_TICK).max(price::read_ns(1)).ilog2());
+        let shift = tick_price_ns.map_or(NO_SAMPLES, |price_ns| {
+            (price_ns / SAMPLES_PER_TICK).max(price::read_ns(1)).ilog2()
+        });
         self.costs.sample_shift.store(shift, Relaxed);
     }
 
@@ -199,13 +226,21 @@ impl Meter {
         InFlight(self.costs.clone())
     }
 
-    fn write<'a>(&self, count: usize, conditions: usize, bytes: usize, ops: impl Iterator<Item = &'a Op<Bytes>>) {
+    fn write<'a>(
+        &self,
+        count: usize,
+        conditions: usize,
+        bytes: usize,
+        ops: impl Iterator<Item = &'a Op<Bytes>>,
+    ) {
         self.apply_ns.fetch_add(price::apply_ns(count, conditions), Relaxed);
         self.writes.fetch_add(1, Relaxed);
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
-        // Sample an append by its prefix. A split at its routing key (`slot`) would separate that key from the keys that the
-        // append creates.
-        let key = |op: &'a Op<Bytes>| if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() };
+        // Sample an append by its prefix. A split at its routing key (`slot`) would separate that
+        // key from the keys that the append creates.
+        let key = |op: &'a Op<Bytes>| {
+            if let Op::Append { slot, .. } = op { append_prefix(slot) } else { op.key() }
+        };
         self.costs.count(price::write_ns(count, bytes), ops.map(key));
     }
 }
@@ -213,10 +248,15 @@ impl Meter {
 impl Costs {
     fn read(&self, read: &Read, data: &ReadData) {
         match (read, data) {
-            (Read::Get { keys }, _) => self.count(price::read_ns(keys.len()), keys.iter().map(AsRef::as_ref)),
+            (Read::Get { keys }, _) => {
+                self.count(price::read_ns(keys.len()), keys.iter().map(AsRef::as_ref))
+            }
             (Read::Scan(Scan { range, .. }), ReadData::Page { rows, .. }) => {
                 let ends = rows.first().into_iter().chain(rows.last()).map(|row| row.key.as_ref());
-                self.count(price::scan_ns(rows.len()), ends.chain(rows.is_empty().then_some(range.start.as_ref())));
+                self.count(
+                    price::scan_ns(rows.len()),
+                    ends.chain(rows.is_empty().then_some(range.start.as_ref())),
+                );
             }
             // A read of changes scans its whole range, however little has changed.
             (Read::Changes(Changes { range, .. }), ReadData::Changes { changes, .. }) => {

@@ -1,5 +1,6 @@
-//! The metrics of one node, for Prometheus. Each node has its own registry, because one process may run several.
-//! Counters and histograms are updated as things happen; gauges are read from the node at each scrape.
+//! The metrics of one node, for Prometheus. Each node has its own registry, because one process may
+//! run several. Counters and histograms are updated as things happen; gauges are read from the node
+//! at each scrape.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -73,10 +74,13 @@ struct PartitionLabels {
 type PartitionGauge = Family<PartitionLabels, Gauge<u64, AtomicU64>>;
 type NodeGauge = Gauge<u64, AtomicU64>;
 
-/// A histogram of durations with `BUCKETS` buckets. The first ends at `FIRST_US`, and each further one `FACTOR` times later.
+/// A histogram of durations with `BUCKETS` buckets. The first ends at `FIRST_US`, and each further
+/// one `FACTOR` times later.
 struct Durations<const FIRST_US: u32, const FACTOR: u32, const BUCKETS: u16>(Histogram);
 
-impl<const FIRST_US: u32, const FACTOR: u32, const BUCKETS: u16> Default for Durations<FIRST_US, FACTOR, BUCKETS> {
+impl<const FIRST_US: u32, const FACTOR: u32, const BUCKETS: u16> Default
+    for Durations<FIRST_US, FACTOR, BUCKETS>
+{
     fn default() -> Self {
         Self(Histogram::new(exponential_buckets(f64::from(FIRST_US) / 1e6, FACTOR.into(), BUCKETS)))
     }
@@ -100,8 +104,8 @@ struct Inner {
     registry: Registry,
     operations: Family<OperationLabels, CallCounter>,
     durations: Family<DurationLabels, CallDurations>,
-    /// The series in `operations` and `durations` that nearly every call updates. They are cached here, because a lookup takes a
-    /// lock and hashes the labels.
+    /// The series in `operations` and `durations` that nearly every call updates. They are cached
+    /// here, because a lookup takes a lock and hashes the labels.
     frequent: [OnceLock<(CallCounter, CallDurations)>; 5],
     grpc: Family<GrpcLabels, Counter>,
     /// The most frequent series in `grpc`.
@@ -156,16 +160,34 @@ impl Metrics {
 
 impl Inner {
     fn register(&self, registry: &mut Registry) {
-        registry.register("operations", "Operations on the replicas of this node, by outcome", self.operations.clone());
+        registry.register(
+            "operations",
+            "Operations on the replicas of this node, by outcome",
+            self.operations.clone(),
+        );
         let help = "Time from a request's admission to its answer";
-        registry.register_with_unit("operation_duration", help, Unit::Seconds, self.durations.clone());
-        registry.register("grpc_requests", "gRPC calls answered, by status code", self.grpc.clone());
+        registry.register_with_unit(
+            "operation_duration",
+            help,
+            Unit::Seconds,
+            self.durations.clone(),
+        );
+        registry.register(
+            "grpc_requests",
+            "gRPC calls answered, by status code",
+            self.grpc.clone(),
+        );
 
-        registry.register("follower_reads", "Linearizable reads served by followers", self.follower_reads.clone());
+        registry.register(
+            "follower_reads",
+            "Linearizable reads served by followers",
+            self.follower_reads.clone(),
+        );
         let help = "Linearizable reads that followers left to the leader";
         registry.register("follower_read_redirects", help, self.follower_redirects.clone());
 
-        let help = "Messages received from leaders, each with the appends of one or more partitions";
+        let help =
+            "Messages received from leaders, each with the appends of one or more partitions";
         registry.register("raft_append_messages", help, self.append_messages.clone());
 
         self.node.register(registry);
@@ -178,15 +200,32 @@ impl NodeGauges {
     fn register(&self, registry: &mut Registry) {
         registry.register("ready", "1 if the node serves everything it should", self.ready.clone());
         registry.register("fault", "1 if the node as a whole has failed", self.fault.clone());
-        registry.register_with_unit("uptime", "Time since the node was started", Unit::Seconds, self.uptime.clone());
+        registry.register_with_unit(
+            "uptime",
+            "Time since the node was started",
+            Unit::Seconds,
+            self.uptime.clone(),
+        );
         registry.register("partitions", "Replicas held", self.partitions.clone());
-        registry.register("partitions_led", "Replicas that consider themselves leader", self.partitions_led.clone());
+        registry.register(
+            "partitions_led",
+            "Replicas that consider themselves leader",
+            self.partitions_led.clone(),
+        );
         registry.register("log_bytes", "Bytes of the raft log on disk", self.log_bytes.clone());
-        registry.register("data_bytes", "Bytes of the data on disk, estimated", self.data_bytes.clone());
+        registry.register(
+            "data_bytes",
+            "Bytes of the data on disk, estimated",
+            self.data_bytes.clone(),
+        );
     }
 
     fn set(&self, status: &NodeStatus) {
-        let led = status.partitions.iter().filter(|partition| partition.leader == Some(status.node.id)).count();
+        let led = status
+            .partitions
+            .iter()
+            .filter(|partition| partition.leader == Some(status.node.id))
+            .count();
         self.ready.set(status.ready.into());
         self.fault.set(status.fault.is_some().into());
         self.uptime.set(Duration::from_millis(status.uptime_ms).as_secs_f64());
@@ -199,22 +238,43 @@ impl NodeGauges {
 
 impl PartitionGauges {
     fn register(&self, registry: &mut Registry) {
-        registry.register("partition_leads", "1 if this node's replica considers itself leader", self.leads.clone());
+        registry.register(
+            "partition_leads",
+            "1 if this node's replica considers itself leader",
+            self.leads.clone(),
+        );
         registry.register("partition_term", "The raft term", self.term.clone());
-        registry.register("partition_applied_index", "The last log entry applied", self.applied_index.clone());
-        registry.register("partition_committed_index", "The last log entry known to be committed", self.committed_index.clone());
+        registry.register(
+            "partition_applied_index",
+            "The last log entry applied",
+            self.applied_index.clone(),
+        );
+        registry.register(
+            "partition_committed_index",
+            "The last log entry known to be committed",
+            self.committed_index.clone(),
+        );
         registry.register("partition_last_index", "The last log entry", self.last_index.clone());
         registry.register("partition_fault", "1 if the replica has stopped", self.fault.clone());
     }
 
     /// Sets the gauges, and drops those of replicas that no longer exist.
     fn set(&self, status: &NodeStatus) {
-        for family in [&self.leads, &self.term, &self.applied_index, &self.committed_index, &self.last_index, &self.fault] {
+        for family in [
+            &self.leads,
+            &self.term,
+            &self.applied_index,
+            &self.committed_index,
+            &self.last_index,
+            &self.fault,
+        ] {
             family.clear();
         }
         for partition in &status.partitions {
             let labels = PartitionLabels { partition: partition.id.0 };
-            self.leads.get_or_create(&labels).set((partition.leader == Some(status.node.id)).into());
+            self.leads
+                .get_or_create(&labels)
+                .set((partition.leader == Some(status.node.id)).into());
             self.term.get_or_create(&labels).set(partition.term);
             self.applied_index.get_or_create(&labels).set(partition.applied_index);
             self.committed_index.get_or_create(&labels).set(partition.committed_index);
@@ -226,13 +286,22 @@ impl PartitionGauges {
 
 impl Metrics {
     /// Counts one operation on this node's replicas.
-    pub(crate) fn operation<T>(&self, operation: &'static str, took: Duration, result: &Result<T, CallError>) {
+    pub(crate) fn operation<T>(
+        &self,
+        operation: &'static str,
+        took: Duration,
+        result: &Result<T, CallError>,
+    ) {
         let outcome = match result {
             Ok(_) => "ok",
             Err(error) => Error::from(error.clone()).kind().name(),
         };
         let look_up = || {
-            let count = self.inner.operations.get_or_create(&OperationLabels { operation, outcome }).clone();
+            let count = self
+                .inner
+                .operations
+                .get_or_create(&OperationLabels { operation, outcome })
+                .clone();
             (count, self.inner.durations.get_or_create(&DurationLabels { operation }).clone())
         };
         let (count, duration) = match (operation, result) {
@@ -254,14 +323,16 @@ impl Metrics {
 
     /// Counts one linearizable read that a follower was asked to serve.
     pub(crate) fn follower_read(&self, was_served: bool) {
-        let counter = if was_served { &self.inner.follower_reads } else { &self.inner.follower_redirects };
+        let counter =
+            if was_served { &self.inner.follower_reads } else { &self.inner.follower_redirects };
         counter.inc();
     }
 
     /// Counts one gRPC call.
     pub(crate) fn grpc<T>(&self, method: &'static str, result: &Result<T, tonic::Status>) {
         let code = result.as_ref().err().map_or(tonic::Code::Ok, tonic::Status::code);
-        let look_up = || self.inner.grpc.get_or_create(&GrpcLabels { method, code: code_name(code) }).clone();
+        let look_up =
+            || self.inner.grpc.get_or_create(&GrpcLabels { method, code: code_name(code) }).clone();
         match ["Kv/Get", "Kv/Put", "Kv/Write"].iter().position(|frequent| *frequent == method) {
             Some(at) if result.is_ok() => self.inner.frequent_grpc[at].get_or_init(look_up).inc(),
             _ => look_up().inc(),
@@ -269,7 +340,13 @@ impl Metrics {
     }
 
     /// Renders all metrics for Prometheus.
-    pub(crate) fn text(&self, health: HealthMetrics, groups: Option<&Groups>, now_ms: u64, form: Form) -> String {
+    pub(crate) fn text(
+        &self,
+        health: HealthMetrics,
+        groups: Option<&Groups>,
+        now_ms: u64,
+        form: Form,
+    ) -> String {
         let status = &health.status;
         self.access.set(&status.access, health.certificate_due_ms, status.uptime_ms, now_ms);
         self.inner.node.set(status);
@@ -281,7 +358,8 @@ impl Metrics {
         of_scrape.register_collector(Box::new(health));
         of_scrape.register_collector(Box::new(groups.map(CheckMetrics::of).unwrap_or_default()));
         let mut text = String::new();
-        let written = encode_registry(&mut text, &of_scrape).and_then(|()| encode(&mut text, &self.inner.registry));
+        let written = encode_registry(&mut text, &of_scrape)
+            .and_then(|()| encode(&mut text, &self.inner.registry));
         written.expect("invariant: writing to a String does not fail");
         form.write(text)
     }
@@ -320,6 +398,12 @@ mod tests {
         metrics.inner.node.uptime.set(1.5);
         let mut text = String::new();
         encode(&mut text, &metrics.inner.registry).expect("a String takes everything");
-        assert!(text.contains("# UNIT kontiki_uptime_seconds seconds\nkontiki_uptime_seconds 1.5\n"), "{text}");
+        assert!(
+            text.contains(
+                "# UNIT kontiki_uptime_seconds seconds\n\
+                 kontiki_uptime_seconds 1.5\n"
+            ),
+            "{text}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The shared state of a running node, divided among owners. Background loops write it, and calls read it.
+//! The shared state of a running node, divided among owners. Background loops write it, and calls
+//! read it.
 
 pub(crate) mod access;
 pub(crate) mod admission;

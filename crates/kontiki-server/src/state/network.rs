@@ -1,4 +1,5 @@
-//! How does this node call other nodes, and how long does it wait for them? Raft messages use `transport` instead.
+//! How does this node call other nodes, and how long does it wait for them? Raft messages use
+//! `transport` instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,8 +17,9 @@ pub(crate) struct Network {
     pub dial: Arc<dyn Dial>,
     /// Opens connections without TLS, to test whether a port accepts them.
     pub bare_dial: Arc<dyn Dial>,
-    /// The client for internal requests, while the node runs. It has its own connections, so that forwarded calls that wait for a
-    /// lock cannot delay the transaction step that releases the lock.
+    /// The client for internal requests, while the node runs. It has its own connections, so that
+    /// forwarded calls that wait for a lock cannot delay the transaction step that releases the
+    /// lock.
     client: ArcSwapOption<Client>,
     /// Whether a message that another member addressed to this node has arrived since its start.
     is_reached: AtomicBool,
@@ -26,11 +28,24 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(dial: Arc<dyn Dial>, bare_dial: Arc<dyn Dial>, own: Arc<OwnIdentity>, replicas: Arc<Replicas>) -> Self {
-        Self { dial, bare_dial, client: ArcSwapOption::empty(), is_reached: AtomicBool::new(false), own, replicas }
+    pub(crate) fn new(
+        dial: Arc<dyn Dial>,
+        bare_dial: Arc<dyn Dial>,
+        own: Arc<OwnIdentity>,
+        replicas: Arc<Replicas>,
+    ) -> Self {
+        Self {
+            dial,
+            bare_dial,
+            client: ArcSwapOption::empty(),
+            is_reached: AtomicBool::new(false),
+            own,
+            replicas,
+        }
     }
 
-    /// Records that another member has opened a connection to this node, and sent a message that is meant for it.
+    /// Records that another member has opened a connection to this node, and sent a message that is
+    /// meant for it.
     pub(crate) fn note_reached(&self) {
         if !self.is_reached() {
             self.is_reached.store(true, Ordering::Relaxed);
@@ -42,20 +57,21 @@ impl Network {
         self.is_reached.load(Ordering::Relaxed)
     }
 
-    /// Sets the client for internal requests. It holds the node's state, so a stopped node must set `None`.
+    /// Sets the client for internal requests. It holds the node's state, so a stopped node must set
+    /// `None`.
     pub(crate) fn set_client(&self, client: Option<Client>) {
         self.client.store(client.map(Arc::new));
     }
 
-    /// Returns the client with which this node sends internal requests, such as transaction steps, to other nodes, with the given
-    /// timeout.
+    /// Returns the client with which this node sends internal requests, such as transaction steps,
+    /// to other nodes, with the given timeout.
     pub(crate) fn client(&self, within: Duration) -> Result<Client, CallError> {
         let client = self.client.load().as_ref().map(|client| client.with_timeout(within));
         client.ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.own.node())))
     }
 
-    /// Returns a client for polling individual nodes once. A call times out after `silence`, unless its response is still
-    /// arriving.
+    /// Returns a client for polling individual nodes once. A call times out after `silence`, unless
+    /// its response is still arriving.
     pub(crate) fn poller(&self, silence: Duration) -> Result<Client, CallError> {
         Ok(self.client(QUESTION_TIME_MAX)?.with_attempts_of(self.allow(silence, 3)))
     }
@@ -65,8 +81,8 @@ impl Network {
         remote(&self.dial, addr, Some(self.own.identity().cluster), &ClientOptions::default())
     }
 
-    /// Returns the timeout for a step that may take `base` without a network, and needs this many round trips between nodes. A
-    /// request on a new connection needs three.
+    /// Returns the timeout for a step that may take `base` without a network, and needs this many
+    /// round trips between nodes. A request on a new connection needs three.
     pub(crate) fn allow(&self, base: Duration, round_trips: u32) -> Duration {
         base + self.round_trip() * round_trips
     }

@@ -9,12 +9,13 @@ use kontiki_tls::Leaf;
 use kontiki_types::access::{Caller, OnBehalf, Proof, ROOT};
 use tokio::sync::{Notify, Semaphore};
 
-/// The maximum number of concurrent health and reflection calls on one unauthenticated connection, if the cluster requires
-/// authentication. Each call holds buffers.
+/// The maximum number of concurrent health and reflection calls on one unauthenticated connection,
+/// if the cluster requires authentication. Each call holds buffers.
 const PUBLIC_CALLS_MAX: usize = 16;
 
-/// The names of an etcd client that has all permissions only because etcd's authentication is disabled. A node that knows it to be
-/// enabled refuses them, so a node with outdated rules cannot forward such a call. Older nodes take the first name.
+/// The names of an etcd client that has all permissions only because etcd's authentication is
+/// disabled. A node that knows it to be enabled refuses them, so a node with outdated rules cannot
+/// forward such a call. Older nodes take the first name.
 pub(crate) const ETCD_ANONYMOUS: [&str; 2] = [ROOT, "(etcd guest)"];
 
 /// Returns whether a caller has the names [`ETCD_ANONYMOUS`].
@@ -47,18 +48,21 @@ pub(crate) struct Link {
     pub proof: Proof,
     /// The peer's certificate, if it has a path to a trusted authority.
     pub leaf: OnceLock<Leaf>,
-    /// Set by the connection's first authorized call. Until then, the connection may be evicted in favour of newer ones.
+    /// Set by the connection's first authorized call. Until then, the connection may be evicted in
+    /// favour of newer ones.
     pub admitted: OnceLock<()>,
     /// Counts this connection among its host's open connections that presented no credentials.
     pub keyless: OnceLock<Arc<()>>,
-    /// Notified when the peer's certificate is refused. The node then closes the connection, because the next handshake may
-    /// present an acceptable certificate.
+    /// Notified when the peer's certificate is refused. The node then closes the connection,
+    /// because the next handshake may present an acceptable certificate.
     pub refused: Notify,
     /// The slots for the connection's calls that need no authentication.
     pub public_calls: Arc<Semaphore>,
-    /// Tracks the connection's traffic, and holds the ping timeout after which a silent peer is disconnected.
+    /// Tracks the connection's traffic, and holds the ping timeout after which a silent peer is
+    /// disconnected.
     pub activity: Arc<Activity>,
-    /// Set once the connection carries Raft messages. From then on, its bytes are added to these counters.
+    /// Set once the connection carries Raft messages. From then on, its bytes are added to these
+    /// counters.
     pub traffic: OnceLock<Arc<Traffic>>,
 }
 
@@ -86,7 +90,8 @@ pub(crate) struct Origin {
     pub link: Option<Arc<Link>>,
     /// The callers on whose behalf the call is made.
     pub on_behalf: Option<Arc<OnBehalf>>,
-    /// Whether this call has already been counted as a would-be refusal in rehearsal mode (a dry run of access control).
+    /// Whether this call has already been counted as a would-be refusal in rehearsal mode (a dry
+    /// run of access control).
     pub is_counted: bool,
 }
 
@@ -98,17 +103,22 @@ impl Origin {
         Self { link: Some(link), ..Self::EMBEDDED }
     }
 
-    /// Returns whether the connection's peer has presented a certificate that may confer permissions.
+    /// Returns whether the connection's peer has presented a certificate that may confer
+    /// permissions.
     pub(crate) fn has_certificate(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| link.proof.caller != Caller::Anonymous || link.leaf.get().is_some())
+        self.link
+            .as_ref()
+            .is_some_and(|link| link.proof.caller != Caller::Anonymous || link.leaf.get().is_some())
     }
 
-    /// Returns the account to which this connection's memory is charged. The number is unique among the open connections.
+    /// Returns the account to which this connection's memory is charged. The number is unique among
+    /// the open connections.
     pub(crate) fn account(&self) -> usize {
         self.link.as_ref().map_or(0, |link| Arc::as_ptr(link).addr())
     }
 
-    /// Returns this origin with `callers` appended to the chain of callers on whose behalf the call is made.
+    /// Returns this origin with `callers` appended to the chain of callers on whose behalf the call
+    /// is made.
     pub(crate) fn naming(&self, mut callers: Arc<OnBehalf>) -> Self {
         if let Some(before) = &self.on_behalf {
             let all = Arc::make_mut(&mut callers);

@@ -1,14 +1,16 @@
 //! Who is this node: in which cluster, at which address, and which start of which data directory?
 //!
-//! The answer is fixed at the start, with three exceptions. A new cluster replaces its provisional id once. The watchdog raises
-//! the incarnation's start counter. A sole node adopts the start that its own map has registered.
+//! The answer is fixed at the start, with three exceptions. A new cluster replaces its provisional
+//! id once. The watchdog raises the incarnation's start counter. A sole node adopts the start that
+//! its own map has registered.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use kontiki_storage::machine::Machine;
 use kontiki_types::{
-    ClusterId, ClusterLevel, Incarnation, Level, Lineage, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, Reject,
+    ClusterId, ClusterLevel, Incarnation, Level, Lineage, NodeId, NodeInfo, NodeState, PartitionId,
+    PartitionMap, Reject,
 };
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +25,8 @@ pub(crate) struct Start {
     pub addr: String,
     /// The address to which its gRPC port is bound.
     pub listening: String,
-    /// Whether the data directory had no log before this start, so that it cannot be a copy of a member's.
+    /// Whether the data directory had no log before this start, so that it cannot be a copy of a
+    /// member's.
     pub is_new: bool,
     /// The node's failure domain.
     pub zone: String,
@@ -41,7 +44,8 @@ pub(crate) struct OwnIdentity {
     /// Set once `level` has reached the floor.
     at_floor: CancellationToken,
     identity: Identity,
-    /// The node's identity with the cluster's final, unique id, if the node has learned that id since it started.
+    /// The node's identity with the cluster's final, unique id, if the node has learned that id
+    /// since it started.
     founded: OnceLock<Identity>,
     /// The current value of the incarnation's start counter.
     counted: AtomicU64,
@@ -52,7 +56,13 @@ pub(crate) struct OwnIdentity {
 }
 
 impl OwnIdentity {
-    pub(crate) fn new(identity: Identity, start: Start, level: ClusterLevel, map: Arc<MapCopy>, replicas: Arc<Replicas>) -> Self {
+    pub(crate) fn new(
+        identity: Identity,
+        start: Start,
+        level: ClusterLevel,
+        map: Arc<MapCopy>,
+        replicas: Arc<Replicas>,
+    ) -> Self {
         let counted = AtomicU64::new(start.lineage.newest().starts);
         let at_floor = CancellationToken::new();
         let own = Self {
@@ -93,8 +103,9 @@ impl OwnIdentity {
         self.founded.get().unwrap_or(&self.identity)
     }
 
-    /// Returns whether the cluster's id may still change. The id may change as long as it is the one derived from the options,
-    /// and this node has neither stored nor received anything under that id.
+    /// Returns whether the cluster's id may still change. The id may change as long as it is the
+    /// one derived from the options, and this node has neither stored nor received anything under
+    /// that id.
     pub(crate) fn is_id_provisional(&self) -> bool {
         is_derived(self.identity().cluster)
             && self.level.now() == Level::FIRST
@@ -129,7 +140,12 @@ impl OwnIdentity {
             addr: self.start.addr.clone(),
             zone: self.start.zone.clone(),
             incarnation: self.incarnation(),
-            state: self.map.current().node(self.node()).map(|known| known.state).unwrap_or_default(),
+            state: self
+                .map
+                .current()
+                .node(self.node())
+                .map(|known| known.state)
+                .unwrap_or_default(),
         }
     }
 
@@ -153,23 +169,31 @@ impl OwnIdentity {
         self.counted.store(now.starts, Ordering::Relaxed);
     }
 
-    /// Whether this data directory is an older copy of the directory that the cluster has registered with incarnation `known`.
+    /// Whether this data directory is an older copy of the directory that the cluster has
+    /// registered with incarnation `known`.
     pub(crate) fn is_older_copy_of(&self, known: Incarnation) -> bool {
         self.adopted_start.get() != Some(&known) && self.start.lineage.is_older_copy_of(known)
     }
 
-    /// Accepts the registered start as an earlier start of this directory, if this node is the only member and the only replica
-    /// of the system partition. The record is then part of the same directory, which cannot be older than itself.
+    /// Accepts the registered start as an earlier start of this directory, if this node is the only
+    /// member and the only replica of the system partition. The record is then part of the same
+    /// directory, which cannot be older than itself.
     pub(crate) fn adopt_start_if_alone(&self, map: &PartitionMap) {
-        let Some(known) = map.node(self.node()).filter(|known| self.is_older_copy_of(known.incarnation)) else { return };
-        let is_sole_replica = self.replicas.get(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
+        let Some(known) =
+            map.node(self.node()).filter(|known| self.is_older_copy_of(known.incarnation))
+        else {
+            return;
+        };
+        let is_sole_replica =
+            self.replicas.get(PartitionId::SYSTEM).is_some_and(|system| system.is_sole_replica());
         if is_sole_replica && self.is_sole_node(map) {
             self.adopted_start.get_or_init(|| known.incarnation);
         }
     }
 
-    /// Returns the earlier starts that led to this incarnation, which are complete only from the floor on. A node that has adopted
-    /// a start reports none, so this incarnation is registered once the watchdog has raised its count above that start's.
+    /// Returns the earlier starts that led to this incarnation, which are complete only from the
+    /// floor on. A node that has adopted a start reports none, so this incarnation is registered
+    /// once the watchdog has raised its count above that start's.
     pub(super) fn earlier_starts(&self) -> Vec<Incarnation> {
         if !self.level.allows(Level::OLDEST) || self.adopted_start.get().is_some() {
             return Vec::new();
@@ -178,16 +202,19 @@ impl OwnIdentity {
         self.start.lineage.starts().filter(|start| start.nonce != newest).collect()
     }
 
-    /// Returns whether this directory belongs to a founding member and has never held a replica, while the cluster lists that
-    /// member with another data directory. This directory has then cast no votes and acknowledged nothing, and can be given a
-    /// different node id. Blocking.
+    /// Returns whether this directory belongs to a founding member and has never held a replica,
+    /// while the cluster lists that member with another data directory. This directory has then
+    /// cast no votes and acknowledged nothing, and can be given a different node id. Blocking.
     pub(crate) fn is_new_after_all(&self) -> bool {
         let identity = self.identity();
         let map = self.map.current();
-        let Some((groups, engine)) = self.replicas.groups().zip(self.replicas.engine()) else { return false };
+        let Some((groups, engine)) = self.replicas.groups().zip(self.replicas.engine()) else {
+            return false;
+        };
         let Some(known) = map.node(identity.node) else { return false };
         let holds_nothing = Machine::list(engine.as_ref()).is_ok_and(|held| held.is_empty());
-        let held_nothing = holds_nothing && matches!(groups.was_removed(PartitionId::SYSTEM), Ok(false));
+        let held_nothing =
+            holds_nothing && matches!(groups.was_removed(PartitionId::SYSTEM), Ok(false));
         held_nothing && !identity.joined && known.store != Some(identity.store)
     }
 }

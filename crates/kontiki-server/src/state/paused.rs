@@ -1,8 +1,9 @@
 //! Limits the resources that callers can tie up when they stop reading or polling.
 //!
-//! A stream whose caller does not read holds no admission slot, but it holds its buffers, so [`PausedStreams`] limits the
-//! number of such streams. An embedded call runs inside its caller's future, which is cheap, but it then keeps its slot if
-//! the caller stops polling. [`InlineBudget`] limits such calls to a fraction of the slots.
+//! A stream whose caller does not read holds no admission slot, but it holds its buffers, so
+//! [`PausedStreams`] limits the number of such streams. An embedded call runs inside its caller's
+//! future, which is cheap, but it then keeps its slot if the caller stops polling. [`InlineBudget`]
+//! limits such calls to a fraction of the slots.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -16,8 +17,8 @@ use tokio::sync::oneshot;
 /// The streams of one kind whose callers have stopped reading.
 pub(crate) struct PausedStreams {
     max: usize,
-    /// The last sequence number given to a stream, and the streams that are still paused. Dropping a stream's sender evicts that
-    /// stream.
+    /// The last sequence number given to a stream, and the streams that are still paused. Dropping
+    /// a stream's sender evicts that stream.
     streams: Mutex<(u64, BTreeMap<u64, oneshot::Sender<()>>)>,
 }
 
@@ -36,8 +37,8 @@ impl PausedStreams {
         Self { max, streams: Mutex::default() }
     }
 
-    /// Counts a stream as paused while this future is awaited. When too many are paused, the future completes for the
-    /// stream that has been paused longest, which must then end.
+    /// Counts a stream as paused while this future is awaited. When too many are paused, the future
+    /// completes for the stream that has been paused longest, which must then end.
     pub(crate) async fn evicted(&self) {
         let (evict, evicted) = oneshot::channel();
         let _paused = {
@@ -87,14 +88,18 @@ impl InlineBudget {
         Some(InlineShare(Some(self.taken.clone()), amount)).filter(|_| before + amount <= self.max)
     }
 
-    /// Returns whether another call may run inside its caller's future, through [`InlineBudget::count_if_waiting`].
+    /// Returns whether another call may run inside its caller's future, through
+    /// [`InlineBudget::count_if_waiting`].
     pub(crate) fn has_room(&self) -> bool {
         self.taken.load(Ordering::Relaxed) < self.max
     }
 
-    /// Awaits a call, which takes a share only once it has to wait. Until then its caller cannot stop polling it. The budget can
-    /// thus be exceeded by one call for each thread.
-    pub(crate) fn count_if_waiting<F: Future>(&self, call: Pin<&mut F>) -> impl Future<Output = F::Output> {
+    /// Awaits a call, which takes a share only once it has to wait. Until then its caller cannot
+    /// stop polling it. The budget can thus be exceeded by one call for each thread.
+    pub(crate) fn count_if_waiting<F: Future>(
+        &self,
+        call: Pin<&mut F>,
+    ) -> impl Future<Output = F::Output> {
         hold_if_waiting(call, || {
             self.taken.fetch_add(1, Ordering::Relaxed);
             InlineShare(Some(self.taken.clone()), 1)
@@ -102,8 +107,12 @@ impl InlineBudget {
     }
 }
 
-/// Awaits a call. If it has to wait, the result of `take` is held from then until the returned future is dropped.
-pub(super) fn hold_if_waiting<F: Future, T>(mut call: Pin<&mut F>, take: impl Fn() -> T) -> impl Future<Output = F::Output> {
+/// Awaits a call. If it has to wait, the result of `take` is held from then until the returned
+/// future is dropped.
+pub(super) fn hold_if_waiting<F: Future, T>(
+    mut call: Pin<&mut F>,
+    take: impl Fn() -> T,
+) -> impl Future<Output = F::Output> {
     let mut held = None;
     poll_fn(move |cx| {
         let polled = call.as_mut().poll(cx);

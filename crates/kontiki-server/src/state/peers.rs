@@ -1,7 +1,9 @@
-//! What does this node know of each other member? `ping` and `link_probe` keep one record for each: its round trip, whether
-//! the link to it works, is too slow or is broken, and what its responses say.
+//! What does this node know of each other member? `ping` and `link_probe` keep one record for each:
+//! its round trip, whether the link to it works, is too slow or is broken, and what its responses
+//! say.
 //!
-//! A record begins with the first ping and ends with the membership. Whether a silent peer is dead is decided elsewhere.
+//! A record begins with the first ping and ends with the membership. Whether a silent peer is dead
+//! is decided elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,15 +22,17 @@ use crate::state::origin::Traffic;
 
 /// The timeout of a ping.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// The inverse weight of a new sample in the moving average. One late response changes it little, but five in a row change
-/// it a lot.
+/// The inverse weight of a new sample in the moving average. One late response changes it little,
+/// but five in a row change it a lot.
 const SMOOTHING: u64 = 4;
-/// A link is broken once this many pings or probes in a row have failed. Unlike a time, a count is not fooled by a pause of this process.
+/// A link is broken once this many pings or probes in a row have failed. Unlike a time, a count is
+/// not fooled by a pause of this process.
 const FAILURES_MIN: u32 = 3;
 /// A link is slow if this many of its last eight pings were late or lost.
 const LATE_MIN: u32 = 5;
-/// A peer answers promptly if this many pings in a row were in time. Only such a peer's failures are blamed on the network's
-/// configuration, because overload and congestion would delay the pings too.
+/// A peer answers promptly if this many pings in a row were in time. Only such a peer's failures
+/// are blamed on the network's configuration, because overload and congestion would delay the pings
+/// too.
 const TIMELY_MIN: u32 = 6;
 /// A peer that runs pings more often than this.
 const HEARD_WITHIN: Duration = Duration::from_secs(3);
@@ -116,11 +120,13 @@ impl Peer {
         let took = match answered {
             Ok(()) => Some(took),
             Err(TransportError::Timeout(_)) => Some(REQUEST_TIMEOUT),
-            // A different node responded at the address, or the node's program is too old to support pings.
+            // A different node responded at the address, or the node's program is too old to
+            // support pings.
             Err(TransportError::Rejected { .. } | TransportError::Unreachable(_)) => None,
         };
         let took_us = took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
-        self.round_trip_us = took_us.map(|us| (self.round_trip_us.unwrap_or(us) * (SMOOTHING - 1) + us) / SMOOTHING);
+        self.round_trip_us =
+            took_us.map(|us| (self.round_trip_us.unwrap_or(us) * (SMOOTHING - 1) + us) / SMOOTHING);
 
         self.latest_us.rotate_right(1);
         self.latest_us[0] = took_us.filter(|_| answered.is_ok()).unwrap_or(0);
@@ -141,9 +147,11 @@ impl Peer {
     fn report(&self) -> PeerLink {
         let answered = self.answered.filter(|_| self.failed_probes.is_none());
         let mut link = PeerLink::default();
-        link.answered_ago_ms = answered.map(|sent| sent.elapsed().as_micros().div_ceil(1000) as u64);
+        link.answered_ago_ms =
+            answered.map(|sent| sent.elapsed().as_micros().div_ceil(1000) as u64);
         link.is_broken = self.is_broken();
-        link.slower_than_ms = (self.late.count_ones() >= LATE_MIN).then_some(self.limit.as_millis() as u64);
+        link.slower_than_ms =
+            (self.late.count_ones() >= LATE_MIN).then_some(self.limit.as_millis() as u64);
         link.is_one_way = self.heard.is_some_and(|at| at.elapsed() < HEARD_WITHIN);
 
         let defect = self.defect().filter(|_| !self.is_broken());
@@ -160,7 +168,13 @@ impl KnownPeers {
     }
 
     /// Records a ping that has just ended. It is late if it took longer than `limit`.
-    pub(crate) fn note(&self, peer: NodeId, sent: Instant, answered: Result<(), TransportError>, limit: Duration) {
+    pub(crate) fn note(
+        &self,
+        peer: NodeId,
+        sent: Instant,
+        answered: Result<(), TransportError>,
+        limit: Duration,
+    ) {
         let mut peers = self.peers.lock();
         let record = peers.entry(peer).or_default();
         record.note_round_trip(&answered, sent.elapsed());
@@ -180,9 +194,11 @@ impl KnownPeers {
             record.pings.failures += 1;
         }
 
-        // A peer that has crashed refuses probes too. The connection is lost, so the next answer proves that it accepts new ones.
+        // A peer that has crashed refuses probes too. The connection is lost, so the next answer
+        // proves that it accepts new ones.
         if matches!(answered, Err(TransportError::Unreachable(_))) {
-            record.failed_probes = record.failed_probes.filter(|(defect, _)| *defect != Defect::BlocksConnections);
+            record.failed_probes =
+                record.failed_probes.filter(|(defect, _)| *defect != Defect::BlocksConnections);
         }
 
         // An outage says nothing about the speed of the link afterwards.
@@ -198,7 +214,8 @@ impl KnownPeers {
         }
     }
 
-    /// Records the members that a peer does not reach. This node's links may have the same defect, so it probes them.
+    /// Records the members that a peer does not reach. This node's links may have the same defect,
+    /// so it probes them.
     pub(crate) fn note_unreached(&self, own: NodeId, peer: NodeId, unreached: BTreeSet<NodeId>) {
         let mut peers = self.peers.lock();
         let Some(record) = peers.get_mut(&peer) else { return };
@@ -213,13 +230,18 @@ impl KnownPeers {
     pub(crate) fn note_distrust(&self, peer: NodeId, why: Option<&String>) {
         if let Some(record) = self.peers.lock().get_mut(&peer) {
             if let (Some(why), None) = (why, &record.distrust) {
-                tracing::warn!(by = %peer, "a member does not recognize this node's certificate as a node certificate: {why}");
+                tracing::warn!(
+                    by = %peer,
+                    "a member does not recognize this node's certificate as a node certificate: \
+                     {why}"
+                );
             }
             record.distrust = why.cloned();
         }
     }
 
-    /// Records why credentials were refused in a failed ping or probe, or `None` if it failed for another reason.
+    /// Records why credentials were refused in a failed ping or probe, or `None` if it failed for
+    /// another reason.
     pub(crate) fn note_refusal(&self, peer: NodeId, why: Option<String>) {
         if let Some(record) = self.peers.lock().get_mut(&peer) {
             record.refusal = why;
@@ -301,14 +323,22 @@ impl KnownPeers {
 
     /// Returns the average round trips of all peers that have one.
     pub(crate) fn round_trips_us(&self) -> BTreeMap<NodeId, u64> {
-        self.peers.lock().iter().filter_map(|(peer, record)| Some((*peer, record.round_trip_us?))).collect()
+        self.peers
+            .lock()
+            .iter()
+            .filter_map(|(peer, record)| Some((*peer, record.round_trip_us?)))
+            .collect()
     }
 
-    /// Returns the shortest of the last three round trips, for the peers that have answered all three. Unlike the average, it does
-    /// not rise when a peer pauses.
+    /// Returns the shortest of the last three round trips, for the peers that have answered all
+    /// three. Unlike the average, it does not rise when a peer pauses.
     pub(crate) fn sustained_round_trips_us(&self) -> BTreeMap<NodeId, u64> {
         let shortest = |record: &Peer| record.latest_us.into_iter().min().filter(|us| *us > 0);
-        self.peers.lock().iter().filter_map(|(peer, record)| Some((*peer, shortest(record)?))).collect()
+        self.peers
+            .lock()
+            .iter()
+            .filter_map(|(peer, record)| Some((*peer, shortest(record)?)))
+            .collect()
     }
 
     /// Returns a peer's average round trip and its fsync latency, if it has answered the last ping.
@@ -330,11 +360,19 @@ impl KnownPeers {
 
     /// Returns what the first peer that does not accept this node's certificate says.
     pub(super) fn distrust(&self) -> Option<String> {
-        self.peers.lock().iter().find_map(|(by, record)| Some(format!("{by} says: {}", record.distrust.as_ref()?)))
+        self.peers
+            .lock()
+            .iter()
+            .find_map(|(by, record)| Some(format!("{by} says: {}", record.distrust.as_ref()?)))
     }
 
     fn peers_that(&self, holds: impl Fn(&Peer) -> bool) -> Vec<NodeId> {
-        self.peers.lock().iter().filter(|(_, record)| holds(record)).map(|(peer, _)| *peer).collect()
+        self.peers
+            .lock()
+            .iter()
+            .filter(|(_, record)| holds(record))
+            .map(|(peer, _)| *peer)
+            .collect()
     }
 }
 
@@ -369,7 +407,10 @@ mod tests {
         note(Ok(()));
         assert_eq!(peers.answered(), [(PEER, true)].into());
         peers.keep_only(&[NodeId(3)]);
-        assert!(peers.round_trips_us().is_empty() && peers.answered().is_empty(), "it is no member any more");
+        assert!(
+            peers.round_trips_us().is_empty() && peers.answered().is_empty(),
+            "it is no member any more"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -379,7 +420,12 @@ mod tests {
         for took_ms in [Some(1), Some(1), Some(900), None, Some(90), Some(80), Some(70)] {
             let sent = Instant::now();
             tokio::time::advance(Duration::from_millis(took_ms.unwrap_or(1000))).await;
-            peers.note(PEER, sent, took_ms.map(drop).ok_or_else(|| TransportError::Timeout("x".into())), REQUEST_TIMEOUT);
+            peers.note(
+                PEER,
+                sent,
+                took_ms.map(drop).ok_or_else(|| TransportError::Timeout("x".into())),
+                REQUEST_TIMEOUT,
+            );
             sustained_ms.push(peers.sustained_round_trips_us().get(&PEER).map(|us| us / 1000));
         }
         assert_eq!(sustained_ms, [None, None, Some(1), None, None, None, Some(70)]);
@@ -414,6 +460,9 @@ mod tests {
             peers.report()[&PEER].answered_ago_ms.is_some()
         };
         assert!(is_proven_after_restart(Defect::BlocksConnections));
-        assert!(!is_proven_after_restart(Defect::DropsLargePackets), "a ping is too small to disprove that");
+        assert!(
+            !is_proven_after_restart(Defect::DropsLargePackets),
+            "a ping is too small to disprove that"
+        );
     }
 }

@@ -7,7 +7,8 @@ use kontiki_types::problem::{Problem, Severity, code};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A port is listed if no connection has ended for this long at its limit. Clients have given up connecting by then.
+/// A port is listed if no connection has ended for this long at its limit. Clients have given up
+/// connecting by then.
 const LISTED_AFTER: Duration = Duration::from_secs(2);
 
 pub(crate) struct PortLimit {
@@ -28,9 +29,12 @@ impl PortLimit {
     pub(crate) fn problem(&self, node: NodeId) -> Option<Problem> {
         self.reached_at.lock().filter(|since| since.elapsed() >= LISTED_AFTER)?;
 
-        let summary =
-            format!("{node} accepts no connections at {}, because its limit of {} is reached", self.addr, self.connections_max);
-        let remedy = "close unused connections, or raise the limit of open files (ulimit -n, LimitNOFILE) and restart the node";
+        let summary = format!(
+            "{node} accepts no connections at {}, because its limit of {} is reached",
+            self.addr, self.connections_max
+        );
+        let remedy = "close unused connections, or raise the limit of open files (ulimit -n, \
+                      LimitNOFILE) and restart the node";
         Some(Problem::new(code::PORT_UNAVAILABLE, Severity::Critical, summary, remedy).on(node))
     }
 }

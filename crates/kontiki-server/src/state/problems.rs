@@ -1,4 +1,5 @@
-//! What is wrong, according to this node's loops and ports? `status` adds what the other owners show.
+//! What is wrong, according to this node's loops and ports? `status` adds what the other owners
+//! show.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,7 +34,8 @@ pub(crate) struct Problems {
     surveyed: Mutex<Option<Vec<Problem>>>,
     scraped: Notify,
     ports: Mutex<Vec<Arc<PortLimit>>>,
-    /// The partition, term and time of the unplanned elections in which this node has taken part, the newest first.
+    /// The partition, term and time of the unplanned elections in which this node has taken part,
+    /// the newest first.
     elections: Mutex<VecDeque<(PartitionId, u64, Instant)>>,
 }
 
@@ -46,7 +48,9 @@ impl Problems {
     pub(crate) fn note(&self, finder: &'static str, problems: impl IntoIterator<Item = Problem>) {
         let problems: Vec<_> = problems.into_iter().collect();
         let before = self.by_finder.lock().insert(finder, problems.clone()).unwrap_or_default();
-        for new in problems.iter().filter(|new| before.iter().all(|old| (&old.code, old.severity) != (&new.code, new.severity))) {
+        for new in problems.iter().filter(|new| {
+            before.iter().all(|old| (&old.code, old.severity) != (&new.code, new.severity))
+        }) {
             if new.severity == Severity::Critical {
                 tracing::error!(node = %self.node, "{new}");
             } else {
@@ -79,16 +83,20 @@ impl Problems {
     pub(super) fn elections(&self) -> BTreeMap<(PartitionId, u64), u64> {
         let elections = self.elections.lock();
         let recent = elections.iter().take_while(|(.., at)| at.elapsed() < ELECTIONS_WINDOW);
-        recent.map(|(partition, term, at)| ((*partition, *term), at.elapsed().as_millis() as u64)).collect()
+        recent
+            .map(|(partition, term, at)| ((*partition, *term), at.elapsed().as_millis() as u64))
+            .collect()
     }
 
-    /// Returns the cluster's problems for a scrape of the metrics, which must not wait. The first scrape gets `None`.
+    /// Returns the cluster's problems for a scrape of the metrics, which must not wait. The first
+    /// scrape gets `None`.
     pub(super) fn scrape(&self) -> Option<Vec<Problem>> {
         self.scraped.notify_one();
         self.surveyed.lock().clone()
     }
 
-    /// Surveys the cluster for as long as the metrics are scraped, so that an unmonitored node sends nothing.
+    /// Surveys the cluster for as long as the metrics are scraped, so that an unmonitored node
+    /// sends nothing.
     pub(crate) async fn survey_for_scrapes(self: Arc<Self>, network: Arc<Network>) {
         loop {
             self.scraped.notified().await;

@@ -1,10 +1,11 @@
-//! Counts the partitions that lack replicas or a leader, as far as this node can tell from its map, its pings and its own
-//! replicas.
+//! Counts the partitions that lack replicas or a leader, as far as this node can tell from its map,
+//! its pings and its own replicas.
 //!
-//! Raft's state alone does not show a dead node: an idle group sends no entries, and a follower remembers its leader until
-//! a majority elects another one. Pings are sent at all times.
+//! Raft's state alone does not show a dead node: an idle group sends no entries, and a follower
+//! remembers its leader until a majority elects another one. Pings are sent at all times.
 //!
-//! **Invariant:** no other node is asked, so the counts are available when they matter most, without a quorum.
+//! **Invariant:** no other node is asked, so the counts are available when they matter most,
+//! without a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,8 @@ pub(crate) struct Observed<'a> {
     pub replication: &'a Replication,
     /// The other members that answered their last ping.
     pub reachable: BTreeSet<NodeId>,
-    /// The working replicas of this node, each with its leader. This node counts as the leader only while a majority
-    /// confirms it.
+    /// The working replicas of this node, each with its leader. This node counts as the leader only
+    /// while a majority confirms it.
     pub leaders: BTreeMap<PartitionId, Option<NodeId>>,
 }
 
@@ -40,12 +41,22 @@ impl Observed<'_> {
         for descriptor in &self.map.partitions {
             let wanted = self.replication.possible(descriptor, active);
             let own = self.leaders.get(&descriptor.id);
-            let is_available = |node: NodeId| if node == self.node { own.is_some() } else { self.reachable.contains(&node) };
-            let voters = || descriptor.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
+            let is_available = |node: NodeId| {
+                if node == self.node { own.is_some() } else { self.reachable.contains(&node) }
+            };
+            let voters = || {
+                descriptor
+                    .replicas
+                    .iter()
+                    .filter(|replica| replica.votes())
+                    .map(|replica| replica.node)
+            };
             let all = voters().count();
             let available = voters().filter(|node| is_available(*node)).count();
             let has_leader = match own {
-                Some(leader) if voters().any(|node| node == self.node) => leader.is_some_and(is_available),
+                Some(leader) if voters().any(|node| node == self.node) => {
+                    leader.is_some_and(is_available)
+                }
                 _ => available * 2 > all,
             };
             counts.under_replicated += usize::from(available < all.max(wanted));
@@ -61,12 +72,19 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether node 1 counts the only partition as under-replicated, and as without a leader. `own` is `None` if the
-    /// node has no working replica, and otherwise the leader that its replica knows.
-    fn judged(nodes: u64, holders: &[u64], reachable: &[u64], own: Option<Option<u64>>) -> (bool, bool) {
+    /// Returns whether node 1 counts the only partition as under-replicated, and as without a
+    /// leader. `own` is `None` if the node has no working replica, and otherwise the leader that
+    /// its replica knows.
+    fn judged(
+        nodes: u64,
+        holders: &[u64],
+        reachable: &[u64],
+        own: Option<Option<u64>>,
+    ) -> (bool, bool) {
         let holders: Vec<_> = holders.iter().copied().map(NodeId).collect();
         let descriptor = Descriptor::new(PartitionId(2), KeyRange::new("a", "b"), &holders);
-        let nodes = (1..=nodes).map(|id| NodeInfo { id: NodeId(id), ..NodeInfo::default() }).collect();
+        let nodes =
+            (1..=nodes).map(|id| NodeInfo { id: NodeId(id), ..NodeInfo::default() }).collect();
         let observed = Observed {
             node: NodeId(1),
             map: &PartitionMap::new(vec![descriptor], nodes),
@@ -83,19 +101,29 @@ mod tests {
         assert_eq!(judged(1, &[1], &[], Some(Some(1))), (false, false));
         assert_eq!(judged(2, &[1], &[2], Some(Some(1))), (false, false));
         assert_eq!(judged(3, &[1], &[2, 3], Some(Some(1))), (true, false));
-        assert_eq!(judged(5, &[1, 2, 3], &[2, 3], Some(Some(2))), (false, false), "the unreachable nodes hold nothing");
+        assert_eq!(
+            judged(5, &[1, 2, 3], &[2, 3], Some(Some(2))),
+            (false, false),
+            "the unreachable nodes hold nothing"
+        );
     }
 
     #[test]
     fn a_partition_is_judged_by_the_factor_of_its_namespace() {
         let nodes = [1, 2, 3, 4, 5].map(NodeId);
-        let descriptor = Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId(2)), &nodes[..3]);
-        let map = PartitionMap::new(vec![descriptor], nodes.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec());
+        let descriptor =
+            Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId(2)), &nodes[..3]);
+        let map = PartitionMap::new(
+            vec![descriptor],
+            nodes.map(|id| NodeInfo { id, ..NodeInfo::default() }).to_vec(),
+        );
         let lacking = |cluster, own| {
             let replication = &Replication::new(cluster, [(NamespaceId(2), own)].into());
             let reachable = nodes.into();
             let leaders = [(PartitionId(2), Some(nodes[0]))].into();
-            Observed { node: nodes[0], map: &map, replication, reachable, leaders }.redundancy().under_replicated
+            Observed { node: nodes[0], map: &map, replication, reachable, leaders }
+                .redundancy()
+                .under_replicated
         };
         assert_eq!([lacking(3, 5), lacking(5, 3)], [1, 0]);
     }
@@ -103,9 +131,17 @@ mod tests {
     #[test]
     fn unreachable_and_stopped_replicas_are_missing() {
         assert_eq!(judged(3, &[1, 2, 3], &[2], Some(Some(2))), (true, false));
-        assert_eq!(judged(3, &[1, 2, 3], &[], Some(Some(2))), (true, true), "the follower remembers a dead leader");
+        assert_eq!(
+            judged(3, &[1, 2, 3], &[], Some(Some(2))),
+            (true, true),
+            "the follower remembers a dead leader"
+        );
         assert_eq!(judged(3, &[1, 2, 3], &[2, 3], Some(None)), (false, true));
-        assert_eq!(judged(3, &[1, 2, 3], &[2, 3], None), (true, false), "its own replica has stopped");
+        assert_eq!(
+            judged(3, &[1, 2, 3], &[2, 3], None),
+            (true, false),
+            "its own replica has stopped"
+        );
         assert_eq!(judged(1, &[1], &[], None), (true, true));
     }
 

@@ -1,5 +1,5 @@
-//! Records the calls that this node has refused, and the hosts that call without credentials. Both lists are bounded, and evict
-//! the least recently active entry.
+//! Records the calls that this node has refused, and the hosts that call without credentials. Both
+//! lists are bounded, and evict the least recently active entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,14 +20,21 @@ pub(crate) struct RefusalLog {
     /// The refused calls, by kind and host.
     calls: BTreeMap<(Kind, String), Refusal>,
     logged_ms: BTreeMap<Kind, u64>,
-    /// For each host that calls without credentials, an `Arc` whose clones count its open connections, and the time of its latest
-    /// connection.
+    /// For each host that calls without credentials, an `Arc` whose clones count its open
+    /// connections, and the time of its latest connection.
     keyless: BTreeMap<String, (Arc<()>, u64)>,
 }
 
 impl RefusalLog {
     /// Counts a refusal, and returns whether it should be logged.
-    pub(crate) fn note(&mut self, user: &str, host: &str, method: &'static str, denied: &Denied, now_ms: u64) -> bool {
+    pub(crate) fn note(
+        &mut self,
+        user: &str,
+        host: &str,
+        method: &'static str,
+        denied: &Denied,
+        now_ms: u64,
+    ) -> bool {
         let kind = (user.to_owned(), method, denied.reason);
         let key = (kind.clone(), host.to_owned());
         let refusal = Refusal {
@@ -41,7 +48,10 @@ impl RefusalLog {
         };
         self.calls.insert(key, refusal);
         bound(&mut self.calls, |refusal| refusal.last_ms);
-        let is_due = self.logged_ms.get(&kind).is_none_or(|logged_ms| now_ms.abs_diff(*logged_ms) >= LOG_EVERY_MS);
+        let is_due = self
+            .logged_ms
+            .get(&kind)
+            .is_none_or(|logged_ms| now_ms.abs_diff(*logged_ms) >= LOG_EVERY_MS);
         if is_due {
             self.logged_ms.insert(kind, now_ms);
             bound(&mut self.logged_ms, |logged_ms| *logged_ms);
@@ -58,7 +68,8 @@ impl RefusalLog {
         open
     }
 
-    /// Clears the refused calls, so that the would-be refusals of rehearsal mode (a dry run) are not mistaken for real ones.
+    /// Clears the refused calls, so that the would-be refusals of rehearsal mode (a dry run) are
+    /// not mistaken for real ones.
     pub(crate) fn clear(&mut self) {
         self.calls.clear();
         self.logged_ms.clear();
@@ -76,7 +87,8 @@ impl RefusalLog {
 
 fn bound<K: Ord + Clone, V, W: Ord>(entries: &mut BTreeMap<K, V>, worth: impl Fn(&V) -> W) {
     if entries.len() > REFUSALS_MAX
-        && let Some(least) = entries.iter().min_by_key(|(_, value)| worth(value)).map(|(key, _)| key.clone())
+        && let Some(least) =
+            entries.iter().min_by_key(|(_, value)| worth(value)).map(|(key, _)| key.clone())
     {
         entries.remove(&least);
     }

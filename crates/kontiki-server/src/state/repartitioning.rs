@@ -50,12 +50,14 @@ impl Repartitioning {
         })
     }
 
-    /// Waits for the earlier splits and merges that this node drives. The next one waits until the guard is dropped.
+    /// Waits for the earlier splits and merges that this node drives. The next one waits until the
+    /// guard is dropped.
     pub(crate) async fn begin_reshape(&self) -> MutexGuard<'_, ()> {
         self.one_at_a_time.lock().await
     }
 
-    /// Like [`Repartitioning::begin_reshape`], for the creation of a pinned (etcd-compatible) namespace, which includes splits.
+    /// Like [`Repartitioning::begin_reshape`], for the creation of a pinned (etcd-compatible)
+    /// namespace, which includes splits.
     pub(crate) async fn begin_pinning(&self) -> MutexGuard<'_, ()> {
         self.pinning.lock().await
     }
@@ -73,10 +75,13 @@ impl Repartitioning {
         *self.wanted.lock() = Some((of, Instant::now()));
     }
 
-    /// Returns whether a user is waiting for a merge of the partition. Rebalancing must then not move it away from its
-    /// neighbour.
+    /// Returns whether a user is waiting for a merge of the partition. Rebalancing must then not
+    /// move it away from its neighbour.
     pub(crate) fn is_merge_wanted(&self, of: PartitionId) -> bool {
-        self.wanted.lock().as_ref().is_some_and(|(both, at)| both.contains(&of) && at.elapsed() < WANTED_FOR)
+        self.wanted
+            .lock()
+            .as_ref()
+            .is_some_and(|(both, at)| both.contains(&of) && at.elapsed() < WANTED_FOR)
     }
 }
 
@@ -87,7 +92,8 @@ mod tests {
     #[test]
     fn only_so_many_are_admitted_at_once() {
         let repartitioning = Repartitioning::default();
-        let mut admitted: Vec<_> = (0..ASKED_MAX).map(|_| repartitioning.admit().unwrap()).collect();
+        let mut admitted: Vec<_> =
+            (0..ASKED_MAX).map(|_| repartitioning.admit().unwrap()).collect();
         assert!(matches!(repartitioning.admit(), Err(Retry::Overloaded { .. })));
         admitted.pop();
         assert!(repartitioning.admit().is_ok());

@@ -1,6 +1,7 @@
 //! Which replicas are open or broken on this node? `cluster/replicas` opens and deletes them.
 //!
-//! **Invariant:** a stopped node holds no replica and no engine, so a client that the application still has keeps no files open.
+//! **Invariant:** a stopped node holds no replica and no engine, so a client that the application
+//! still has keeps no files open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,13 @@ pub(crate) struct Replicas {
 impl Replicas {
     pub(crate) fn new(groups: Arc<Groups>, led_within: Duration) -> Self {
         let node = groups.node();
-        Self { node, groups: Some(groups).into(), broken: Mutex::default(), led_within, requested_check: Default::default() }
+        Self {
+            node,
+            groups: Some(groups).into(),
+            broken: Mutex::default(),
+            led_within,
+            requested_check: Default::default(),
+        }
     }
 
     /// The replicas, until the node has stopped.
@@ -56,19 +63,24 @@ impl Replicas {
         self.all().iter().filter_map(|group| Some((group.partition(), group.leader()?))).collect()
     }
 
-    /// Returns whether another replica on this node holds some of a partition's keys, because a split or merge has not been
-    /// fully applied here.
+    /// Returns whether another replica on this node holds some of a partition's keys, because a
+    /// split or merge has not been fully applied here.
     pub(crate) fn is_overlapped(&self, descriptor: &Descriptor) -> bool {
-        self.all().iter().any(|other| other.partition() != descriptor.id && other.descriptor().range.overlaps(&descriptor.range))
+        self.all().iter().any(|other| {
+            other.partition() != descriptor.id
+                && other.descriptor().range.overlaps(&descriptor.range)
+        })
     }
 
-    /// Runs a read of the engine for a caller. Unlike `Disk::blocking`, it fails if the disk hangs, so callers that retry
-    /// cannot use up the blocking threads.
+    /// Runs a read of the engine for a caller. Unlike `Disk::blocking`, it fails if the disk hangs,
+    /// so callers that retry cannot use up the blocking threads.
     pub(crate) async fn read_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let groups = self.groups().ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node)))?;
+        let groups = self
+            .groups()
+            .ok_or_else(|| CallError::unavailable(format!("{} has stopped", self.node)))?;
         groups.read_blocking(read).await
     }
 
@@ -87,13 +99,19 @@ impl Replicas {
         let mut broken = self.broken.lock();
         let Some(why) = why else { return drop(broken.remove(&partition)) };
         if broken.get(&partition) != Some(&why) {
-            tracing::error!(node = %self.node, %partition, why, "the replica cannot be opened; the others go on");
+            tracing::error!(
+                node = %self.node,
+                %partition,
+                why,
+                "the replica cannot be opened; the others go on"
+            );
             broken.insert(partition, why);
         }
     }
 
-    /// Forgets each recorded failure to open a replica, unless `is_missing` returns true for that replica's partition. A split
-    /// may have created the replica since, or a merge may have removed its partition.
+    /// Forgets each recorded failure to open a replica, unless `is_missing` returns true for that
+    /// replica's partition. A split may have created the replica since, or a merge may have removed
+    /// its partition.
     pub(crate) fn forget_broken_unless(&self, is_missing: impl Fn(PartitionId) -> bool) {
         self.broken.lock().retain(|partition, _| is_missing(*partition));
     }
@@ -113,10 +131,12 @@ impl Replicas {
         self.broken.lock().get(&partition).cloned()
     }
 
-    /// Returns the status of each open or broken replica, by partition. Only a confirmed leader reports its partition's voters,
-    /// because other nodes use that report to decide which nodes may be removed.
+    /// Returns the status of each open or broken replica, by partition. Only a confirmed leader
+    /// reports its partition's voters, because other nodes use that report to decide which nodes
+    /// may be removed.
     pub(super) fn statuses(&self) -> Vec<PartitionStatus> {
-        let mut partitions: Vec<_> = self.all().iter().map(|group| partition_status(group, self.led_within)).collect();
+        let mut partitions: Vec<_> =
+            self.all().iter().map(|group| partition_status(group, self.led_within)).collect();
         for (partition, why) in self.broken.lock().iter() {
             if partitions.iter().all(|status| status.id != *partition) {
                 partitions.push(unopened(*partition, why.clone()));

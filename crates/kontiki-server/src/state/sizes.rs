@@ -1,6 +1,7 @@
 //! Measures the size of a key range, for partitions and namespaces alike.
 //!
-//! **Invariant:** while the allowance lasts, a quick sample is returned only if the bytes written confirm it.
+//! **Invariant:** while the allowance lasts, a quick sample is returned only if the bytes written
+//! confirm it.
 
 use kontiki_raft::Group;
 use kontiki_storage::size::{self, Precision, Size};
@@ -9,11 +10,12 @@ use kontiki_types::{Fault, KeyRange};
 use crate::state::allowance::Allowance;
 use crate::state::this_node::ThisNode;
 
-/// The cost that is assumed for a thorough measurement that has failed, because it may have read much before.
+/// The cost that is assumed for a thorough measurement that has failed, because it may have read
+/// much before.
 const FAILED_EFFORT_BYTES: u64 = 500_000_000;
 
-/// Measures a range of a replica, and verifies a doubtful sample if there is an allowance for it. Returns the size, and the
-/// effort of the requested measurement alone.
+/// Measures a range of a replica, and verifies a doubtful sample if there is an allowance for it.
+/// Returns the size, and the effort of the requested measurement alone.
 pub(crate) async fn measure(
     this: &ThisNode,
     group: &Group,
@@ -40,9 +42,14 @@ pub(crate) async fn measure(
 }
 
 async fn read_size(this: &ThisNode, range: KeyRange, precision: Precision) -> Result<Size, Fault> {
-    let engine =
-        this.replicas.engine().ok_or_else(|| Fault::io("measuring a key range", std::io::ErrorKind::Interrupted.into()))?;
+    let engine = this.replicas.engine().ok_or_else(|| {
+        Fault::io("measuring a key range", std::io::ErrorKind::Interrupted.into())
+    })?;
     let seed = this.wall_ms();
     let stopping = this.stopping.clone();
-    this.disk.blocking(move || size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled())).await?
+    this.disk
+        .blocking(move || {
+            size::measure(engine.as_ref(), &range, precision, seed, &|| stopping.is_cancelled())
+        })
+        .await?
 }

@@ -51,7 +51,8 @@ impl SlowCalls {
 }
 
 impl State {
-    /// Keeps a report. If it is to be logged, returns the number of reports that were not logged since the last one.
+    /// Keeps a report. If it is to be logged, returns the number of reports that were not logged
+    /// since the last one.
     fn add(&mut self, report: CallReport, now: Instant) -> Option<u64> {
         if self.recent.len() == KEPT_MAX {
             self.recent.pop_front();
@@ -75,7 +76,9 @@ mod tests {
         let mut state = State::default();
         let start = Instant::now();
         let times = (0..2500).map(Duration::from_millis);
-        let lines: Vec<_> = times.filter_map(|time| state.add(CallReport::new("write", time), start + time)).collect();
+        let lines: Vec<_> = times
+            .filter_map(|time| state.add(CallReport::new("write", time), start + time))
+            .collect();
         assert_eq!(lines, [0, 999, 999]);
         assert!(state.recent.iter().map(|report| report.took.as_millis()).eq(2372..2500));
     }

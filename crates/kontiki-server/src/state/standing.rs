@@ -1,4 +1,5 @@
-//! May this node serve, is it ready, and if not, why? The loops report [`Event`]s, and `state` has the transitions.
+//! May this node serve, is it ready, and if not, why? The loops report [`Event`]s, and `state` has
+//! the transitions.
 //!
 //! [`Standing::not_ready`] returns the first of these reasons that holds:
 //!
@@ -37,11 +38,13 @@ pub(crate) struct Standing {
     state: RwLock<State>,
     /// Notified after each probe and rejection.
     verification: watch::Sender<()>,
-    /// Set once the node is excluded from the cluster and the map that shows this has been published.
+    /// Set once the node is excluded from the cluster and the map that shows this has been
+    /// published.
     refused: CancellationToken,
     /// Set once the node is excluded as `Lost` or `StartsAgain`.
     lost: CancellationToken,
-    /// The running calls of `Node::leave`. While there is one, it is no fault that the node has been decommissioned.
+    /// The running calls of `Node::leave`. While there is one, it is no fault that the node has
+    /// been decommissioned.
     pub leave_calls: TaskTracker,
     pub stopping: CancellationToken,
     loops: Loops,
@@ -75,20 +78,25 @@ impl Standing {
         }
     }
 
-    /// Records an event, logs what is new about it, and wakes those who wait for it. The first exclusion stops the replicas, so
-    /// that they no longer vote or acknowledge.
+    /// Records an event, logs what is new about it, and wakes those who wait for it. The first
+    /// exclusion stops the replicas, so that they no longer vote or acknowledge.
     pub(crate) fn note(&self, event: Event) {
         let mut state = self.state.write();
         let node = self.own.node();
         match &event {
-            Event::Excluded(_, why) if state.exclusion() != Some(why) => tracing::error!(%node, "{why}"),
-            Event::Unannounced(Some(why)) if state.unannounced.as_ref() != Some(why) => tracing::warn!(%node, "{why}"),
+            Event::Excluded(_, why) if state.exclusion() != Some(why) => {
+                tracing::error!(%node, "{why}")
+            }
+            Event::Unannounced(Some(why)) if state.unannounced.as_ref() != Some(why) => {
+                tracing::warn!(%node, "{why}")
+            }
             _ => {}
         }
 
         let stops_replicas = matches!(event, Event::Excluded(..)) && state.exclusion().is_none();
         let is_lost = matches!(event, Event::Excluded(Cause::Lost | Cause::StartsAgain, _));
-        let is_verdict = matches!(event, Event::Excluded(Cause::Rejected, _) | Event::Probed { .. });
+        let is_verdict =
+            matches!(event, Event::Excluded(Cause::Rejected, _) | Event::Probed { .. });
         state.apply(event);
         drop(state);
 
@@ -143,29 +151,33 @@ impl Standing {
         self.refused.cancelled().await;
     }
 
-    /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in its status.
+    /// Returns why the node as a whole has failed, if it has. Faults of individual replicas are in
+    /// its status.
     pub(crate) fn fault(&self) -> Option<String> {
-        let log = self
-            .replicas
-            .log_fault()
-            .map(|fault| format!("the raft log is broken, this node neither votes nor acknowledges: {fault}"));
+        let log = self.replicas.log_fault().map(|fault| {
+            format!("the raft log is broken, this node neither votes nor acknowledges: {fault}")
+        });
         log.or_else(|| self.exclusion()).or_else(|| self.vital_panic())
     }
 
     fn vital_panic(&self) -> Option<String> {
-        self.loops.stopped_vital().map(|name| format!("the background loop for {name} has panicked; restart the node"))
+        self.loops
+            .stopped_vital()
+            .map(|name| format!("the background loop for {name} has panicked; restart the node"))
     }
 
-    /// Like [`Self::fault`], but also reports a hanging disk. The placement driver gives such a node neither leaderships nor
-    /// replicas.
+    /// Like [`Self::fault`], but also reports a hanging disk. The placement driver gives such a
+    /// node neither leaderships nor replicas.
     pub(super) fn fault_or_hang(&self) -> Option<String> {
         self.fault().or_else(|| self.replicas.disk_hang().map(|hang| hang.to_string()))
     }
 
-    /// Why a scheduler should restart the node, if it should: its log is broken, its directory is gone, its disk has
-    /// not answered for a long time, or a loop that it needs to serve has panicked.
+    /// Why a scheduler should restart the node, if it should: its log is broken, its directory is
+    /// gone, its disk has not answered for a long time, or a loop that it needs to serve has
+    /// panicked.
     pub(crate) fn not_live(&self) -> Option<String> {
-        let stuck = || self.replicas.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
+        let stuck =
+            || self.replicas.disk_hang().filter(DiskHang::is_stuck).map(|hang| hang.to_string());
         self.replicas
             .log_fault()
             .map(|fault| fault.to_string())
@@ -191,28 +203,46 @@ impl Standing {
         let map = self.map.current();
         if map.partitions.is_empty() {
             let founding = self.state.read().founding.clone();
-            let why = founding.as_deref().unwrap_or("the cluster is being created, or no member that has it is reached");
+            let why = founding
+                .as_deref()
+                .unwrap_or("the cluster is being created, or no member that has it is reached");
             return Some(format!("the map is not known yet: {why}"));
         }
 
         if self.system.awaits_rules() {
-            return Some("the rules are not confirmed yet: the leader of the system partition is not reached".to_owned());
+            return Some(
+                "the rules are not confirmed yet: the leader of the system partition is not reached"
+                    .to_owned(),
+            );
         }
 
         // The node may have been excluded meanwhile, which also ends its catching up.
-        let missing = self.replica_fault(&map).or_else(|| self.state.read().missing().cloned()).or_else(|| self.exclusion());
-        missing.or_else(|| self.check_verified(&map).and_then(|()| self.check_map_history()).err().map(|error| error.to_string()))
+        let missing = self
+            .replica_fault(&map)
+            .or_else(|| self.state.read().missing().cloned())
+            .or_else(|| self.exclusion());
+        missing.or_else(|| {
+            self.check_verified(&map)
+                .and_then(|()| self.check_map_history())
+                .err()
+                .map(|error| error.to_string())
+        })
     }
 
     fn replica_fault(&self, map: &PartitionMap) -> Option<String> {
         // Skip joining replicas, which are opened only when the partition's leader requests it.
-        let votes = |descriptor: &&Descriptor| descriptor.replica_on(self.own.node()).is_some_and(Replica::votes);
+        let votes = |descriptor: &&Descriptor| {
+            descriptor.replica_on(self.own.node()).is_some_and(Replica::votes)
+        };
         map.partitions.iter().filter(votes).find_map(|descriptor| {
             let partition = descriptor.id;
             let Some(group) = self.replicas.get(partition) else {
-                // Ignore a replica that is missing only because a split has not been applied here yet. That is ordinary
-                // replication lag.
-                let why = self.replicas.why_broken(partition).filter(|_| !self.replicas.is_overlapped(descriptor))?;
+                // Ignore a replica that is missing only because a split has not been applied here
+                // yet. That is ordinary replication lag.
+                let why = self
+                    .replicas
+                    .why_broken(partition)
+                    .filter(|_| !self.replicas.is_overlapped(descriptor))?;
                 return Some(format!("the replica of {partition} is not open: {why}"));
             };
             group.fault().map(|fault| format!("the replica of {partition} has stopped: {fault}"))

@@ -1,4 +1,5 @@
-//! Reports on this node: its status, its problems and its metrics. They read all owners, and have no state.
+//! Reports on this node: its status, its problems and its metrics. They read all owners, and have
+//! no state.
 
 mod problems;
 
@@ -42,8 +43,8 @@ pub(crate) fn now(this: &ThisNode) -> NodeStatus {
     }
 }
 
-/// Returns the average round trips. A link whose probes fail counts like one that loses its pings, so that placement drivers
-/// of every release keep leaders away from it.
+/// Returns the average round trips. A link whose probes fail counts like one that loses its pings,
+/// so that placement drivers of every release keep leaders away from it.
 fn round_trips_us(peers: &KnownPeers) -> BTreeMap<NodeId, u64> {
     let mut trips = peers.round_trips_us();
     let defective = peers.defective();
@@ -58,8 +59,11 @@ pub(crate) fn metrics_text(this: &ThisNode, form: Form) -> String {
     let status = now(this);
     let groups = this.replicas.groups();
     let peers_up = this.peers.answered();
-    let leader =
-        |group: &Group| group.leader().filter(|leader| *leader != this.node || group.has_led_within(this.replicas.led_within));
+    let leader = |group: &Group| {
+        group
+            .leader()
+            .filter(|leader| *leader != this.node || group.has_led_within(this.replicas.led_within))
+    };
 
     let working = this.replicas.all().into_iter().filter(|group| group.fault().is_none());
     let replication = this.system.last_read().map(|held| held.replication).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! What does this node's replica of the system partition hold? Its content is read once after each write, and each read passes
-//! newer access rules on to `Access`.
+//! What does this node's replica of the system partition hold? Its content is read once after each
+//! write, and each read passes newer access rules on to `Access`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,9 @@ use kontiki_storage::system::partitioning::{Partitioning, read_merges_unknown, r
 use kontiki_types::partitioning::BoundaryReason;
 use kontiki_types::read::ReadData;
 use kontiki_types::replication::{Replication, odd};
-use kontiki_types::{Bytes, ClusterId, Fault, NodeId, PartitionId, PartitionMap, Read, Version, encoding};
+use kontiki_types::{
+    Bytes, ClusterId, Fault, NodeId, PartitionId, PartitionMap, Read, Version, encoding,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -29,7 +31,8 @@ pub(crate) struct ClusterRecord {
     pub id: ClusterId,
     /// The cluster's name.
     pub name: String,
-    /// The cluster's replication factor: how many replicas a partition should have, as soon as there are nodes for them.
+    /// The cluster's replication factor: how many replicas a partition should have, as soon as
+    /// there are nodes for them.
     pub replicas: u32,
 }
 
@@ -48,8 +51,8 @@ pub(crate) struct Held {
     pub partitioning: Arc<Partitioning>,
     /// For each split key, the reason why the cluster split there.
     pub reasons: Arc<BTreeMap<Bytes, BoundaryReason>>,
-    /// Whether an operator has allowed automatic merges to treat split keys of unknown origin like split keys with a recorded
-    /// reason.
+    /// Whether an operator has allowed automatic merges to treat split keys of unknown origin like
+    /// split keys with a recorded reason.
     pub merges_unknown: bool,
 }
 
@@ -65,12 +68,17 @@ pub(crate) struct SystemPartition {
 }
 
 impl SystemPartition {
-    pub(crate) fn new(replicas: Arc<Replicas>, access: Arc<Access>, disk: Disk, changes: watch::Receiver<u64>) -> Self {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        access: Arc<Access>,
+        disk: Disk,
+        changes: watch::Receiver<u64>,
+    ) -> Self {
         Self { replicas, access, disk, changes, held: Mutex::default() }
     }
 
-    /// Returns the content of the system partition from this node's replica. It is read again only if something was written
-    /// since, and newer access rules are then adopted.
+    /// Returns the content of the system partition from this node's replica. It is read again only
+    /// if something was written since, and newer access rules are then adopted.
     pub(crate) async fn read(&self, system: &Group) -> Result<Held, Fault> {
         let at = system.reader().clock();
         if let Some((_, held)) = self.held.lock().as_ref().filter(|(version, _)| *version == at) {
@@ -93,19 +101,25 @@ impl SystemPartition {
         Ok(held)
     }
 
-    /// Returns the content of the system partition as this node last read it. Returns `None` if this node has no replica of that
-    /// partition any more, because the replication factors may have changed since.
+    /// Returns the content of the system partition as this node last read it. Returns `None` if
+    /// this node has no replica of that partition any more, because the replication factors may
+    /// have changed since.
     pub(super) fn last_read(&self) -> Option<Held> {
         self.replicas.get(PartitionId::SYSTEM)?;
         self.held.lock().as_ref().map(|(_, held)| held.clone())
     }
 
-    /// Returns how long ago the access rules were last known to be current. The leader of the system partition knows this
-    /// directly, and other nodes learn it from pings.
+    /// Returns how long ago the access rules were last known to be current. The leader of the
+    /// system partition knows this directly, and other nodes learn it from pings.
     pub(crate) fn rules_age(&self) -> Option<Duration> {
         let led_within = self.replicas.led_within;
-        if let Some(system) = self.replicas.get(PartitionId::SYSTEM).filter(|system| system.has_led_within(led_within))
-            && self.held.lock().as_ref().is_some_and(|(read_at, held)| *read_at == system.reader().clock() && held.replicas > 0)
+        if let Some(system) = self
+            .replicas
+            .get(PartitionId::SYSTEM)
+            .filter(|system| system.has_led_within(led_within))
+            && self.held.lock().as_ref().is_some_and(|(read_at, held)| {
+                *read_at == system.reader().clock() && held.replicas > 0
+            })
         {
             let now = Instant::now();
             self.access.confirm(now.checked_sub(led_within).unwrap_or(now));
@@ -113,7 +127,8 @@ impl SystemPartition {
         self.access.confirmed_ago()
     }
 
-    /// Returns whether the cluster is closed, and this node has not confirmed its access rules since it started.
+    /// Returns whether the cluster is closed, and this node has not confirmed its access rules
+    /// since it started.
     pub(super) fn awaits_rules(&self) -> bool {
         self.access.is_closed() && self.rules_age().is_none()
     }
@@ -132,7 +147,10 @@ impl Held {
         let reasons = Arc::new(read_reasons(system)?);
         let merges_unknown = read_merges_unknown(system)?;
         let replicas = cluster_record(system).map_or(0, |record| record.replicas);
-        let replication = Arc::new(Replication::new(odd(replicas as usize) as u32, read_namespace_replicas(system)?));
+        let replication = Arc::new(Replication::new(
+            odd(replicas as usize) as u32,
+            read_namespace_replicas(system)?,
+        ));
         let readmitted = Arc::new(read_readmitted(system)?);
         Ok(Self { map, partitioning, reasons, merges_unknown, replicas, replication, readmitted })
     }

@@ -7,7 +7,8 @@
 //!            └─ storage quota reached: the caller measures the size again before it refuses
 //! ```
 //!
-//! **Invariant:** in a cluster that has never had namespaces or quotas, a call reads one atomic and nothing else.
+//! **Invariant:** in a cluster that has never had namespaces or quotas, a call reads one atomic and
+//! nothing else.
 
 mod counts;
 mod rate;
@@ -41,10 +42,11 @@ const WRITE_UNIT_BYTES: u64 = 1024;
 const WAITS_MAX: Duration = Duration::from_millis(250);
 /// The retry delay for a call that its namespace's queue did not admit, in ms.
 const RETRY_AFTER_MS: u64 = 100;
-/// The maximum number of rows assumed when estimating the cost of a scan page. The actual number is not known before the page is
-/// read.
+/// The maximum number of rows assumed when estimating the cost of a scan page. The actual number is
+/// not known before the page is read.
 const PRICED_ROWS_MAX: u32 = 1000;
-/// How long a full namespace stays full while its counts are incomplete. A count of damaged data may never end.
+/// How long a full namespace stays full while its counts are incomplete. A count of damaged data
+/// may never end.
 const INCOMPLETE_FOR_MAX: Duration = Duration::from_secs(300);
 
 /// The quotas, fair shares and counters of all namespaces on this node.
@@ -66,24 +68,29 @@ struct Tenant {
     quotas: Quotas,
     /// The namespace's estimated size across all nodes, as last reported.
     estimated_bytes: u64,
-    /// The bytes that the nodes have counted. They count only once the estimate has reached the quota.
+    /// The bytes that the nodes have counted. They count only once the estimate has reached the
+    /// quota.
     bytes: u64,
     /// Since when all polls have found keys that are in no count.
     incomplete_since: Option<Instant>,
     reads: Rate,
     writes: Rate,
-    /// A separate token bucket that admits deletes while the balance of the `writes` bucket is negative after a large write.
+    /// A separate token bucket that admits deletes while the balance of the `writes` bucket is
+    /// negative after a large write.
     removals: Rate,
-    /// The namespace's demand on this node since the last tick. `asked` is its demand per second in the period before.
+    /// The namespace's demand on this node since the last tick. `asked` is its demand per second in
+    /// the period before.
     asking: Usage,
     asked: Usage,
     written_at: Option<Instant>,
-    /// One reference count per [`Crowd`]. Each of the namespace's calls in that category holds a clone.
+    /// One reference count per [`Crowd`]. Each of the namespace's calls in that category holds a
+    /// clone.
     crowds: [Arc<()>; 2],
     counts: Counts,
 }
 
-/// A category of calls whose concurrency is limited per namespace, separately from the namespace's fair share.
+/// A category of calls whose concurrency is limited per namespace, separately from the namespace's
+/// fair share.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Crowd {
     /// Puts that wait for a new estimate of the namespace's size.
@@ -104,7 +111,8 @@ pub(crate) struct Demand {
 impl Demand {
     /// Returns the demand of a read. Its bytes are counted when it returns.
     pub(crate) fn of_read(read: &Read) -> Self {
-        let page = |rows_max: u32| (Kind::Scan, price::scan_ns(rows_max.min(PRICED_ROWS_MAX) as usize));
+        let page =
+            |rows_max: u32| (Kind::Scan, price::scan_ns(rows_max.min(PRICED_ROWS_MAX) as usize));
         let (kind, price_ns) = match read {
             Read::Get { keys } => (Kind::Read, price::read_ns(keys.len())),
             Read::Clock => (Kind::Read, price::read_ns(0)),
@@ -116,7 +124,12 @@ impl Demand {
 
     /// Returns the demand of a write of `keys` keys with `bytes` in total.
     pub(crate) fn of_write(keys: usize, bytes: usize) -> Self {
-        Self { kind: Kind::Write, price_ns: price::write_ns(keys, bytes), bytes: bytes as u64, only_removes: false }
+        Self {
+            kind: Kind::Write,
+            price_ns: price::write_ns(keys, bytes),
+            bytes: bytes as u64,
+            only_removes: false,
+        }
     }
 
     /// Sets whether the write only deletes keys or revokes leases.
@@ -147,8 +160,13 @@ impl Tenants {
         self.is_used.store(table.is_used(), Ordering::Release);
     }
 
-    /// Admits a call, immediately or after waiting in its namespace's queue. Returns `None` if the namespace is unknown.
-    pub(crate) async fn admit(&self, id: NamespaceId, demand: Demand) -> Result<Option<Ticket<'_>>, Retry> {
+    /// Admits a call, immediately or after waiting in its namespace's queue. Returns `None` if the
+    /// namespace is unknown.
+    pub(crate) async fn admit(
+        &self,
+        id: NamespaceId,
+        demand: Demand,
+    ) -> Result<Option<Ticket<'_>>, Retry> {
         let arrived = Instant::now();
         let entry = {
             let State { all, shares } = &mut *self.state.lock();
@@ -158,20 +176,29 @@ impl Tenants {
         };
         let (charge, began) = match entry {
             Entry::Now(charge) => (Some(charge), arrived),
-            Entry::Later(turn) => {
-                (waiting(Stage::Admission, timeout(WAITS_MAX, turn)).await.ok().and_then(Result::ok), Instant::now())
-            }
+            Entry::Later(turn) => (
+                waiting(Stage::Admission, timeout(WAITS_MAX, turn)).await.ok().and_then(Result::ok),
+                Instant::now(),
+            ),
             Entry::Full => (None, arrived),
         };
         let Some(charge) = charge else {
             let name = self.with(id, |tenant| tenant.refuse(Limit::Share)).unwrap_or_default();
-            let what = format!("the wait in ms of the namespace {name}, which asks for more than its share of this node,");
-            return Err(Retry::Overloaded { what, limit: WAITS_MAX.as_millis() as u64, retry_after_ms: RETRY_AFTER_MS });
+            let what = format!(
+                "the wait in ms of the namespace {name}, which asks for more than its share of \
+                 this node,"
+            );
+            return Err(Retry::Overloaded {
+                what,
+                limit: WAITS_MAX.as_millis() as u64,
+                retry_after_ms: RETRY_AFTER_MS,
+            });
         };
         Ok(Some(Ticket { tenants: self, id, demand, charge, arrived, began }))
     }
 
-    /// Returns a namespace's size and byte quota if, by the latest count, it has reached that quota.
+    /// Returns a namespace's size and byte quota if, by the latest count, it has reached that
+    /// quota.
     pub(crate) fn full(&self, id: NamespaceId) -> Option<(u64, u64)> {
         self.with(id, |tenant| tenant.is_full().then_some((tenant.bytes, tenant.quotas.bytes)))?
     }
@@ -183,18 +210,27 @@ impl Tenants {
 
     /// Returns all namespaces whose estimated or counted size has reached their byte quota.
     pub(crate) fn maybe_full(&self) -> Vec<NamespaceId> {
-        let is_suspect = |tenant: &Tenant| tenant.is_full() || tenant.estimated_bytes >= tenant.quotas.bytes;
-        self.state.lock().all.iter().filter(|(_, tenant)| is_suspect(tenant)).map(|(id, _)| *id).collect()
+        let is_suspect =
+            |tenant: &Tenant| tenant.is_full() || tenant.estimated_bytes >= tenant.quotas.bytes;
+        self.state
+            .lock()
+            .all
+            .iter()
+            .filter(|(_, tenant)| is_suspect(tenant))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
-    /// Takes one of the namespace's slots for a category of calls, until the result is dropped. Returns `None` if the namespace
-    /// already holds `most` such slots.
+    /// Takes one of the namespace's slots for a category of calls, until the result is dropped.
+    /// Returns `None` if the namespace already holds `most` such slots.
     pub(crate) fn join(&self, id: NamespaceId, crowd: Crowd, most: usize) -> Option<Arc<()>> {
-        let place = self.with(id, |tenant| tenant.crowds[crowd as usize].clone()).unwrap_or_default();
+        let place =
+            self.with(id, |tenant| tenant.crowds[crowd as usize].clone()).unwrap_or_default();
         (Arc::strong_count(&place) <= most + 1).then_some(place)
     }
 
-    /// Counts a write that was refused by its namespace's byte quota, and returns the namespace's name.
+    /// Counts a write that was refused by its namespace's byte quota, and returns the namespace's
+    /// name.
     pub(crate) fn refuse_bytes(&self, id: NamespaceId) -> String {
         self.with(id, |tenant| tenant.refuse(Limit::Bytes)).unwrap_or_default()
     }
@@ -209,10 +245,11 @@ impl Tenants {
         self.with(id, |tenant| tenant.written_at)?
     }
 
-    /// Ends a measurement period: converts each namespace's demand to per-second rates, and records its size in the partitions
-    /// that this node leads.
+    /// Ends a measurement period: converts each namespace's demand to per-second rates, and records
+    /// its size in the partitions that this node leads.
     pub(crate) fn tick(&self, elapsed: Duration, led: &Usages) {
-        let per_second = |count: u64| (count as f64 / elapsed.as_secs_f64().max(0.001)).round() as u64;
+        let per_second =
+            |count: u64| (count as f64 / elapsed.as_secs_f64().max(0.001)).round() as u64;
         for (id, tenant) in &mut self.state.lock().all {
             let Usage { reads, writes, load_us, .. } = std::mem::take(&mut tenant.asking);
             let asked = &mut tenant.asked;
@@ -223,14 +260,18 @@ impl Tenants {
         }
     }
 
-    /// Returns the demand per second on this node of each namespace that made calls in the last period.
+    /// Returns the demand per second on this node of each namespace that made calls in the last
+    /// period.
     pub(crate) fn asked(&self) -> Usages {
         let all = &self.state.lock().all;
-        all.iter().filter(|(_, tenant)| tenant.asked != Usage::default()).map(|(id, tenant)| (*id, tenant.asked)).collect()
+        all.iter()
+            .filter(|(_, tenant)| tenant.asked != Usage::default())
+            .map(|(id, tenant)| (*id, tenant.asked))
+            .collect()
     }
 
-    /// Records the total usage of the namespaces with quotas on all `nodes`, including this one, and derives this node's share of
-    /// each rate quota.
+    /// Records the total usage of the namespaces with quotas on all `nodes`, including this one,
+    /// and derives this node's share of each rate quota.
     pub(crate) fn hear(&self, total: &Usages, nodes: usize) {
         for (id, tenant) in &mut self.state.lock().all {
             let total = total.get(id).copied().unwrap_or_default();
@@ -241,25 +282,33 @@ impl Tenants {
         }
     }
 
-    /// Records the counted sizes on all nodes. An incomplete count can show that a namespace is full, but not that it has room.
+    /// Records the counted sizes on all nodes. An incomplete count can show that a namespace is
+    /// full, but not that it has room.
     pub(crate) fn hear_counts(&self, total: &Usages) {
         for (id, tenant) in &mut self.state.lock().all {
             let total = total.get(id).copied().unwrap_or_default();
-            tenant.incomplete_since = is_incomplete(&total).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
+            tenant.incomplete_since =
+                is_incomplete(&total).then(|| tenant.incomplete_since.unwrap_or_else(Instant::now));
             if !tenant.awaits_count() {
                 tenant.bytes = total.bytes;
             }
         }
     }
 
-    /// Returns whether a namespace is full by an earlier count, because the latest one is incomplete.
+    /// Returns whether a namespace is full by an earlier count, because the latest one is
+    /// incomplete.
     pub(crate) fn awaits_count(&self, id: NamespaceId) -> bool {
         self.with(id, |tenant| tenant.awaits_count()).unwrap_or(false)
     }
 
     /// The name and the counts of each namespace.
     pub(crate) fn counts(&self) -> Vec<(String, Counts)> {
-        self.state.lock().all.values().map(|tenant| (tenant.name.clone(), tenant.counts.clone())).collect()
+        self.state
+            .lock()
+            .all
+            .values()
+            .map(|tenant| (tenant.name.clone(), tenant.counts.clone()))
+            .collect()
     }
 
     fn with<T>(&self, id: NamespaceId, look: impl FnOnce(&mut Tenant) -> T) -> Option<T> {
@@ -273,14 +322,17 @@ impl Tenant {
     }
 
     fn awaits_count(&self) -> bool {
-        self.is_full() && self.incomplete_since.is_some_and(|since| since.elapsed() < INCOMPLETE_FOR_MAX)
+        self.is_full()
+            && self.incomplete_since.is_some_and(|since| since.elapsed() < INCOMPLETE_FOR_MAX)
     }
 
     /// Adds a call to the namespace's demand, and charges it to the namespace's rate quota.
     fn take(&mut self, demand: Demand, now: Instant) -> Result<(), Retry> {
         let (rate, asking, unit_bytes, what) = match demand.kind {
             Kind::Write => (&mut self.writes, &mut self.asking.writes, WRITE_UNIT_BYTES, "writes"),
-            Kind::Read | Kind::Scan => (&mut self.reads, &mut self.asking.reads, READ_UNIT_BYTES, "reads"),
+            Kind::Read | Kind::Scan => {
+                (&mut self.reads, &mut self.asking.reads, READ_UNIT_BYTES, "reads")
+            }
         };
         let units = demand.bytes.div_ceil(unit_bytes).max(1);
         let limit = rate.quota();
@@ -296,8 +348,15 @@ impl Tenant {
                 } else {
                     String::new()
                 };
-                let what = format!("the quota of {what} per second of the namespace {}{debt}", self.refuse(Limit::Rate));
-                return Err(Retry::Overloaded { what, limit, retry_after_ms: wait.as_millis() as u64 });
+                let what = format!(
+                    "the quota of {what} per second of the namespace {}{debt}",
+                    self.refuse(Limit::Rate)
+                );
+                return Err(Retry::Overloaded {
+                    what,
+                    limit,
+                    retry_after_ms: wait.as_millis() as u64,
+                });
             }
         }
 
@@ -325,7 +384,8 @@ pub(crate) struct Ticket<'a> {
 }
 
 impl Ticket<'_> {
-    /// Records the data that a read returns. A get whose rows exceed `rows_bytes_max` returns nothing.
+    /// Records the data that a read returns. A get whose rows exceed `rows_bytes_max` returns
+    /// nothing.
     pub(crate) fn answered(&mut self, data: &ReadData, rows_bytes_max: usize) {
         let size = |row: &Row| row.key.len() + row.value.len();
         let (bytes, rows): (usize, _) = match data {
@@ -338,7 +398,9 @@ impl Ticket<'_> {
                 (if bytes > rows_bytes_max { 0 } else { bytes }, Some(rows.len()))
             }
             ReadData::Changes { changes, .. } => {
-                let sizes = changes.iter().map(|change| change.key.len() + change.value.as_ref().map_or(0, |value| value.len()));
+                let sizes = changes.iter().map(|change| {
+                    change.key.len() + change.value.as_ref().map_or(0, |value| value.len())
+                });
                 (sizes.sum(), Some(changes.len()))
             }
             ReadData::Clock => (0, None),

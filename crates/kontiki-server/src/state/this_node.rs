@@ -1,4 +1,5 @@
-//! The bundle of a node's owners, for `Local`, the services, and the loops that use most of them. `start/assembly.rs` builds it.
+//! The bundle of a node's owners, for `Local`, the services, and the loops that use most of them.
+//! `start/assembly.rs` builds it.
 //!
 //! **Invariant:** the bundle has no logic. A rule belongs to the owner whose question it answers.
 
@@ -21,7 +22,8 @@ use crate::state::slow_calls::SlowCalls;
 use crate::state::transactions::Transactions;
 use crate::state::usage::UsageBook;
 use crate::state::{
-    Access, Authorizer, Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas, Standing, SystemPartition,
+    Access, Authorizer, Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Replicas,
+    Standing, SystemPartition,
 };
 
 /// The state of this node. Cheap to clone.

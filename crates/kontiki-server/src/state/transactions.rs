@@ -1,5 +1,5 @@
-//! What does this node know of the transactions in progress? Its calls, its coordinators and its resolver (`txn/resolver.rs`) share
-//! this state. None of it survives a restart, and none needs to.
+//! What does this node know of the transactions in progress? Its calls, its coordinators and its
+//! resolver (`txn/resolver.rs`) share this state. None of it survives a restart, and none needs to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,8 @@ impl Transactions {
         &self.queue
     }
 
-    /// Records that a coordinator is waiting for the votes on a large transaction. Its locks may be old, but are not abandoned.
+    /// Records that a coordinator is waiting for the votes on a large transaction. Its locks may be
+    /// old, but are not abandoned.
     pub(crate) fn begin_preparing(&self, txn: TxnId) -> Preparing<'_> {
         self.preparing.lock().push(txn);
         Preparing(self, txn)
@@ -58,7 +59,8 @@ impl Transactions {
         self.preparing.lock().contains(txn)
     }
 
-    /// Records that all participants have resolved a committed transaction, so that its commit decision can be deleted.
+    /// Records that all participants have resolved a committed transaction, so that its commit
+    /// decision can be deleted.
     pub(crate) fn note_resolved(&self, txn: TxnId) {
         self.resolved.lock().insert(txn);
     }

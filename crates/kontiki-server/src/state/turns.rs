@@ -5,10 +5,11 @@
 //!   a turn ends ──> at the write of the key, at the holder's request, or when it is overdue
 //! ```
 //!
-//! A key stays busy while transactions have to wait for it, and most of its turns end in a write. Transactions that only read a
-//! key do not conflict, so they soon stop waiting for each other.
+//! A key stays busy while transactions have to wait for it, and most of its turns end in a write.
+//! Transactions that only read a key do not conflict, so they soon stop waiting for each other.
 //!
-//! **Invariant:** turns only delay the reads of transactions. No write waits for one, and no commit relies on one.
+//! **Invariant:** turns only delay the reads of transactions. No write waits for one, and no commit
+//! relies on one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -21,21 +22,26 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// A key stops being busy if no transaction has had a conflict on it, or has waited for it, for this long.
+/// A key stops being busy if no transaction has had a conflict on it, or has waited for it, for
+/// this long.
 const BUSY_FOR: Duration = Duration::from_secs(2);
 /// The longest wait of one call. It is below `BUSY_FOR`, so that a key with waiters stays busy.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of busy keys.
 const KEYS_MAX: usize = 2048;
-/// The maximum numbers of waiters, for one key and for all. They leave room on a multiplexed stream for the holders' commits.
+/// The maximum numbers of waiters, for one key and for all. They leave room on a multiplexed stream
+/// for the holders' commits.
 pub(crate) const KEY_WAITERS_MAX: usize = 256;
 const WAITERS_MAX: usize = 768;
-/// A transaction's turn lasts twice as long in each of this many further runs, so that a slow closure can finish too.
+/// A transaction's turn lasts twice as long in each of this many further runs, so that a slow
+/// closure can finish too.
 const DOUBLINGS_MAX: u32 = 3;
-/// A waiter that may be in a cycle waits for a younger holder only for the turn's length divided by this.
+/// A waiter that may be in a cycle waits for a younger holder only for the turn's length divided by
+/// this.
 const CYCLE_DIVISOR: u32 = 4;
 
-/// A key is busy while it has credit. A conflict raises the credit to this, and an overdue turn costs as much.
+/// A key is busy while it has credit. A conflict raises the credit to this, and an overdue turn
+/// costs as much.
 const CREDIT_OF_CONFLICT: u32 = 4;
 /// A turn that ends in a write earns one credit, up to this many, and any other turn costs one.
 const CREDIT_MAX: u32 = 16;
@@ -58,7 +64,8 @@ impl Contender {
         (self.began, self.transaction)
     }
 
-    /// Returns how long this waiter lets a holder keep its turn. Every cycle has a transaction that waits for a younger one.
+    /// Returns how long this waiter lets a holder keep its turn. Every cycle has a transaction that
+    /// waits for a younger one.
     fn patience_with(&self, holder: &Self) -> Duration {
         let turn = holder.first_turn * (1 << holder.run.min(DOUBLINGS_MAX));
         if self.holds_others && self.rank() < holder.rank() { turn / CYCLE_DIVISOR } else { turn }
@@ -120,11 +127,19 @@ enum End {
 impl Turns {
     /// Returns whether a transaction may have to wait for a key.
     pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
-        self.is_used.load(Relaxed) && self.table.lock().keys.get(key).is_some_and(|busy| busy.credit > 0)
+        self.is_used.load(Relaxed)
+            && self.table.lock().keys.get(key).is_some_and(|busy| busy.credit > 0)
     }
 
-    /// Waits for the turn on a key, at most until `until`. If the transaction `has_conflicted` on the key, it becomes busy.
-    pub(crate) async fn take(&self, key: &Bytes, contender: Contender, has_conflicted: bool, until: Instant) -> Waited {
+    /// Waits for the turn on a key, at most until `until`. If the transaction `has_conflicted` on
+    /// the key, it becomes busy.
+    pub(crate) async fn take(
+        &self,
+        key: &Bytes,
+        contender: Contender,
+        has_conflicted: bool,
+        until: Instant,
+    ) -> Waited {
         let (wake, mut woken) = oneshot::channel();
         {
             let mut table = self.table.lock();
@@ -152,13 +167,17 @@ impl Turns {
     /// Ends a run's turn on a key that it has not written.
     pub(crate) fn give_up(&self, key: &[u8], transaction: u64, run: u32) {
         let mut table = self.table.lock();
-        if table.holder(key).is_some_and(|holder| (holder.transaction, holder.run) == (transaction, run)) {
+        if table
+            .holder(key)
+            .is_some_and(|holder| (holder.transaction, holder.run) == (transaction, run))
+        {
             table.end(key, End::Unused);
         }
     }
 
-    /// Returns the current turns on the keys of a write that is about to be proposed, and on the ranges that it has read and
-    /// changes. The write need not be their holder's, because any write outdates what the holder has read.
+    /// Returns the current turns on the keys of a write that is about to be proposed, and on the
+    /// ranges that it has read and changes. The write need not be their holder's, because any write
+    /// outdates what the holder has read.
     pub(crate) fn ending_with<'a>(
         &self,
         conditions: impl Iterator<Item = &'a Condition<Bytes>>,
@@ -175,8 +194,11 @@ impl Turns {
         };
         let mut ending: Vec<_> = ops.clone().filter_map(|op| turn(op.key())).collect();
 
-        let ranges = conditions.filter(|condition| matches!(condition, Condition::Unchanged { .. }));
-        for (held, range) in ranges.filter_map(|range| Some((turn(range.key())?, range.span()))).take(TURNS_MAX) {
+        let ranges =
+            conditions.filter(|condition| matches!(condition, Condition::Unchanged { .. }));
+        for (held, range) in
+            ranges.filter_map(|range| Some((turn(range.key())?, range.span()))).take(TURNS_MAX)
+        {
             if ops.clone().any(|op| range.contains(op.key())) {
                 ending.push(held);
             }
@@ -216,7 +238,10 @@ impl Table {
             busy.wanted_at = now;
         } else if self.keys.len() < KEYS_MAX {
             // The copy keeps the table from holding on to the buffer of a whole request.
-            self.keys.insert(Bytes::copy_from_slice(key), BusyKey { holder: None, credit: CREDIT_OF_CONFLICT, wanted_at: now });
+            self.keys.insert(
+                Bytes::copy_from_slice(key),
+                BusyKey { holder: None, credit: CREDIT_OF_CONFLICT, wanted_at: now },
+            );
         }
     }
 
@@ -224,7 +249,9 @@ impl Table {
     fn enter(&mut self, waiter: Waiter) {
         let key = waiter.key.clone();
         let contender = waiter.contender;
-        let Some(busy) = self.keys.get_mut(&key).filter(|busy| busy.credit > 0) else { return waiter.answer(Waited::NotBusy) };
+        let Some(busy) = self.keys.get_mut(&key).filter(|busy| busy.credit > 0) else {
+            return waiter.answer(Waited::NotBusy);
+        };
 
         match busy.holder {
             Some((holder, _)) if holder.transaction == contender.transaction => {
@@ -252,26 +279,30 @@ impl Table {
         let contender = waiter.contender;
 
         // An earlier attempt of the same call may still be waiting.
-        let is_earlier = |other: &Waiter| other.contender.transaction == contender.transaction && other.key == key;
+        let is_earlier = |other: &Waiter| {
+            other.contender.transaction == contender.transaction && other.key == key
+        };
         self.waiters.retain(|other| !other.wake.is_closed() && !is_earlier(other));
 
         let at = self.waiters.partition_point(|other| other.contender.rank() < contender.rank());
         self.waiters.insert(at, waiter);
 
-        let is_full =
-            self.waiters.len() > WAITERS_MAX || self.waiters.iter().filter(|other| other.key == key).count() > KEY_WAITERS_MAX;
+        let is_full = self.waiters.len() > WAITERS_MAX
+            || self.waiters.iter().filter(|other| other.key == key).count() > KEY_WAITERS_MAX;
         if is_full && let Some(youngest) = self.waiters.iter().rposition(|other| other.key == key) {
             self.waiters.remove(youngest).answer(Waited::Behind);
         }
     }
 
-    /// If the key's holder waits for a new waiter, directly or through others, the younger of the two loses its turn.
+    /// If the key's holder waits for a new waiter, directly or through others, the younger of the
+    /// two loses its turn.
     fn break_cycle(&mut self, key: &Bytes, waiter: &Contender) {
         let Some(first) = self.holder(key).filter(|_| waiter.holds_others) else { return };
 
         let mut last = first;
         for _ in 0..self.waiters.len() {
-            let waiting = self.waiters.iter().find(|other| other.contender.transaction == last.transaction);
+            let waiting =
+                self.waiters.iter().find(|other| other.contender.transaction == last.transaction);
             let Some(awaited) = waiting.map(|other| other.key.clone()) else { return };
             let Some(next) = self.holder(&awaited) else { return };
             if next.transaction == waiter.transaction {
@@ -301,7 +332,9 @@ impl Table {
 
         // Without credit, only those that have had a conflict on the key still take turns.
         if busy.credit == 0 {
-            for waiter in self.waiters.extract_if(.., |waiter| waiter.key == key && !waiter.has_conflicted) {
+            for waiter in
+                self.waiters.extract_if(.., |waiter| waiter.key == key && !waiter.has_conflicted)
+            {
                 waiter.answer(Waited::NotBusy);
             }
         }

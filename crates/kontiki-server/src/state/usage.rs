@@ -1,5 +1,5 @@
-//! The sizes of namespaces in the partitions that this node leads, and the usage that the other nodes last reported.
-//! `cluster/namespaces` updates both.
+//! The sizes of namespaces in the partitions that this node leads, and the usage that the other
+//! nodes last reported. `cluster/namespaces` updates both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,17 +16,19 @@ use super::allowance::Allowance;
 
 /// How long a namespace's counts are kept after a node has last asked for them.
 const WANTED_FOR: Duration = Duration::from_secs(30);
-/// How long a node reports that it has dropped a count. The answers to one poll are at most this far apart, so a poll cannot miss
-/// both the former leader and its successor.
+/// How long a node reports that it has dropped a count. The answers to one poll are at most this
+/// far apart, so a poll cannot miss both the former leader and its successor.
 const HAND_OVER_TIME: Duration = Duration::from_millis(500);
-/// How long the last usage report of an unresponsive node still counts. After that, other nodes lead its partitions.
+/// How long the last usage report of an unresponsive node still counts. After that, other nodes
+/// lead its partitions.
 const REPORT_HOLDS: Duration = Duration::from_secs(5);
-/// The minimum pause between two size measurements of full namespaces. The pause is also at least three times the duration of the
-/// last measurement.
+/// The minimum pause between two size measurements of full namespaces. The pause is also at least
+/// three times the duration of the last measurement.
 const REMEASURE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The `load_us` with which an answer to a poll for counts says that some of the namespace's keys are in no count. No release reads
-/// the load from such an answer, and sums saturate, so the mark carries over to the total. Nodes send it to each other.
+/// The `load_us` with which an answer to a poll for counts says that some of the namespace's keys
+/// are in no count. No release reads the load from such an answer, and sums saturate, so the mark
+/// carries over to the total. Nodes send it to each other.
 const INCOMPLETE: u64 = u64::MAX;
 
 /// Marks a count as lacking some of its namespace's keys.
@@ -59,8 +61,8 @@ pub(crate) struct UsageBook {
     counting: Rounds,
     recounting: Rounds,
     heard_counts: Reports,
-    /// When the last measurement of the namespaces at their byte quota began, and when the next may begin. Locked during a
-    /// measurement.
+    /// When the last measurement of the namespaces at their byte quota began, and when the next may
+    /// begin. Locked during a measurement.
     remeasured: tokio::sync::Mutex<Option<(Instant, Instant)>>,
 }
 
@@ -69,7 +71,8 @@ struct Sizes {
     estimates: BTreeMap<PieceName, Estimate>,
     /// The latest exact sizes.
     counts: BTreeMap<PieceName, Estimate>,
-    /// When a count of a namespace was last dropped, because its partition has another leader or range.
+    /// When a count of a namespace was last dropped, because its partition has another leader or
+    /// range.
     handed_over: BTreeMap<NamespaceId, Instant>,
     /// The namespaces whose exact size a node has recently asked for, and when.
     wanted: BTreeMap<NamespaceId, Instant>,
@@ -117,22 +120,26 @@ impl UsageBook {
         }
 
         let combined = match estimates.remove(&piece) {
-            Some(known) if known.at > new.at => Estimate { size: known.size.after(&new.size), ..known },
+            Some(known) if known.at > new.at => {
+                Estimate { size: known.size.after(&new.size), ..known }
+            }
             Some(known) => Estimate { size: new.size.after(&known.size), ..new },
             None => new,
         };
         estimates.insert(piece, combined);
     }
 
-    /// Drops the sizes of the pieces that this node no longer leads, and the requests for counts that have lapsed. Returns the
-    /// namespaces that have recently lost a count in this way.
+    /// Drops the sizes of the pieces that this node no longer leads, and the requests for counts
+    /// that have lapsed. Returns the namespaces that have recently lost a count in this way.
     pub(crate) fn forget_all_but(&self, led: &BTreeSet<PieceName>) -> Vec<NamespaceId> {
         let Sizes { estimates, counts, handed_over, wanted } = &mut *self.sizes.lock();
         estimates.retain(|name, _| led.contains(name));
         wanted.retain(|_, asked| asked.elapsed() < WANTED_FOR);
 
         handed_over.retain(|_, at| at.elapsed() < HAND_OVER_TIME);
-        handed_over.extend(counts.keys().filter(|name| !led.contains(name)).map(|name| (name.2, Instant::now())));
+        handed_over.extend(
+            counts.keys().filter(|name| !led.contains(name)).map(|name| (name.2, Instant::now())),
+        );
         counts.retain(|name, _| led.contains(name));
         handed_over.keys().copied().collect()
     }
@@ -147,14 +154,16 @@ impl UsageBook {
         self.sizes.lock().wanted.keys().copied().collect()
     }
 
-    /// Waits for a measurement that begins after this call. Concurrent callers share one, so `measure` may not be run.
+    /// Waits for a measurement that begins after this call. Concurrent callers share one, so
+    /// `measure` may not be run.
     pub(crate) async fn remeasure(&self, measure: impl Future<Output = ()>) {
         let arrived = Instant::now();
         let mut last = self.remeasured.lock().await;
         if last.is_none_or(|(began, _)| began <= arrived) {
             sleep_until(last.map_or(arrived, |(_, next)| next)).await;
             let began = Instant::now();
-            // Set the pause first, so that the next caller honours the pause even if this caller is cancelled.
+            // Set the pause first, so that the next caller honours the pause even if this caller is
+            // cancelled.
             *last = Some((last.map_or(arrived, |(before, _)| before), began + REMEASURE_PAUSE));
             measure.await;
             *last = Some((began, Instant::now() + REMEASURE_PAUSE.max(3 * began.elapsed())));
@@ -174,7 +183,8 @@ impl Rounds {
         self.asked.notify_one();
     }
 
-    /// Completes when the first round after this call ends, even if it is polled only later. That round may have begun earlier.
+    /// Completes when the first round after this call ends, even if it is polled only later. That
+    /// round may have begun earlier.
     pub(crate) fn next_end(&self) -> Notified<'_> {
         self.ended.notified()
     }
@@ -194,7 +204,11 @@ pub(crate) struct Reports(Mutex<BTreeMap<NodeId, (Instant, Usages)>>);
 
 impl Reports {
     /// Adds the answers to a poll that began at `asked`, and returns the reports that still hold.
-    pub(crate) fn update(&self, asked: Instant, answers: impl Iterator<Item = (NodeId, Usages)>) -> Vec<Usages> {
+    pub(crate) fn update(
+        &self,
+        asked: Instant,
+        answers: impl Iterator<Item = (NodeId, Usages)>,
+    ) -> Vec<Usages> {
         let mut reports = self.0.lock();
         reports.extend(answers.map(|(node, usages)| (node, (asked, usages))));
         reports.retain(|_, (asked, _)| asked.elapsed() < REPORT_HOLDS);

@@ -1,16 +1,20 @@
-//! Lets the responses on a connection share one system call, and with it a packet and a wake-up of the client. Both the gRPC port
-//! and etcd's port serve their connections through this module. Two things would otherwise cost each response its own writes:
+//! Lets the responses on a connection share one system call, and with it a packet and a wake-up of
+//! the client. Both the gRPC port and etcd's port serve their connections through this module. Two
+//! things would otherwise cost each response its own writes:
 //!
-//! - Calls finish in groups, after one commit or one leadership check. But each call wakes the task of its connection, which
-//!   tokio runs next. So the connection lets the other ready tasks run first.
-//! - The HTTP/2 library flushes after every data frame of 256 bytes or more, even before the trailers of the same response. So
-//!   its output is collected for as long as the connection is being polled.
+//! - Calls finish in groups, after one commit or one leadership check. But each call wakes the task
+//!   of its connection, which tokio runs next. So the connection lets the other ready tasks run
+//!   first.
+//! - The HTTP/2 library flushes after every data frame of 256 bytes or more, even before the
+//!   trailers of the same response. So its output is collected for as long as the connection is
+//!   being polled.
 //!
 //! ```text
 //!   woken ── other ready tasks run ── poll the connection: its writes go to a buffer ── one write to the socket
 //! ```
 //!
-//! **Invariant:** no timer is involved. When the task goes to sleep, its output has been written, or the socket is full.
+//! **Invariant:** no timer is involved. When the task goes to sleep, its output has been written,
+//! or the socket is full.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -33,13 +37,20 @@ const LINGER: Duration = Duration::from_secs(1);
 
 /// Serves `io` with the future that `connection` returns, until that ends or a write fails.
 ///
-/// `expects_more` says whether further responses may be about to become ready. If not, the connection waits for no other task.
+/// `expects_more` says whether further responses may be about to become ready. If not, the
+/// connection waits for no other task.
 pub(crate) async fn serve<F: Future<Output = ()>>(
     io: impl Io,
     expects_more: impl Fn() -> bool,
     connection: impl FnOnce(Batched) -> F,
 ) {
-    let socket = Socket { io: Box::new(io), buffer: Vec::new(), sent: 0, is_unflushed: false, is_collecting: false };
+    let socket = Socket {
+        io: Box::new(io),
+        buffer: Vec::new(),
+        sent: 0,
+        is_unflushed: false,
+        is_collecting: false,
+    };
     let socket = Arc::new(Mutex::new(socket));
     let mut connection = pin!(connection(Batched(socket.clone())));
     loop {
@@ -88,8 +99,9 @@ struct Socket {
     /// How many bytes of the buffer have been written.
     sent: usize,
     is_unflushed: bool,
-    /// Whether output is collected. It is not while the socket is full: writes and flushes then wait, as they would without
-    /// this module, because `Monitored` takes their success as a sign that the peer is alive.
+    /// Whether output is collected. It is not while the socket is full: writes and flushes then
+    /// wait, as they would without this module, because `Monitored` takes their success as a sign
+    /// that the peer is alive.
     is_collecting: bool,
 }
 
@@ -117,7 +129,8 @@ impl Socket {
     /// Appends as much as fits to the buffer, and returns how much that was.
     fn collect(&mut self, slices: &[IoSlice<'_>]) -> usize {
         let before = self.buffer.len();
-        let after = BUFFER_BYTES_MAX.min(before + slices.iter().map(|slice| slice.len()).sum::<usize>());
+        let after =
+            BUFFER_BYTES_MAX.min(before + slices.iter().map(|slice| slice.len()).sum::<usize>());
         self.buffer.reserve_exact(after.next_power_of_two() - before);
         for slice in slices {
             let room = after - self.buffer.len();
@@ -131,17 +144,29 @@ impl Socket {
 pub(crate) struct Batched(Arc<Mutex<Socket>>);
 
 impl AsyncRead for Batched {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0.lock().io).poll_read(cx, buf)
     }
 }
 
 impl AsyncWrite for Batched {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    fn poll_write_vectored(self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let mut socket = self.0.lock();
         if !socket.is_collecting || socket.buffer.len() == BUFFER_BYTES_MAX {
             ready!(socket.poll_send(cx))?;

@@ -1,5 +1,5 @@
-//! A connection that the node can close: when it stops, when a certificate expires, or when its cluster starts requiring
-//! authentication.
+//! A connection that the node can close: when it stops, when a certificate expires, or when its
+//! cluster starts requiring authentication.
 
 use std::io;
 use std::pin::Pin;
@@ -63,9 +63,13 @@ impl Connected for Connection {
 }
 
 impl AsyncRead for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Report end of file, as if the peer had closed the connection. A read is always pending here, so the reader is woken
-        // when `abort` completes.
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // Report end of file, as if the peer had closed the connection. A read is always pending
+        // here, so the reader is woken when `abort` completes.
         if self.poll_abort(cx) {
             return Poll::Ready(Ok(()));
         }
@@ -79,7 +83,11 @@ impl AsyncRead for Connection {
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.is_aborted {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
@@ -87,7 +95,11 @@ impl AsyncWrite for Connection {
         self.counted(written)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         if self.is_aborted {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }

@@ -1,4 +1,5 @@
-//! Estimates the round-trip time to the farthest peer from pings. Timeouts between nodes grow with it.
+//! Estimates the round-trip time to the farthest peer from pings. Timeouts between nodes grow with
+//! it.
 //!
 //! **Invariant:** a peer that does not respond lengthens no timeout.
 
@@ -20,7 +21,8 @@ pub(super) struct Distance {
 }
 
 struct Samples {
-    /// The shorter of the two counts, so that one pause of a process, or the setup of a connection, does not.
+    /// The shorter of the two counts, so that one pause of a process, or the setup of a connection,
+    /// does not.
     last_two: [Duration; 2],
     at: Instant,
 }
@@ -35,7 +37,8 @@ impl Distance {
             peers.insert(peer, Samples { last_two: [took, previous], at: Instant::now() });
         }
 
-        let farthest = peers.values().map(|samples| samples.last_two[0].min(samples.last_two[1])).max();
+        let farthest =
+            peers.values().map(|samples| samples.last_two[0].min(samples.last_two[1])).max();
         self.farthest_us.store(farthest.unwrap_or_default().as_micros() as u64, Ordering::Relaxed);
     }
 
@@ -55,7 +58,10 @@ mod tests {
             distance.note(NodeId(peer), took_ms.map(Duration::from_millis));
             distance.farthest().as_millis()
         };
-        assert_eq!([900, 1, 900, 1, 300, 310].map(|took_ms| after(2, Some(took_ms))), [0, 1, 1, 1, 1, 300]);
+        assert_eq!(
+            [900, 1, 900, 1, 300, 310].map(|took_ms| after(2, Some(took_ms))),
+            [0, 1, 1, 1, 1, 300]
+        );
         assert_eq!([after(3, Some(5)), after(3, Some(5))], [300, 300]);
 
         tokio::time::advance(FORGOTTEN_AFTER).await;

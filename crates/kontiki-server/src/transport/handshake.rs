@@ -1,4 +1,5 @@
-//! Supports TLS and plaintext on the same port, so that a running cluster can switch to TLS node by node.
+//! Supports TLS and plaintext on the same port, so that a running cluster can switch to TLS node by
+//! node.
 //!
 //! ```text
 //!   accept ─┬─ first byte 0x16: handshake ──> the identity that the peer has proven
@@ -26,21 +27,31 @@ use crate::base::env::Accepted;
 use crate::state::access::Access;
 use crate::state::origin::Link;
 
-/// The time allowed from accepting a connection to the end of its TLS handshake, or to its first byte of plaintext. It equals the
-/// limit on a client's silence, because a client may pause at that stage too.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(kontiki_types::limits::CLIENT_SILENCE_MS_MAX);
-/// The minimum interval between warnings of one kind. Unauthenticated callers can trigger them, and clients retry many
-/// times a second.
+/// The time allowed from accepting a connection to the end of its TLS handshake, or to its first
+/// byte of plaintext. It equals the limit on a client's silence, because a client may pause at that
+/// stage too.
+const HANDSHAKE_TIMEOUT: Duration =
+    Duration::from_millis(kontiki_types::limits::CLIENT_SILENCE_MS_MAX);
+/// The minimum interval between warnings of one kind. Unauthenticated callers can trigger them, and
+/// clients retry many times a second.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
 /// How long a caller without TLS has to read its refusal.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells a caller without TLS why it is refused, in a form that both HTTP clients and Kontiki clients display.
+/// Tells a caller without TLS why it is refused, in a form that both HTTP clients and Kontiki
+/// clients display.
 async fn refuse_plaintext(mut io: Box<dyn Io>) -> io::Result<u64> {
-    io.write_all(b"HTTP/1.1 400 This port takes only TLS\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await?;
+    io.write_all(
+        b"HTTP/1.1 400 This port takes only TLS\r\n\
+          Connection: close\r\n\
+          Content-Length: 0\r\n\
+          \r\n",
+    )
+    .await?;
     io.flush().await?;
-    // Drain the input, because closing a socket with unread bytes resets the connection, which may discard the refusal.
+    // Drain the input, because closing a socket with unread bytes resets the connection, which may
+    // discard the refusal.
     tokio::io::copy(&mut io, &mut tokio::io::sink()).await
 }
 
@@ -50,7 +61,8 @@ pub(crate) struct Acceptor {
     pub wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// Whether the port refuses plaintext.
     pub is_tls_only: bool,
-    /// When a warning was last logged about a node whose certificate has expired but is in its grace period.
+    /// When a warning was last logged about a node whose certificate has expired but is in its
+    /// grace period.
     pub warned_of_grace: Mutex<Option<Instant>>,
     /// When a warning was last logged about a refused connection.
     pub warned_of_refusal: Mutex<Option<Instant>>,
@@ -69,12 +81,22 @@ fn is_due(warned: &Mutex<Option<Instant>>) -> bool {
 impl Acceptor {
     /// Creates an acceptor that allows both TLS and plaintext.
     pub(crate) fn new(guard: Arc<dyn Guard>, wall_ms: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
-        Self { guard, wall_ms, is_tls_only: false, warned_of_grace: Mutex::default(), warned_of_refusal: Mutex::default() }
+        Self {
+            guard,
+            wall_ms,
+            is_tls_only: false,
+            warned_of_grace: Mutex::default(),
+            warned_of_refusal: Mutex::default(),
+        }
     }
 
-    /// Performs the handshake, and returns the connection and how long its certificate remains valid. Returns `None` if the
-    /// connection has ended, which is common because failure detectors and load balancers connect without sending anything.
-    pub(super) async fn accept(&self, Accepted { io, peer }: Accepted) -> Option<(Box<dyn Io>, Arc<Link>, Duration)> {
+    /// Performs the handshake, and returns the connection and how long its certificate remains
+    /// valid. Returns `None` if the connection has ended, which is common because failure detectors
+    /// and load balancers connect without sending anything.
+    pub(super) async fn accept(
+        &self,
+        Accepted { io, peer }: Accepted,
+    ) -> Option<(Box<dyn Io>, Arc<Link>, Duration)> {
         let handshake = async {
             let mut io = Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, io));
             let is_tls = *io.fill_buf().await.ok()?.first()? == TLS_FIRST_BYTE;
@@ -82,16 +104,24 @@ impl Acceptor {
                 self.guard.accept_with_leaf(io).await
             } else if self.is_tls_only {
                 let _ = timeout(REFUSAL_TIMEOUT, refuse_plaintext(io)).await;
-                Err(io::Error::new(io::ErrorKind::PermissionDenied, "the caller speaks plaintext; give it an https:// address"))
+                Err(io::Error::new(
+                    io::ErrorKind::PermissionDenied,
+                    "the caller speaks plaintext; give it an https:// address",
+                ))
             } else {
                 Ok((io as Box<dyn Io>, Proof::PLAIN, None))
             };
 
             match &done {
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied && is_due(&self.warned_of_refusal) => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::PermissionDenied
+                        && is_due(&self.warned_of_refusal) =>
+                {
                     tracing::warn!(from = peer.addr, "a TLS handshake has failed: {error}");
                 }
-                Err(error) => tracing::debug!(from = peer.addr, %error, "a TLS handshake has failed"),
+                Err(error) => {
+                    tracing::debug!(from = peer.addr, %error, "a TLS handshake has failed")
+                }
                 Ok(_) => {}
             }
             done.ok()
@@ -101,10 +131,15 @@ impl Acceptor {
         if let (Caller::Node { .. }, Some(flaw)) = (&proof.caller, &proof.flaw)
             && is_due(&self.warned_of_grace)
         {
-            tracing::warn!(from = peer.addr, "a node is accepted only for 7 days after its certificate has expired: {flaw}");
+            tracing::warn!(
+                from = peer.addr,
+                "a node is accepted only for 7 days after its certificate has expired: {flaw}"
+            );
         }
 
-        let lasts = proof.until_ms.map_or(Duration::MAX, |until| Duration::from_millis(until.saturating_sub((self.wall_ms)())));
+        let lasts = proof.until_ms.map_or(Duration::MAX, |until| {
+            Duration::from_millis(until.saturating_sub((self.wall_ms)()))
+        });
         let link = Link::new(&peer.addr, proof);
         if let Some(leaf) = leaf {
             link.leaf.get_or_init(|| leaf);
@@ -113,12 +148,21 @@ impl Acceptor {
     }
 }
 
-/// Wraps `dial` with TLS, if the node has credentials. All of a node's calls and messages use the result.
-pub(crate) fn secured(dial: &Arc<dyn Dial>, access: &Arc<Access>, is_tls_only: bool) -> Arc<dyn Dial> {
+/// Wraps `dial` with TLS, if the node has credentials. All of a node's calls and messages use the
+/// result.
+pub(crate) fn secured(
+    dial: &Arc<dyn Dial>,
+    access: &Arc<Access>,
+    is_tls_only: bool,
+) -> Arc<dyn Dial> {
     match access.guard().cloned() {
-        Some(guard) => {
-            Arc::new(Secured { dial: dial.clone(), guard, access: access.clone(), is_tls_only, plain: Arc::default() })
-        }
+        Some(guard) => Arc::new(Secured {
+            dial: dial.clone(),
+            guard,
+            access: access.clone(),
+            is_tls_only,
+            plain: Arc::default(),
+        }),
         None => dial.clone(),
     }
 }
@@ -152,7 +196,9 @@ impl Dial for Secured {
         Box::pin(async move {
             match (guard.connect(dial.dial(addr.clone()).await?, &addr).await, access.plaintext()) {
                 // Do not fall back to plaintext for a peer with a wrong certificate.
-                (Err(error), Some(ending)) if !is_tls_only && error.kind() != io::ErrorKind::PermissionDenied => {
+                (Err(error), Some(ending))
+                    if !is_tls_only && error.kind() != io::ErrorKind::PermissionDenied =>
+                {
                     let upgraded = plain.lock().entry(addr.clone()).or_default().clone();
                     let ended = async move {
                         ending.run_until_cancelled(upgraded.cancelled()).await;

@@ -1,6 +1,6 @@
-//! One multiplexed stream to each peer for the small messages of all groups: heartbeats, votes and leadership transfers. A
-//! gRPC call for each would cost several times as much as its message. Here, messages that are ready at the same time share
-//! a frame.
+//! One multiplexed stream to each peer for the small messages of all groups: heartbeats, votes and
+//! leadership transfers. A gRPC call for each would cost several times as much as its message.
+//! Here, messages that are ready at the same time share a frame.
 //!
 //! ```text
 //!   groups ── ask ──> waiting ── Outgoing: one message ──> peer
@@ -8,7 +8,8 @@
 //!     └────────────── in flight, by id <── one message ──────┘
 //! ```
 //!
-//! **Invariant:** every caller gets a response, or an error that the stream has ended. Callers set their own timeouts.
+//! **Invariant:** every caller gets a response, or an error that the stream has ended. Callers set
+//! their own timeouts.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -29,7 +30,8 @@ use tonic::transport::Channel;
 
 use super::{PACKED_MAX, from_wire, refusal, to_wire};
 
-/// The maximum number of calls queued for sending. The queue fills up only if the peer reads nothing.
+/// The maximum number of calls queued for sending. The queue fills up only if the peer reads
+/// nothing.
 const CALLS_WAITING_MAX: usize = 16 * 1024;
 
 type PeerResult = Result<Envelope, TransportError>;
@@ -75,9 +77,14 @@ impl MultiplexedStream {
         self.waiting.is_closed() || self.state.lock().ended.is_some()
     }
 
-    /// Sends a message and returns a future for its response. The message is queued before the future is polled. `within`
-    /// is how long the caller will wait, which tells the peer when to give up.
-    pub(super) fn ask(&self, message: Envelope, within: Duration) -> impl Future<Output = PeerResult> + Send + use<> {
+    /// Sends a message and returns a future for its response. The message is queued before the
+    /// future is polled. `within` is how long the caller will wait, which tells the peer when to
+    /// give up.
+    pub(super) fn ask(
+        &self,
+        message: Envelope,
+        within: Duration,
+    ) -> impl Future<Output = PeerResult> + Send + use<> {
         let (answer, answered) = oneshot::channel();
         let state = self.state.clone();
         let number = {
@@ -94,11 +101,13 @@ impl MultiplexedStream {
         let within_ms = u32::try_from(within.as_millis()).unwrap_or(u32::MAX);
         let call = v1::PeerCall { number, message: Some(Box::new(to_wire(message))), within_ms };
 
-        // If the channel is closed, the stream has just ended, and its task sends the caller the error.
+        // If the channel is closed, the stream has just ended, and its task sends the caller the
+        // error.
         if let Err(TrySendError::Full(_)) = self.waiting.try_send(call)
             && let Some(caller) = self.state.lock().under_way.remove(&number)
         {
-            let why = format!("{CALLS_WAITING_MAX} calls are queued for a peer that is not reading them");
+            let why =
+                format!("{CALLS_WAITING_MAX} calls are queued for a peer that is not reading them");
             let _ = caller.send(Err(TransportError::Unreachable(why)));
         }
 
@@ -106,13 +115,20 @@ impl MultiplexedStream {
         async move {
             let answer = answered.await;
             drop(under_way);
-            answer.unwrap_or_else(|_| Err(TransportError::Unreachable("the stream was dropped".to_owned())))
+            answer.unwrap_or_else(|_| {
+                Err(TransportError::Unreachable("the stream was dropped".to_owned()))
+            })
         }
     }
 }
 
 /// Runs one stream until it ends, and then fails all pending calls.
-async fn run(to: NodeId, mut client: PeerClient<Channel>, calls: mpsc::Receiver<v1::PeerCall>, state: Arc<Mutex<State>>) {
+async fn run(
+    to: NodeId,
+    mut client: PeerClient<Channel>,
+    calls: mpsc::Receiver<v1::PeerCall>,
+    state: Arc<Mutex<State>>,
+) {
     let why = match client.converse(Outgoing { calls, state: state.clone() }).await {
         Err(status) => refusal(to, &status),
         Ok(answers) => {
@@ -120,7 +136,11 @@ async fn run(to: NodeId, mut client: PeerClient<Channel>, calls: mpsc::Receiver<
             loop {
                 match answers.message().await {
                     Ok(Some(message)) => hand_out(to, message, &state),
-                    Ok(None) => break TransportError::Unreachable(format!("{to} has ended the stream of calls")),
+                    Ok(None) => {
+                        break TransportError::Unreachable(format!(
+                            "{to} has ended the stream of calls"
+                        ));
+                    }
                     Err(status) => break refusal(to, &status),
                 }
             }
@@ -149,9 +169,10 @@ fn hand_out(to: NodeId, message: v1::PeerAnswers, state: &Mutex<State>) {
                 let reason = u8::try_from(refused).map_or(Refusal::Malformed, Refusal::from_number);
                 Err(TransportError::refused(reason, format!("{to}: {why}")))
             }
-            None => {
-                Err(TransportError::refused(Refusal::Malformed, format!("{to} gave an answer that this version does not know")))
-            }
+            None => Err(TransportError::refused(
+                Refusal::Malformed,
+                format!("{to} gave an answer that this version does not know"),
+            )),
         });
     }
 }
@@ -171,7 +192,8 @@ impl Stream for Outgoing {
             if ready!(self.calls.poll_recv_many(cx, &mut calls, PACKED_MAX)) == 0 {
                 return Poll::Ready(None);
             }
-            // Drop the calls whose callers have given up, so that a vote request does not arrive late.
+            // Drop the calls whose callers have given up, so that a vote request does not arrive
+            // late.
             let state = self.state.lock();
             calls.retain(|call| state.under_way.contains_key(&call.number));
             if !calls.is_empty() {

@@ -1,5 +1,6 @@
-//! Tests what the ordinary pings cannot show: that a peer accepts new connections, and that the path to it carries large packets.
-//! A probe has a connection of its own, because a lost packet blocks everything behind it.
+//! Tests what the ordinary pings cannot show: that a peer accepts new connections, and that the
+//! path to it carries large packets. A probe has a connection of its own, because a lost packet
+//! blocks everything behind it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,7 +24,8 @@ static PADDING: [u8; 10 * 1024] = [0; 10 * 1024];
 /// The time for which a large ping may keep arriving on a slow link.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The peers to which a connection has ended or failed. Only their links are probed, so a healthy cluster sends no probes.
+/// The peers to which a connection has ended or failed. Only their links are probed, so a healthy
+/// cluster sends no probes.
 #[derive(Clone, Default)]
 pub(super) struct Disrupted(Arc<Mutex<BTreeSet<NodeId>>>);
 
@@ -48,7 +50,13 @@ pub(crate) enum Probed {
 }
 
 /// Connects to `addr`, and sends `ping` without and with padding. Each step may take `within`.
-pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, keep_alive: KeepAlive, within: Duration) -> Probed {
+pub(super) async fn run(
+    dial: &dyn Dial,
+    addr: String,
+    ping: v1::PingRequest,
+    keep_alive: KeepAlive,
+    within: Duration,
+) -> Probed {
     let io = match timeout(within, dial.dial(addr.clone())).await {
         Ok(Ok(io)) => io,
         Ok(Err(error)) => return of_failed_dial(&error),
@@ -56,7 +64,9 @@ pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, ke
     };
 
     let activity = Arc::<Activity>::default();
-    let Some(channel) = channel(&addr, Box::new(Monitored::client(io, activity.clone(), keep_alive)), keep_alive) else {
+    let Some(channel) =
+        channel(&addr, Box::new(Monitored::client(io, activity.clone(), keep_alive)), keep_alive)
+    else {
         return Probed::Inconclusive;
     };
     let mut client = PeerClient::new(channel);
@@ -67,9 +77,12 @@ pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, ke
     let large = v1::PingRequest { padding: Bytes::from_static(&PADDING), ..ping };
     let sent = Instant::now();
     let deadline = sent + TRANSFER_TIME_MAX;
-    match unless_stalled(within, Some(deadline), || activity.last_transfer(), client.ping(large)).await {
+    match unless_stalled(within, Some(deadline), || activity.last_transfer(), client.ping(large))
+        .await
+    {
         Some(Ok(_)) => Probed::Sound,
-        // Lost packets cause an error only once a keep-alive has given up. An earlier one comes from a peer that refuses or stops.
+        // Lost packets cause an error only once a keep-alive has given up. An earlier one comes
+        // from a peer that refuses or stops.
         Some(Err(_)) if sent.elapsed() < keep_alive.timeout => Probed::Inconclusive,
         _ if Instant::now() >= deadline => Probed::Inconclusive,
         _ => Probed::Defective(Defect::DropsLargePackets),
@@ -78,23 +91,29 @@ pub(super) async fn run(dial: &dyn Dial, addr: String, ping: v1::PingRequest, ke
 
 /// Tells a refused handshake from the ways in which a firewall rejects a connection.
 fn of_failed_dial(error: &io::Error) -> Probed {
-    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, PermissionDenied, TimedOut};
+    use io::ErrorKind::{
+        ConnectionRefused, HostUnreachable, NetworkUnreachable, PermissionDenied, TimedOut,
+    };
     let denied = error.get_ref().and_then(|cause| cause.downcast_ref::<Denied>());
     match (error.kind(), denied) {
         (PermissionDenied, Some(denied)) => Probed::Refused(denied.message.clone()),
-        (ConnectionRefused | HostUnreachable | NetworkUnreachable | PermissionDenied | TimedOut, _) => {
-            Probed::Defective(Defect::BlocksConnections)
-        }
+        (
+            ConnectionRefused | HostUnreachable | NetworkUnreachable | PermissionDenied | TimedOut,
+            _,
+        ) => Probed::Defective(Defect::BlocksConnections),
         _ => Probed::Inconclusive,
     }
 }
 
 /// Returns a channel that uses this connection, and never opens another.
 fn channel(addr: &str, io: Box<dyn Io>, keep_alive: KeepAlive) -> Option<Channel> {
-    let endpoint = Http2::NODE.channel(Endpoint::from_shared(format!("http://{addr}")).ok()?, keep_alive);
+    let endpoint =
+        Http2::NODE.channel(Endpoint::from_shared(format!("http://{addr}")).ok()?, keep_alive);
     let mut unused = Some(TokioIo::new(io));
     let connector = tower::service_fn(move |_: http::Uri| {
-        std::future::ready(unused.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
+        std::future::ready(
+            unused.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)),
+        )
     });
     Some(endpoint.connect_with_connector_lazy(connector))
 }
@@ -107,8 +126,16 @@ mod tests {
 
     #[test]
     fn a_refused_certificate_is_told_from_a_firewall() {
-        let refused = io::Error::new(io::ErrorKind::PermissionDenied, Denial::UntrustedNode.because("it is not trusted"));
-        assert!(matches!(of_failed_dial(&refused), Probed::Refused(why) if why == "it is not trusted"));
-        assert!(matches!(of_failed_dial(&io::ErrorKind::PermissionDenied.into()), Probed::Defective(Defect::BlocksConnections)));
+        let refused = io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            Denial::UntrustedNode.because("it is not trusted"),
+        );
+        assert!(
+            matches!(of_failed_dial(&refused), Probed::Refused(why) if why == "it is not trusted")
+        );
+        assert!(matches!(
+            of_failed_dial(&io::ErrorKind::PermissionDenied.into()),
+            Probed::Defective(Defect::BlocksConnections)
+        ));
     }
 }

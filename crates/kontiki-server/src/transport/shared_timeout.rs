@@ -1,7 +1,8 @@
 //! Lets the calls that have waited for one connection attempt share its timeout.
 //!
-//! After a failed attempt, a tonic channel fails only its first waiting call, and connects again for the next. If the peer's machine
-//! is gone, the nth relayed call would wait for n timeouts, although the partitions have elected new leaders meanwhile.
+//! After a failed attempt, a tonic channel fails only its first waiting call, and connects again
+//! for the next. If the peer's machine is gone, the nth relayed call would wait for n timeouts,
+//! although the partitions have elected new leaders meanwhile.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +19,10 @@ pub(super) struct SharedTimeout(Mutex<Option<(Instant, String)>>);
 
 impl SharedTimeout {
     /// Makes the attempt, unless another has just timed out.
-    pub(super) async fn connect<T>(&self, attempt: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    pub(super) async fn connect<T>(
+        &self,
+        attempt: impl Future<Output = io::Result<T>>,
+    ) -> io::Result<T> {
         let latest = self.0.lock().clone();
         if let Some((_, message)) = latest.filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, message));

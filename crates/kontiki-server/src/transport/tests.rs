@@ -36,7 +36,11 @@ pub(super) fn envelope() -> Envelope {
 #[test]
 fn envelopes_survive_the_wire_and_odd_ids_are_refused() {
     assert_eq!(from_wire(to_wire(envelope())), Ok(envelope()));
-    let unknown = Envelope { to_store: StoreId::default(), to_incarnation: Incarnation::UNKNOWN, ..envelope() };
+    let unknown = Envelope {
+        to_store: StoreId::default(),
+        to_incarnation: Incarnation::UNKNOWN,
+        ..envelope()
+    };
     assert_eq!(from_wire(to_wire(unknown.clone())), Ok(unknown));
     let short = v1::Envelope { cluster_id: Bytes::from_static(b"abc"), ..to_wire(envelope()) };
     let why = "cluster_id has 3 bytes, it must have 16";
@@ -51,7 +55,10 @@ fn a_refusal_means_the_same_on_both_sides() {
     }
     for reason in Refusal::ALL {
         let back = refusal(NodeId(1), &to_status(TransportError::refused(reason, "x")));
-        assert!(matches!(&back, TransportError::Rejected { refusal, .. } if *refusal == reason), "{reason:?}: {back}");
+        assert!(
+            matches!(&back, TransportError::Rejected { refusal, .. } if *refusal == reason),
+            "{reason:?}: {back}"
+        );
     }
 }
 
@@ -61,11 +68,16 @@ pub(super) type CallAnswers = BoxStream<'static, Result<v1::PeerAnswers, Status>
 pub(super) struct Played(pub fn(Streaming<v1::PeerCalls>) -> CallAnswers);
 
 pub(super) fn echo(call: v1::PeerCall) -> v1::PeerAnswer {
-    v1::PeerAnswer { number: call.number, outcome: call.message.map(|message| Outcome::Message(*message)) }
+    v1::PeerAnswer {
+        number: call.number,
+        outcome: call.message.map(|message| Outcome::Message(*message)),
+    }
 }
 
 fn echo_all(calls: Streaming<v1::PeerCalls>) -> CallAnswers {
-    calls.map(|calls| Ok(v1::PeerAnswers { answers: calls?.calls.into_iter().map(echo).collect() })).boxed()
+    calls
+        .map(|calls| Ok(v1::PeerAnswers { answers: calls?.calls.into_iter().map(echo).collect() }))
+        .boxed()
 }
 
 #[tonic::async_trait]
@@ -74,11 +86,17 @@ impl Peer for Played {
     type AppendStream = BoxStream<'static, Result<v1::Envelope, Status>>;
     type SnapshotStream = Self::AppendStream;
 
-    async fn converse(&self, request: Request<Streaming<v1::PeerCalls>>) -> Result<Response<Self::ConverseStream>, Status> {
+    async fn converse(
+        &self,
+        request: Request<Streaming<v1::PeerCalls>>,
+    ) -> Result<Response<Self::ConverseStream>, Status> {
         Ok(Response::new(self.0(request.into_inner())))
     }
 
-    async fn append(&self, request: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::AppendStream>, Status> {
+    async fn append(
+        &self,
+        request: Request<Streaming<v1::Envelope>>,
+    ) -> Result<Response<Self::AppendStream>, Status> {
         let unread = request.into_inner();
         let answers = futures::stream::pending().map(move |answer| {
             let _is_kept = &unread;
@@ -87,23 +105,38 @@ impl Peer for Played {
         Ok(Response::new(answers.boxed()))
     }
 
-    async fn snapshot(&self, _: Request<Streaming<v1::Envelope>>) -> Result<Response<Self::SnapshotStream>, Status> {
+    async fn snapshot(
+        &self,
+        _: Request<Streaming<v1::Envelope>>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
         Err(Status::unimplemented("no part of this test"))
     }
 
-    async fn open_replica(&self, _: Request<v1::OpenReplicaRequest>) -> Result<Response<v1::OpenReplicaResponse>, Status> {
+    async fn open_replica(
+        &self,
+        _: Request<v1::OpenReplicaRequest>,
+    ) -> Result<Response<v1::OpenReplicaResponse>, Status> {
         Err(Status::unimplemented("no part of this test"))
     }
 
-    async fn rules(&self, _: Request<v1::RulesRequest>) -> Result<Response<v1::RulesResponse>, Status> {
+    async fn rules(
+        &self,
+        _: Request<v1::RulesRequest>,
+    ) -> Result<Response<v1::RulesResponse>, Status> {
         Err(Status::unimplemented("not asked"))
     }
 
-    async fn record(&self, _: Request<v1::RecordRequest>) -> Result<Response<v1::RecordResponse>, Status> {
+    async fn record(
+        &self,
+        _: Request<v1::RecordRequest>,
+    ) -> Result<Response<v1::RecordResponse>, Status> {
         Err(Status::unimplemented("not asked"))
     }
 
-    async fn ping(&self, _: Request<v1::PingRequest>) -> Result<Response<v1::PingResponse>, Status> {
+    async fn ping(
+        &self,
+        _: Request<v1::PingRequest>,
+    ) -> Result<Response<v1::PingResponse>, Status> {
         Ok(Response::new(v1::PingResponse { fsync_us: 1, ..Default::default() }))
     }
 }
@@ -119,10 +152,13 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
     let serving = tonic::transport::Server::builder()
         .initial_stream_window_size(Http2::NODE.stream_window_bytes)
         .initial_connection_window_size(Http2::NODE.connection_window_bytes)
-        .add_service(PeerServer::new(Played(echo_all)).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+        .add_service(
+            PeerServer::new(Played(echo_all)).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX),
+        )
         .serve_with_incoming(Incoming::new(listener, None, u64::MAX, cut.clone()).into_stream());
     let serving = tokio::spawn(serving);
-    let peers = Peers::new(Arc::new(MapCopy::new(vec![(to, addr)])), Arc::new(TcpDial), mpsc::channel(1).0);
+    let peers =
+        Peers::new(Arc::new(MapCopy::new(vec![(to, addr)])), Arc::new(TcpDial), mpsc::channel(1).0);
 
     let sent = Arc::new(AtomicUsize::new(0));
     let large = Envelope { attachments: vec![Bytes::from(vec![7; LARGE])], ..envelope() };
@@ -134,7 +170,9 @@ async fn heartbeats_do_not_wait_behind_entries_that_a_follower_does_not_read() {
             sent.fetch_add(1, Ordering::Relaxed);
             large.clone()
         });
-        groups.push(peers.stream(to, entries.boxed(), Duration::from_secs(5)).await.expect("a stream"));
+        groups.push(
+            peers.stream(to, entries.boxed(), Duration::from_secs(5)).await.expect("a stream"),
+        );
     }
     // Wait until the flow control window has no room for another entry.
     let full = async {

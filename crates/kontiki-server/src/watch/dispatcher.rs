@@ -1,4 +1,5 @@
-//! The dispatcher: a task that advances one replica's `Feed` and wakes its watchers, for as long as the replica is watched.
+//! The dispatcher: a task that advances one replica's `Feed` and wakes its watchers, for as long as
+//! the replica is watched.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +15,11 @@ use crate::state::this_node::ThisNode;
 
 /// How often every watcher is sent its resume token and its staleness.
 const TICK: Duration = Duration::from_millis(500);
-/// How long a feed outlives its last watch. A new watch often follows soon, because clients that wait for a lock watch briefly,
-/// and a client may be reconnecting.
+/// How long a feed outlives its last watch. A new watch often follows soon, because clients that
+/// wait for a lock watch briefly, and a client may be reconnecting.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The clock of an idle watched partition is advanced once it is older than the retention period divided by this.
+/// The clock of an idle watched partition is advanced once it is older than the retention period
+/// divided by this.
 const MOVES_PER_RETENTION: u32 = 8;
 
 /// Subscribes to a replica's feed, and starts the feed if there is none for this range epoch.
@@ -28,15 +30,25 @@ pub(super) fn subscribe(
     asked: &Subscription,
 ) -> (Arc<Feed>, Arc<SharedSubscription>) {
     let mut all = this.feeds.all.lock();
-    if let Some(feed) = all.get(&group.partition()).filter(|feed| feed.range_epoch == range_epoch && !feed.has_ended()) {
+    if let Some(feed) = all
+        .get(&group.partition())
+        .filter(|feed| feed.range_epoch == range_epoch && !feed.has_ended())
+    {
         return (feed.clone(), feed.subscribe(asked));
     }
     let reader = group.reader();
     reader.keep_tail(this.feeds.event_buffer_bytes / (all.len() + 1));
-    // Start at version zero, because the dispatcher must first check that the replica has this range epoch.
+    // Start at version zero, because the dispatcher must first check that the replica has this
+    // range epoch.
     let feed = Arc::new(Feed::new(reader.clone(), range_epoch, Version::ZERO));
     all.insert(group.partition(), feed.clone());
-    let mut dispatcher = Dispatcher { this: this.clone(), group: group.clone(), feed: feed.clone(), sample: None, moved: None };
+    let mut dispatcher = Dispatcher {
+        this: this.clone(),
+        group: group.clone(),
+        feed: feed.clone(),
+        sample: None,
+        moved: None,
+    };
     if let Err(why) = dispatcher.advance_feed(true) {
         feed.end(why);
     }
@@ -46,14 +58,15 @@ pub(super) fn subscribe(
     (feed, subscription)
 }
 
-/// An instant at which the replica was up to date, and its clock at that time. The feed publishes the pair as `freshness` once
-/// that version is closed, meaning that no further write can appear at or below it.
+/// An instant at which the replica was up to date, and its clock at that time. The feed publishes
+/// the pair as `freshness` once that version is closed, meaning that no further write can appear at
+/// or below it.
 #[derive(Clone, Copy)]
 struct Sample {
     at: Instant,
     clock: Version,
-    /// Whether transactions held locks when the sample was taken. Their commits may already have been acknowledged, at a version
-    /// above `clock`.
+    /// Whether transactions held locks when the sample was taken. Their commits may already have
+    /// been acknowledged, at a version above `clock`.
     has_locks: bool,
 }
 
@@ -101,14 +114,22 @@ impl Dispatcher {
             });
         }
         let closed = reader.closed();
-        let are_gone = |sample: &Sample| reader.locks().iter().all(|(_, held)| held.vote.version > sample.clock);
-        if let Some(sample) = self.sample.as_mut().filter(|sample| sample.has_locks && are_gone(sample)) {
+        let are_gone = |sample: &Sample| {
+            reader.locks().iter().all(|(_, held)| held.vote.version > sample.clock)
+        };
+        if let Some(sample) =
+            self.sample.as_mut().filter(|sample| sample.has_locks && are_gone(sample))
+        {
             sample.clock = reader.clock();
             sample.has_locks = false;
         }
         // Check this last, so that everything read above belongs to this range epoch.
         if reader.serving_bounds() != Some(self.feed.range_epoch) {
-            return Err(Reject::StaleEpoch { partition: self.group.partition(), descriptors: Vec::new() }.into());
+            return Err(Reject::StaleEpoch {
+                partition: self.group.partition(),
+                descriptors: Vec::new(),
+            }
+            .into());
         }
         let freshness = self.sample.take_if(|sample| !sample.has_locks && sample.clock <= closed);
         self.feed.advance(closed, freshness.map(|sample| (sample.at, sample.clock)), ticks);
@@ -132,8 +153,8 @@ impl Dispatcher {
         true
     }
 
-    /// Makes the leader of an idle partition issue a new version. Otherwise resume tokens would stay at the last write, and
-    /// a merge could move the retention horizon above them.
+    /// Makes the leader of an idle partition issue a new version. Otherwise resume tokens would
+    /// stay at the last write, and a merge could move the retention horizon above them.
     fn move_clock(&mut self) {
         let clock = self.feed.reader.clock();
         let descriptor = self.group.descriptor();
@@ -151,17 +172,20 @@ impl Dispatcher {
             && let Some((namespace, start)) = key::split_internal(&start)
             && let Ok(client) = self.this.network.client(TICK)
         {
-            // Ignore a failure, because the write is repeated the next time that the clock is due to advance.
+            // Ignore a failure, because the write is repeated the next time that the clock is due
+            // to advance.
             let client = client.in_namespace(namespace);
             let nothing = WriteBatch::moving_clock_at(start);
             tokio::spawn(async move { client.write(nothing).await.is_ok() });
         }
     }
 
-    /// Returns the first internal key in `range` that can be written, that is, whose namespace is not deleted.
+    /// Returns the first internal key in `range` that can be written, that is, whose namespace is
+    /// not deleted.
     fn first_key_in_use(&self, range: &KeyRange) -> Option<Bytes> {
         let policy = self.this.access.policy();
-        let first = policy.namespaces().within(range).find(|namespace| namespace.gone_at_ms.is_none())?;
+        let first =
+            policy.namespaces().within(range).find(|namespace| namespace.gone_at_ms.is_none())?;
         Some(range.intersect(&KeyRange::namespace(first.id)).start)
     }
 }
@@ -171,7 +195,10 @@ impl Drop for Dispatcher {
     fn drop(&mut self) {
         let partition = self.group.partition();
         let mut all = self.this.feeds.all.lock();
-        self.feed.end(CallError::unavailable(format!("the replica of {partition} on {} has stopped", self.this.node)));
+        self.feed.end(CallError::unavailable(format!(
+            "the replica of {partition} on {} has stopped",
+            self.this.node
+        )));
         if all.get(&partition).is_none_or(|feed| Arc::ptr_eq(feed, &self.feed)) {
             all.remove(&partition);
             self.feed.reader.keep_tail(0);

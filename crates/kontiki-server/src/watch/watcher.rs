@@ -1,5 +1,6 @@
-//! One watch on one replica. Its position is its frontier, the version up to which each part of its range has been
-//! delivered. It reads from the event buffer where possible, and otherwise from history.
+//! One watch on one replica. Its position is its frontier, the version up to which each part of its
+//! range has been delivered. It reads from the event buffer where possible, and otherwise from
+//! history.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -18,20 +19,22 @@ use super::dispatcher;
 use crate::state::feeds::{Feed, Progress, SharedSubscription};
 use crate::state::this_node::ThisNode;
 
-/// The maximum number of pieces (key ranges with their own version) in a watch's position. A resume token has a few pieces for
-/// each partition that it has covered, and catching up each piece takes a separate message.
+/// The maximum number of pieces (key ranges with their own version) in a watch's position. A resume
+/// token has a few pieces for each partition that it has covered, and catching up each piece takes
+/// a separate message.
 const PIECES_MAX: usize = 4096;
 /// The memory overhead of one piece of a resume token, in addition to its key.
 const PIECE_BYTES: usize = 64;
 /// A watch takes one more admission slot for every this many bytes of its resume token.
 const SLOT_BYTES: usize = 1024;
-/// The minimum interval between two reports of progress to one watch. Writes outside the watched range advance the closed version
-/// too, and may be very frequent.
+/// The minimum interval between two reports of progress to one watch. Writes outside the watched
+/// range advance the closed version too, and may be very frequent.
 const REPORT_EVERY: Duration = Duration::from_millis(25);
 
 static NO_EVENTS: LazyLock<Arc<Vec<Event>>> = LazyLock::new(Arc::default);
 
-/// Lets the watches of one caller read history one at a time, so that a caller that stops reading holds only one page.
+/// Lets the watches of one caller read history one at a time, so that a caller that stops reading
+/// holds only one page.
 #[derive(Clone)]
 pub(crate) struct HistoryQueue(Arc<Semaphore>);
 
@@ -41,8 +44,8 @@ impl Default for HistoryQueue {
     }
 }
 
-/// Returns the stream of a watch's deliveries, the first of which is immediate. The caller must have checked permissions
-/// and the route.
+/// Returns the stream of a watch's deliveries, the first of which is immediate. The caller must
+/// have checked permissions and the route.
 pub(crate) fn watch(
     this: &ThisNode,
     group: &Group,
@@ -51,8 +54,9 @@ pub(crate) fn watch(
     history_queue: HistoryQueue,
 ) -> Result<Answers<Delivery>, CallError> {
     let at = asked.after.within(&asked.range);
-    let (pieces, bytes) =
-        at.pieces(&asked.range).fold((0, 0), |(pieces, bytes), (piece, _)| (pieces + 1, bytes + PIECE_BYTES + piece.start.len()));
+    let (pieces, bytes) = at.pieces(&asked.range).fold((0, 0), |(pieces, bytes), (piece, _)| {
+        (pieces + 1, bytes + PIECE_BYTES + piece.start.len())
+    });
     limits::at_most("pieces of a mark in one partition", pieces, PIECES_MAX)?;
 
     let permit = this.feeds.admit(1 + bytes / SLOT_BYTES)?;
@@ -74,7 +78,8 @@ pub(crate) fn watch(
     };
 
     let deliveries = stream::try_unfold(watcher, |mut watcher| async {
-        let next = watcher.next().await.inspect_err(|error| watcher.this.metrics.watch.ended(error));
+        let next =
+            watcher.next().await.inspect_err(|error| watcher.this.metrics.watch.ended(error));
         next.map(|delivery| Some((delivery, watcher)))
     });
     Ok(deliveries.boxed())
@@ -118,8 +123,11 @@ impl Watcher {
             }
 
             match (&progress.ended, self.missing(upto)) {
-                // Deliver the final position before the error, because it is the best one to resume from.
-                (Some(_), _) if self.at.as_even() != before => return Ok(self.deliver(NO_EVENTS.clone(), &progress)),
+                // Deliver the final position before the error, because it is the best one to resume
+                // from.
+                (Some(_), _) if self.at.as_even() != before => {
+                    return Ok(self.deliver(NO_EVENTS.clone(), &progress));
+                }
                 (Some(why), _) => return Err(CallError::clone(why)),
                 (None, Some(missing)) => {
                     let events = self.read(missing).await?;
@@ -132,7 +140,9 @@ impl Watcher {
                     }
                     tokio::task::consume_budget().await;
                 }
-                (None, None) if self.ticks != Some(progress.ticks) => return Ok(self.deliver(NO_EVENTS.clone(), &progress)),
+                (None, None) if self.ticks != Some(progress.ticks) => {
+                    return Ok(self.deliver(NO_EVENTS.clone(), &progress));
+                }
                 (None, None) => match self.report_at {
                     None => woken.await,
                     Some(at) if self.has_progress() && at <= Instant::now() => {
@@ -154,7 +164,8 @@ impl Watcher {
         self.at.lowest() > self.delivered
     }
 
-    /// Waits until `at`, and until there may be progress to report. The watch has seen the feed at version `closed`.
+    /// Waits until `at`, and until there may be progress to report. The watch has seen the feed at
+    /// version `closed`.
     async fn report_due(&self, at: Instant, closed: Version) {
         if !self.has_progress() {
             self.feed.closed_above(closed).await;
@@ -164,18 +175,20 @@ impl Watcher {
         }
     }
 
-    /// Returns what to read next, up to version `upto`, if anything. If parts of the range are at different versions, the lagging
-    /// parts catch up first, so that the position does not fragment further.
+    /// Returns what to read next, up to version `upto`, if anything. If parts of the range are at
+    /// different versions, the lagging parts catch up first, so that the position does not fragment
+    /// further.
     fn missing(&self, mut upto: Version) -> Option<Between> {
         if self.at.as_even().is_none() {
             upto = upto.min(self.at.highest());
         }
-        let (range, after) =
-            (self.at.lowest() < upto).then(|| self.at.pieces(&self.subscription.range).find(|(_, at)| *at < upto))??;
+        let (range, after) = (self.at.lowest() < upto)
+            .then(|| self.at.pieces(&self.subscription.range).find(|(_, at)| *at < upto))??;
         Some(Between { range, after, upto, filters: self.subscription.filters })
     }
 
-    /// Reads one page, and advances the watch's position past it. The first delivery never waits for the disk.
+    /// Reads one page, and advances the watch's position past it. The first delivery never waits
+    /// for the disk.
     async fn read(&mut self, missing: Between) -> Result<Arc<Vec<Event>>, CallError> {
         if let Some(events) = self.take_shared() {
             return Ok(events);
@@ -201,7 +214,10 @@ impl Watcher {
         let reached = self.at.with(&self.subscription.range, &missing.range, &page.reached);
         let from = std::mem::replace(&mut self.at, reached);
         let Some(last) = page.events.last() else { return Ok(NO_EVENTS.clone()) };
-        self.this.metrics.watch.lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
+        self.this
+            .metrics
+            .watch
+            .lag(Duration::from_millis(self.this.wall_ms().saturating_sub(last.version.ms())));
 
         let events = Arc::new(page.events);
         self.subscription.share(from, &events, self.at.clone());
@@ -214,11 +230,14 @@ impl Watcher {
         Some(events)
     }
 
-    /// Reads a page of history. It runs in its own task, so that a caller that stops polling cannot hold a slot that other
-    /// watchers need.
+    /// Reads a page of history. It runs in its own task, so that a caller that stops polling cannot
+    /// hold a slot that other watchers need.
     async fn read_engine(&mut self, missing: Between) -> Result<Events, CallError> {
         // Only ordered watches set a highest version.
-        if self.backlog.is_none() && self.subscription.until < Version::MAX && !missing.filters.newest_only {
+        if self.backlog.is_none()
+            && self.subscription.until < Version::MAX
+            && !missing.filters.newest_only
+        {
             self.backlog = Some(self.this.feeds.backlogs.backlog(self.subscription.range.clone()));
         }
 
@@ -228,10 +247,13 @@ impl Watcher {
         let reading = self.this.feeds.runtime.spawn(async move {
             let _permit = this.feeds.pages.acquire().await;
             this.metrics.watch.pages.inc();
-            this.replicas.read_blocking(move || reader.events_with(&missing, backlog.as_ref())).await
+            this.replicas
+                .read_blocking(move || reader.events_with(&missing, backlog.as_ref()))
+                .await
         });
         match reading.await {
-            // The replica was replaced meanwhile. The watcher did not request a future version, so the error is transient.
+            // The replica was replaced meanwhile. The watcher did not request a future version, so
+            // the error is transient.
             Ok(Ok(Err(CallError::Reject(future @ Reject::VersionInFuture { .. })))) => {
                 Err(CallError::unavailable(future.to_string()))
             }
@@ -242,12 +264,19 @@ impl Watcher {
     }
 
     fn deliver(&mut self, events: Arc<Vec<Event>>, progress: &Progress) -> Delivery {
-        if let Some((at, _)) = progress.freshness.filter(|(_, version)| *version <= self.at.lowest()) {
+        if let Some((at, _)) =
+            progress.freshness.filter(|(_, version)| *version <= self.at.lowest())
+        {
             self.complete_at = Some(at);
         }
         self.ticks = Some(progress.ticks);
         self.delivered = self.at.lowest();
         self.this.metrics.watch.events.inc_by(events.len() as u64);
-        Delivery { events, reached: self.at.clone(), complete_at: self.complete_at, made_at: Instant::now() }
+        Delivery {
+            events,
+            reached: self.at.clone(),
+            complete_at: self.complete_at,
+            made_at: Instant::now(),
+        }
     }
 }

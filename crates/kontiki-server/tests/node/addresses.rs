@@ -3,7 +3,9 @@
 use futures::future::join_all;
 use kontiki_server::{Node, NodeBuilder};
 
-use crate::{PATIENCE, eventually, free_addrs, start_registered, start_when_free, stop, three_options};
+use crate::{
+    PATIENCE, eventually, free_addrs, start_registered, start_when_free, stop, three_options,
+};
 
 /// Returns the options of a member that is told only its own address.
 fn at(member: &NodeBuilder, addr: &str) -> NodeBuilder {
@@ -16,7 +18,9 @@ async fn all_serve(nodes: &[Node]) {
         let client = node.client().with_timeout(PATIENCE);
         eventually("its address is recorded", async || {
             let map = client.refresh_map().await;
-            map.is_ok_and(|map| map.node(node.id()).is_some_and(|listed| listed.addr == node.addr()))
+            map.is_ok_and(|map| {
+                map.node(node.id()).is_some_and(|listed| listed.addr == node.addr())
+            })
         })
         .await;
         node.ready(PATIENCE).await.expect("ready");
@@ -30,7 +34,9 @@ async fn all_members_may_take_each_others_addresses() {
     let options = three_options(root.path());
     stop(start_registered(&options).await).await;
 
-    let rotated: Vec<_> = (0..3).map(|index| at(&options[index], &options[(index + 1) % 3].options().listen)).collect();
+    let rotated: Vec<_> = (0..3)
+        .map(|index| at(&options[index], &options[(index + 1) % 3].options().listen))
+        .collect();
     let nodes = join_all(rotated.iter().map(start_when_free)).await;
     all_serve(&nodes).await;
     stop(nodes).await;
@@ -46,7 +52,8 @@ async fn a_member_that_has_moved_completes_a_majority_beside_a_stranger_at_its_f
     nodes[0].client().with_timeout(PATIENCE).put("key", "missed").await.expect("put");
     stop(nodes).await;
 
-    let stranger = Node::builder(root.path().join("stranger")).listen(options[2].options().listen.clone());
+    let stranger =
+        Node::builder(root.path().join("stranger")).listen(options[2].options().listen.clone());
     let stranger = start_when_free(&stranger).await;
     stranger.ready(PATIENCE).await.expect("it has a cluster of its own");
     let moved = at(&options[2], &free_addrs(1)[0]).join([stranger.addr().to_owned()]);

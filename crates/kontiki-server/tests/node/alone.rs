@@ -46,9 +46,14 @@ async fn serves_at_once_stops_quickly_and_remembers_everything() {
 
     let stopping = Instant::now();
     node.stop().await;
-    assert!(stopping.elapsed() < Duration::from_secs(5), "a stop is quick, also on a busy machine: {:?}", stopping.elapsed());
+    assert!(
+        stopping.elapsed() < Duration::from_secs(5),
+        "a stop is quick, also on a busy machine: {:?}",
+        stopping.elapsed()
+    );
     node.stop().await;
-    let error = client.with_timeout(Duration::from_millis(300)).get("Zebra").await.expect_err("stopped");
+    let error =
+        client.with_timeout(Duration::from_millis(300)).get("Zebra").await.expect_err("stopped");
     assert_eq!(error.kind(), ErrorKind::Stopped, "{error}");
 
     let again = options(&root).start().await.expect("the directory was given back");
@@ -92,7 +97,11 @@ async fn a_taken_port_is_an_error_that_leaves_nothing_behind() {
     for wrong in [options(&root).listen(addr.clone()), options(&root).http(addr.clone())] {
         let error = error_of(wrong.start().await);
         assert_eq!(error.kind(), ErrorKind::Config);
-        assert!(error.to_string().contains(&addr) && error.to_string().contains("another process uses that port"), "{error}");
+        assert!(
+            error.to_string().contains(&addr)
+                && error.to_string().contains("another process uses that port"),
+            "{error}"
+        );
         assert!(!root.path().join("node").exists());
     }
 }
@@ -102,14 +111,23 @@ async fn a_directory_in_use_or_of_another_node_is_an_error_and_the_first_goes_on
     let root = tempfile::tempdir().expect("a folder");
     let node = options(&root).start().await.expect("starts");
     let error = error_of(options(&root).start().await);
-    assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("is in use"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Storage && error.to_string().contains("is in use"),
+        "{error}"
+    );
     node.client().put("still", "here").await.expect("the first goes on");
     node.stop().await;
     let error = error_of(options(&root).node_id(NodeId(2)).start().await);
-    assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("belongs to node n1"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Storage && error.to_string().contains("belongs to node n1"),
+        "{error}"
+    );
     std::fs::write(root.path().join("node").join(IDENTITY_FILE), b"").expect("damaged");
     let error = error_of(options(&root).start().await);
-    assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("is damaged"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Storage && error.to_string().contains("is damaged"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,14 +169,24 @@ async fn a_raft_message_that_cannot_be_read_is_refused_by_name() {
     let node = options(&root).start().await.expect("starts");
     let mut peer = PeerClient::new(channel(node.addr()).await);
     let message = v1::Envelope { cluster_id: "short".into(), ..v1::Envelope::default() };
-    let calls =
-        v1::PeerCalls { calls: vec![v1::PeerCall { number: 7, message: Some(Box::new(message.clone())), within_ms: 1000 }] };
-    let mut answers = peer.converse(futures::stream::iter([calls])).await.expect("a stream").into_inner();
+    let calls = v1::PeerCalls {
+        calls: vec![v1::PeerCall {
+            number: 7,
+            message: Some(Box::new(message.clone())),
+            within_ms: 1000,
+        }],
+    };
+    let mut answers =
+        peer.converse(futures::stream::iter([calls])).await.expect("a stream").into_inner();
     let answered = answers.message().await.expect("not ended").expect("an answer").answers;
-    let [v1::PeerAnswer { number: 7, outcome: Some(Outcome::Failure(failure)) }] = &answered[..] else { panic!("{answered:?}") };
+    let [v1::PeerAnswer { number: 7, outcome: Some(Outcome::Failure(failure)) }] = &answered[..]
+    else {
+        panic!("{answered:?}")
+    };
     assert!(failure.refused == 1 && failure.why.contains("cluster_id has 5 bytes"), "{failure:?}");
 
-    let mut answers = peer.append(futures::stream::iter([message])).await.expect("a stream").into_inner();
+    let mut answers =
+        peer.append(futures::stream::iter([message])).await.expect("a stream").into_inner();
     let status = answers.message().await.expect_err("refused, not merely ended");
     assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
     assert!(status.message().contains("cluster_id has 5 bytes"), "{status}");
@@ -166,15 +194,20 @@ async fn a_raft_message_that_cannot_be_read_is_refused_by_name() {
     node.stop().await;
 }
 
-/// If the batch were decoded, each message would occupy a thousand times as much memory as its two bytes on the wire.
+/// If the batch were decoded, each message would occupy a thousand times as much memory as its two
+/// bytes on the wire.
 #[tokio::test]
 async fn more_raft_messages_at_once_than_a_node_sends_are_refused_unread() {
     let root = tempfile::tempdir().expect("a directory");
     let node = options(&root).start().await.expect("starts");
     let mut peer = PeerClient::new(channel(node.addr()).await);
     let calls = v1::PeerCalls { calls: vec![v1::PeerCall::default(); 1025] };
-    let mut answers = peer.converse(futures::stream::iter([calls])).await.expect("a stream").into_inner();
+    let mut answers =
+        peer.converse(futures::stream::iter([calls])).await.expect("a stream").into_inner();
     let Err(status) = answers.message().await else { panic!("answered") };
-    assert!(status.message().contains("1025 calls came in one message, the limit is 1024"), "{status}");
+    assert!(
+        status.message().contains("1025 calls came in one message, the limit is 1024"),
+        "{status}"
+    );
     node.stop().await;
 }

@@ -27,11 +27,15 @@ impl Behind {
     async fn new(partitions: u32, writes: usize) -> Self {
         let root = tempfile::tempdir().expect("a folder");
         let http = free_addrs(1).remove(0);
-        let options = Node::builder(root.path().join("node")).partitions(partitions).http(http.clone()).listen("127.0.0.1:0");
+        let options = Node::builder(root.path().join("node"))
+            .partitions(partitions)
+            .http(http.clone())
+            .listen("127.0.0.1:0");
         let node = start_when_free(&options).await;
         node.ready(PATIENCE).await.expect("ready");
         let client = node.client().with_timeout(PATIENCE);
-        let before = next(&mut client.watch(WatchOptions::all())).await.mark.into_parts().1.lowest();
+        let before =
+            next(&mut client.watch(WatchOptions::all())).await.mark.into_parts().1.lowest();
 
         let mut written = Vec::new();
         for number in 0..writes {
@@ -59,7 +63,12 @@ impl Behind {
                     seen.clear();
                     snapshots += 1;
                 }
-                seen.extend(update.events.iter().map(|event| (Bytes::copy_from_slice(&event.key), event.version)));
+                seen.extend(
+                    update
+                        .events
+                        .iter()
+                        .map(|event| (Bytes::copy_from_slice(&event.key), event.version)),
+                );
                 if update.age.is_some() {
                     break;
                 }
@@ -71,7 +80,10 @@ impl Behind {
 
     async fn events_sent(&self) -> usize {
         let (_, metrics) = http_get(&self.http, "/metrics").await;
-        metrics.lines().find_map(|line| line.strip_prefix("kontiki_watch_events_total ")?.parse().ok()).expect("the metric")
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("kontiki_watch_events_total ")?.parse().ok())
+            .expect("the metric")
     }
 }
 
@@ -84,7 +96,11 @@ async fn an_ordered_watch_is_sent_each_event_once() {
     for (partitions, writes) in [(1, 600), (36, 1200)] {
         let behind = Behind::new(partitions, writes).await;
         let (seen, snapshots) = behind.catch_up(WatchOptions::all().rows_first()).await;
-        assert!(seen == behind.written && snapshots == 0, "{} events and {snapshots} snapshots", seen.len());
+        assert!(
+            seen == behind.written && snapshots == 0,
+            "{} events and {snapshots} snapshots",
+            seen.len()
+        );
 
         // On a busy machine a stream may be opened again, which repeats the page in flight.
         let sent = behind.events_sent().await;

@@ -13,25 +13,35 @@ use kontiki_proto::v1::kv_client::KvClient;
 use kontiki_server::{Node, NodeBuilder};
 use kontiki_types::NodeId;
 
-use crate::{PATIENCE, channel, eventually, free_addrs, start_registered, start_when_free, stop, three_options};
+use crate::{
+    PATIENCE, channel, eventually, free_addrs, start_registered, start_when_free, stop,
+    three_options,
+};
 
 const REFUSAL: &str = "serves no clients";
 /// The timeout of a call that is retried until it fails.
 const BRIEFLY: Duration = Duration::from_millis(800);
 
-/// Copies a stopped node's directory, and returns the options of a node on the copy, at a new address.
+/// Copies a stopped node's directory, and returns the options of a node on the copy, at a new
+/// address.
 fn copy_of(original: &NodeBuilder, to: &Path) -> NodeBuilder {
-    let copied = std::process::Command::new("cp").arg("-a").arg(&original.options().data_dir).arg(to).status();
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .arg(&original.options().data_dir)
+        .arg(to)
+        .status();
     assert!(copied.expect("cp runs").success());
     original.clone().data_dir(to).listen(free_addrs(1).remove(0))
 }
 
 /// Tries every way in which a node gives out addresses or forwards a call.
 async fn leads_nowhere(node: &Node) {
-    let remote = Remote::new(node.addr(), Arc::new(TcpDial), &ClientOptions::default()).expect("an address");
+    let remote =
+        Remote::new(node.addr(), Arc::new(TcpDial), &ClientOptions::default()).expect("an address");
     let relay = remote.toward(NodeId(2)).expect("it can forward");
     let first_update = async { remote.maps(PATIENCE).await?.next().await.expect("an item") };
-    let put = v1::PutRequest { key: "key".into(), value: "from the copy".into(), ..Default::default() };
+    let put =
+        v1::PutRequest { key: "key".into(), value: "from the copy".into(), ..Default::default() };
     let mut unrouted = tonic::Request::new(put);
     unrouted.set_timeout(2 * BRIEFLY);
     let mut cluster = ClusterClient::new(channel(node.addr()).await);
@@ -53,7 +63,10 @@ async fn leads_nowhere(node: &Node) {
         nodes.expect_err("no addresses").to_string(),
     ];
     for refusal in refusals {
-        assert!(refusal.contains(REFUSAL) && refusal.contains("#clone-volume-snapshots"), "{refusal}");
+        assert!(
+            refusal.contains(REFUSAL) && refusal.contains("#clone-volume-snapshots"),
+            "{refusal}"
+        );
     }
     forwarded.expect_err("it is not forwarded");
     written.expect_err("the embedded client writes nowhere");
@@ -74,7 +87,10 @@ async fn a_copy_leads_nowhere_before_and_after_it_is_rejected() {
     assert_eq!(copy.fault(), None, "no node has told it anything");
 
     let original = start_when_free(&options[0]).await;
-    eventually("it finds the original", async || copy.fault().is_some_and(|why| why.contains("n1 already runs at"))).await;
+    eventually("it finds the original", async || {
+        copy.fault().is_some_and(|why| why.contains("n1 already runs at"))
+    })
+    .await;
     let others = join_all(options[1..].iter().map(start_when_free)).await;
     original.ready(PATIENCE).await.expect("the copy does not stop the original");
     leads_nowhere(&copy).await;
@@ -89,14 +105,21 @@ async fn an_older_copy_at_the_right_address_forgets_the_map_once_it_is_rejected(
     let root = tempfile::tempdir().expect("a folder");
     let options = three_options(root.path());
     stop(start_registered(&options).await).await;
-    let older = copy_of(&options[0], &root.path().join("older")).listen(options[0].options().listen.clone());
+    let older = copy_of(&options[0], &root.path().join("older"))
+        .listen(options[0].options().listen.clone());
     stop(start_registered(&options).await).await;
 
     let copy = start_when_free(&older).await;
-    copy.client().refresh_map().await.expect("a node at its own address gives the map without a quorum");
+    copy.client()
+        .refresh_map()
+        .await
+        .expect("a node at its own address gives the map without a quorum");
 
     let others = join_all(options[1..].iter().map(start_when_free)).await;
-    eventually("it is rejected", async || copy.fault().is_some() && copy.client().map().nodes.is_empty()).await;
+    eventually("it is rejected", async || {
+        copy.fault().is_some() && copy.client().map().nodes.is_empty()
+    })
+    .await;
     leads_nowhere(&copy).await;
     stop(others.into_iter().chain([copy])).await;
 }

@@ -15,14 +15,23 @@ async fn pages_of_deleted_keys_are_one_condition_that_covers_them_all() {
     let node = options.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let client = node.client().with_timeout(4 * PATIENCE);
-    let rival = kontiki_client::Client::connect([node.addr()]).await.expect("connects").with_timeout(PATIENCE);
+    let rival = kontiki_client::Client::connect([node.addr()])
+        .await
+        .expect("connects")
+        .with_timeout(PATIENCE);
 
     // The rival's key lies in the second page.
-    for (prefix, reverse, job, inserted) in [("p/", false, "p/z", "p/y"), ("q/", true, "q/!", "q/#")] {
+    for (prefix, reverse, job, inserted) in
+        [("p/", false, "p/z", "p/y"), ("q/", true, "q/!", "q/#")]
+    {
         for first in (0..=SCAN_KEYS_LOOKED_AT_MAX).step_by(2048) {
             let keys = (first..first + 2048).map(|number| format!("{prefix}{number:06}"));
             client
-                .write(keys.fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), "").delete(key)))
+                .write(
+                    keys.fold(WriteBatch::new(), |batch, key| {
+                        batch.put(key.clone(), "").delete(key)
+                    }),
+                )
                 .await
                 .expect("written");
         }

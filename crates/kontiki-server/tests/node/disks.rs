@@ -1,5 +1,5 @@
-//! Disk failures, which must not bring down the node's host process. The disk is simulated, and everything above it is
-//! real.
+//! Disk failures, which must not bring down the node's host process. The disk is simulated, and
+//! everything above it is real.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,12 @@ pub(crate) struct Simulated {
 
 impl Simulated {
     pub(crate) fn new() -> Self {
-        Self { root: SimulatedDisk::new(1), log: SimulatedDisk::new(2), engine: MemoryEngine::new(), gate: Arc::default() }
+        Self {
+            root: SimulatedDisk::new(1),
+            log: SimulatedDisk::new(2),
+            engine: MemoryEngine::new(),
+            gate: Arc::default(),
+        }
     }
 
     pub(crate) fn env(&self) -> Env {
@@ -79,11 +84,17 @@ async fn a_full_disk_is_an_error_of_start() {
     let disks = Simulated::new();
     disks.root.full(Some(1));
     let error = error_of(options().start_in(disks.env()).await);
-    assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("free space"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Storage && error.to_string().contains("free space"),
+        "{error}"
+    );
     disks.root.full(None);
     disks.log.full(Some(1000));
     let error = error_of(options().start_in(disks.env()).await);
-    assert!(error.kind() == ErrorKind::Storage && error.to_string().contains("free space"), "{error}");
+    assert!(
+        error.kind() == ErrorKind::Storage && error.to_string().contains("free space"),
+        "{error}"
+    );
     disks.log.full(None);
     let node = options().start_in(disks.env()).await.expect("there is room now");
     node.ready(PATIENCE).await.expect("ready");
@@ -116,7 +127,8 @@ async fn a_sync_that_fails_stops_the_node_but_not_its_host() {
     node.stop().await;
 
     let again = options().start_in(disks.env()).await.expect("what is on the disk is whole");
-    let row = again.client().get("before").await.expect("got").expect("acknowledged, so it is there");
+    let row =
+        again.client().get("before").await.expect("got").expect("acknowledged, so it is there");
     assert_eq!(row.value, "1");
     again.stop().await;
 }
@@ -141,8 +153,15 @@ async fn one_replica_that_cannot_be_opened_stays_down_alone() {
     client.put("\u{7fff}high", "2").await.expect_err("its partition has no replica that works");
     let status = node.status();
     assert!(!status.ready && status.fault.is_none(), "the node as a whole is well: {status:?}");
-    let faults: Vec<_> = status.partitions.iter().filter_map(|status| Some((status.id, status.fault.clone()?))).collect();
-    assert!(matches!(faults.as_slice(), [(id, why)] if *id == broken && why.contains("is corrupt")), "{faults:?}");
+    let faults: Vec<_> = status
+        .partitions
+        .iter()
+        .filter_map(|status| Some((status.id, status.fault.clone()?)))
+        .collect();
+    assert!(
+        matches!(faults.as_slice(), [(id, why)] if *id == broken && why.contains("is corrupt")),
+        "{faults:?}"
+    );
     let (code, body) = http_get(node.http_addr().expect("served"), "/readyz").await;
     assert!(code == 503 && body.contains("the replica of p3 is not open"), "{body}");
     node.stop().await;

@@ -1,4 +1,5 @@
-//! Tests the first node of a cluster that has grown from it, when it starts with its usual options and an empty directory.
+//! Tests the first node of a cluster that has grown from it, when it starts with its usual options
+//! and an empty directory.
 
 use std::path::Path;
 
@@ -11,8 +12,13 @@ use tokio::time::timeout;
 
 use crate::{PATIENCE, channel, eventually, free_addrs, stop};
 
-/// Grows a cluster from the node `first` to three replicas of a key, and then stops and empties that node. Returns the others.
-async fn grow_and_empty(root: &Path, first: &NodeBuilder, set: impl Fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
+/// Grows a cluster from the node `first` to three replicas of a key, and then stops and empties
+/// that node. Returns the others.
+async fn grow_and_empty(
+    root: &Path,
+    first: &NodeBuilder,
+    set: impl Fn(NodeBuilder) -> NodeBuilder,
+) -> Vec<Node> {
     let first = first.clone().start().await.expect("it starts");
     first.client().with_timeout(PATIENCE).put("owner", "anna").await.expect("put");
 
@@ -21,7 +27,10 @@ async fn grow_and_empty(root: &Path, first: &NodeBuilder, set: impl Fn(NodeBuild
         let builder = Node::builder(root.join(&addr)).listen(addr).join([first.addr()]);
         others.push(set(builder).start().await.expect("it joins"));
     }
-    eventually("the others can do without it", async || first.can_stop().await.is_ok_and(|check| check.is_safe())).await;
+    eventually("the others can do without it", async || {
+        first.can_stop().await.is_ok_and(|check| check.is_safe())
+    })
+    .await;
 
     first.stop().await;
     std::fs::remove_dir_all(root.join("first")).expect("removed");
@@ -37,7 +46,8 @@ async fn it_joins_the_cluster_that_pings_it() {
     let secret = Secret::generate().expect("a secret");
     for is_closed in [false, true] {
         let root = tempfile::tempdir().expect("a folder");
-        let set = |builder: NodeBuilder| if is_closed { builder.secret(secret.clone()) } else { builder };
+        let set =
+            |builder: NodeBuilder| if is_closed { builder.secret(secret.clone()) } else { builder };
         let addr = free_addrs(1).remove(0);
         let first = set(Node::builder(root.path().join("first")).listen(&addr));
         // A node that is listed alone can ask no other either.
@@ -52,7 +62,10 @@ async fn it_joins_the_cluster_that_pings_it() {
         for _ in ["it joins", "it restarts"] {
             let node = first.clone().start().await.expect("it starts");
             let row = node.client().with_timeout(PATIENCE).get("owner").await.expect("get");
-            assert_eq!((node.id(), row.expect("it is the same cluster").value), (NodeId(4), "anna".into()));
+            assert_eq!(
+                (node.id(), row.expect("it is the same cluster").value),
+                (NodeId(4), "anna".into())
+            );
             node.stop().await;
         }
         stop(others).await;
@@ -80,8 +93,11 @@ async fn it_reports_the_cluster_that_was_down_at_its_start() {
 
     let node = first.start().await.expect("it starts");
     node.ready(PATIENCE).await.expect("it cannot know of the cluster");
-    let returned = Node::builder(root.path().join(&addr)).listen(addr).start().await.expect("it starts");
-    let lists = async || node.problems().await.is_ok_and(|all| all.iter().any(|one| one.code == "two-clusters"));
+    let returned =
+        Node::builder(root.path().join(&addr)).listen(addr).start().await.expect("it starts");
+    let lists = async || {
+        node.problems().await.is_ok_and(|all| all.iter().any(|one| one.code == "two-clusters"))
+    };
     eventually("it lists both clusters", lists).await;
     stop([node, returned]).await;
 }
@@ -91,7 +107,8 @@ async fn it_waits_for_as_long_as_it_gets_pings_without_an_address() {
     let root = tempfile::tempdir().expect("a folder");
     let node = first_node(root.path()).start().await.expect("it starts");
     let mut peer = PeerClient::new(channel(node.addr()).await);
-    let ping = PingRequest { cluster_id: vec![7; 16].into(), to_node_id: 1, ..PingRequest::default() };
+    let ping =
+        PingRequest { cluster_id: vec![7; 16].into(), to_node_id: 1, ..PingRequest::default() };
     for _ in 0..6 {
         peer.ping(ping.clone()).await.expect_err("it is meant for another cluster");
         node.ready(PATIENCE / 60).await.expect_err("it creates no cluster");

@@ -1,4 +1,5 @@
-//! Old versions become unreadable and are removed from disk on every replica, even after writes have stopped.
+//! Old versions become unreadable and are removed from disk on every replica, even after writes
+//! have stopped.
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,7 +27,8 @@ fn forgetful(options: NodeBuilder) -> NodeBuilder {
 pub(crate) fn value(key: u64, round: u64) -> Vec<u8> {
     let mut state = key * 1000 + round + 1;
     let mut byte = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as u8
     };
     (0..VALUE_BYTES).map(|_| byte()).collect()
@@ -36,7 +38,8 @@ fn name(key: u64) -> String {
     format!("key/{key:03}")
 }
 
-/// Overwrites every key repeatedly, and deletes the same number of other keys. Returns an early version.
+/// Overwrites every key repeatedly, and deletes the same number of other keys. Returns an early
+/// version.
 async fn overwrite(client: &Client) -> Version {
     let mut early = None;
     for round in 0..ROUNDS {
@@ -53,17 +56,25 @@ async fn overwrite(client: &Client) -> Version {
 }
 
 async fn is_forgotten(client: &Client, version: Version) {
-    eventually("the version is refused", async || match client.get_with(name(1), ReadLevel::Snapshot(version)).await {
-        Ok(_) => false,
-        Err(error) => {
-            assert_eq!(error.kind(), ErrorKind::Version, "{error}");
-            assert!(error.to_string().contains(&format!("version {version} is older than the oldest one kept")), "{error}");
-            true
+    eventually("the version is refused", async || {
+        match client.get_with(name(1), ReadLevel::Snapshot(version)).await {
+            Ok(_) => false,
+            Err(error) => {
+                assert_eq!(error.kind(), ErrorKind::Version, "{error}");
+                assert!(
+                    error
+                        .to_string()
+                        .contains(&format!("version {version} is older than the oldest one kept")),
+                    "{error}"
+                );
+                true
+            }
         }
     })
     .await;
     // A read of changes fails too, because the deletions since the old version are no longer known.
-    let changes: Result<Vec<_>, _> = client.changes(ChangesOptions::after(version)).try_collect().await;
+    let changes: Result<Vec<_>, _> =
+        client.changes(ChangesOptions::after(version)).try_collect().await;
     assert_eq!(changes.expect_err("too old").kind(), ErrorKind::Version);
 }
 
@@ -98,14 +109,18 @@ async fn every_replica_gives_back_the_room_of_what_was_overwritten() {
     let root = tempfile::tempdir().expect("a folder");
     let members: Vec<_> = (1..).map(NodeId).zip(free_addrs(3)).collect();
     let started = members.iter().map(async |(id, addr)| {
-        let options = Node::builder(root.path().join(id.to_string())).node_id(*id).listen(addr.clone()).members(members.clone());
+        let options = Node::builder(root.path().join(id.to_string()))
+            .node_id(*id)
+            .listen(addr.clone())
+            .members(members.clone());
         forgetful(options).start().await.expect("starts")
     });
 
     let nodes = futures::future::join_all(started).await;
     all_ready(&nodes).await;
 
-    let client = Client::connect(members.iter().map(|(_, addr)| addr.clone())).await.expect("connects");
+    let client =
+        Client::connect(members.iter().map(|(_, addr)| addr.clone())).await.expect("connects");
     let early = overwrite(&client).await;
 
     // 20 MiB were written, and writes have now stopped.
@@ -125,11 +140,13 @@ async fn every_replica_gives_back_the_room_of_what_was_overwritten() {
 async fn a_restart_forgets_what_the_process_before_it_left() {
     let root = tempfile::tempdir().expect("a folder");
     let long = Node::builder(root.path().join("node"));
-    let keeps = forgetful(long.clone()).history(HistoryOptions { retention_ms: 3_600_000, ..HistoryOptions::default() });
+    let keeps = forgetful(long.clone())
+        .history(HistoryOptions { retention_ms: 3_600_000, ..HistoryOptions::default() });
     let node = keeps.start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let early = overwrite(&node.client()).await;
-    let kept = node.client().get_with(name(1), ReadLevel::Snapshot(early)).await.expect("an hour is kept");
+    let kept =
+        node.client().get_with(name(1), ReadLevel::Snapshot(early)).await.expect("an hour is kept");
     assert_eq!(kept.value.expect("there").value, value(1, 0));
     node.stop().await;
     let before = tables(&root.path().join("node"));
@@ -137,7 +154,8 @@ async fn a_restart_forgets_what_the_process_before_it_left() {
 
     let node = forgetful(long).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
-    eventually("its tables have shrunk", async || tables(&root.path().join("node")) < BYTES_MAX).await;
+    eventually("its tables have shrunk", async || tables(&root.path().join("node")) < BYTES_MAX)
+        .await;
     is_forgotten(&node.client(), early).await;
     all_is_there(&node.client()).await;
     node.stop().await;
@@ -145,8 +163,10 @@ async fn a_restart_forgets_what_the_process_before_it_left() {
 
 #[tokio::test]
 async fn a_retention_that_keeps_nothing_is_refused() {
-    let options = Node::builder("unused")
-        .history(HistoryOptions { retention_ms: Duration::from_millis(5).as_millis() as u64, ..HistoryOptions::default() });
+    let options = Node::builder("unused").history(HistoryOptions {
+        retention_ms: Duration::from_millis(5).as_millis() as u64,
+        ..HistoryOptions::default()
+    });
     let error = crate::error_of(options.start().await);
     assert!(error.to_string().contains("retention is 5 ms"), "{error}");
 }
@@ -162,7 +182,8 @@ async fn deleted_keys_are_removed_although_they_take_little_space() {
     // Keys that do not compress: 200 KB in all.
     let key = |number| [&b"jobs/"[..], &value(number, 0)[..100]].concat();
     for first in [0, 1000] {
-        let batch = (first..first + 1000).fold(WriteBatch::new(), |batch, number| batch.put(key(number), "v"));
+        let batch = (first..first + 1000)
+            .fold(WriteBatch::new(), |batch, number| batch.put(key(number), "v"));
         client.write(batch).await.expect("written");
     }
     eventually("the keys are in tables", async || tables(root.path()) > 150_000).await;

@@ -1,5 +1,5 @@
-//! Simulates a disk that hangs for as long as a test wants, under an in-memory engine, and tests what must keep working
-//! meanwhile.
+//! Simulates a disk that hangs for as long as a test wants, under an in-memory engine, and tests
+//! what must keep working meanwhile.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_client::{ClusterChange, Join};
 use kontiki_storage::engine::{
-    Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample, Stage, View,
+    Batch, CacheBudget, Cursor, Engine, EngineStats, Health, Horizons, MemoryEngine, Part, Sample,
+    Stage, View,
 };
 use kontiki_types::{Fault, Level, NodeId, StoreId};
 use parking_lot::{Condvar, Mutex};
@@ -43,7 +44,8 @@ impl Gate {
     }
 
     async fn until_waited_for(&self) {
-        eventually("something asks the disk", async || self.waiting.load(Ordering::SeqCst) > 0).await;
+        eventually("something asks the disk", async || self.waiting.load(Ordering::SeqCst) > 0)
+            .await;
     }
 }
 
@@ -120,7 +122,11 @@ async fn a_node_follows_the_map_while_its_disk_is_asked_whether_a_fault_has_pass
     node.ready(PATIENCE).await.expect("ready");
     disks.gate.close();
     disks.engine.fail_next(std::io::ErrorKind::StorageFull);
-    node.client().with_timeout(Duration::from_secs(1)).put("refused", "1").await.expect_err("the disk is full");
+    node.client()
+        .with_timeout(Duration::from_secs(1))
+        .put("refused", "1")
+        .await
+        .expect_err("the disk is full");
     disks.engine.fail_no_more();
     disks.gate.until_waited_for().await;
 
@@ -132,13 +138,19 @@ async fn a_node_follows_the_map_while_its_disk_is_asked_whether_a_fault_has_pass
         former: None,
         level: Level::NEWEST,
     };
-    let joined = node.endpoint().change_cluster(ClusterChange::Join(join), PATIENCE).await.expect("taken in");
+    let joined = node
+        .endpoint()
+        .change_cluster(ClusterChange::Join(join), PATIENCE)
+        .await
+        .expect("taken in");
     assert_eq!(joined.map(|joined| joined.node), Some(NodeId(2)));
-    let knows = async || node.client().refresh_map().await.is_ok_and(|map| map.node(NodeId(2)).is_some());
+    let knows =
+        async || node.client().refresh_map().await.is_ok_and(|map| map.node(NodeId(2)).is_some());
     eventually("the node knows of the new one", knows).await;
 
     disks.gate.open();
-    eventually("its replica is open again", async || node.client().put("after", "1").await.is_ok()).await;
+    eventually("its replica is open again", async || node.client().put("after", "1").await.is_ok())
+        .await;
     node.stop().await;
 }
 

@@ -1,5 +1,5 @@
-//! Tests what a host program may do to a node: stop it while clients are in use, drop and restart it, or shut down the
-//! runtime of the node or its clients.
+//! Tests what a host program may do to a node: stop it while clients are in use, drop and restart
+//! it, or shut down the runtime of the node or its clients.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +11,9 @@ use kontiki_types::ErrorKind;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
 
-use crate::{PATIENCE, all_ready, free_addrs, start_registered, start_when_free, stop, three_options};
+use crate::{
+    PATIENCE, all_ready, free_addrs, start_registered, start_when_free, stop, three_options,
+};
 
 /// The time limit for results that should be immediate, even on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(1);
@@ -32,16 +34,18 @@ async fn a_client_of_a_stopped_node_is_told_at_once() {
     let client = node.client();
     client.put("a", "1").await.expect("written");
 
-    // Calls continue throughout. Each succeeds or reports that the node was stopped, and a write may be ambiguous.
+    // Calls continue throughout. Each succeeds or reports that the node was stopped, and a write
+    // may be ambiguous.
     let calling = tokio::spawn({
         let client = client.clone();
         async move {
             loop {
                 let since = Instant::now();
-                let ended = client.put("b", "1").await.map(drop).or_else(|error| match error.kind() {
-                    ErrorKind::Ambiguous => Ok(()),
-                    _ => Err(error),
-                });
+                let ended =
+                    client.put("b", "1").await.map(drop).or_else(|error| match error.kind() {
+                        ErrorKind::Ambiguous => Ok(()),
+                        _ => Err(error),
+                    });
                 if let Err(error) = ended {
                     return (error, since.elapsed());
                 }
@@ -56,7 +60,10 @@ async fn a_client_of_a_stopped_node_is_told_at_once() {
     let since = Instant::now();
     for error in [client.get("a").await.map(drop), client.put("a", "2").await.map(drop)] {
         let error = error.expect_err("it is stopped");
-        assert!(error.kind() == ErrorKind::Stopped && error.to_string().contains("was stopped"), "{error}");
+        assert!(
+            error.kind() == ErrorKind::Stopped && error.to_string().contains("was stopped"),
+            "{error}"
+        );
     }
     assert!(since.elapsed() < AT_ONCE, "{:?}", since.elapsed());
 }
@@ -70,7 +77,11 @@ async fn a_client_of_a_node_that_is_stopped_before_it_serves_is_told_at_once() {
     let waiting = tokio::spawn(async move { client.put("a", "1").await });
     assert!(node.ready(Duration::from_millis(100)).await.is_err());
     node.stop().await;
-    let error = timeout(AT_ONCE, waiting).await.expect("at once").expect("no panic").expect_err("it never served");
+    let error = timeout(AT_ONCE, waiting)
+        .await
+        .expect("at once")
+        .expect("no panic")
+        .expect_err("it never served");
     assert_eq!(error.kind(), ErrorKind::Stopped, "{error}");
 }
 
@@ -113,7 +124,8 @@ async fn a_node_can_be_started_right_after_it_was_dropped() {
     let root = tempfile::tempdir().expect("a folder");
     let options = alone(root.path()).listen(free_addrs(1).remove(0));
     for round in 0..5 {
-        let node = options.clone().start().await.unwrap_or_else(|error| panic!("round {round}: {error}"));
+        let node =
+            options.clone().start().await.unwrap_or_else(|error| panic!("round {round}: {error}"));
         node.client().put("a", round.to_string()).await.expect("written");
         match round % 2 {
             0 => drop(node),
@@ -134,7 +146,9 @@ fn a_client_outlives_the_runtime_that_it_was_made_in() {
     drop(first);
     for round in 1..4 {
         let since = Instant::now();
-        runtime().block_on(client.put("a", round.to_string())).unwrap_or_else(|error| panic!("round {round}: {error}"));
+        runtime()
+            .block_on(client.put("a", round.to_string()))
+            .unwrap_or_else(|error| panic!("round {round}: {error}"));
         assert!(since.elapsed() < AT_ONCE, "{:?}", since.elapsed());
     }
     let found = server.block_on(client.get("a")).expect("read").expect("there");
@@ -157,7 +171,8 @@ fn a_client_outlives_the_runtime_of_its_node() {
     later.block_on(node.stop());
     assert!(since.elapsed() < 2 * AT_ONCE, "{:?}", since.elapsed());
     drop(node);
-    // Work outside the runtime still finishes by itself, so the directory is released, though not immediately.
+    // Work outside the runtime still finishes by itself, so the directory is released, though not
+    // immediately.
     let node = later.block_on(start_when_free(&alone(root.path())));
     later.block_on(node.stop());
 }
@@ -170,7 +185,8 @@ fn a_client_does_not_depend_on_a_runtime_that_has_used_it() {
     let nodes = main.block_on(start_registered(&three_options(root.path())));
     let remote = main.block_on(Client::connect([nodes[0].addr()])).expect("connects");
 
-    // The helper is the first to need each connection, stream and background task. At least two of the nodes are followers.
+    // The helper is the first to need each connection, stream and background task. At least two of
+    // the nodes are followers.
     let helper = runtime();
     let clients: Vec<_> = nodes.iter().map(Node::client).chain([remote]).collect();
     let first_use = async |client: &Client| {
@@ -188,7 +204,10 @@ fn a_client_does_not_depend_on_a_runtime_that_has_used_it() {
         let mut watch = client.watch(WatchOptions::key("a").rows_first());
         timeout(PATIENCE, watch.next()).await.expect("in time").expect("open").expect("the rows");
         let lease = client.lease("a", TTL).await.expect("granted");
-        assert!(timeout(2 * TTL, lease.ended()).await.is_err() && !lease.is_in_doubt(), "it is renewed");
+        assert!(
+            timeout(2 * TTL, lease.ended()).await.is_err() && !lease.is_in_doubt(),
+            "it is renewed"
+        );
     };
     main.block_on(join_all(clients.iter().map(later_use)));
 
@@ -208,7 +227,10 @@ fn a_lease_outlives_the_runtime_that_its_client_was_made_in() {
 
     drop(first);
     server.block_on(async {
-        assert!(timeout(2 * TTL, lease.ended()).await.is_err() && !lease.is_in_doubt(), "it is renewed");
+        assert!(
+            timeout(2 * TTL, lease.ended()).await.is_err() && !lease.is_in_doubt(),
+            "it is renewed"
+        );
         node.stop().await;
     });
 }

@@ -1,5 +1,5 @@
-//! Tests of whole nodes in this process, on loopback: alone, in clusters of three, stopped, killed, removed, and on failing
-//! disks.
+//! Tests of whole nodes in this process, on loopback: alone, in clusters of three, stopped, killed,
+//! removed, and on failing disks.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -54,15 +54,15 @@ use tonic::transport::Channel;
 /// A timeout that is longer than any operation takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Returns free addresses. Their ports are below the kernel's ephemeral range, so that a restarted node finds its port
-/// still free.
+/// Returns free addresses. Their ports are below the kernel's ephemeral range, so that a restarted
+/// node finds its port still free.
 fn free_addrs(count: usize) -> Vec<String> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let begin = (std::process::id() % 200) as u16 * 10;
     let addrs = std::iter::repeat_with(|| {
         let port = 30_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 2_000;
-        // Keep the UDP port of the same number bound, so that tests in other processes do not take the TCP port while the node is
-        // down.
+        // Keep the UDP port of the same number bound, so that tests in other processes do not take
+        // the TCP port while the node is down.
         std::mem::forget(std::net::UdpSocket::bind(("127.0.0.1", port)).ok()?);
         TcpListener::bind(("127.0.0.1", port)).is_ok().then(|| format!("127.0.0.1:{port}"))
     });
@@ -71,11 +71,13 @@ fn free_addrs(count: usize) -> Vec<String> {
 
 /// A connection for gRPC.
 async fn channel(addr: &str) -> Channel {
-    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{addr}")).expect("an address");
+    let endpoint =
+        tonic::transport::Endpoint::from_shared(format!("http://{addr}")).expect("an address");
     endpoint.connect().await.expect("connected")
 }
 
-/// Starts a node as soon as its directory and port are free. A dropped node releases them asynchronously.
+/// Starts a node as soon as its directory and port are free. A dropped node releases them
+/// asynchronously.
 async fn start_when_free(options: &NodeBuilder) -> Node {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -95,7 +97,9 @@ async fn start_registered(options: &[NodeBuilder]) -> Vec<Node> {
         eventually("all starts are registered", async || {
             let map = node.endpoint().map(PATIENCE).await.expect("a map");
             let nonce = |id| map.node(id).map(|listed| listed.incarnation.nonce);
-            nodes.iter().all(|other| nonce(other.id()) == Some(other.status().node.incarnation.nonce))
+            nodes
+                .iter()
+                .all(|other| nonce(other.id()) == Some(other.status().node.incarnation.nonce))
         })
         .await;
     }
@@ -124,19 +128,25 @@ async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Waits until all five partitions have a leader and the number of leaderships that each node reports satisfies `holds`. On
-/// timeout, it reports the figures that leader placement uses.
+/// Waits until all five partitions have a leader and the number of leaderships that each node
+/// reports satisfies `holds`. On timeout, it reports the figures that leader placement uses.
 async fn leading(what: &str, nodes: &[Node], holds: impl Fn(&[usize]) -> bool) {
     let until = Instant::now() + PATIENCE;
     loop {
         let statuses: Vec<_> = nodes.iter().map(Node::status).collect();
-        let leads = |status: &NodeStatus| status.partitions.iter().filter(|known| known.leader == Some(status.node.id)).count();
+        let leads = |status: &NodeStatus| {
+            status.partitions.iter().filter(|known| known.leader == Some(status.node.id)).count()
+        };
         let led: Vec<_> = statuses.iter().map(leads).collect();
         if led.iter().sum::<usize>() == 5 && holds(&led) {
             return;
         }
-        let told: Vec<_> = statuses.iter().map(|status| (status.fsync_us, &status.round_trips_us)).collect();
-        assert!(Instant::now() < until, "not in time: {what}: they lead {led:?}, their fsyncs and round trips take {told:?} us");
+        let told: Vec<_> =
+            statuses.iter().map(|status| (status.fsync_us, &status.round_trips_us)).collect();
+        assert!(
+            Instant::now() < until,
+            "not in time: {what}: they lead {led:?}, their fsyncs and round trips take {told:?} us"
+        );
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -144,7 +154,12 @@ async fn leading(what: &str, nodes: &[Node], holds: impl Fn(&[usize]) -> bool) {
 /// Makes one HTTP/1.1 request, and returns the head of the response and everything after it.
 async fn http_ask(addr: &str, path: &str, accept: &str) -> (String, String) {
     let mut stream = TcpStream::connect(addr).await.expect("it listens");
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\n{accept}Connection: close\r\n\r\n");
+    let request = format!(
+        "GET {path} HTTP/1.1\r\n\
+         Host: {addr}\r\n\
+         {accept}Connection: close\r\n\
+         \r\n"
+    );
     stream.write_all(request.as_bytes()).await.expect("sent");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.expect("answered");
@@ -168,7 +183,11 @@ fn three_options(root: &std::path::Path) -> Vec<NodeBuilder> {
     let addrs = free_addrs(3);
     let members: Vec<_> = (1..).map(NodeId).zip(addrs).collect();
     let options = |(id, addr): &(NodeId, String)| {
-        Node::builder(root.join(id.to_string())).node_id(*id).listen(addr.clone()).members(members.clone()).partitions(4)
+        Node::builder(root.join(id.to_string()))
+            .node_id(*id)
+            .listen(addr.clone())
+            .members(members.clone())
+            .partitions(4)
     };
     members.iter().map(options).collect()
 }

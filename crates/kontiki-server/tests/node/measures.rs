@@ -4,7 +4,9 @@ use futures::future::try_join_all;
 use kontiki_client::{Client, WriteBatch};
 use kontiki_server::{Node, NodeBuilder, RocksOptions};
 use kontiki_types::PartitionId;
-use kontiki_types::partitioning::{BoundaryReason, Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit};
+use kontiki_types::partitioning::{
+    BoundaryReason, Figures, ReplicaReport, SPLIT_BYTES_MIN, SettingsChange, SplitLimit,
+};
 
 use crate::forgets::value;
 use crate::{PATIENCE, eventually, free_addrs, http_get, start_when_free, stop, three_options};
@@ -28,9 +30,11 @@ async fn a_cluster_without_cuts_splits_by_size_and_keeps_the_leaders_together() 
     let root = tempfile::tempdir().expect("a folder");
     let https = free_addrs(3);
     let uncut = |(options, http): (NodeBuilder, &String)| options.partitions(1).http(http.clone());
-    let nodes = try_join_all(three_options(root.path()).into_iter().zip(&https).map(uncut).map(NodeBuilder::start))
-        .await
-        .expect("all start");
+    let nodes = try_join_all(
+        three_options(root.path()).into_iter().zip(&https).map(uncut).map(NodeBuilder::start),
+    )
+    .await
+    .expect("all start");
     try_join_all(nodes.iter().map(|node| node.ready(PATIENCE))).await.expect("ready");
     let client = nodes[0].client();
     // Write everything twice, to check that old versions do not count.
@@ -43,7 +47,9 @@ async fn a_cluster_without_cuts_splits_by_size_and_keeps_the_leaders_together() 
 
     eventually("four partitions hold a quarter each, and one node leads them", async || {
         let measured = measured(&client).await;
-        let is_a_quarter = |(_, figures): &(_, Figures)| (24..=28).contains(&(figures.size_bytes * 100 / (ROWS * VALUE_BYTES)));
+        let is_a_quarter = |(_, figures): &(_, Figures)| {
+            (24..=28).contains(&(figures.size_bytes * 100 / (ROWS * VALUE_BYTES)))
+        };
         let leads_all = |node: &Node| measured.iter().all(|(report, _)| report.node == node.id());
         measured.len() == 4 && measured.iter().all(is_a_quarter) && nodes.iter().any(leads_all)
     })
@@ -55,13 +61,17 @@ async fn a_cluster_without_cuts_splits_by_size_and_keeps_the_leaders_together() 
             && reports.iter().filter_map(|report| report.figures.as_ref()).all(is_stored)
     })
     .await;
-    // Use a remote client, because an embedded client may read from a follower, which puts no load on the leader.
+    // Use a remote client, because an embedded client may read from a follower, which puts no load
+    // on the leader.
     let remote = Client::connect([nodes[0].addr()]).await.expect("connected");
     eventually("reads count as the load of their partition alone", async || {
         try_join_all((0..200).map(|_| remote.get(key(0)))).await.expect("read");
         let mut measured = measured(&client).await;
         measured.sort_by_key(|(report, _)| report.descriptor.range.start.clone());
-        matches!(&measured[..], [(_, first), .., (_, last)] if first.load_us > 5000 && last.load_us < 1000)
+        matches!(
+            &measured[..],
+            [(_, first), .., (_, last)] if first.load_us > 5000 && last.load_us < 1000
+        )
     })
     .await;
 
@@ -75,8 +85,15 @@ async fn a_cluster_without_cuts_splits_by_size_and_keeps_the_leaders_together() 
     };
     assert_eq!(sum("kontiki_partition_splits_total{reason=\"size\"}"), 3.0, "{metrics}");
     assert!(sum("kontiki_partition_size_bytes") > (ROWS * VALUE_BYTES / 2) as f64, "{metrics}");
-    assert!(sum("kontiki_partition_stored_bytes") >= sum("kontiki_partition_size_bytes"), "{metrics}");
-    assert!(sum("kontiki_partition_load_ratio") > 0.0 && sum("kontiki_partition_birth_seconds_count") >= 3.0, "{metrics}");
+    assert!(
+        sum("kontiki_partition_stored_bytes") >= sum("kontiki_partition_size_bytes"),
+        "{metrics}"
+    );
+    assert!(
+        sum("kontiki_partition_load_ratio") > 0.0
+            && sum("kontiki_partition_birth_seconds_count") >= 3.0,
+        "{metrics}"
+    );
     stop(nodes).await;
 }
 
@@ -95,9 +112,14 @@ async fn the_first_reported_sizes_include_values_that_a_small_sample_misses() {
     for prefix in PREFIXES {
         client.split_at(prefix).await.expect("split");
         for round in 0..8_u64 {
-            let put = |batch: WriteBatch, row: u64| batch.put(format!("{prefix}/{round}/{row}"), value(round * 120 + row, 0));
+            let put = |batch: WriteBatch, row: u64| {
+                batch.put(format!("{prefix}/{round}/{row}"), value(round * 120 + row, 0))
+            };
             client.write((0..120).fold(WriteBatch::new(), put)).await.expect("written");
-            client.put(format!("{prefix}/4/50/{round}"), vec![0; BLANK_BYTES]).await.expect("written");
+            client
+                .put(format!("{prefix}/4/50/{round}"), vec![0; BLANK_BYTES])
+                .await
+                .expect("written");
         }
     }
     node.stop().await;
@@ -107,8 +129,15 @@ async fn the_first_reported_sizes_include_values_that_a_small_sample_misses() {
     node.ready(PATIENCE).await.expect("ready");
     eventually("all partitions are measured", async || {
         let reports = measured(&node.client()).await;
-        let sizes: Vec<_> = reports.iter().map(|(_, figures)| figures.size_bytes).filter(|bytes| *bytes > 0).collect();
-        assert!(sizes.iter().all(|bytes| bytes.abs_diff(truth) <= truth / 5), "{sizes:?}, in truth {truth}");
+        let sizes: Vec<_> = reports
+            .iter()
+            .map(|(_, figures)| figures.size_bytes)
+            .filter(|bytes| *bytes > 0)
+            .collect();
+        assert!(
+            sizes.iter().all(|bytes| bytes.abs_diff(truth) <= truth / 5),
+            "{sizes:?}, in truth {truth}"
+        );
         sizes.len() == PREFIXES.len()
     })
     .await;

@@ -24,7 +24,10 @@ async fn a_loop_that_panics_is_listed_and_the_node_keeps_serving() {
     let options = Node::builder(root.path().join("node")).history(history);
     let node = options.start_in(env).await.expect("starts");
     let groups = node.groups().expect("it runs");
-    eventually("the first horizon has moved", async || groups.all().iter().any(|group| group.reader().horizon().0 > 0)).await;
+    eventually("the first horizon has moved", async || {
+        groups.all().iter().any(|group| group.reader().horizon().0 > 0)
+    })
+    .await;
     assert_eq!(node.problems().await.expect("listed"), []);
 
     // Only loops read the clock of an idle node.

@@ -1,4 +1,5 @@
-//! Tests that callers that stop reading hold no admission slot, and that slow calls block no thread of the runtime.
+//! Tests that callers that stop reading hold no admission slot, and that slow calls block no thread
+//! of the runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,13 +42,19 @@ async fn narrow(node: &Node) -> KvClient<Channel> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scan_that_is_paused_in_the_middle_of_a_page_gives_its_slot_back() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = start(root.path(), Env::production(), AdmissionOptions { scans_max: 1, ..AdmissionOptions::default() }).await;
+    let node = start(
+        root.path(),
+        Env::production(),
+        AdmissionOptions { scans_max: 1, ..AdmissionOptions::default() },
+    )
+    .await;
     let client = node.client().with_timeout(PATIENCE);
     let mut paused = Vec::new();
     for _ in 0..3 {
         let mut pages = client.scan_pages(ScanOptions::prefix("row/"));
         // Taking a page starts reading the next one.
-        let first = pages.next().await.expect("a page").expect("no paused scan holds the only slot");
+        let first =
+            pages.next().await.expect("a page").expect("no paused scan holds the only slot");
         paused.push((first.rows.len(), pages));
     }
     for (first, pages) in paused {
@@ -60,7 +67,12 @@ async fn a_scan_that_is_paused_in_the_middle_of_a_page_gives_its_slot_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_scans_hold_no_forwarding_slot_and_are_ended_if_there_are_too_many() {
     let root = tempfile::tempdir().expect("a folder");
-    let node = start(root.path(), Env::production(), AdmissionOptions { forwards_max: 2, ..AdmissionOptions::default() }).await;
+    let node = start(
+        root.path(),
+        Env::production(),
+        AdmissionOptions { forwards_max: 2, ..AdmissionOptions::default() },
+    )
+    .await;
     let mut paused = Vec::new();
     for _ in 0..6 {
         let kv = narrow(&node).await;
@@ -80,13 +92,25 @@ async fn paused_scans_hold_no_forwarding_slot_and_are_ended_if_there_are_too_man
     let mut ends = Vec::new();
     for pages in paused.into_iter().rev() {
         let pages: Vec<_> = pages.map(|page| page.map(|page| page.rows.len())).collect().await;
-        ends.push(pages.into_iter().sum::<Result<usize, _>>().map_err(|status| status.message().to_owned()));
+        ends.push(
+            pages
+                .into_iter()
+                .sum::<Result<usize, _>>()
+                .map_err(|status| status.message().to_owned()),
+        );
     }
 
-    assert!(ends.iter().flatten().all(|rows| *rows == ROWS), "no scan ends early without an error: {ends:?}");
-    // A scan may have to wait for a slot before its buffers are full, so scans do not pause in the order in which they began.
+    assert!(
+        ends.iter().flatten().all(|rows| *rows == ROWS),
+        "no scan ends early without an error: {ends:?}"
+    );
+    // A scan may have to wait for a slot before its buffers are full, so scans do not pause in the
+    // order in which they began.
     assert!(ends.iter().any(Result::is_ok), "{ends:?}");
-    assert!(ends.iter().any(|end| end.as_ref().is_err_and(|why| why.contains("stopped reading"))), "{ends:?}");
+    assert!(
+        ends.iter().any(|end| end.as_ref().is_err_and(|why| why.contains("stopped reading"))),
+        "{ends:?}"
+    );
     node.stop().await;
 }
 
@@ -97,7 +121,8 @@ async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
     let admission = AdmissionOptions { reads_max: SLOTS as usize, ..AdmissionOptions::default() };
     let node = start(root.path(), Env::production(), admission).await;
     let get = || Some(Question::Get(v1::GetRequest { key: "row/00".into(), ..Default::default() }));
-    let calls = (1..=SLOTS).map(|id| v1::StreamCall { id, request: get(), ..Default::default() }).collect();
+    let calls =
+        (1..=SLOTS).map(|id| v1::StreamCall { id, request: get(), ..Default::default() }).collect();
     let requests = stream::iter([v1::StreamRequest { calls }]);
     let mut unread = narrow(&node).await.stream(requests).await.expect("a stream").into_inner();
     let mut answered = unread.message().await.expect("taken").expect("answers").answers.len();
@@ -105,9 +130,20 @@ async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
     // These calls start together, so all of them are admitted only if all slots are free.
     let client = node.endpoint();
     let map = client.map(PATIENCE).await.expect("the map");
-    let route = map.partitions.last().map(|of| kontiki_types::command::Route { partition: of.id, epoch: of.epoch }).expect("one");
+    let route = map
+        .partitions
+        .last()
+        .map(|of| kontiki_types::command::Route { partition: of.id, epoch: of.epoch })
+        .expect("one");
     eventually("all slots are free", async || {
-        let read = |_| client.read(route, kontiki_types::ReadLevel::Linearizable, kontiki_types::Read::Clock, PATIENCE);
+        let read = |_| {
+            client.read(
+                route,
+                kontiki_types::ReadLevel::Linearizable,
+                kontiki_types::Read::Clock,
+                PATIENCE,
+            )
+        };
         futures::future::join_all((0..SLOTS).map(read)).await.iter().all(Result::is_ok)
     })
     .await;
@@ -124,7 +160,8 @@ async fn a_stream_of_calls_that_is_not_read_gives_its_slots_back() {
 async fn embedded_calls_that_are_polled_once_leave_room_for_others() {
     const CALLS: usize = 40;
     let root = tempfile::tempdir().expect("a folder");
-    let admission = AdmissionOptions { reads_max: 8, write_bytes_max: 16 << 20, ..AdmissionOptions::default() };
+    let admission =
+        AdmissionOptions { reads_max: 8, write_bytes_max: 16 << 20, ..AdmissionOptions::default() };
     let node = start(root.path(), Env::production(), admission).await;
     let client = node.client().with_timeout(PATIENCE);
 
@@ -155,16 +192,32 @@ async fn embedded_calls_that_are_polled_once_leave_room_for_others() {
 async fn paused_streams_that_are_relayed_to_another_node_hold_no_slot() {
     let root = tempfile::tempdir().expect("a folder");
     let mut options = three_options(root.path());
-    options[0] = options[0].clone().admission(AdmissionOptions { forwards_max: 2, ..AdmissionOptions::default() });
-    let nodes = futures::future::try_join_all(options.into_iter().map(NodeBuilder::start)).await.expect("they start");
+    options[0] = options[0]
+        .clone()
+        .admission(AdmissionOptions { forwards_max: 2, ..AdmissionOptions::default() });
+    let nodes = futures::future::try_join_all(options.into_iter().map(NodeBuilder::start))
+        .await
+        .expect("they start");
     for at in 0..4 {
-        nodes[1].client().with_timeout(PATIENCE).put(format!("row/{at}"), vec![7; 512 * 1024]).await.expect("written");
+        nodes[1]
+            .client()
+            .with_timeout(PATIENCE)
+            .put(format!("row/{at}"), vec![7; 512 * 1024])
+            .await
+            .expect("written");
     }
     let mut paused = Vec::new();
     for _ in 0..5 {
         let mut request = tonic::Request::new(v1::ScanRequest::default());
         request.metadata_mut().insert(kontiki_proto::NODE_METADATA, 2.into());
-        paused.push(narrow(&nodes[0]).await.scan(request).await.expect("admitted beside the paused ones").into_inner());
+        paused.push(
+            narrow(&nodes[0])
+                .await
+                .scan(request)
+                .await
+                .expect("admitted beside the paused ones")
+                .into_inner(),
+        );
     }
     for pages in paused {
         let rows: Vec<_> = pages.map(|page| page.expect("it goes on").rows.len()).collect().await;
@@ -194,7 +247,8 @@ impl Exec for HeldApplies {
     }
 }
 
-/// The runtime has one thread. A slow apply on a healthy disk, such as a large range delete, must not count as a disk hang.
+/// The runtime has one thread. A slow apply on a healthy disk, such as a large range delete, must
+/// not count as a disk hang.
 #[tokio::test]
 async fn a_long_apply_leaves_the_node_ready_and_reading() {
     let root = tempfile::tempdir().expect("a folder");
@@ -206,7 +260,10 @@ async fn a_long_apply_leaves_the_node_ready_and_reading() {
 
     hold.send_replace(true);
     let mut delete = std::pin::pin!(client.delete_range("row/", "row0"));
-    assert!(tokio::time::timeout(Duration::from_millis(1800), &mut delete).await.is_err(), "the apply is held");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(1800), &mut delete).await.is_err(),
+        "the apply is held"
+    );
     assert!(client.get("row/00").await.expect("read").is_some());
     assert_eq!(node.status().fault, None);
     hold.send_replace(false);

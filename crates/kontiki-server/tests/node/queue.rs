@@ -1,4 +1,5 @@
-//! Three nodes work through a long queue, whose head lies behind all finished jobs. `JOBS` sets their number.
+//! Three nodes work through a long queue, whose head lies behind all finished jobs. `JOBS` sets
+//! their number.
 
 use std::ops::Range;
 
@@ -12,7 +13,8 @@ use crate::{PATIENCE, eventually, start_when_free, stop, three, three_options};
 /// The jobs that one write pushes, and that one transaction takes.
 const PUSHED: u64 = 1000;
 const TAKEN: u64 = 50;
-/// How much longer than the second tenth the last may take. A cost that grows with the finished jobs would make it six times.
+/// How much longer than the second tenth the last may take. A cost that grows with the finished
+/// jobs would make it six times.
 const SLOWDOWN_MAX: f64 = 1.3;
 
 fn name(job: u64) -> String {
@@ -20,7 +22,9 @@ fn name(job: u64) -> String {
 }
 
 async fn push(client: &Client, jobs: Range<u64>) {
-    let batch = jobs.fold(WriteBatch::new(), |batch, job| batch.put(name(job), format!("send the mail of order {job}")));
+    let batch = jobs.fold(WriteBatch::new(), |batch, job| {
+        batch.put(name(job), format!("send the mail of order {job}"))
+    });
     client.write(batch).await.expect("pushed");
 }
 
@@ -38,8 +42,16 @@ async fn take(client: &Client, jobs: Range<u64>) {
 /// Kills the node that leads the head of the queue, and returns its position in `nodes`.
 async fn kill_leader(client: &Client, nodes: &mut Vec<Node>, head: u64) -> usize {
     let map = client.refresh_map().await.expect("a map");
-    let partition = map.lookup(&key::internal(NamespaceId::DEFAULT, name(head).as_bytes())).expect("a partition").id;
-    let leads = |node: &Node| node.status().partitions.iter().any(|one| one.id == partition && one.leader == Some(node.id()));
+    let partition = map
+        .lookup(&key::internal(NamespaceId::DEFAULT, name(head).as_bytes()))
+        .expect("a partition")
+        .id;
+    let leads = |node: &Node| {
+        node.status()
+            .partitions
+            .iter()
+            .any(|one| one.id == partition && one.leader == Some(node.id()))
+    };
     let mut leader = None;
     eventually("the queue has a leader", async || {
         leader = nodes.iter().position(leads);
@@ -55,17 +67,22 @@ async fn kill_leader(client: &Client, nodes: &mut Vec<Node>, head: u64) -> usize
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement of some minutes: scripts/drill queue"]
 async fn no_call_fails_and_the_last_tenth_is_as_fast_as_the_second() {
-    let jobs: u64 = std::env::var("JOBS").map_or(2_000_000, |jobs| jobs.parse().expect("JOBS is a number"));
+    let jobs: u64 =
+        std::env::var("JOBS").map_or(2_000_000, |jobs| jobs.parse().expect("JOBS is a number"));
     let per_tenth = (jobs / 10).max(1).next_multiple_of(PUSHED);
     let root = tempfile::tempdir().expect("a folder");
-    let options: Vec<_> = three_options(root.path()).into_iter().map(|options| options.partitions(1)).collect();
+    let options: Vec<_> =
+        three_options(root.path()).into_iter().map(|options| options.partitions(1)).collect();
     let mut nodes = three::start(&options).await;
-    let client = Client::connect(options.iter().map(|options| options.options().listen.clone())).await.expect("connects");
+    let client = Client::connect(options.iter().map(|options| options.options().listen.clone()))
+        .await
+        .expect("connects");
 
     let mut seconds = Vec::new();
     for tenth in 0..10 {
         let head = tenth * per_tenth;
-        let killed = if tenth == 6 { Some(kill_leader(&client, &mut nodes, head).await) } else { None };
+        let killed =
+            if tenth == 6 { Some(kill_leader(&client, &mut nodes, head).await) } else { None };
 
         let began = Instant::now();
         for pushed in (head..head + per_tenth).step_by(PUSHED as usize) {

@@ -1,4 +1,5 @@
-//! A byte quota is enforced by the counted size, also where the data is too large to be counted routinely.
+//! A byte quota is enforced by the counted size, also where the data is too large to be counted
+//! routinely.
 
 use kontiki_client::WriteBatch;
 use kontiki_server::{Node, RocksOptions};
@@ -16,10 +17,16 @@ const ROW_BYTES: u64 = 16 * 1024 + 4 + 18;
 async fn a_namespace_in_table_files_is_full_and_has_room_again_by_its_exact_size() {
     let root = tempfile::tempdir().expect("a folder");
     let engine = RocksOptions { memtable_bytes: 4 << 20, ..RocksOptions::default() };
-    let node = Node::builder(root.path().join("node")).engine(engine).start().await.expect("starts");
+    let node =
+        Node::builder(root.path().join("node")).engine(engine).start().await.expect("starts");
     node.ready(PATIENCE).await.expect("ready");
     let quota = QuotaChange::default().bytes((ROWS - 5) * ROW_BYTES);
-    let shop = node.client().with_timeout(PATIENCE).create_namespace("shop", quota).await.expect("created");
+    let shop = node
+        .client()
+        .with_timeout(PATIENCE)
+        .create_namespace("shop", quota)
+        .await
+        .expect("created");
     for first in (0..ROWS).step_by(100) {
         let put = |batch: WriteBatch, row| batch.put(format!("{row:04}"), value(row, 0));
         shop.write((first..first + 100).fold(WriteBatch::new(), put)).await.expect("there is room");
@@ -47,7 +54,8 @@ async fn a_full_namespace_accepts_no_put_while_leaders_and_ranges_change() {
     let root = tempfile::tempdir().expect("a folder");
     let mut nodes = start_registered(&three_options(root.path())).await;
     let client = nodes[0].client().with_timeout(PATIENCE);
-    let shop = client.create_namespace("shop", QuotaChange::default().bytes(1000)).await.expect("created");
+    let shop =
+        client.create_namespace("shop", QuotaChange::default().bytes(1000)).await.expect("created");
     shop.split_at("m").await.expect("split");
     shop.put("z", vec![0; 2000]).await.expect("there is room");
 
@@ -57,17 +65,23 @@ async fn a_full_namespace_accepts_no_put_while_leaders_and_ranges_change() {
         eventually("the leader moves", async || {
             let reports = client.replica_reports().await.expect("reported");
             let key = key::internal(shop.namespace_id(), user);
-            let Some(report) = reports.iter().find(|report| report.descriptor.range.contains(&key)) else { return false };
+            let Some(report) = reports.iter().find(|report| report.descriptor.range.contains(&key))
+            else {
+                return false;
+            };
             client.transfer_leader(report.descriptor.id, to).await.is_ok()
         })
         .await;
     };
     for node in nodes.iter().rev() {
         transfer(b"a", node.id()).await;
-        eventually("the node knows that the namespace is full", async || put().await.is_err()).await;
+        eventually("the node knows that the namespace is full", async || put().await.is_err())
+            .await;
     }
 
-    let is_refused = async || assert_eq!(put().await.expect_err("it is still full").kind(), ErrorKind::QuotaExceeded);
+    let is_refused = async || {
+        assert_eq!(put().await.expect_err("it is still full").kind(), ErrorKind::QuotaExceeded)
+    };
     let keep_putting = async {
         loop {
             is_refused().await;

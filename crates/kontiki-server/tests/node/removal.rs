@@ -1,5 +1,5 @@
-//! Removing a node is permanent, so the other nodes' replicas are checked first. The cases are two concurrent removals, a
-//! stopped replica on a node that responds, and a node that reports a fault.
+//! Removing a node is permanent, so the other nodes' replicas are checked first. The cases are two
+//! concurrent removals, a stopped replica on a node that responds, and a node that reports a fault.
 
 use std::path::Path;
 
@@ -22,14 +22,14 @@ fn still_options(root: &Path) -> Vec<NodeBuilder> {
 /// Starts the nodes, the third on simulated disks, and waits until each one's store is registered.
 async fn start(options: &[NodeBuilder], third: &Simulated) -> Vec<Node> {
     let starts = options.iter().zip([Env::production(), Env::production(), third.env()]);
-    let nodes = try_join_all(starts.map(|(options, env)| options.clone().start_in(env))).await.expect("all start");
+    let nodes = try_join_all(starts.map(|(options, env)| options.clone().start_in(env)))
+        .await
+        .expect("all start");
     all_ready(&nodes).await;
     eventually("all are registered", async || {
-        nodes[0]
-            .client()
-            .refresh_map()
-            .await
-            .is_ok_and(|map| map.nodes.len() == 3 && map.nodes.iter().all(|info| info.store.is_some()))
+        nodes[0].client().refresh_map().await.is_ok_and(|map| {
+            map.nodes.len() == 3 && map.nodes.iter().all(|info| info.store.is_some())
+        })
     })
     .await;
     nodes
@@ -50,7 +50,8 @@ async fn two_that_are_given_up_at_once_do_not_take_the_majority_together() {
     let nodes = start(&still_options(root.path()), &Simulated::new()).await;
     let client = nodes[0].client().with_timeout(PATIENCE);
     // Either removal alone would be allowed, because two of three nodes would remain.
-    let (one, other) = tokio::join!(client.remove_node(NodeId(2), true), client.remove_node(NodeId(3), true));
+    let (one, other) =
+        tokio::join!(client.remove_node(NodeId(2), true), client.remove_node(NodeId(3), true));
     assert!(one.is_ok() || other.is_ok(), "one of them can go: {one:?}, {other:?}");
     refused(one.and(other), &["cannot be removed", "no majority"]);
     client.put("the/two that are left", "go on").await.expect("put");
@@ -68,9 +69,15 @@ async fn a_replica_that_has_stopped_on_a_node_that_answers_is_no_part_of_a_major
     let mut batch = Batch::new();
     batch.put(&Key::<&[u8]>::Replica { partition: broken }.encode(), b"not a replica");
     disks.engine.write(&batch).expect("written");
-    nodes.push(options[2].clone().start_in(disks.env()).await.expect("its other replicas can be opened"));
+    nodes.push(
+        options[2].clone().start_in(disks.env()).await.expect("its other replicas can be opened"),
+    );
     eventually("it says that one replica has stopped", async || {
-        nodes[2].status().partitions.iter().any(|partition| partition.id == broken && partition.fault.is_some())
+        nodes[2]
+            .status()
+            .partitions
+            .iter()
+            .any(|partition| partition.id == broken && partition.fault.is_some())
     })
     .await;
     nodes.remove(1).stop().await;

@@ -45,7 +45,8 @@ async fn overwrite(node: &Node, times: u64) {
 /// Returns the names of the log's segments.
 fn segments(options: &NodeBuilder) -> Vec<String> {
     let entries = std::fs::read_dir(options.options().data_dir.join("log")).expect("a log");
-    let names = entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
+    let names =
+        entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     names.filter(|name| name.contains("segment")).collect()
 }
 
@@ -64,7 +65,10 @@ async fn a_single_node_whose_start_count_was_reset_serves_and_registers_a_higher
     for _ in 0..2 {
         let nodes = start_registered(&options).await;
         assert!(nodes[0].held_map().nodes[0].incarnation.starts > registered.starts);
-        assert_eq!(client(&nodes[0]).get("key").await.expect("read").expect("there").value, "value");
+        assert_eq!(
+            client(&nodes[0]).get("key").await.expect("read").expect("there").value,
+            "value"
+        );
         stop(nodes).await;
     }
 }
@@ -85,7 +89,10 @@ async fn a_stop_removes_the_versions_that_are_overdue_and_keeps_the_others() {
     assert!(tables(root.path()) < 100_000, "{} bytes", tables(root.path()));
 
     let node = start_later(&options, 2).await;
-    let kept = client(&node).get_with("other", ReadLevel::Snapshot(recent)).await.expect("within the retention");
+    let kept = client(&node)
+        .get_with("other", ReadLevel::Snapshot(recent))
+        .await
+        .expect("within the retention");
     assert_eq!(kept.value.expect("there").value, "first");
     assert_eq!(client(&node).get("state").await.expect("read").expect("there").value, value(0, 31));
     node.stop().await;
@@ -96,11 +103,15 @@ async fn short_runs_free_the_space_of_a_deleted_namespace_after_its_grace_period
     let root = tempfile::tempdir().expect("a folder");
     let options = options(root.path());
     let node = start_later(&options, 0).await;
-    let namespace = client(&node).create_namespace("old", QuotaChange::default()).await.expect("created");
+    let namespace =
+        client(&node).create_namespace("old", QuotaChange::default()).await.expect("created");
     for key in 0..32 {
         namespace.put(key.to_string(), value(0, key)).await.expect("written");
     }
-    client(&node).change_namespace(NamespaceChange::Delete { name: "old".to_owned(), now: false }).await.expect("deleted");
+    client(&node)
+        .change_namespace(NamespaceChange::Delete { name: "old".to_owned(), now: false })
+        .await
+        .expect("deleted");
     node.stop().await;
 
     // The keys are deleted after a day, and their versions are removed after the retention.
@@ -108,7 +119,12 @@ async fn short_runs_free_the_space_of_a_deleted_namespace_after_its_grace_period
         let node = start_later(&options, hours).await;
         client(&node).get("key").await.expect("read");
         node.stop().await;
-        assert_eq!(tables(root.path()) > 100_000, is_kept, "{} bytes after {hours} hours", tables(root.path()));
+        assert_eq!(
+            tables(root.path()) > 100_000,
+            is_kept,
+            "{} bytes after {hours} hours",
+            tables(root.path())
+        );
     }
 }
 
@@ -148,7 +164,10 @@ async fn a_stop_records_the_lease_clock() {
     let root = tempfile::tempdir().expect("a folder");
     let options = options(root.path());
     let node = start_when_free(&options).await;
-    client(&node).write(WriteBatch::new().put_for(Duration::from_secs(600), "token", "secret")).await.expect("written");
+    client(&node)
+        .write(WriteBatch::new().put_for(Duration::from_secs(600), "token", "secret"))
+        .await
+        .expect("written");
     let group = |node: &Node| node.groups().expect("it runs").get(PartitionId(2)).expect("open");
     eventually("the lease clock has run", async || group(&node).turn_led_time() >= Some(300)).await;
     node.stop().await;
@@ -163,7 +182,10 @@ async fn a_key_expires_in_runs_that_are_shorter_than_a_tick_of_the_expiry_loop()
     let root = tempfile::tempdir().expect("a folder");
     let options = options(root.path());
     let node = start_when_free(&options).await;
-    client(&node).write(WriteBatch::new().put_for(Duration::from_millis(500), "token", "secret")).await.expect("written");
+    client(&node)
+        .write(WriteBatch::new().put_for(Duration::from_millis(500), "token", "secret"))
+        .await
+        .expect("written");
     node.stop().await;
 
     eventually("the key has expired", async || {

@@ -1,4 +1,5 @@
-//! A node with a slow network link or a slow disk leads nothing, and leads again once it has recovered.
+//! A node with a slow network link or a slow disk leads nothing, and leads again once it has
+//! recovered.
 
 use std::io;
 use std::path::Path;
@@ -17,8 +18,8 @@ use tokio::time::sleep;
 
 use crate::{all_ready, eventually, leading, stop, three_options};
 
-/// The one-way delay of a slow link. A round trip takes twice as long, which is far above the minimum latency at which a node can
-/// count as slow.
+/// The one-way delay of a slow link. A round trip takes twice as long, which is far above the
+/// minimum latency at which a node can count as slow.
 const DELAY: Duration = Duration::from_millis(30);
 
 /// Makes connections that are slow while the flag is set.
@@ -40,7 +41,11 @@ impl Dial for SlowDial {
     }
 }
 
-async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, slow: Arc<AtomicBool>) {
+async fn carry(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    slow: Arc<AtomicBool>,
+) {
     let mut bytes = vec![0; 1 << 16];
     while let Ok(count @ 1..) = from.read(&mut bytes).await {
         if slow.load(Ordering::Relaxed) {
@@ -91,7 +96,10 @@ async fn a_node_behind_a_slow_line_leads_nothing_until_the_line_is_good() {
     slow.store(true, Ordering::Relaxed);
     leading("the node behind the slow line leads nothing", &nodes, |led| led[2] == 0).await;
     let told = nodes[2].status().round_trips_us;
-    assert!(told.len() == 2 && told.values().all(|took_us| *took_us > 20_000), "it says how slow its lines are: {told:?}");
+    assert!(
+        told.len() == 2 && told.values().all(|took_us| *took_us > 20_000),
+        "it says how slow its lines are: {told:?}"
+    );
     slow.store(false, Ordering::Relaxed);
     leading("it leads again", &nodes, |led| led[2] > 0).await;
     stop(nodes).await;
@@ -103,7 +111,9 @@ struct SlowDisk(Arc<AtomicU64>, Arc<dyn Exec>);
 impl Exec for SlowDisk {
     fn spawn_log_writer(&self, writer: LogWriter) -> io::Result<()> {
         let slower_ms = self.0.clone();
-        tokio::spawn(writer.run_inline(move || Duration::from_millis(slower_ms.load(Ordering::Relaxed))));
+        tokio::spawn(
+            writer.run_inline(move || Duration::from_millis(slower_ms.load(Ordering::Relaxed))),
+        );
         Ok(())
     }
 

@@ -27,10 +27,20 @@ async fn a_split_among_future_appends_is_refused() {
     ];
     for (prefix, harmful) in cases {
         let error = client.split_at(harmful).await.expect_err("refused");
-        assert!(error.kind() == ErrorKind::Invalid && error.message().contains(&format!("appends to `{prefix}`")), "{error}");
+        assert!(
+            error.kind() == ErrorKind::Invalid
+                && error.message().contains(&format!("appends to `{prefix}`")),
+            "{error}"
+        );
 
-        let append = async || client.write(WriteBatch::new().append(prefix, "v")).await.expect("appended").version;
-        for harmless in [prefix.into(), WriteBatch::appended(prefix, append().await, 0), format!("{prefix}\x08").into()] {
+        let append = async || {
+            client.write(WriteBatch::new().append(prefix, "v")).await.expect("appended").version
+        };
+        for harmless in [
+            prefix.into(),
+            WriteBatch::appended(prefix, append().await, 0),
+            format!("{prefix}\x08").into(),
+        ] {
             assert!(client.split_at(harmless).await.expect("split").changed);
             append().await;
         }

@@ -1,4 +1,5 @@
-//! A lone caller of the client library uses the stream of calls, which then stays open while the caller is idle.
+//! A lone caller of the client library uses the stream of calls, which then stays open while the
+//! caller is idle.
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +34,9 @@ impl Dial for Proxy {
         Box::pin(async move {
             let mut node = TcpDial.dial(addr).await?;
             let (near, mut far) = duplex(64 * 1024);
-            carrying.lock().push(tokio::spawn(async move { drop(copy_bidirectional(&mut far, &mut node).await) }));
+            carrying.lock().push(tokio::spawn(async move {
+                drop(copy_bidirectional(&mut far, &mut node).await)
+            }));
 
             let count = move |_: &[u8]| {
                 writes.fetch_add(1, Relaxed);
@@ -48,7 +51,9 @@ async fn start() -> (Node, Client, Arc<Proxy>, TempDir) {
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder(folder.path()).listen("127.0.0.1:0").start().await.expect("it starts");
     let proxy = Arc::<Proxy>::default();
-    let client = Client::connect_by(proxy.clone(), [node.addr()], ClientOptions::default()).await.expect("connects");
+    let client = Client::connect_by(proxy.clone(), [node.addr()], ClientOptions::default())
+        .await
+        .expect("connects");
 
     client.put("key", "value").await.expect("written");
     until_streaming(&client, &node, 1).await;
@@ -57,7 +62,8 @@ async fn start() -> (Node, Client, Arc<Proxy>, TempDir) {
 
 /// Makes lone calls until the node has accepted its `count`th stream.
 async fn until_streaming(client: &Client, node: &Node, count: usize) {
-    let is_counted = |line: &str| line.contains("method=\"Kv/Stream\"") && line.ends_with(&format!(" {count}"));
+    let is_counted =
+        |line: &str| line.contains("method=\"Kv/Stream\"") && line.ends_with(&format!(" {count}"));
     eventually("a stream is open", async || {
         let is_open = node.metrics().lines().any(is_counted);
         client.get("key").await.expect("read");
@@ -92,7 +98,9 @@ async fn large_values_stay_off_the_stream_of_small_calls() {
 
     let served = |method: &str| -> usize {
         let metrics = node.metrics();
-        let counts = metrics.lines().filter(|line| line.contains("_total{") && line.contains(&format!("method=\"{method}\"")));
+        let counts = metrics.lines().filter(|line| {
+            line.contains("_total{") && line.contains(&format!("method=\"{method}\""))
+        });
         counts.filter_map(|line| line.rsplit(' ').next()?.parse::<usize>().ok()).sum()
     };
     let before = served("Kv/Get");
@@ -113,7 +121,8 @@ async fn large_values_stay_off_the_stream_of_small_calls() {
 #[tokio::test]
 async fn a_get_that_is_refused_on_the_stream_leaves_the_quota_to_its_repetition() {
     let (node, client, _proxy, _folder) = start().await;
-    let shop = client.create_namespace("shop", QuotaChange::default().reads(1)).await.expect("created");
+    let shop =
+        client.create_namespace("shop", QuotaChange::default().reads(1)).await.expect("created");
     shop.put("large", vec![7; 1_000_000]).await.expect("written");
 
     // The value takes four minutes of the quota.
@@ -125,7 +134,8 @@ async fn a_get_that_is_refused_on_the_stream_leaves_the_quota_to_its_repetition(
 async fn an_idle_stream_that_a_proxy_closes_fails_no_call() {
     let (node, client, proxy, _folder) = start().await;
 
-    // The client has not noticed the end of its stream when it sends the write, which fails if it is applied twice.
+    // The client has not noticed the end of its stream when it sends the write, which fails if it
+    // is applied twice.
     proxy.carrying.lock().drain(..).for_each(|carrying| carrying.abort());
     client.write(WriteBatch::new().if_absent("new").put("new", "once")).await.expect("written");
     until_streaming(&client, &node, 2).await;
@@ -139,5 +149,8 @@ async fn an_idle_stream_that_a_proxy_closes_fails_no_call() {
 async fn an_idle_stream_does_not_keep_a_node_from_stopping() {
     let (node, _client, proxy, _folder) = start().await;
     timeout(PATIENCE, node.stop()).await.expect("it stops");
-    eventually("the connection is closed", async || proxy.carrying.lock().iter().all(JoinHandle::is_finished)).await;
+    eventually("the connection is closed", async || {
+        proxy.carrying.lock().iter().all(JoinHandle::is_finished)
+    })
+    .await;
 }

@@ -1,4 +1,5 @@
-//! Three nodes, and a client that can reach only one of them, through a tunnel whose connections break.
+//! Three nodes, and a client that can reach only one of them, through a tunnel whose connections
+//! break.
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ impl Dial for Tunnel {
             }
             let mut node = TcpDial.dial(this.node).await?;
             let (near, mut far) = duplex(64 * 1024);
-            let carrying = tokio::spawn(async move { drop(copy_bidirectional(&mut far, &mut node).await) });
+            let carrying =
+                tokio::spawn(async move { drop(copy_bidirectional(&mut far, &mut node).await) });
             this.carrying.lock().push(carrying);
             Ok(Box::new(near) as Box<dyn Io>)
         }
@@ -46,8 +48,8 @@ impl Tunnel {
     }
 }
 
-/// Writes keys on condition that they are absent, so that a write that is applied twice fails. Periodically breaks the
-/// tunnel while other writes are in flight.
+/// Writes keys on condition that they are absent, so that a write that is applied twice fails.
+/// Periodically breaks the tunnel while other writes are in flight.
 async fn write_each_once(client: &Client, tunnel: &Tunnel, first: u8) -> Result<(), Error> {
     for at in 0..50 {
         let key = vec![first, at];
@@ -62,15 +64,21 @@ async fn write_each_once(client: &Client, tunnel: &Tunnel, first: u8) -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn one_tunnel_to_one_node_is_enough_and_writes_are_applied_once() {
     let root = tempfile::tempdir().expect("a folder");
-    let nodes = crate::three::start_with(&three_options(root.path()), |node| node.spread_leaders(true)).await;
+    let nodes =
+        crate::three::start_with(&three_options(root.path()), |node| node.spread_leaders(true))
+            .await;
     leading("each node leads something", &nodes, |led| led.iter().all(|led| *led > 0)).await;
     let tunnel = Tunnel { node: nodes[0].addr().to_owned(), carrying: Arc::default() };
-    let client = Client::connect_by(Arc::new(tunnel.clone()), [TUNNEL], ClientOptions::default()).await.expect("connects");
+    let client = Client::connect_by(Arc::new(tunnel.clone()), [TUNNEL], ClientOptions::default())
+        .await
+        .expect("connects");
 
     let since = Instant::now();
     // One first key byte for each partition.
     let firsts = [0x10, 0x50, 0x90, 0xd0];
-    try_join_all(firsts.map(|first| write_each_once(&client, &tunnel, first))).await.expect("all are written, each once");
+    try_join_all(firsts.map(|first| write_each_once(&client, &tunnel, first)))
+        .await
+        .expect("all are written, each once");
     assert!(since.elapsed() < PATIENCE, "{:?}", since.elapsed());
     let rows: Vec<_> = client.scan(ScanOptions::all()).try_collect().await.expect("scans");
     assert_eq!(rows.len(), 200);
@@ -79,8 +87,16 @@ async fn one_tunnel_to_one_node_is_enough_and_writes_are_applied_once() {
     assert!(found.iter().all(Option::is_some));
 
     let status = client.status().await.expect("told");
-    assert!(status.iter().all(|(node, status)| status.as_ref().is_ok_and(|status| status.node.id == node.id)), "{status:?}");
-    let leader = nodes.iter().find_map(|node| node.groups()?.get(PartitionId(2))?.leader()).expect("it is led");
+    assert!(
+        status
+            .iter()
+            .all(|(node, status)| status.as_ref().is_ok_and(|status| status.node.id == node.id)),
+        "{status:?}"
+    );
+    let leader = nodes
+        .iter()
+        .find_map(|node| node.groups()?.get(PartitionId(2))?.leader())
+        .expect("it is led");
     let to = NodeId(leader.0 % 3 + 1);
     client.transfer_leader(PartitionId(2), to).await.expect("moved");
     assert_eq!(client.delete_all().await.expect("removed"), 200);

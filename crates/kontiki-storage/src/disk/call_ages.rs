@@ -1,6 +1,6 @@
-//! Detects disk calls that hang, without reading a clock. A caller marks each call while it runs. A watchdog checks at
-//! regular intervals, and each check increments the age of every marked call. A paused process makes no checks, so its
-//! calls do not age.
+//! Detects disk calls that hang, without reading a clock. A caller marks each call while it runs. A
+//! watchdog checks at regular intervals, and each check increments the age of every marked call. A
+//! paused process makes no checks, so its calls do not age.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 /// Tracks how long each disk call of one kind has been in progress, measured in watchdog checks.
 #[derive(Debug, Default)]
 pub struct CallAges {
-    /// A slot holds 0 between calls. During a call it holds 1 plus the number of checks since the call began. Slots are
-    /// reused, so their number is the peak number of concurrent callers.
+    /// A slot holds 0 between calls. During a call it holds 1 plus the number of checks since the
+    /// call began. Slots are reused, so their number is the peak number of concurrent callers.
     slots: Mutex<Vec<Arc<AtomicU32>>>,
 }
 
@@ -38,7 +38,8 @@ impl CallAges {
         slot
     }
 
-    /// Increments the age of all calls in progress, and returns how many whole check intervals the oldest one has lasted.
+    /// Increments the age of all calls in progress, and returns how many whole check intervals the
+    /// oldest one has lasted.
     pub fn check(&self) -> u32 {
         let slots = self.slots.lock();
         let ages = slots.iter().filter_map(|slot| increment_age(slot));

@@ -1,7 +1,11 @@
-//! The production disk: real files in one directory, accessed with `pwrite`, `pread`, `fdatasync`, and `fsync` of the
-//! directory. On macOS, where `fsync` leaves data in the drive's cache, the standard library issues `F_FULLFSYNC` for both
-//! kinds of sync.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this is the production half of the disk seam")]
+//! The production disk: real files in one directory, accessed with `pwrite`, `pread`, `fdatasync`,
+//! and `fsync` of the directory. On macOS, where `fsync` leaves data in the drive's cache, the
+//! standard library issues `F_FULLFSYNC` for both kinds of sync.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this is the production half of the disk seam"
+)]
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -19,24 +23,26 @@ const PRIVATE_MODE: u32 = 0o770;
 /// The permissions of a new file. Its directory may have existed, and be open to all.
 const FILE_MODE: u32 = 0o660;
 
-/// Creates a directory and any missing parents, and makes their directory entries durable. Otherwise a power failure could
-/// lose them together with their contents.
+/// Creates a directory and any missing parents, and makes their directory entries durable.
+/// Otherwise a power failure could lose them together with their contents.
 pub fn create_dir(path: &Path) -> io::Result<()> {
     create_dir_with(path, USUAL_MODE)
 }
 
-/// Like [`create_dir`], but a new directory gives no access to users outside its group. Its parents get the usual permissions,
-/// because they may come to hold other things too.
+/// Like [`create_dir`], but a new directory gives no access to users outside its group. Its parents
+/// get the usual permissions, because they may come to hold other things too.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     create_dir_with(path, PRIVATE_MODE)
 }
 
 fn create_dir_with(path: &Path, mode: u32) -> io::Result<()> {
-    let parent = path.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
+    let parent = path
+        .parent()
+        .map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent });
     let is_there = path.is_dir();
     if !is_there {
-        // Create and sync one level at a time. If this call is interrupted, at most the deepest directory that it created is not
-        // durable.
+        // Create and sync one level at a time. If this call is interrupted, at most the deepest
+        // directory that it created is not durable.
         parent.map_or(Ok(()), create_dir)?;
         match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
@@ -46,29 +52,42 @@ fn create_dir_with(path: &Path, mode: u32) -> io::Result<()> {
     let synced = parent.map_or(Ok(()), |parent| File::open(parent)?.sync_all());
     match synced {
         // Some file systems do not support fsync on directories.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) =>
+        {
+            Ok(())
+        }
         // This process may lack permission to open the parent of a directory that already existed.
         Err(error) if is_there && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
 }
 
-/// Returns the free bytes on the file system that contains `path`, excluding blocks reserved for root. Returns `None` if it
-/// reports no size, as ramfs and some FUSE file systems do.
-#[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
+/// Returns the free bytes on the file system that contains `path`, excluding blocks reserved for
+/// root. Returns `None` if it reports no size, as ramfs and some FUSE file systems do.
+#[allow(
+    clippy::useless_conversion,
+    reason = "the count of blocks has 32 bits on macOS, and 64 on Linux"
+)]
 pub(crate) fn free_bytes(path: &Path) -> io::Result<Option<u64>> {
     let about = statvfs(path)?;
-    Ok((about.blocks() > 0).then(|| u64::from(about.blocks_available()).saturating_mul(u64::from(about.fragment_size()))))
+    Ok((about.blocks() > 0).then(|| {
+        u64::from(about.blocks_available()).saturating_mul(u64::from(about.fragment_size()))
+    }))
 }
 
 /// Returns the size of the file system that contains `path`.
-#[allow(clippy::useless_conversion, reason = "the count of blocks has 32 bits on macOS, and 64 on Linux")]
+#[allow(
+    clippy::useless_conversion,
+    reason = "the count of blocks has 32 bits on macOS, and 64 on Linux"
+)]
 pub(crate) fn total_bytes(path: &Path) -> io::Result<u64> {
     let about = statvfs(path)?;
     Ok(u64::from(about.blocks()).saturating_mul(u64::from(about.fragment_size())))
 }
 
-/// Returns whether the file system of `path` is known to free the preallocated space that a file has not used.
+/// Returns whether the file system of `path` is known to free the preallocated space that a file
+/// has not used.
 #[cfg(all(feature = "rocksdb", target_os = "linux"))]
 pub(crate) fn frees_unused_preallocation(path: &Path) -> io::Result<bool> {
     use nix::sys::statfs::{EXT4_SUPER_MAGIC, FsType, statfs};
@@ -84,8 +103,8 @@ pub(crate) fn frees_unused_preallocation(_: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Flushes the write cache of the drive that holds `dir`, on systems whose `fsync` does not. Afterwards, everything
-/// previously synced on that drive is durable.
+/// Flushes the write cache of the drive that holds `dir`, on systems whose `fsync` does not.
+/// Afterwards, everything previously synced on that drive is durable.
 pub(crate) fn flush_drive_cache(dir: &Path) -> io::Result<()> {
     if cfg!(target_vendor = "apple") { File::open(dir)?.sync_all() } else { Ok(()) }
 }
@@ -103,7 +122,8 @@ impl FileLock {
 }
 
 impl Drop for FileLock {
-    /// Closing the file is not enough, because a child process shares it from its fork until it executes its program.
+    /// Closing the file is not enough, because a child process shares it from its fork until it
+    /// executes its program.
     fn drop(&mut self) {
         let _ = self.0.unlock();
     }
@@ -113,7 +133,8 @@ impl Drop for FileLock {
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     dir: PathBuf,
-    /// The directory is kept open so that syncing it still works when the process has run out of file descriptors.
+    /// The directory is kept open so that syncing it still works when the process has run out of
+    /// file descriptors.
     opened: Arc<File>,
     /// The lock that reserves the directory for this process as long as the disk is open.
     _lock: Option<Arc<FileLock>>,
@@ -137,8 +158,13 @@ impl FileDisk {
 
 impl Disk for FileDisk {
     fn open(&self, name: &str, create: bool) -> io::Result<Arc<dyn DiskFile>> {
-        let file =
-            OpenOptions::new().read(true).write(true).create(create).truncate(false).mode(FILE_MODE).open(self.dir.join(name))?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(create)
+            .truncate(false)
+            .mode(FILE_MODE)
+            .open(self.dir.join(name))?;
         Ok(Arc::new(OpenFile(file)))
     }
 
@@ -250,7 +276,10 @@ mod tests {
     fn a_file_disk_does_what_the_trait_says() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let disk = FileDisk::open(&dir.path().join("a/b")).expect("opens and creates");
-        assert_eq!(disk.open("x", false).err().map(|error| error.kind()), Some(io::ErrorKind::NotFound));
+        assert_eq!(
+            disk.open("x", false).err().map(|error| error.kind()),
+            Some(io::ErrorKind::NotFound)
+        );
         let file = disk.open("x", true).expect("creates");
         assert!(file.is_empty().expect("length"));
         file.write_at(3, b"abc").expect("writes");

@@ -7,10 +7,11 @@
 //!   durable   what survives a crash
 //! ```
 //!
-//! [`SimulatedDisk::crash`] decides at random whether each unsynced 512-byte sector and each unsynced directory change
-//! survives. A sector that was written several times may come back as any of its versions. The survival probability is
-//! itself drawn once per crash, so crashes that keep or lose everything are about as common as torn ones. The same seed and
-//! the same calls always produce the same disk.
+//! [`SimulatedDisk::crash`] decides at random whether each unsynced 512-byte sector and each
+//! unsynced directory change survives. A sector that was written several times may come back as any
+//! of its versions. The survival probability is itself drawn once per crash, so crashes that keep
+//! or lose everything are about as common as torn ones. The same seed and the same calls always
+//! produce the same disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -51,7 +52,8 @@ struct State {
     sync_failures: u32,
     write_failures: u32,
     read_failures: u32,
-    /// Whether reads come from an observer outside the simulation. Injected failures do not affect such reads.
+    /// Whether reads come from an observer outside the simulation. Injected failures do not affect
+    /// such reads.
     observed: bool,
     capacity_bytes: Option<u64>,
     /// The error of a write beyond the capacity.
@@ -71,8 +73,8 @@ enum Change {
 struct File {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// For each sector written since the last sync, its intermediate versions: those that are newer than the durable version but
-    /// have since been overwritten.
+    /// For each sector written since the last sync, its intermediate versions: those that are newer
+    /// than the durable version but have since been overwritten.
     unsynced: BTreeMap<usize, Vec<Sector>>,
     /// Sectors that were ever written.
     allocated: BTreeSet<usize>,
@@ -121,8 +123,8 @@ impl SimulatedDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Simulates a power failure and restores power. Unsynced changes survive at random, and all open handles become
-    /// invalid.
+    /// Simulates a power failure and restores power. Unsynced changes survive at random, and all
+    /// open handles become invalid.
     pub fn crash(&self) {
         let mut state = self.state.lock();
         let bias = [0, 1, 4, 7, EIGHTHS][state.random.below(5) as usize];
@@ -134,26 +136,28 @@ impl SimulatedDisk {
         self.state.lock().crash(0);
     }
 
-    /// Simulates a process restart. Open handles become invalid, but written data stays in the page cache, neither lost nor
-    /// durable. Also restores power.
+    /// Simulates a process restart. Open handles become invalid, but written data stays in the page
+    /// cache, neither lost nor durable. Also restores power.
     pub fn restart(&self) {
         self.state.lock().restart();
     }
 
-    /// Cuts the power at the `count`-th mutating call from now (0 is the next one). That call and all later ones fail, and
-    /// a sync that fails this way guarantees nothing. [`SimulatedDisk::crash`] restores power.
+    /// Cuts the power at the `count`-th mutating call from now (0 is the next one). That call and
+    /// all later ones fail, and a sync that fails this way guarantees nothing.
+    /// [`SimulatedDisk::crash`] restores power.
     pub fn cut_power_after(&self, count: u64) {
         let mut state = self.state.lock();
         state.cut_power_at = Some(state.operations + count);
     }
 
-    /// Returns the number of mutating calls (write, sync, create, rename, remove) since the last crash or restart.
+    /// Returns the number of mutating calls (write, sync, create, rename, remove) since the last
+    /// crash or restart.
     pub fn operations(&self) -> u64 {
         self.state.lock().operations
     }
 
-    /// Makes the next file sync fail. As on Linux, the unsynced data may or may not be on disk, reads still return it, and
-    /// later syncs succeed without persisting it.
+    /// Makes the next file sync fail. As on Linux, the unsynced data may or may not be on disk,
+    /// reads still return it, and later syncs succeed without persisting it.
     pub fn fail_next_sync(&self) {
         self.state.lock().sync_failures += 1;
     }
@@ -168,7 +172,8 @@ impl SimulatedDisk {
         self.state.lock().read_failures += 1;
     }
 
-    /// Sets whether reads come from an observer outside the simulation. Such reads do not trigger injected failures.
+    /// Sets whether reads come from an observer outside the simulation. Such reads do not trigger
+    /// injected failures.
     pub fn observed(&self, observed: bool) {
         self.state.lock().observed = observed;
     }
@@ -178,7 +183,8 @@ impl SimulatedDisk {
         self.state.lock().forget_failures();
     }
 
-    /// Returns a new disk that holds only the durable state: the minimum that would survive a power failure now.
+    /// Returns a new disk that holds only the durable state: the minimum that would survive a power
+    /// failure now.
     pub fn survivors(&self) -> Self {
         let state = self.state.lock();
         Self::holding(&state, &state.durable_names, |file| &file.durable)
@@ -187,17 +193,19 @@ impl SimulatedDisk {
     /// Returns whether a power failure now would lose nothing.
     pub fn is_durable(&self) -> bool {
         let state = self.state.lock();
-        state.names == state.durable_names && state.files.values().all(|file| file.live == file.durable)
+        state.names == state.durable_names
+            && state.files.values().all(|file| file.live == file.durable)
     }
 
-    /// Returns a new disk that holds everything written so far, durable or not, like a copy of the files.
+    /// Returns a new disk that holds everything written so far, durable or not, like a copy of the
+    /// files.
     pub fn copy(&self) -> Self {
         let state = self.state.lock();
         Self::holding(&state, &state.names, |file| &file.live)
     }
 
-    /// Replaces this disk's contents with those of `other`, as if the disk were swapped. Open handles become invalid. This
-    /// disk keeps its own random generator.
+    /// Replaces this disk's contents with those of `other`, as if the disk were swapped. Open
+    /// handles become invalid. This disk keeps its own random generator.
     pub fn replace_by(&self, other: &Self) {
         let other = other.copy();
         let mut new = other.state.lock();
@@ -211,10 +219,16 @@ impl SimulatedDisk {
         state.restart();
     }
 
-    /// Returns a new disk with the files in `names`, all of them durable. `content` selects the bytes of each file.
-    fn holding(state: &State, names: &BTreeMap<String, u64>, content: fn(&File) -> &Vec<u8>) -> Self {
+    /// Returns a new disk with the files in `names`, all of them durable. `content` selects the
+    /// bytes of each file.
+    fn holding(
+        state: &State,
+        names: &BTreeMap<String, u64>,
+        content: fn(&File) -> &Vec<u8>,
+    ) -> Self {
         let copy = |(name, number): (&String, &u64)| {
-            let durable = state.files.get(number).map(|file| content(file).clone()).unwrap_or_default();
+            let durable =
+                state.files.get(number).map(|file| content(file).clone()).unwrap_or_default();
             let allocated = (0..durable.len().div_ceil(SECTOR_BYTES)).collect();
             let file = File { live: durable.clone(), durable, allocated, ..File::default() };
             (name.clone(), *number, file)
@@ -232,13 +246,15 @@ impl SimulatedDisk {
         disk
     }
 
-    /// Sets the free and the total bytes that the disk reports, as if other programs shared it. By default it reports no size.
+    /// Sets the free and the total bytes that the disk reports, as if other programs shared it. By
+    /// default it reports no size.
     pub fn report_volume(&self, free_bytes: u64, total_bytes: u64) {
         self.state.lock().volume = Some((free_bytes, total_bytes));
     }
 
-    /// Limits the disk to `capacity_bytes`, counted in whole sectors, or removes the limit with `None`. Holes in files take
-    /// no space. A write beyond the limit fails after writing the part that fits.
+    /// Limits the disk to `capacity_bytes`, counted in whole sectors, or removes the limit with
+    /// `None`. Holes in files take no space. A write beyond the limit fails after writing the part
+    /// that fits.
     pub fn full(&self, capacity_bytes: Option<u64>) {
         self.state.lock().capacity_bytes = capacity_bytes;
     }
@@ -255,7 +271,8 @@ impl SimulatedDisk {
         self.state.lock().used_bytes()
     }
 
-    /// Returns the bytes of all sectors written since their file's last sync, which the next syncs must persist.
+    /// Returns the bytes of all sectors written since their file's last sync, which the next syncs
+    /// must persist.
     pub fn unsynced_bytes(&self) -> usize {
         self.state.lock().files.values().map(|file| file.unsynced.len() * SECTOR_BYTES).sum()
     }
@@ -272,7 +289,9 @@ impl SimulatedDisk {
 
     /// Truncates a file, in both its live and its durable contents.
     pub fn truncate(&self, name: &str, length: u64) -> io::Result<()> {
-        self.state.lock().damage(name, |bytes| bytes.truncate(usize::try_from(length).unwrap_or(usize::MAX)))
+        self.state
+            .lock()
+            .damage(name, |bytes| bytes.truncate(usize::try_from(length).unwrap_or(usize::MAX)))
     }
 }
 
@@ -317,7 +336,9 @@ impl State {
     }
 
     fn lookup(&self, name: &str) -> io::Result<u64> {
-        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("no file {name} on the simulated disk"));
+        let missing = || {
+            io::Error::new(io::ErrorKind::NotFound, format!("no file {name} on the simulated disk"))
+        };
         self.names.get(name).copied().ok_or_else(missing)
     }
 
@@ -374,7 +395,9 @@ impl Change {
 
     fn file(&self) -> u64 {
         match self {
-            Self::Create { file, .. } | Self::Rename { file, .. } | Self::Remove { file, .. } => *file,
+            Self::Create { file, .. } | Self::Rename { file, .. } | Self::Remove { file, .. } => {
+                *file
+            }
         }
     }
 }
@@ -399,7 +422,9 @@ impl File {
     /// Returns how many bytes of a write fit if at most `sectors` new sectors may be allocated.
     fn fits(&self, offset: usize, length: usize, sectors: u64) -> usize {
         let all = offset / SECTOR_BYTES..(offset + length).div_ceil(SECTOR_BYTES);
-        let too_many = all.filter(|sector| !self.allocated.contains(sector)).nth(usize::try_from(sectors).unwrap_or(usize::MAX));
+        let too_many = all
+            .filter(|sector| !self.allocated.contains(sector))
+            .nth(usize::try_from(sectors).unwrap_or(usize::MAX));
         too_many.map_or(length, |sector| (sector * SECTOR_BYTES).saturating_sub(offset).min(length))
     }
 
@@ -415,7 +440,8 @@ impl File {
 
     /// Decides which version of each unsynced sector becomes durable.
     fn settle(&mut self, random: &mut Random, bias: u64) {
-        let length = if random.below(EIGHTHS) < bias { self.live.len() } else { self.durable.len() };
+        let length =
+            if random.below(EIGHTHS) < bias { self.live.len() } else { self.durable.len() };
         self.durable.resize(length.max(self.durable.len()), 0);
         for (sector, mut versions) in std::mem::take(&mut self.unsynced) {
             if random.below(EIGHTHS) >= bias {
@@ -516,14 +542,18 @@ impl OpenFile {
     fn with<T>(&self, call: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.state.lock();
         if state.life != self.life {
-            return Err(io::Error::other("the simulated machine has crashed since this file was opened"));
+            return Err(io::Error::other(
+                "the simulated machine has crashed since this file was opened",
+            ));
         }
         call(&mut state)
     }
 }
 
 fn file_of(files: &mut BTreeMap<u64, File>, number: u64) -> io::Result<&mut File> {
-    files.get_mut(&number).ok_or_else(|| io::Error::other("an open file is gone: a defect of the simulated disk"))
+    files
+        .get_mut(&number)
+        .ok_or_else(|| io::Error::other("an open file is gone: a defect of the simulated disk"))
 }
 
 impl DiskFile for OpenFile {
@@ -531,10 +561,12 @@ impl DiskFile for OpenFile {
         self.with(|state| {
             state.operate()?;
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
-            let room = state.capacity_bytes.map(|capacity| capacity.saturating_sub(state.used_bytes()));
+            let room =
+                state.capacity_bytes.map(|capacity| capacity.saturating_sub(state.used_bytes()));
             let State { files, random, write_failures, full_kind, .. } = state;
             let file = file_of(files, self.number)?;
-            let fits = room.map_or(buf.len(), |room| file.fits(offset, buf.len(), room / SECTOR_BYTES as u64));
+            let fits = room
+                .map_or(buf.len(), |room| file.fits(offset, buf.len(), room / SECTOR_BYTES as u64));
             if *write_failures > 0 {
                 *write_failures -= 1;
                 let part = random.below(fits as u64) as usize;

@@ -1,5 +1,5 @@
-//! A write batch: the ordered engine changes that result from applying a group of log entries. All bytes share one buffer, so a
-//! batch of a thousand small records needs only a few allocations.
+//! A write batch: the ordered engine changes that result from applying a group of log entries. All
+//! bytes share one buffer, so a batch of a thousand small records needs only a few allocations.
 
 use std::ops::Range;
 
@@ -50,8 +50,8 @@ impl Batch {
         self.put_with(|bytes| bytes.extend_from_slice(key), |bytes| bytes.extend_from_slice(value));
     }
 
-    /// Sets a key. The closures append the key and the value directly to the buffer, which saves a copy when they are
-    /// assembled from pieces.
+    /// Sets a key. The closures append the key and the value directly to the buffer, which saves a
+    /// copy when they are assembled from pieces.
     pub fn put_with(&mut self, key: impl FnOnce(&mut Vec<u8>), value: impl FnOnce(&mut Vec<u8>)) {
         let key = self.append(key);
         let value = self.append(value);
@@ -69,8 +69,12 @@ impl Batch {
     pub fn extend(&mut self, other: &Self) {
         let start = self.append(|bytes| bytes.extend_from_slice(&other.bytes)).start;
         let moved = |range: &Range<usize>| range.start + start..range.end + start;
-        self.changes
-            .extend(other.changes.iter().map(|span| Span { key: moved(&span.key), value: span.value.as_ref().map(moved) }));
+        self.changes.extend(
+            other
+                .changes
+                .iter()
+                .map(|span| Span { key: moved(&span.key), value: span.value.as_ref().map(moved) }),
+        );
     }
 
     fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {
@@ -92,7 +96,9 @@ impl Batch {
 
     /// The key of each change, in order, with the size of its key and value.
     pub(crate) fn keys_and_sizes(&self) -> impl Iterator<Item = (&[u8], usize)> {
-        self.changes.iter().map(|Span { key, value }| (&self.bytes[key.clone()], value.as_ref().unwrap_or(key).end - key.start))
+        self.changes.iter().map(|Span { key, value }| {
+            (&self.bytes[key.clone()], value.as_ref().unwrap_or(key).end - key.start)
+        })
     }
 
     /// Removes all changes, but keeps the allocated memory.
@@ -128,8 +134,11 @@ mod tests {
         batch.put(b"a", b"");
         batch.delete(b"b");
         batch.put_with(|key| key.extend([b'c', b'c']), |value| value.extend(b"value"));
-        let expected =
-            [Change::Put { key: b"a", value: b"" }, Change::Delete { key: b"b" }, Change::Put { key: b"cc", value: b"value" }];
+        let expected = [
+            Change::Put { key: b"a", value: b"" },
+            Change::Delete { key: b"b" },
+            Change::Put { key: b"cc", value: b"value" },
+        ];
         assert!(batch.changes().eq(expected));
         assert_eq!((batch.len(), batch.size_bytes()), (3, 9));
         batch.extend(&batch.clone());

@@ -1,8 +1,10 @@
-//! The shared memory budget of the row caches in front of an engine. Each replica has a cache (`machine/row_cache.rs`), and
-//! a node may have a thousand replicas, of which few are read heavily. The caches therefore share one budget, and the least
-//! recently used cache is cleared first.
+//! The shared memory budget of the row caches in front of an engine. Each replica has a cache
+//! (`machine/row_cache.rs`), and a node may have a thousand replicas, of which few are read
+//! heavily. The caches therefore share one budget, and the least recently used cache is cleared
+//! first.
 //!
-//! The replicas' journals and their caches of deleted keys (`mvcc/hints.rs`) take further memory, in proportion to this budget.
+//! The replicas' journals and their caches of deleted keys (`mvcc/hints.rs`) take further memory,
+//! in proportion to this budget.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -24,7 +26,8 @@ pub trait Cache: Send + Sync {
     fn clear(&self);
 }
 
-/// A memory budget that several caches share. When it is exceeded, whole caches are cleared, least recently used first.
+/// A memory budget that several caches share. When it is exceeded, whole caches are cleared, least
+/// recently used first.
 pub struct CacheBudget {
     bytes_max: AtomicUsize,
     taken: AtomicUsize,
@@ -51,7 +54,10 @@ impl Default for CacheBudget {
 
 impl std::fmt::Debug for CacheBudget {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CacheBudget").field("bytes_max", &self.bytes_max).field("taken", &self.taken).finish_non_exhaustive()
+        f.debug_struct("CacheBudget")
+            .field("bytes_max", &self.bytes_max)
+            .field("taken", &self.taken)
+            .finish_non_exhaustive()
     }
 }
 
@@ -71,7 +77,8 @@ impl CacheBudget {
         }
     }
 
-    /// Changes the size of the budget. If the caches exceed the new size, they are cleared when one of them next grows.
+    /// Changes the size of the budget. If the caches exceed the new size, they are cleared when one
+    /// of them next grows.
     pub fn set_bytes_max(&self, bytes_max: usize) {
         self.bytes_max.store(bytes_max, Ordering::Relaxed);
     }
@@ -83,8 +90,8 @@ impl CacheBudget {
         caches.push(cache);
     }
 
-    /// Returns a logical time that advances in each round of eviction. A cache that was used after the last round has a higher
-    /// `last_use` than the others.
+    /// Returns a logical time that advances in each round of eviction. A cache that was used after
+    /// the last round has a higher `last_use` than the others.
     pub fn now(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
@@ -96,28 +103,34 @@ impl CacheBudget {
 
     /// Records that a cache's size has changed from `before` to `after` bytes.
     pub fn note(&self, before: usize, after: usize) {
-        // Use a single addition, which wraps if the cache shrank, so that no reader sees the cache counted twice.
+        // Use a single addition, which wraps if the cache shrank, so that no reader sees the cache
+        // counted twice.
         self.taken.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    /// Clears caches, least recently used first, until their total fits the budget. The caller must not hold any cache's
-    /// lock.
+    /// Clears caches, least recently used first, until their total fits the budget. The caller must
+    /// not hold any cache's lock.
     pub fn keep(&self) {
         let fits = || self.taken.load(Ordering::Relaxed) <= self.bytes_max.load(Ordering::Relaxed);
         if fits() {
             return;
         }
-        // If another thread holds this lock, it is already evicting, and will free enough for both threads.
+        // If another thread holds this lock, it is already evicting, and will free enough for both
+        // threads.
         let Some(caches) = self.caches.try_lock() else { return };
         self.now.fetch_add(1, Ordering::Relaxed);
-        let mut caches: Vec<(u64, Arc<dyn Cache>)> =
-            caches.iter().filter_map(Weak::upgrade).map(|cache| (cache.last_use(), cache)).collect();
+        let mut caches: Vec<(u64, Arc<dyn Cache>)> = caches
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|cache| (cache.last_use(), cache))
+            .collect();
         caches.sort_by_key(|(last_use, _)| *last_use);
         caches.into_iter().take_while(|_| !fits()).for_each(|(_, cache)| cache.clear());
     }
 
-    /// Takes ownership of a cache's discarded contents, of size `bytes`, and frees them later. Freeing is slow, and would delay
-    /// the caller. If too much is already waiting to be freed, the contents are freed at once.
+    /// Takes ownership of a cache's discarded contents, of size `bytes`, and frees them later.
+    /// Freeing is slow, and would delay the caller. If too much is already waiting to be freed, the
+    /// contents are freed at once.
     pub fn discard(&self, old: Box<dyn Any + Send>, bytes: usize) {
         let mut discarded = self.discarded.lock();
         if discarded.1 + bytes <= self.bytes_max.load(Ordering::Relaxed) {
@@ -128,7 +141,11 @@ impl CacheBudget {
 
     /// Keeps a chunk of a journal until newer chunks, of any replica, displace it.
     pub(crate) fn keep_journal_chunk(&self, chunk: Vec<u8>) -> Weak<Vec<u8>> {
-        let bytes_max = simulation::threshold("journal-bytes", self.bytes_max.load(Ordering::Relaxed) / 4, 1024);
+        let bytes_max = simulation::threshold(
+            "journal-bytes",
+            self.bytes_max.load(Ordering::Relaxed) / 4,
+            1024,
+        );
         let chunk = Arc::new(chunk);
         let kept = Arc::downgrade(&chunk);
 
@@ -150,7 +167,8 @@ impl CacheBudget {
 
     /// Returns whether the caches of deleted keys take more than `percent` of their share.
     pub(crate) fn gaps_exceed(&self, percent: usize) -> bool {
-        self.gap_bytes.load(Ordering::Relaxed) > self.bytes_max.load(Ordering::Relaxed) / 2 / 100 * percent
+        self.gap_bytes.load(Ordering::Relaxed)
+            > self.bytes_max.load(Ordering::Relaxed) / 2 / 100 * percent
     }
 
     /// Frees the cache contents that were passed to `discard`.
@@ -184,7 +202,8 @@ mod tests {
         let budget = Arc::new(CacheBudget::new(100));
         let caches = [(40, 3), (30, 1), (30, 2)].map(|(bytes, last_use)| {
             budget.note(0, bytes);
-            let cache = Arc::new(Fake { budget: Arc::clone(&budget), bytes: bytes.into(), last_use });
+            let cache =
+                Arc::new(Fake { budget: Arc::clone(&budget), bytes: bytes.into(), last_use });
             let weak = Arc::downgrade(&cache);
             budget.join(weak);
             cache

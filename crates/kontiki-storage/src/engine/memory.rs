@@ -1,6 +1,6 @@
-//! The in-memory engine: an ordered map that implements `Engine`, for tests and large-scale simulation. Its model of a
-//! power failure is harsher than a real disk: [`MemoryEngine::crash`] keeps an arbitrary prefix of the unflushed batches,
-//! chosen by a random number from the caller.
+//! The in-memory engine: an ordered map that implements `Engine`, for tests and large-scale
+//! simulation. Its model of a power failure is harsher than a real disk: [`MemoryEngine::crash`]
+//! keeps an arbitrary prefix of the unflushed batches, chosen by a random number from the caller.
 //!
 //! ```text
 //!   write ─► live map + list of unflushed batches        crash(coin): durable map + the first coin % (n + 1) batches
@@ -8,8 +8,8 @@
 //!   stage ─► rows of its own; install: flush, then ranges replaced in both maps under both locks
 //! ```
 //!
-//! As in RocksDB, the records that an installation replaces stay until a compaction finds no older view, and the compaction
-//! filter sees them.
+//! As in RocksDB, the records that an installation replaces stay until a compaction finds no older
+//! view, and the compaction filter sees them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,17 +24,21 @@ use parking_lot::{Mutex, RwLock};
 use super::horizons::Pin;
 use super::replaced::Spans;
 use super::stage::Ranges;
-use super::{Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Horizons, Part, Sample, Stage, View, garbage, tombstones};
+use super::{
+    Batch, CacheBudget, Change, Cursor, Engine, EngineStats, Horizons, Part, Sample, Stage, View,
+    garbage, tombstones,
+};
 use crate::schema;
 use crate::simulation;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// Above this many unflushed bytes, the oldest batches become durable automatically, as when a memtable fills up. This
-/// bounds the list of unflushed batches.
+/// Above this many unflushed bytes, the oldest batches become durable automatically, as when a
+/// memtable fills up. This bounds the list of unflushed batches.
 const UNFLUSHED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Stands for the value of a record that fails its checksum. It is recognised by its address, so no real value can equal it.
+/// Stands for the value of a record that fails its checksum. It is recognised by its address, so no
+/// real value can equal it.
 static ROTTEN: [u8; 1] = [0];
 /// The place that faults of such records name.
 const PLACE: &str = "the engine in memory";
@@ -46,9 +50,11 @@ struct Damage(Arc<Mutex<Option<Fault>>>);
 impl Damage {
     fn check(&self, value: Option<&Bytes>) -> Result<(), Fault> {
         match value {
-            Some(value) if value.len() == 1 && value.as_ptr() == ROTTEN.as_ptr() => {
-                Err(self.0.lock().get_or_insert_with(|| Fault::corrupt(PLACE, "a block fails its checksum")).clone())
-            }
+            Some(value) if value.len() == 1 && value.as_ptr() == ROTTEN.as_ptr() => Err(self
+                .0
+                .lock()
+                .get_or_insert_with(|| Fault::corrupt(PLACE, "a block fails its checksum"))
+                .clone()),
             _ => Ok(()),
         }
     }
@@ -70,7 +76,8 @@ pub struct MemoryEngine {
 /// The state that the engine shares with its staging areas.
 #[derive(Debug, Default)]
 struct Shared {
-    /// The state that reads see. It is copy-on-write: a write copies it only while a cursor holds it.
+    /// The state that reads see. It is copy-on-write: a write copies it only while a cursor holds
+    /// it.
     live: RwLock<Arc<Map>>,
     /// The state that survives a crash. Always locked before `live`.
     disk: Mutex<Disk>,
@@ -81,7 +88,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Disk {
     durable: Map,
-    /// The data records that installations have replaced, each with the number of the first view that does not see it.
+    /// The data records that installations have replaced, each with the number of the first view
+    /// that does not see it.
     replaced: BTreeMap<Bytes, (Bytes, u64)>,
     unflushed: std::collections::VecDeque<Batch>,
     unflushed_bytes: usize,
@@ -93,11 +101,18 @@ impl Shared {
     /// Lets compactions drop old versions again where no replaced record is left.
     fn narrow_replaced(&self) {
         let _no_installation = self.horizons.replacing();
-        let remain: Spans = self.disk.lock().replaced.keys().map(|key| (key.to_vec(), [key.as_ref(), &[0]].concat())).collect();
+        let remain: Spans = self
+            .disk
+            .lock()
+            .replaced
+            .keys()
+            .map(|key| (key.to_vec(), [key.as_ref(), &[0]].concat()))
+            .collect();
         self.horizons.replaced().narrow(&self.horizons.replaced().spans(), &remain);
     }
 
-    /// Runs the compaction filter over `[from, to)`, and removes the replaced records there that no view needs.
+    /// Runs the compaction filter over `[from, to)`, and removes the replaced records there that no
+    /// view needs.
     fn compact(&self, from: &[u8], to: &[u8]) {
         let mut disk = self.disk.lock();
         while disk.settle_one() {}
@@ -105,7 +120,10 @@ impl Shared {
         let inside = |key: &[u8]| key >= from && (to.is_empty() || key < to);
 
         let mut filter = self.horizons.filter();
-        let mut hidden = replaced.iter().filter(|(key, _)| inside(key) && !durable.contains_key(*key)).collect::<Vec<_>>();
+        let mut hidden = replaced
+            .iter()
+            .filter(|(key, _)| inside(key) && !durable.contains_key(*key))
+            .collect::<Vec<_>>();
         hidden.reverse();
         durable.retain(|key, record| {
             while let Some((key, (record, _))) = hidden.pop_if(|(earlier, _)| *earlier < key) {
@@ -140,7 +158,9 @@ impl Disk {
 fn apply(map: &mut Map, batch: &Batch) {
     for change in batch.changes() {
         match change {
-            Change::Put { key, value } => map.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+            Change::Put { key, value } => {
+                map.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
+            }
             Change::Delete { key } => map.remove(key),
         };
     }
@@ -152,8 +172,9 @@ impl MemoryEngine {
         Arc::new(Self::default())
     }
 
-    /// Simulates a power failure that keeps only the first `coin % (n + 1)` of the `n` unflushed batches. Returns the
-    /// number of batches lost. All users of the engine must have been dropped first.
+    /// Simulates a power failure that keeps only the first `coin % (n + 1)` of the `n` unflushed
+    /// batches. Returns the number of batches lost. All users of the engine must have been dropped
+    /// first.
     pub fn crash(&self, coin: u64) -> usize {
         let mut disk = self.shared.disk.lock();
         let kept = (coin % (disk.unflushed.len() as u64 + 1)) as usize;
@@ -168,32 +189,42 @@ impl MemoryEngine {
         lost
     }
 
-    /// Returns the engine as a new process would find it: with the durable data, but without in-memory state such as
-    /// announced horizons.
+    /// Returns the engine as a new process would find it: with the durable data, but without
+    /// in-memory state such as announced horizons.
     pub fn reopened(&self) -> Arc<Self> {
         let old = self.shared.disk.lock();
         let durable = old.durable.clone();
-        let replaced = old.replaced.iter().map(|(key, (record, _))| (key.clone(), (record.clone(), 0))).collect();
+        let replaced = old
+            .replaced
+            .iter()
+            .map(|(key, (record, _))| (key.clone(), (record.clone(), 0)))
+            .collect();
         drop(old);
 
         let live = RwLock::new(Arc::new(durable.clone()));
         let disk = Mutex::new(Disk { durable, replaced, ..Disk::default() });
         let damage = Damage(Arc::new(Mutex::new(self.damage())));
-        Arc::new(Self { shared: Arc::new(Shared { live, disk, damage, ..Shared::default() }), ..Self::default() })
+        Arc::new(Self {
+            shared: Arc::new(Shared { live, disk, damage, ..Shared::default() }),
+            ..Self::default()
+        })
     }
 
-    /// Flushes, and then makes every read of the records that end with `tail` fail as a checksum would. Returns their number.
+    /// Flushes, and then makes every read of the records that end with `tail` fail as a checksum
+    /// would. Returns their number.
     pub fn rot(&self, tail: &[u8]) -> usize {
         let mut disk = self.shared.disk.lock();
         while disk.settle_one() {}
-        let mut rotten: Vec<_> = disk.durable.values_mut().filter(|value| value.ends_with(tail)).collect();
+        let mut rotten: Vec<_> =
+            disk.durable.values_mut().filter(|value| value.ends_with(tail)).collect();
         rotten.iter_mut().for_each(|value| **value = Bytes::from_static(&ROTTEN));
         let count = rotten.len();
         *self.shared.live.write() = Arc::new(disk.durable.clone());
         count
     }
 
-    /// Makes the next write or flush fail with an I/O error of this kind, without changing anything.
+    /// Makes the next write or flush fail with an I/O error of this kind, without changing
+    /// anything.
     pub fn fail_next(&self, kind: io::ErrorKind) {
         self.shared.disk.lock().fail_next = Some(kind);
     }
@@ -203,7 +234,8 @@ impl MemoryEngine {
         self.shared.disk.lock().fail_next = None;
     }
 
-    /// Sets whether the engine pretends that nothing is cached, so that every read counts as a read of the disk.
+    /// Sets whether the engine pretends that nothing is cached, so that every read counts as a read
+    /// of the disk.
     pub fn set_cold(&self, is_cold: bool) {
         self.is_cold.store(is_cold, Ordering::Relaxed);
     }
@@ -278,7 +310,12 @@ impl Engine for MemoryEngine {
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        Ok(Box::new(MemoryCursor::new(Arc::clone(&self.shared.live.read()), &self.shared.damage, from, to)))
+        Ok(Box::new(MemoryCursor::new(
+            Arc::clone(&self.shared.live.read()),
+            &self.shared.damage,
+            from,
+            to,
+        )))
     }
 
     fn view(&self) -> Arc<dyn View> {
@@ -308,7 +345,8 @@ impl Engine for MemoryEngine {
         let disk = self.shared.disk.lock();
         let inside = disk.durable.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
         let inside = inside.take_while(|(key, _)| to.is_empty() || key.as_ref() < to);
-        let records: Vec<_> = inside.map(|(key, value)| (key.to_vec(), (key.len() + value.len()) as u64)).collect();
+        let records: Vec<_> =
+            inside.map(|(key, value)| (key.to_vec(), (key.len() + value.len()) as u64)).collect();
         Ok(garbage::divide(from, to, &records, part_bytes))
     }
 
@@ -320,7 +358,12 @@ impl Engine for MemoryEngine {
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault> {
         self.flush()?;
         tombstones::sweep(self, from, to)?;
-        self.shared.horizons.replaced().compact(from, to, || self.shared.narrow_replaced(), || self.shared.compact(from, to));
+        self.shared.horizons.replaced().compact(
+            from,
+            to,
+            || self.shared.narrow_replaced(),
+            || self.shared.compact(from, to),
+        );
         Ok(())
     }
 
@@ -342,8 +385,9 @@ impl Engine for MemoryEngine {
 struct MemoryView {
     map: Arc<Map>,
     damage: Damage,
-    /// Holds back the GC horizons. This snapshot does not need the protection, because compactions cannot change its copy of the
-    /// map. But RocksDB's snapshots do, and both engines must drop the same records.
+    /// Holds back the GC horizons. This snapshot does not need the protection, because compactions
+    /// cannot change its copy of the map. But RocksDB's snapshots do, and both engines must drop
+    /// the same records.
     _horizons: Pin,
 }
 
@@ -388,7 +432,8 @@ impl Stage for MemoryStage {
         let next_view = shared.horizons.view_numbers().end;
         for (from, to) in &ranges {
             let range = (Bound::Included(from.as_slice()), Bound::Excluded(to.as_slice()));
-            let gone: Vec<Bytes> = disk.durable.range::<[u8], _>(range).map(|(key, _)| key.clone()).collect();
+            let gone: Vec<Bytes> =
+                disk.durable.range::<[u8], _>(range).map(|(key, _)| key.clone()).collect();
             for key in gone {
                 if let Some(record) = disk.durable.remove(&key).filter(|_| schema::is_data(&key)) {
                     disk.replaced.insert(key, (record, next_view));
@@ -430,7 +475,9 @@ impl<'a> MemoryCursor<'a> {
 
     fn backward(&mut self, to: Bound<&[u8]>) {
         let found = self.map.range::<[u8], _>((Bound::Unbounded, to)).next_back();
-        self.at = found.filter(|(key, _)| key.as_ref() >= self.from.as_slice()).map(|(key, value)| (key.clone(), value.clone()));
+        self.at = found
+            .filter(|(key, _)| key.as_ref() >= self.from.as_slice())
+            .map(|(key, value)| (key.clone(), value.clone()));
     }
 }
 
@@ -443,7 +490,11 @@ impl Cursor for MemoryCursor<'_> {
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), Fault> {
         let to = self.to.clone();
-        let bound = if to.is_empty() || key < to.as_slice() { Bound::Included(key) } else { Bound::Excluded(to.as_slice()) };
+        let bound = if to.is_empty() || key < to.as_slice() {
+            Bound::Included(key)
+        } else {
+            Bound::Excluded(to.as_slice())
+        };
         self.backward(bound);
         self.check()
     }

@@ -1,9 +1,10 @@
 //! Keeps the records of a replaced range from deciding what a compaction drops.
 //!
-//! An installation replaces a range with a range tombstone, which hides the old records from reads but leaves them on disk.
-//! RocksDB shows them to the compaction filter, mixed with the live ones. If they belong to another history, such as that of a
-//! diverged replica, one of them can pass for a newer version of a live key. Conversely, a live record can pass for a newer
-//! version of one that an older view still reads.
+//! An installation replaces a range with a range tombstone, which hides the old records from reads
+//! but leaves them on disk. RocksDB shows them to the compaction filter, mixed with the live ones.
+//! If they belong to another history, such as that of a diverged replica, one of them can pass for
+//! a newer version of a live key. Conversely, a live record can pass for a newer version of one
+//! that an older view still reads.
 //!
 //! ```text
 //!   open ─────── all data ────────┐
@@ -11,12 +12,12 @@
 //!   the tables' range tombstones ──── narrow ───┘
 //! ```
 //!
-//! So the filter drops nothing where a range tombstone may exist. RocksDB keeps a range tombstone for as long as a record that it
-//! covers exists, or a view that is older than it. A compaction that removes the tombstone thus leaves the obsolete versions to
-//! the next one.
+//! So the filter drops nothing where a range tombstone may exist. RocksDB keeps a range tombstone
+//! for as long as a record that it covers exists, or a view that is older than it. A compaction
+//! that removes the tombstone thus leaves the obsolete versions to the next one.
 //!
-//! **Invariant:** the spans cover every range tombstone in the data. They are derived from the tables and not stored, so this holds
-//! after a crash, and for the tables of every release.
+//! **Invariant:** the spans cover every range tombstone in the data. They are derived from the
+//! tables and not stored, so this holds after a crash, and for the tables of every release.
 
 use std::sync::Arc;
 
@@ -60,7 +61,8 @@ impl Spans {
     /// Returns the parts that lie in `[from, to)`. An empty `to` means no upper bound.
     pub(super) fn within(&self, from: &[u8], to: &[u8]) -> Self {
         let first = self.0.partition_point(|(_, end)| end.as_slice() <= from);
-        let overlapping = self.0[first..].iter().take_while(|(start, _)| to.is_empty() || start.as_slice() < to);
+        let overlapping =
+            self.0[first..].iter().take_while(|(start, _)| to.is_empty() || start.as_slice() < to);
         let clip = |(start, end): &Bounds| {
             let end = if to.is_empty() { end.as_slice() } else { end.as_slice().min(to) };
             (start.as_slice().max(from).to_vec(), end.to_vec())
@@ -78,7 +80,8 @@ impl Spans {
     }
 }
 
-/// The spans of an engine's data that may hold replaced records. Until the tables have been examined, that is all data.
+/// The spans of an engine's data that may hold replaced records. Until the tables have been
+/// examined, that is all data.
 #[derive(Debug)]
 pub(super) struct Replaced(Mutex<Arc<Spans>>);
 
@@ -105,8 +108,9 @@ impl Replaced {
         *self.0.lock() = Arc::new(Spans::all_data());
     }
 
-    /// Keeps only the spans in which range tombstones `remain`. The caller has read `before` and listed the tables while no
-    /// installation was in progress. If one has begun since, the list lacks its tables, and nothing changes.
+    /// Keeps only the spans in which range tombstones `remain`. The caller has read `before` and
+    /// listed the tables while no installation was in progress. If one has begun since, the list
+    /// lacks its tables, and nothing changes.
     pub(super) fn narrow(&self, before: &Arc<Spans>, remain: &Spans) {
         let narrowed = before.intersection(remain);
         let mut spans = self.0.lock();
@@ -115,7 +119,8 @@ impl Replaced {
         }
     }
 
-    /// Compacts `[from, to)` with `pass`, and once more if that has removed range tombstones there. `narrow` examines the tables.
+    /// Compacts `[from, to)` with `pass`, and once more if that has removed range tombstones there.
+    /// `narrow` examines the tables.
     pub(super) fn compact(&self, from: &[u8], to: &[u8], narrow: impl Fn(), pass: impl Fn()) {
         narrow();
         let before = self.spans().within(from, to);
@@ -144,7 +149,10 @@ mod tests {
     fn spans_are_a_set_of_keys() {
         let set = spans(&[(6, 8), (1, 3), (3, 4), (2, 3), (5, 5)]);
         assert_eq!(set.0, ranges(&[(1, 4), (6, 8)]));
-        assert_eq!(Vec::from_iter((0..9).filter(|key| set.contains(&[0x10, *key]))), [1, 2, 3, 6, 7]);
+        assert_eq!(
+            Vec::from_iter((0..9).filter(|key| set.contains(&[0x10, *key]))),
+            [1, 2, 3, 6, 7]
+        );
         assert_eq!(set.within(&[0x10, 2], b""), spans(&[(2, 4), (6, 8)]));
         assert_eq!(set.intersection(&spans(&[(0, 1), (3, 7)])), spans(&[(3, 4), (6, 7)]));
     }

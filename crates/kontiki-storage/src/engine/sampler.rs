@@ -1,4 +1,5 @@
-//! Draws a random sample of a key range, at positions weighted by stored bytes. Sizes, split keys and garbage all come from it.
+//! Draws a random sample of a key range, at positions weighted by stored bytes. Sizes, split keys
+//! and garbage all come from it.
 //!
 //! ```text
 //!   range    ├───────────────────────────────────┤   bisected by the sizes in the tables' indexes
@@ -6,8 +7,9 @@
 //!   cells       ├┤        ├┤   ├┤             ├┤     the caller reads these completely
 //! ```
 //!
-//! What a cell holds, divided by the probability of drawing it, is an unbiased estimate for its stratum (the Horvitz-Thompson
-//! estimator). The indexes know sizes only in whole compressed blocks, but that adds only variance, which the sample measures.
+//! What a cell holds, divided by the probability of drawing it, is an unbiased estimate for its
+//! stratum (the Horvitz-Thompson estimator). The indexes know sizes only in whole compressed
+//! blocks, but that adds only variance, which the sample measures.
 
 use std::io;
 
@@ -18,18 +20,21 @@ use crate::schema;
 
 /// A slice with at most this many bytes in table files is not bisected.
 const CELL_BYTES: u64 = 32 * 1024;
-/// If each of [`PROBES`] cells holds more than this uncompressed, cells are made up to [`SHRINKAGE_MAX`] times smaller.
+/// If each of [`PROBES`] cells holds more than this uncompressed, cells are made up to
+/// [`SHRINKAGE_MAX`] times smaller.
 const CELL_READ_BYTES: u64 = 64 * 1024;
 const PROBES: usize = 3;
 const SHRINKAGE_MAX: u64 = 16;
-/// Keys such as `ab`, `aab` and `aaab` need one bisection each, so these limit the strata for each requested draw, and the
-/// bisections within a stratum.
+/// Keys such as `ab`, `aab` and `aaab` need one bisection each, so these limit the strata for each
+/// requested draw, and the bisections within a stratum.
 const STRATA_PER_DRAW_MAX: u64 = 16;
 const DEPTH_MAX: usize = 256;
-/// The fixed costs of a seek and of a step, expressed as the number of bytes that take as long to read.
+/// The fixed costs of a seek and of a step, expressed as the number of bytes that take as long to
+/// read.
 pub(crate) const SEEK_EFFORT_BYTES: u64 = 8 * 1024;
 pub(crate) const RECORD_EFFORT_BYTES: u64 = 256;
-/// A long scan opens a new cursor after this many bytes, because a cursor keeps compacted table files on the disk.
+/// A long scan opens a new cursor after this many bytes, because a cursor keeps compacted table
+/// files on the disk.
 pub(crate) const PAGE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// What a bisection keeps together.
@@ -64,8 +69,8 @@ impl Draw {
     }
 }
 
-/// Returns the standard error of the sum of `scaled`, which has one result of [`Draw::scale`] for each draw. Differences between
-/// strata count as error too, so the result tends to be too high.
+/// Returns the standard error of the sum of `scaled`, which has one result of [`Draw::scale`] for
+/// each draw. Differences between strata count as error too, so the result tends to be too high.
 pub(crate) fn standard_error(draws: &[Draw], scaled: &[u64]) -> u64 {
     let sampled = || draws.iter().zip(scaled).filter(|(draw, _)| draw.probability < 1.0);
     let table_bytes: u64 = sampled().map(|(draw, _)| draw.stratum.table_bytes).sum();
@@ -78,7 +83,8 @@ pub(crate) fn standard_error(draws: &[Draw], scaled: &[u64]) -> u64 {
     sampled().map(variance).sum::<f64>().sqrt() as u64
 }
 
-/// The source of samples for one measurement. The same seed and the same tables give the same samples.
+/// The source of samples for one measurement. The same seed and the same tables give the same
+/// samples.
 pub(crate) struct Sampler<'a> {
     engine: &'a dyn Engine,
     unit: Unit,
@@ -90,11 +96,17 @@ pub(crate) struct Sampler<'a> {
 }
 
 impl<'a> Sampler<'a> {
-    pub(crate) fn new(engine: &'a dyn Engine, unit: Unit, seed: u64, is_cancelled: &'a dyn Fn() -> bool) -> Self {
+    pub(crate) fn new(
+        engine: &'a dyn Engine,
+        unit: Unit,
+        seed: u64,
+        is_cancelled: &'a dyn Fn() -> bool,
+    ) -> Self {
         Self { engine, unit, random: seed, cell_bytes: CELL_BYTES, is_cancelled, effort_bytes: 0 }
     }
 
-    /// Calls `read` with a new cursor over `[from, to)` that bypasses the block cache. Fails if the measurement is cancelled.
+    /// Calls `read` with a new cursor over `[from, to)` that bypasses the block cache. Fails if the
+    /// measurement is cancelled.
     pub(crate) fn read<T>(
         &self,
         from: &[u8],
@@ -109,10 +121,13 @@ impl<'a> Sampler<'a> {
         read(cursor.as_mut())
     }
 
-    /// Divides `[from, to)` into strata of at most `1 / count` of its bytes in table files, where the keys allow it, and draws a
-    /// cell from each. The strata are in key order, and each starts at an existing unit.
+    /// Divides `[from, to)` into strata of at most `1 / count` of its bytes in table files, where
+    /// the keys allow it, and draws a cell from each. The strata are in key order, and each starts
+    /// at an existing unit.
     pub(crate) fn draw(&mut self, from: &[u8], to: &[u8], count: u64) -> Result<Vec<Draw>, Fault> {
-        let Some((from, _)) = self.find(from, to, |cursor| cursor.seek(from))? else { return Ok(Vec::new()) };
+        let Some((from, _)) = self.find(from, to, |cursor| cursor.seek(from))? else {
+            return Ok(Vec::new());
+        };
         let table_bytes = self.engine.table_bytes(&from, to)?;
         let whole = Slice { from, to: to.to_vec(), table_bytes, last: None };
         self.fit_cells(&whole)?;
@@ -133,7 +148,8 @@ impl<'a> Sampler<'a> {
         Ok(draws)
     }
 
-    /// Chooses the size of cells, so that data that compresses well does not make a sample expensive.
+    /// Chooses the size of cells, so that data that compresses well does not make a sample
+    /// expensive.
     fn fit_cells(&mut self, whole: &Slice) -> Result<(), Fault> {
         self.cell_bytes = CELL_BYTES;
         let mut shrinkage = SHRINKAGE_MAX;
@@ -175,8 +191,9 @@ impl<'a> Sampler<'a> {
         Ok(draw)
     }
 
-    /// Cuts a slice midway between its first and last unit, judged by the first byte in which they differ. Returns the halves and
-    /// the left one's share of the weight, or `None` if the slice is small or has only one unit.
+    /// Cuts a slice midway between its first and last unit, judged by the first byte in which they
+    /// differ. Returns the halves and the left one's share of the weight, or `None` if the slice is
+    /// small or has only one unit.
     fn bisect(&mut self, slice: &Slice) -> Result<Option<(Slice, Slice, f64)>, Fault> {
         let Slice { from, to, table_bytes, .. } = slice;
         if *table_bytes <= self.cell_bytes {
@@ -186,20 +203,37 @@ impl<'a> Sampler<'a> {
             Some(last) => last.clone(),
             None => self.find(from, to, |cursor| cursor.seek_for_prev(to))?.unwrap_or_default().0,
         };
-        let Some(at) = from.iter().zip(&last).position(|(first, last)| first != last) else { return Ok(None) };
+        let Some(at) = from.iter().zip(&last).position(|(first, last)| first != last) else {
+            return Ok(None);
+        };
         let mut middle = last[..=at].to_vec();
         middle[at] -= last[at].saturating_sub(from[at]) / 2;
-        let Some((split_key, split_key_bytes)) = self.find(from, to, |cursor| cursor.seek(&middle))? else { return Ok(None) };
+        let Some((split_key, split_key_bytes)) =
+            self.find(from, to, |cursor| cursor.seek(&middle))?
+        else {
+            return Ok(None);
+        };
 
-        // The index may count a block on the wrong side of the cut, so each half weighs at least a part of one. A block holds a
-        // whole record, which is assumed to compress as much as the cells have shrunk.
+        // The index may count a block on the wrong side of the cut, so each half weighs at least a
+        // part of one. A block holds a whole record, which is assumed to compress as much as the
+        // cells have shrunk.
         let block_bytes = split_key_bytes * self.cell_bytes / CELL_BYTES;
         let doubt_bytes = (block_bytes / 4).min(table_bytes / 4).max(self.cell_bytes / 32);
         let left_bytes = self.engine.table_bytes(from, &split_key)?.min(*table_bytes);
         let left_weight = left_bytes.clamp(doubt_bytes, table_bytes - doubt_bytes);
 
-        let left = Slice { from: from.clone(), to: split_key.clone(), table_bytes: left_bytes, last: None };
-        let right = Slice { from: split_key, to: to.clone(), table_bytes: table_bytes - left_bytes, last: Some(last) };
+        let left = Slice {
+            from: from.clone(),
+            to: split_key.clone(),
+            table_bytes: left_bytes,
+            last: None,
+        };
+        let right = Slice {
+            from: split_key,
+            to: to.clone(),
+            table_bytes: table_bytes - left_bytes,
+            last: Some(last),
+        };
         Ok(Some((left, right, left_weight as f64 / *table_bytes as f64)))
     }
 

@@ -1,4 +1,5 @@
-//! Enforces the rules of staging for both engines: ranges must not overlap, and the rows of each range must be in order.
+//! Enforces the rules of staging for both engines: ranges must not overlap, and the rows of each
+//! range must be in order.
 
 use kontiki_types::Fault;
 
@@ -22,7 +23,10 @@ impl Ranges {
         if from.is_empty() || from >= to {
             return Err(refused(
                 from,
-                &format!("a range of a stage ends behind its start, and this one ends at {}", schema::place(to)),
+                &format!(
+                    "a range of a stage ends behind its start, and this one ends at {}",
+                    schema::place(to)
+                ),
             ));
         }
         if let Some((_, end)) = self.begun.last_mut().filter(|(_, end)| end == from) {
@@ -36,12 +40,20 @@ impl Ranges {
 
     /// Checks and records the next key of the last range.
     pub(super) fn admit(&mut self, key: &[u8]) -> Result<(), Fault> {
-        let Some((from, to)) = self.begun.last() else { return Err(refused(key, "no range was begun for it")) };
+        let Some((from, to)) = self.begun.last() else {
+            return Err(refused(key, "no range was begun for it"));
+        };
         if key < from.as_slice() || key >= to.as_slice() {
             return Err(refused(key, "it lies outside of the range that was begun for it"));
         }
         if key <= self.last_key.as_slice() {
-            return Err(refused(key, &format!("it does not come after the one before, {}", schema::place(&self.last_key))));
+            return Err(refused(
+                key,
+                &format!(
+                    "it does not come after the one before, {}",
+                    schema::place(&self.last_key)
+                ),
+            ));
         }
         key.clone_into(&mut self.last_key);
         Ok(())

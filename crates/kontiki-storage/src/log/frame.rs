@@ -1,9 +1,10 @@
-//! Frames: the units that `write` appends to a segment, each with one `pwrite`. A checksum distinguishes a complete frame
-//! from a torn one.
+//! Frames: the units that `write` appends to a segment, each with one `pwrite`. A checksum
+//! distinguishes a complete frame from a torn one.
 //!
 //! ```text
 //!   offset  bytes
-//!        0      4   CRC-32 (IEEE) of: the segment's id (8 bytes), bytes 4..24 of this header, the body
+//!        0      4   CRC-32 (IEEE) of: the segment's id (8 bytes), bytes 4..24 of this header, the
+//!                   body
 //!        4      4   length of the body
 //!        8      8   sequence: the frame's number, counted through the whole log from 1
 //!       16      8   synced: when this frame was written, all frames up to this number were durable
@@ -13,9 +14,10 @@
 //!
 //! The checksum covers the segment's id, so stale bytes in a recycled segment never validate.
 //!
-//! `synced` distinguishes corruption from a torn write. Frames written since the last fsync may survive a power failure in any
-//! combination, each complete, torn or missing. So an invalid frame followed by valid ones may be a torn write. But if a later
-//! valid frame says that the invalid one was already durable, the invalid frame's bytes have changed since, which is corruption.
+//! `synced` distinguishes corruption from a torn write. Frames written since the last fsync may
+//! survive a power failure in any combination, each complete, torn or missing. So an invalid frame
+//! followed by valid ones may be a torn write. But if a later valid frame says that the invalid one
+//! was already durable, the invalid frame's bytes have changed since, which is corruption.
 
 use super::record::{Cursor, Record};
 
@@ -37,7 +39,12 @@ impl FrameHeader {
     /// Parses the header without validating it. Returns `None` if there are too few bytes.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut cursor = Cursor(bytes);
-        Some(Self { crc: cursor.u32()?, length: cursor.u32()?, sequence: cursor.u64()?, synced: cursor.u64()? })
+        Some(Self {
+            crc: cursor.u32()?,
+            length: cursor.u32()?,
+            sequence: cursor.u64()?,
+            synced: cursor.u64()?,
+        })
     }
 
     /// Returns the size of the frame in the segment, in bytes, including its padding.
@@ -71,15 +78,16 @@ pub(crate) fn align(bytes: u64) -> u64 {
     bytes.next_multiple_of(FRAME_ALIGN)
 }
 
-/// Builds frames in a reusable buffer. Each payload is copied once, from its record into the buffer.
+/// Builds frames in a reusable buffer. Each payload is copied once, from its record into the
+/// buffer.
 #[derive(Default)]
 pub(crate) struct FrameBuffer {
     bytes: Vec<u8>,
 }
 
 impl FrameBuffer {
-    /// Starts a frame with as many records as fit in `body_bytes_max`, but at least one. Returns the number of records
-    /// taken.
+    /// Starts a frame with as many records as fit in `body_bytes_max`, but at least one. Returns
+    /// the number of records taken.
     pub(crate) fn fill(&mut self, records: &[Record], body_bytes_max: usize) -> usize {
         self.bytes.clear();
         self.bytes.resize(FRAME_HEADER_BYTES, 0);
@@ -107,7 +115,8 @@ impl FrameBuffer {
         align(self.bytes.len() as u64)
     }
 
-    /// Completes the frame with its header and padding, and returns its bytes. Call it once per fill.
+    /// Completes the frame with its header and padding, and returns its bytes. Call it once per
+    /// fill.
     pub(crate) fn finish(&mut self, segment: u64, sequence: u64, synced: u64) -> &[u8] {
         let body = self.bytes.get(FRAME_HEADER_BYTES..).unwrap_or_default();
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -136,7 +145,10 @@ mod tests {
         let mut frame = FrameBuffer::default();
         assert_eq!(frame.fill(&[vote(9)], 1 << 20), 1);
         let hex = hex::encode(frame.finish(2, 7, 6));
-        assert_eq!(hex, "5acf0a7e0e0000000700000000000000060000000000000004030000000000000001000000090000");
+        assert_eq!(
+            hex,
+            "5acf0a7e0e0000000700000000000000060000000000000004030000000000000001000000090000"
+        );
     }
 
     #[test]
@@ -147,7 +159,9 @@ mod tests {
         let valid = |bytes: &[u8], segment| {
             let header = FrameHeader::parse(bytes).expect("long enough");
             let end = FRAME_HEADER_BYTES + header.length as usize;
-            bytes.get(FRAME_HEADER_BYTES..end).is_some_and(|body| header.sum(segment, body) == header.crc)
+            bytes
+                .get(FRAME_HEADER_BYTES..end)
+                .is_some_and(|body| header.sum(segment, body) == header.crc)
         };
         assert!(valid(&bytes, 2));
         assert!(!valid(&bytes, 3));

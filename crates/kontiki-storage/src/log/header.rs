@@ -1,6 +1,6 @@
-//! The header of a segment. It identifies the file, records where the previous segment ends, and holds every Raft group's hard
-//! state as of the start of the segment. So an old segment never has to be kept just for a vote or a purge point (the last purged
-//! index).
+//! The header of a segment. It identifies the file, records where the previous segment ends, and
+//! holds every Raft group's hard state as of the start of the segment. So an old segment never has
+//! to be kept just for a vote or a purge point (the last purged index).
 //!
 //! ```text
 //!   offset  bytes
@@ -12,7 +12,8 @@
 //!       24      8   size of this file: a shorter one was truncated
 //!       32      8   id of the oldest segment that the log still needed
 //!       40      8   id of the previous segment (which need not exist if this one is the oldest)
-//!       48      8   end of the previous segment: valid, durable frames up to this offset, and none after it
+//!       48      8   end of the previous segment: valid, durable frames up to this offset, and none
+//!                   after it
 //!       56      8   sequence of the first frame of this segment
 //!       64      8   number of groups
 //!       72     16   id of the store (data directory) whose log this is
@@ -22,8 +23,8 @@
 //!   flags: 1 has a vote, 2 has a commit point, 4 has a purge point, 8 `next` is known
 //! ```
 //!
-//! A header is durable before its file gets its final name. So an invalid header always means corruption, even in the
-//! newest segment.
+//! A header is durable before its file gets its final name. So an invalid header always means
+//! corruption, even in the newest segment.
 
 use bytes::Bytes;
 use kontiki_types::{Fault, PartitionId, StoreId};
@@ -37,9 +38,11 @@ pub(crate) const FORMAT: u8 = 2;
 /// The size of the fixed part of the header, which precedes the groups.
 const FIXED_BYTES: u32 = 88;
 const MAGIC: &[u8; 7] = b"KTKLOG\n";
-/// The size of the header's start, up to and including the length field. That field says how much more to read.
+/// The size of the header's start, up to and including the length field. That field says how much
+/// more to read.
 pub(crate) const PREFIX_BYTES: usize = 16;
-/// A longer header is treated as corrupt. A header for 1024 groups with the largest hard states is smaller than this.
+/// A longer header is treated as corrupt. A header for 1024 groups with the largest hard states is
+/// smaller than this.
 const HEADER_BYTES_MAX: u32 = 64 * 1024 * 1024;
 
 /// No log reaches this many segments or frames, and counting on from here cannot overflow.
@@ -69,7 +72,15 @@ impl Header {
         out.extend_from_slice(MAGIC);
         out.resize(PREFIX_BYTES, 0);
         let count = self.groups.len() as u64;
-        for number in [self.id, self.size, self.oldest, self.previous, self.previous_end, self.first_sequence, count] {
+        for number in [
+            self.id,
+            self.size,
+            self.oldest,
+            self.previous,
+            self.previous_end,
+            self.first_sequence,
+            count,
+        ] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&self.store.0);
@@ -85,12 +96,18 @@ impl Header {
         out
     }
 
-    /// Returns the header's length, given its first `PREFIX_BYTES`. If the file is not a segment, the error says why.
+    /// Returns the header's length, given its first `PREFIX_BYTES`. If the file is not a segment,
+    /// the error says why.
     pub(crate) fn length(place: &str, prefix: &[u8]) -> Result<u64, Fault> {
-        let (Some((format, rest)), true) = (prefix.split_first(), prefix.len() >= PREFIX_BYTES) else {
+        let (Some((format, rest)), true) = (prefix.split_first(), prefix.len() >= PREFIX_BYTES)
+        else {
             return Err(Fault::corrupt(
                 format!("{place} at byte 0"),
-                format!("it has {} bytes and was truncated inside its header; {}", prefix.len(), super::ADVICE),
+                format!(
+                    "it has {} bytes and was truncated inside its header; {}",
+                    prefix.len(),
+                    super::ADVICE
+                ),
             ));
         };
 
@@ -99,24 +116,34 @@ impl Header {
             return Err(Fault::corrupt(
                 format!("{place} at byte 0"),
                 format!(
-                    "it starts with `{found}`, which is not a segment of a Kontiki raft log; if the file does not belong here, \
-                     move it away; if it does, {}",
+                    "it starts with `{found}`, which is not a segment of a Kontiki raft log; if \
+                     the file does not belong here, move it away; if it does, {}",
                     super::ADVICE
                 ),
             ));
         }
 
         if *format != FORMAT {
-            let advice =
-                "it was written by another version of Kontiki: start that version (or a newer one) on this directory".to_owned();
-            return Err(Fault::Format { place: place.to_owned(), found: *format, known: FORMAT, advice });
+            let advice = "it was written by another version of Kontiki: start that version (or a \
+                          newer one) on this directory"
+                .to_owned();
+            return Err(Fault::Format {
+                place: place.to_owned(),
+                found: *format,
+                known: FORMAT,
+                advice,
+            });
         }
 
         let length = Cursor(prefix.get(12..).unwrap_or_default()).u32().unwrap_or_default();
         if !(FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length) || !length.is_multiple_of(8) {
             return Err(Fault::corrupt(
                 format!("{place} at byte 12"),
-                format!("the header's length is {length}, it is {FIXED_BYTES} or more and a multiple of 8; {}", super::ADVICE),
+                format!(
+                    "the header's length is {length}, it is {FIXED_BYTES} or more and a multiple \
+                     of 8; {}",
+                    super::ADVICE
+                ),
             ));
         }
         Ok(u64::from(length))
@@ -125,16 +152,24 @@ impl Header {
     /// Decodes a whole header; [`Header::length`] says how long it is.
     pub(crate) fn decode(place: &str, bytes: &[u8]) -> Result<Self, Fault> {
         let length = Self::length(place, bytes.get(..PREFIX_BYTES).unwrap_or(bytes))?;
-        let bad = |detail: String| Fault::corrupt(format!("{place} at byte 8"), format!("{detail}; {}", super::ADVICE));
+        let bad = |detail: String| {
+            Fault::corrupt(format!("{place} at byte 8"), format!("{detail}; {}", super::ADVICE))
+        };
         if (bytes.len() as u64) < length {
-            return Err(bad(format!("the header has {length} bytes, but the file ends after {}: it was truncated", bytes.len())));
+            return Err(bad(format!(
+                "the header has {length} bytes, but the file ends after {}: it was truncated",
+                bytes.len()
+            )));
         }
         let stored = Cursor(bytes.get(8..).unwrap_or_default()).u32().unwrap_or_default();
         let computed = sum(bytes);
         if stored != computed {
-            return Err(bad(format!("the header's CRC-32 is {stored:08x}, its bytes give {computed:08x}")));
+            return Err(bad(format!(
+                "the header's CRC-32 is {stored:08x}, its bytes give {computed:08x}"
+            )));
         }
-        Self::parse(bytes).ok_or_else(|| bad("the header's CRC-32 is right, but it does not parse".to_owned()))
+        Self::parse(bytes)
+            .ok_or_else(|| bad("the header's CRC-32 is right, but it does not parse".to_owned()))
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {
@@ -164,7 +199,9 @@ impl Header {
     fn is_possible(&self) -> bool {
         let is_count = |number| (1..COUNT_MAX).contains(&number);
         let is_ordered = |bounds: Bounds| bounds.first <= bounds.next.unwrap_or_default();
-        is_count(self.id) && is_count(self.first_sequence) && self.groups.iter().all(|(_, state)| is_ordered(state.bounds))
+        is_count(self.id)
+            && is_count(self.first_sequence)
+            && self.groups.iter().all(|(_, state)| is_ordered(state.bounds))
     }
 }
 
@@ -198,7 +235,10 @@ fn put_group(out: &mut Vec<u8>, group: PartitionId, state: &HardState) {
 fn take_group(cursor: &mut Cursor<'_>) -> Option<(PartitionId, HardState)> {
     let group = PartitionId(cursor.u64()?);
     let flags = cursor.u8()?;
-    let mut state = HardState { bounds: Bounds { first: cursor.u64()?, ..Bounds::default() }, ..HardState::default() };
+    let mut state = HardState {
+        bounds: Bounds { first: cursor.u64()?, ..Bounds::default() },
+        ..HardState::default()
+    };
     let next = cursor.u64()?;
     state.bounds.next = (flags & HAS_NEXT != 0).then_some(next);
     if flags & HAS_VOTE != 0 {
@@ -267,9 +307,11 @@ mod tests {
     fn numbers_that_no_log_writes_are_refused_despite_their_checksum() {
         let bounds = Bounds { first: 9, next: Some(5), purged: None };
         let groups = vec![(PartitionId(1), HardState { bounds, ..HardState::default() })];
-        for impossible in
-            [Header { first_sequence: 0, ..header() }, Header { id: u64::MAX, ..header() }, Header { groups, ..header() }]
-        {
+        for impossible in [
+            Header { first_sequence: 0, ..header() },
+            Header { id: u64::MAX, ..header() },
+            Header { groups, ..header() },
+        ] {
             assert!(Header::decode("x", &impossible.encode()).is_err(), "{impossible:?}");
         }
     }

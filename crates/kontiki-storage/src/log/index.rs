@@ -1,13 +1,14 @@
-//! The in-memory index of the log: each group's hard state and the location of each of its live entries. The writer updates
-//! it after each write, and shares it with the readers.
+//! The in-memory index of the log: each group's hard state and the location of each of its live
+//! entries. The writer updates it after each write, and shares it with the readers.
 //!
 //! ```text
 //!   purged ─┐ first                      next
 //!   ░░░░░░░░│ entry │ entry │ entry │ ...│          entries[i] is where entry `next - entries.len() + i` lies
 //! ```
 //!
-//! During recovery, a group's lowest entries may have no location, because their segments are gone and a later purge record
-//! will discard them. When recovery ends, every live entry must have a location.
+//! During recovery, a group's lowest entries may have no location, because their segments are gone
+//! and a later purge record will discard them. When recovery ends, every live entry must have a
+//! location.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -52,8 +53,13 @@ impl Bounds {
         match view {
             View::Entry { group, index, .. } => {
                 if index == u64::MAX || self.next.is_some_and(|next| next != index) {
-                    let expected = self.next.map_or("any index below the highest".to_owned(), |next| format!("index {next}"));
-                    return Err(format!("entry {index} of {group} does not follow: the log expects {expected}"));
+                    let expected =
+                        self.next.map_or("any index below the highest".to_owned(), |next| {
+                            format!("index {next}")
+                        });
+                    return Err(format!(
+                        "entry {index} of {group} does not follow: the log expects {expected}"
+                    ));
                 }
                 if self.next.is_none() {
                     self.first = index;
@@ -66,8 +72,9 @@ impl Bounds {
                 }
             }
             View::Purge { group, upto, .. } => {
-                let after =
-                    upto.checked_add(1).ok_or_else(|| format!("the purge of {group} up to {upto} leaves no index to go on"))?;
+                let after = upto.checked_add(1).ok_or_else(|| {
+                    format!("the purge of {group} up to {upto} leaves no index to go on")
+                })?;
                 if self.purged.is_none_or(|purged| purged < upto) {
                     self.purged = Some(upto);
                     self.first = self.first.max(after);
@@ -87,7 +94,8 @@ impl Bounds {
 pub(crate) struct HardState {
     pub(crate) vote: Option<Bytes>,
     pub(crate) committed: Option<Bytes>,
-    /// The caller's opaque data for the last purged index, `bounds.purged`. Empty if there has been no purge.
+    /// The caller's opaque data for the last purged index, `bounds.purged`. Empty if there has been
+    /// no purge.
     pub(crate) purged_state: Bytes,
     pub(crate) bounds: Bounds,
 }
@@ -139,12 +147,14 @@ impl GroupIndex {
         self.entries.front().map(|location| location.segment)
     }
 
-    /// Returns the segment of the first live entry, the number of entries with a location, and their payload bytes.
+    /// Returns the segment of the first live entry, the number of entries with a location, and
+    /// their payload bytes.
     pub(crate) fn footprint(&self) -> Option<(u64, u64, u64)> {
         Some((self.oldest_segment()?, self.entries.len() as u64, self.bytes))
     }
 
-    /// Returns the lowest log index such that the entries from there on total at most `bytes_max` bytes.
+    /// Returns the lowest log index such that the entries from there on total at most `bytes_max`
+    /// bytes.
     pub(crate) fn tail_start(&self, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         let fits = self.entries.iter().rev().take_while(|location| {
@@ -154,7 +164,8 @@ impl GroupIndex {
         self.next() - fits.count() as u64
     }
 
-    /// Returns the log index of the first entry in `segment` or a later one, or the next index if there is none.
+    /// Returns the log index of the first entry in `segment` or a later one, or the next index if
+    /// there is none.
     pub(crate) fn first_index_from(&self, segment: u64) -> u64 {
         self.base() + self.entries.partition_point(|location| location.segment < segment) as u64
     }
@@ -182,17 +193,26 @@ impl GroupIndex {
                 self.hard.purged_state = Bytes::copy_from_slice(state);
             }
             View::Vote { vote, .. } => self.hard.vote = Some(Bytes::copy_from_slice(vote)),
-            View::Committed { committed, .. } => self.hard.committed = Some(Bytes::copy_from_slice(committed)),
+            View::Committed { committed, .. } => {
+                self.hard.committed = Some(Bytes::copy_from_slice(committed))
+            }
             View::Truncate { .. } | View::Purge { .. } | View::Forget { .. } => {}
         }
 
-        // Drop the locations that are now out of bounds: first those after the end, then those before the start.
+        // Drop the locations that are now out of bounds: first those after the end, then those
+        // before the start.
         let first = self.hard.bounds.first;
         let next = self.next();
-        let keep = usize::try_from(next.saturating_sub(base)).unwrap_or(usize::MAX).min(self.entries.len());
-        let behind: u64 = self.entries.drain(keep..).map(|location| u64::from(location.length)).sum();
-        let dead = usize::try_from(first.saturating_sub(base)).unwrap_or(usize::MAX).min(self.entries.len());
-        let before: u64 = self.entries.drain(..dead).map(|location| u64::from(location.length)).sum();
+        let keep = usize::try_from(next.saturating_sub(base))
+            .unwrap_or(usize::MAX)
+            .min(self.entries.len());
+        let behind: u64 =
+            self.entries.drain(keep..).map(|location| u64::from(location.length)).sum();
+        let dead = usize::try_from(first.saturating_sub(base))
+            .unwrap_or(usize::MAX)
+            .min(self.entries.len());
+        let before: u64 =
+            self.entries.drain(..dead).map(|location| u64::from(location.length)).sum();
         self.bytes -= behind + before;
         Ok(())
     }
@@ -205,10 +225,12 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Builds the in-memory index from the hard states in a segment's header. No entry's location on disk is known yet.
+    /// Builds the in-memory index from the hard states in a segment's header. No entry's location
+    /// on disk is known yet.
     pub(crate) fn from_hard_states(states: &[(PartitionId, HardState)]) -> Self {
-        let group =
-            |(group, hard): &(PartitionId, HardState)| (*group, GroupIndex { hard: hard.clone(), ..GroupIndex::default() });
+        let group = |(group, hard): &(PartitionId, HardState)| {
+            (*group, GroupIndex { hard: hard.clone(), ..GroupIndex::default() })
+        };
         Self { groups: states.iter().map(group).collect() }
     }
 
@@ -223,7 +245,8 @@ impl Index {
         for record in records {
             check_size(record)?;
             let group = record.group();
-            let known = || self.groups.get(&group).map(|index| index.hard.bounds).unwrap_or_default();
+            let known =
+                || self.groups.get(&group).map(|index| index.hard.bounds).unwrap_or_default();
             touched.entry(group).or_insert_with(known).step(record.view())?;
         }
         Ok(())
@@ -239,11 +262,17 @@ impl Index {
     }
 
     /// Applies the records of the frame that starts at `offset` in a segment.
-    pub(crate) fn apply_frame(&mut self, segment: u64, offset: u64, records: &[Record]) -> Result<(), String> {
+    pub(crate) fn apply_frame(
+        &mut self,
+        segment: u64,
+        offset: u64,
+        records: &[Record],
+    ) -> Result<(), String> {
         let mut at = offset + FRAME_HEADER_BYTES as u64;
         for record in records {
             let view = record.view();
-            let location = Location::of(segment, at, view).ok_or_else(|| format!("a record at byte {at} of a segment"))?;
+            let location = Location::of(segment, at, view)
+                .ok_or_else(|| format!("a record at byte {at} of a segment"))?;
             self.apply(view, location)?;
             at += record.size_bytes() as u64;
         }
@@ -252,21 +281,29 @@ impl Index {
 
     /// Returns the group whose first live entry is in the oldest segment, and that segment.
     pub(crate) fn oldest(&self) -> Option<(PartitionId, u64)> {
-        let places = self.groups.iter().filter_map(|(group, index)| Some((*group, index.oldest_segment()?)));
+        let places =
+            self.groups.iter().filter_map(|(group, index)| Some((*group, index.oldest_segment()?)));
         places.min_by_key(|(_, segment)| *segment)
     }
 }
 
 fn check_size(record: &Record) -> Result<(), String> {
     let (what, actual, limit) = match record {
-        Record::Entry { head, body, .. } => ("entry", head.len() + body.len(), LOG_RECORD_BYTES_MAX),
+        Record::Entry { head, body, .. } => {
+            ("entry", head.len() + body.len(), LOG_RECORD_BYTES_MAX)
+        }
         Record::Purge { state, .. } => ("purge state", state.len(), LOG_STATE_BYTES_MAX),
         Record::Vote { vote, .. } => ("vote", vote.len(), LOG_STATE_BYTES_MAX),
-        Record::Committed { committed, .. } => ("commit point", committed.len(), LOG_STATE_BYTES_MAX),
+        Record::Committed { committed, .. } => {
+            ("commit point", committed.len(), LOG_STATE_BYTES_MAX)
+        }
         Record::Truncate { .. } | Record::Forget { .. } => return Ok(()),
     };
     if actual > limit {
-        return Err(format!("the {what} of {} has {actual} bytes, the limit is {limit}", record.group()));
+        return Err(format!(
+            "the {what} of {} has {actual} bytes, the limit is {limit}",
+            record.group()
+        ));
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Preallocates spare files that become the next segments. A spare is as long as a segment, and has been written from end to end
-//! once. Writing a frame into it changes neither its length nor its block map, so `fdatasync` needs no file system journal
-//! commit, which would account for half of the sync's duration.
+//! Preallocates spare files that become the next segments. A spare is as long as a segment, and has
+//! been written from end to end once. Writing a frame into it changes neither its length nor its
+//! block map, so `fdatasync` needs no file system journal commit, which would account for half of
+//! the sync's duration.
 //!
 //! ```text
 //!   prepare (any thread, ahead) ─┐                    ┌─► rename to the next segment
@@ -8,14 +9,16 @@
 //!   oldest segment, not needed ──┘                    └─► none ready: a sparse file, at once; the writer fills it as it goes
 //! ```
 //!
-//! A spare holds no needed data, so its name need not be durable. A crash may undo the rename from old segment to spare but keep
-//! the later rename from spare to new segment, so that one file has two names. Recovery removes both names: the old segment's
-//! without reading the file, and the newest segment's after copying its frames to a fresh file.
+//! A spare holds no needed data, so its name need not be durable. A crash may undo the rename from
+//! old segment to spare but keep the later rename from spare to new segment, so that one file has
+//! two names. Recovery removes both names: the old segment's without reading the file, and the
+//! newest segment's after copying its frames to a fresh file.
 //!
-//! **Invariant:** a spare that is put to use holds no valid frame of a future segment. While the log runs, a segment receives
-//! frames only after its name is durable, so the segment's id, which those frames' checksums cover, is never given to a future
-//! segment. Recovery, however, writes the frames before it renames the file, so an interrupted recovery may leave valid frames in
-//! a spare. A spare is therefore used only by the process that created it, and the next process removes it.
+//! **Invariant:** a spare that is put to use holds no valid frame of a future segment. While the
+//! log runs, a segment receives frames only after its name is durable, so the segment's id, which
+//! those frames' checksums cover, is never given to a future segment. Recovery, however, writes the
+//! frames before it renames the file, so an interrupted recovery may leave valid frames in a spare.
+//! A spare is therefore used only by the process that created it, and the next process removes it.
 
 use std::io;
 use std::sync::Arc;
@@ -26,12 +29,13 @@ use parking_lot::Mutex;
 use super::segment::{FileKind, Segment};
 use crate::disk::{Disk, DiskFile};
 
-/// The bytes of zeros written and synced at once. The log's own syncs queue behind earlier writes to the device. A piece of this
-/// size delays those syncs by a few milliseconds, whereas a whole 64 MiB segment on each of three nodes delays them by up to half
-/// a second (measured).
+/// The bytes of zeros written and synced at once. The log's own syncs queue behind earlier writes
+/// to the device. A piece of this size delays those syncs by a few milliseconds, whereas a whole
+/// 64 MiB segment on each of three nodes delays them by up to half a second (measured).
 const PIECE_BYTES: u64 = 1024 * 1024;
 
-/// The preallocated spare files that will become a log's next segments. Cheap to clone, so that another thread can prepare them.
+/// The preallocated spare files that will become a log's next segments. Cheap to clone, so that
+/// another thread can prepare them.
 #[derive(Clone)]
 pub struct Preallocation {
     disk: Arc<dyn Disk>,
@@ -49,8 +53,8 @@ struct State {
     ready: Vec<Spare>,
     next_number: u64,
     preparing: Preparing,
-    /// How many bytes of zeros are due to be written to the next spare file. Each byte written to the log adds two bytes to this
-    /// amount.
+    /// How many bytes of zeros are due to be written to the next spare file. Each byte written to
+    /// the log adds two bytes to this amount.
     due: u64,
     /// Whether a write has met a disk quota since this was last asked.
     has_met_quota: bool,
@@ -85,13 +89,20 @@ pub(crate) struct Draft {
 }
 
 impl Preallocation {
-    /// Removes the spare files that were found on disk, and starts with none. An interrupted recovery may have written valid
-    /// frames into one of them, under the id that the next segment now gets. If that file were reused, the stale frames after the
-    /// segment's own frames would be mistaken for part of the segment.
-    pub(crate) fn open(disk: Arc<dyn Disk>, segment_bytes: u64, keep: usize, found: &[u64]) -> Result<Self, Fault> {
+    /// Removes the spare files that were found on disk, and starts with none. An interrupted
+    /// recovery may have written valid frames into one of them, under the id that the next segment
+    /// now gets. If that file were reused, the stale frames after the segment's own frames would be
+    /// mistaken for part of the segment.
+    pub(crate) fn open(
+        disk: Arc<dyn Disk>,
+        segment_bytes: u64,
+        keep: usize,
+        found: &[u64],
+    ) -> Result<Self, Fault> {
         for number in found {
             let name = FileKind::Spare(*number).name();
-            disk.remove(&name).map_err(|error| Fault::io(format!("removing {}", disk.place(&name)), error))?;
+            disk.remove(&name)
+                .map_err(|error| Fault::io(format!("removing {}", disk.place(&name)), error))?;
         }
         let state = State { segment_bytes, ..State::default() };
         Ok(Self { disk, usual_bytes: segment_bytes, keep, state: Arc::new(Mutex::new(state)) })
@@ -107,13 +118,15 @@ impl Preallocation {
         self.segment_bytes() != self.usual_bytes.min(bytes_max)
     }
 
-    /// Limits the size of new segments, and removes the spare files, which have the former size. Blocks.
+    /// Limits the size of new segments, and removes the spare files, which have the former size.
+    /// Blocks.
     pub fn limit_segments(&self, bytes_max: u64) -> Result<(), Fault> {
         self.state.lock().segment_bytes = self.usual_bytes.min(bytes_max);
         self.remove_all()
     }
 
-    /// Removes the spare files, except one that another thread is writing. The next is prepared as the log grows. Blocks.
+    /// Removes the spare files, except one that another thread is writing. The next is prepared as
+    /// the log grows. Blocks.
     pub(crate) fn remove_all(&self) -> Result<(), Fault> {
         let mut state = self.state.lock();
         state.due = 0;
@@ -129,7 +142,10 @@ impl Preallocation {
 
     /// Records a failed write to the log's disk, if its cause is a disk quota.
     pub fn note_fault(&self, fault: &Fault) {
-        if matches!(fault, Fault::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded) {
+        if matches!(
+            fault,
+            Fault::Io { source, .. } if source.kind() == io::ErrorKind::QuotaExceeded
+        ) {
             self.state.lock().has_met_quota = true;
         }
     }
@@ -139,22 +155,26 @@ impl Preallocation {
         std::mem::take(&mut self.state.lock().has_met_quota)
     }
 
-    /// Returns whether it is time to call [`Preallocation::prepare`]. A spare is prepared gradually, two bytes for each
-    /// byte written to the log, so it is ready when the active segment is half full. Preparing it all at once on every node
-    /// of a newly started cluster would cost an eighth of the write throughput in the first seconds (measured).
+    /// Returns whether it is time to call [`Preallocation::prepare`]. A spare is prepared
+    /// gradually, two bytes for each byte written to the log, so it is ready when the active
+    /// segment is half full. Preparing it all at once on every node of a newly started cluster
+    /// would cost an eighth of the write throughput in the first seconds (measured).
     pub fn wanted(&self) -> bool {
         let state = self.state.lock();
-        let is_due = state.due >= piece_bytes(state.segment_bytes) && !matches!(state.preparing, Preparing::Busy);
+        let is_due = state.due >= piece_bytes(state.segment_bytes)
+            && !matches!(state.preparing, Preparing::Busy);
         self.keep > 0 && (state.ready.len() > self.keep || state.ready.is_empty() && is_due)
     }
 
     /// Returns whether so many bytes of unneeded segments are a large part of the free disk space.
     pub(crate) fn is_scarce(&self, unneeded: u64) -> bool {
-        let has_little_free = || matches!(self.disk.free_bytes(), Ok(Some(free)) if free < 8 * unneeded);
+        let has_little_free =
+            || matches!(self.disk.free_bytes(), Ok(Some(free)) if free < 8 * unneeded);
         self.is_oversized(unneeded) || (unneeded > 2 * self.segment_bytes() && has_little_free())
     }
 
-    /// Returns whether segments are limited for lack of room, and so many bytes are far more than a new one takes.
+    /// Returns whether segments are limited for lack of room, and so many bytes are far more than a
+    /// new one takes.
     pub(crate) fn is_oversized(&self, bytes: u64) -> bool {
         let segment_bytes = self.segment_bytes();
         segment_bytes < self.usual_bytes && bytes > 2 * segment_bytes
@@ -171,12 +191,15 @@ impl Preallocation {
     fn remove(&self, spare: Spare) -> Result<(), Fault> {
         let name = FileKind::Spare(spare.number).name();
         let removed = self.disk.remove(&name);
-        removed.map_err(|error| Fault::io(format!("removing the spare segment {}", self.disk.place(&name)), error))
+        removed.map_err(|error| {
+            Fault::io(format!("removing the spare segment {}", self.disk.place(&name)), error)
+        })
     }
 
-    /// Does one step of the work: removes a surplus spare file, or writes and syncs a MiB of zeros. Returns whether there is more
-    /// to do. Any thread may call it while the log is being written. Pausing between calls disturbs the log's writes less. Fails
-    /// if the disk is full or has no room for two more segments. Nothing is lost then, and the log continues without a spare.
+    /// Does one step of the work: removes a surplus spare file, or writes and syncs a MiB of zeros.
+    /// Returns whether there is more to do. Any thread may call it while the log is being written.
+    /// Pausing between calls disturbs the log's writes less. Fails if the disk is full or has no
+    /// room for two more segments. Nothing is lost then, and the log continues without a spare.
     pub fn prepare(&self) -> Result<bool, Fault> {
         let (spare, begun) = {
             let mut state = self.state.lock();
@@ -195,15 +218,18 @@ impl Preallocation {
 
             match std::mem::replace(&mut state.preparing, Preparing::Busy) {
                 Preparing::Busy => return Ok(false),
-                Preparing::None => (Spare { number: state.take_number(), size: state.segment_bytes }, None),
+                Preparing::None => {
+                    (Spare { number: state.take_number(), size: state.segment_bytes }, None)
+                }
                 Preparing::Begun { spare, file, offset } => (spare, Some((file, offset))),
             }
         };
 
         let name = FileKind::Spare(spare.number).name();
         let made = begun.as_ref().map_or(0, |(_, offset)| *offset);
-        let begun =
-            self.check_room(spare.size, made).and_then(|()| begun.map_or_else(|| Ok((self.disk.open(&name, true)?, 0)), Ok));
+        let begun = self
+            .check_room(spare.size, made)
+            .and_then(|()| begun.map_or_else(|| Ok((self.disk.open(&name, true)?, 0)), Ok));
         let written = begun.and_then(|(file, offset)| {
             let piece = piece_bytes(spare.size).min(spare.size - offset);
             file.write_at(offset, &vec![0; usize::try_from(piece).unwrap_or(usize::MAX)])?;
@@ -231,31 +257,40 @@ impl Preallocation {
             Err(error) => {
                 drop(state);
                 let _ = self.disk.remove(&name);
-                let fault = Fault::io(format!("writing the spare segment {}", self.disk.place(&name)), error);
+                let fault = Fault::io(
+                    format!("writing the spare segment {}", self.disk.place(&name)),
+                    error,
+                );
                 self.note_fault(&fault);
                 Err(fault)
             }
         }
     }
 
-    /// Fails if finishing the spare file would leave less than one segment's worth of free disk space. `made` bytes of the file
-    /// exist already.
+    /// Fails if finishing the spare file would leave less than one segment's worth of free disk
+    /// space. `made` bytes of the file exist already.
     fn check_room(&self, size: u64, made: u64) -> io::Result<()> {
         let free = self.disk.free_bytes()?;
         let wanted = size.saturating_mul(2).saturating_sub(made);
         if let Some(free) = free.filter(|free| *free < wanted) {
-            let why = format!("{free} bytes are free, and {wanted} should be, so that the log has room; free some disk space");
+            let why = format!(
+                "{free} bytes are free, and {wanted} should be, so that the log has room; free \
+                 some disk space"
+            );
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }
         Ok(())
     }
 
-    /// Returns a file of at least `size` bytes: a ready spare if possible, otherwise a new sparse file.
+    /// Returns a file of at least `size` bytes: a ready spare if possible, otherwise a new sparse
+    /// file.
     pub(crate) fn take(&self, size: u64) -> Result<Draft, Fault> {
         let mut state = self.state.lock();
         let ready = state.take_ready(size);
-        let Spare { number, size } =
-            ready.unwrap_or_else(|| Spare { number: state.take_number(), size: size.max(state.segment_bytes) });
+        let Spare { number, size } = ready.unwrap_or_else(|| Spare {
+            number: state.take_number(),
+            size: size.max(state.segment_bytes),
+        });
         drop(state);
 
         let name = FileKind::Spare(number).name();
@@ -267,32 +302,53 @@ impl Preallocation {
             Ok(file)
         });
         match opened {
-            Ok(file) => Ok(Draft { name, place, file, size, filled: if ready.is_some() { size } else { 0 } }),
+            Ok(file) => Ok(Draft {
+                name,
+                place,
+                file,
+                size,
+                filled: if ready.is_some() { size } else { 0 },
+            }),
             Err(error) => {
                 let _ = self.disk.remove(&name);
-                Err(Fault::io(format!("making room for the next raft log segment in {place}"), error))
+                Err(Fault::io(
+                    format!("making room for the next raft log segment in {place}"),
+                    error,
+                ))
             }
         }
     }
 
     /// Removes a file that was meant to become a segment but did not.
     pub(crate) fn discard(&self, draft: &Draft) {
-        // The file may hold anything by now. If removing it fails too, the next recovery removes it.
+        // The file may hold anything by now. If removing it fails too, the next recovery removes
+        // it.
         let _ = self.disk.remove(&draft.name);
     }
 
-    /// Gives the file its final name as segment `id`. When this returns, its name and contents are durable.
+    /// Gives the file its final name as segment `id`. When this returns, its name and contents are
+    /// durable.
     pub(crate) fn publish(&self, draft: Draft, id: u64) -> Result<Segment, Fault> {
         let name = FileKind::Segment(id).name();
         let place = self.disk.place(&name);
-        let done = draft.file.sync_data().and_then(|()| self.disk.rename(&draft.name, &name)).and_then(|()| self.disk.sync_dir());
-        done.map_err(|error| Fault::io(format!("starting the raft log segment {place} (fdatasync, rename, fsync)"), error))?;
+        let done = draft
+            .file
+            .sync_data()
+            .and_then(|()| self.disk.rename(&draft.name, &name))
+            .and_then(|()| self.disk.sync_dir());
+        done.map_err(|error| {
+            Fault::io(
+                format!("starting the raft log segment {place} (fdatasync, rename, fsync)"),
+                error,
+            )
+        })?;
         Ok(Segment { id, size: draft.size, file: draft.file, place })
     }
 
-    /// Disposes of the files of segments that are no longer needed. A file becomes a spare if `reuse` says that no reader has it
-    /// open, and is removed otherwise. Surplus spares are removed later, in [`Preallocation::prepare`], because the log waits for
-    /// this call, and removing a file can take a tenth of a second on a file system mounted with `discard`.
+    /// Disposes of the files of segments that are no longer needed. A file becomes a spare if
+    /// `reuse` says that no reader has it open, and is removed otherwise. Surplus spares are
+    /// removed later, in [`Preallocation::prepare`], because the log waits for this call, and
+    /// removing a file can take a tenth of a second on a file system mounted with `discard`.
     pub(crate) fn recycle(&self, segments: &[Retired]) -> Result<(), Fault> {
         let mut renamed = Vec::new();
         // Surplus spares are removed slowly, which a nearly full disk cannot wait for.
@@ -300,7 +356,8 @@ impl Preallocation {
         for retired in segments {
             let name = FileKind::Segment(retired.id).name();
             let place = self.disk.place(&name);
-            let is_wanted = self.keep > 0 && !(is_scarce && self.ready() + renamed.len() >= self.keep);
+            let is_wanted =
+                self.keep > 0 && !(is_scarce && self.ready() + renamed.len() >= self.keep);
             let reuse = is_wanted && retired.reuse && retired.size == self.segment_bytes();
             let number = reuse.then(|| self.state.lock().take_number());
             let done = match number {
@@ -314,7 +371,8 @@ impl Preallocation {
         Ok(())
     }
 
-    /// Returns whether there are more spare files than should be kept. If so, [`Preallocation::prepare`] removes one.
+    /// Returns whether there are more spare files than should be kept. If so,
+    /// [`Preallocation::prepare`] removes one.
     pub fn has_surplus(&self) -> bool {
         self.state.lock().ready.len() > self.keep
     }
@@ -326,8 +384,8 @@ impl Preallocation {
 }
 
 impl State {
-    /// Removes a spare file of at least `size` bytes from the ready list. The next spare is then prepared gradually, as the log
-    /// grows.
+    /// Removes a spare file of at least `size` bytes from the ready list. The next spare is then
+    /// prepared gradually, as the log grows.
     fn take_ready(&mut self, size: u64) -> Option<Spare> {
         let ready = self.ready.pop_if(|spare| size <= spare.size)?;
         self.due = 0;
@@ -341,8 +399,8 @@ impl State {
     }
 }
 
-/// Returns how many bytes of zeros are written at a time. This is at most a quarter of a segment, so that small segments are
-/// prepared in several steps like large ones.
+/// Returns how many bytes of zeros are written at a time. This is at most a quarter of a segment,
+/// so that small segments are prepared in several steps like large ones.
 fn piece_bytes(segment_bytes: u64) -> u64 {
     (segment_bytes / 4).clamp(1, PIECE_BYTES)
 }

@@ -1,6 +1,7 @@
 //! The records that the log stores for the groups of a node, and their encoding within a frame.
 //!
-//! All numbers are little endian. A frame's body is a sequence of records, with no padding between or after them:
+//! All numbers are little endian. A frame's body is a sequence of records, with no padding between
+//! or after them:
 //!
 //! ```text
 //!   Entry      01 group:8 index:8 length:4 crc:4 head ++ body     length of head ++ body; crc of all before it and head ++ body
@@ -11,8 +12,8 @@
 //!   Forget     06 group:8
 //! ```
 //!
-//! An entry has its own CRC in addition to the frame's, because readers fetch single entries long after the frame was
-//! verified.
+//! An entry has its own CRC in addition to the frame's, because readers fetch single entries long
+//! after the frame was verified.
 
 use bytes::Bytes;
 use kontiki_types::PartitionId;
@@ -20,8 +21,8 @@ use kontiki_types::PartitionId;
 /// One record of the log. All byte strings are opaque to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A log entry. Its index must directly follow the group's last entry or its last purged index. If the group has neither, the
-    /// entry may have any index.
+    /// A log entry. Its index must directly follow the group's last entry or its last purged index.
+    /// If the group has neither, the entry may have any index.
     Entry {
         /// The group.
         group: PartitionId,
@@ -29,19 +30,21 @@ pub enum Record {
         index: u64,
         /// The first part of the payload, encoded specifically for the log.
         head: Bytes,
-        /// The second part of the payload: an existing buffer, shared to avoid a copy. The entry is read back as
-        /// `head ++ body`.
+        /// The second part of the payload: an existing buffer, shared to avoid a copy. The entry is
+        /// read back as `head ++ body`.
         body: Bytes,
     },
-    /// Discards the group's entries at and above an index. Does nothing if the index is beyond the last entry.
+    /// Discards the group's entries at and above an index. Does nothing if the index is beyond the
+    /// last entry.
     Truncate {
         /// The group.
         group: PartitionId,
         /// The first index to discard.
         from: u64,
     },
-    /// Discards the group's entries up to and including an index. If the index is beyond the last entry, the group becomes empty
-    /// and continues at `upto + 1`. Does nothing if the index has already been purged.
+    /// Discards the group's entries up to and including an index. If the index is beyond the last
+    /// entry, the group becomes empty and continues at `upto + 1`. Does nothing if the index has
+    /// already been purged.
     Purge {
         /// The group.
         group: PartitionId,
@@ -64,15 +67,17 @@ pub enum Record {
         /// The commit point.
         committed: Bytes,
     },
-    /// Forgets everything about a group, including its vote. Used when a replica has left this node permanently.
+    /// Forgets everything about a group, including its vote. Used when a replica has left this node
+    /// permanently.
     Forget {
         /// The group.
         group: PartitionId,
     },
 }
 
-/// A record without its entry payload, which the in-memory index does not need. It is built from a [`Record`] when writing and
-/// from bytes during recovery, so both update the index through the same code.
+/// A record without its entry payload, which the in-memory index does not need. It is built from a
+/// [`Record`] when writing and from bytes during recovery, so both update the index through the
+/// same code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum View<'a> {
     Entry { group: PartitionId, index: u64, length: u32 },
@@ -114,7 +119,9 @@ impl Record {
             Self::Entry { head, body, .. } => ENTRY_HEADER_BYTES + head.len() + body.len(),
             Self::Truncate { .. } => 17,
             Self::Purge { state, .. } => 21 + state.len(),
-            Self::Vote { vote: state, .. } | Self::Committed { committed: state, .. } => 13 + state.len(),
+            Self::Vote { vote: state, .. } | Self::Committed { committed: state, .. } => {
+                13 + state.len()
+            }
             Self::Forget { .. } => 9,
         }
     }
@@ -236,7 +243,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Decodes the records of a frame's body, each with its offset in the body. Stops after the first error.
+/// Decodes the records of a frame's body, each with its offset in the body. Stops after the first
+/// error.
 pub(crate) fn decode(body: &[u8]) -> impl Iterator<Item = Result<(usize, View<'_>), String>> {
     let mut cursor = Cursor(body);
     let mut failed = false;
@@ -248,10 +256,9 @@ pub(crate) fn decode(body: &[u8]) -> impl Iterator<Item = Result<(usize, View<'_
         let kind = cursor.0.first().copied().unwrap_or_default();
         let view = decode_one(&mut cursor);
         failed = view.is_none();
-        Some(
-            view.map(|view| (at, view))
-                .ok_or_else(|| format!("the record of kind {kind} at byte {at} of the frame does not parse")),
-        )
+        Some(view.map(|view| (at, view)).ok_or_else(|| {
+            format!("the record of kind {kind} at byte {at} of the frame does not parse")
+        }))
     })
 }
 
@@ -275,7 +282,8 @@ fn decode_one<'a>(cursor: &mut Cursor<'a>) -> Option<View<'a>> {
     })
 }
 
-/// Returns the payload of the entry at the start of `bytes`, if its group and index match and its CRC is valid.
+/// Returns the payload of the entry at the start of `bytes`, if its group and index match and its
+/// CRC is valid.
 pub(crate) fn entry_payload(bytes: &Bytes, group: PartitionId, index: u64) -> Option<Bytes> {
     let mut cursor = Cursor(bytes);
     let right = cursor.u8()? == ENTRY && cursor.u64()? == group.0 && cursor.u64()? == index;
@@ -297,7 +305,12 @@ mod tests {
     fn all_kinds(index: u64, bytes: Vec<u8>) -> Vec<Record> {
         let bytes = Bytes::from(bytes);
         vec![
-            Record::Entry { group: GROUP, index, head: Bytes::from_static(b"he"), body: bytes.clone() },
+            Record::Entry {
+                group: GROUP,
+                index,
+                head: Bytes::from_static(b"he"),
+                body: bytes.clone(),
+            },
             Record::Truncate { group: GROUP, from: index },
             Record::Purge { group: GROUP, upto: index, state: bytes.clone() },
             Record::Vote { group: GROUP, vote: bytes.clone() },
@@ -314,8 +327,10 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_every_kind() {
-        let lines: Vec<String> =
-            all_kinds(7, b"xyz".to_vec()).iter().map(|record| hex::encode(encode(std::slice::from_ref(record)))).collect();
+        let lines: Vec<String> = all_kinds(7, b"xyz".to_vec())
+            .iter()
+            .map(|record| hex::encode(encode(std::slice::from_ref(record))))
+            .collect();
         let golden = [
             "0103000000000000000700000000000000050000003acf6ca6686578797a",
             "0203000000000000000700000000000000",
@@ -347,7 +362,10 @@ mod tests {
             let records = all_kinds(index, bytes);
             let body = encode(&records);
             prop_assert_eq!(body.len(), records.iter().map(Record::size_bytes).sum::<usize>());
-            let decoded: Vec<_> = decode(&body).map(|record| record.map(|(_, view)| view)).collect::<Result<_, _>>().expect("decodes");
+            let decoded: Vec<_> = decode(&body)
+                .map(|record| record.map(|(_, view)| view))
+                .collect::<Result<_, _>>()
+                .expect("decodes");
             prop_assert_eq!(decoded, records.iter().map(Record::view).collect::<Vec<_>>());
         }
 

@@ -1,22 +1,25 @@
-//! Recovery rebuilds the index from the log's files, and creates a fresh segment in which the log continues.
+//! Recovery rebuilds the index from the log's files, and creates a fresh segment in which the log
+//! continues.
 //!
 //! ```text
 //!   list ─► newest header ─► walk back to `oldest` ─► replay forward ─► end of the newest ─► rewrite it ─► remove the rest
 //! ```
 //!
-//! - The segments form a chain. The newest segment's header names the oldest one still needed, and each header names its
-//!   predecessor, which reveals missing files. Files outside the chain are left over from an interrupted recovery, roll or
-//!   relocation, and are removed unread.
-//! - A segment with a successor must be valid up to the end that the successor recorded. Anything else is corruption.
-//! - The newest segment ends at its first invalid frame. If a later valid frame proves that the invalid one was once
-//!   durable (see `frame`), that too is corruption.
-//! - The valid frames of the newest segment are then **moved**: they are written to a fresh file under the next id, which
-//!   is synced and then renamed. As a result, nothing is ever appended after a torn tail. Data that was read only from the
-//!   page cache is durable before anything depends on it, even if an fsync of the old file had failed. And repeated
-//!   restarts do not accumulate segments.
-//! - The new id may have been used before, by a recovery that lost power before the name was durable. That recovery's file is
-//!   then a spare again, or an old segment outside the chain. It is removed in either case, so the fresh file contains no other
-//!   frames.
+//! - The segments form a chain. The newest segment's header names the oldest one still needed, and
+//!   each header names its predecessor, which reveals missing files. Files outside the chain are
+//!   left over from an interrupted recovery, roll or relocation, and are removed unread.
+//! - A segment with a successor must be valid up to the end that the successor recorded. Anything
+//!   else is corruption.
+//! - The newest segment ends at its first invalid frame. If a later valid frame proves that the
+//!   invalid one was once durable (see `frame`), that too is corruption.
+//! - The valid frames of the newest segment are then **moved**: they are written to a fresh file
+//!   under the next id, which is synced and then renamed. As a result, nothing is ever appended
+//!   after a torn tail. Data that was read only from the page cache is durable before anything
+//!   depends on it, even if an fsync of the old file had failed. And repeated restarts do not
+//!   accumulate segments.
+//! - The new id may have been used before, by a recovery that lost power before the name was
+//!   durable. That recovery's file is then a spare again, or an old segment outside the chain. It
+//!   is removed in either case, so the fresh file contains no other frames.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -62,12 +65,21 @@ struct Link {
 }
 
 /// Recovers the log of a directory, or makes the first segment of a new one.
-pub(crate) fn recover(disk: &Arc<dyn Disk>, store: StoreId, options: &LogOptions) -> Result<Found, Fault> {
+pub(crate) fn recover(
+    disk: &Arc<dyn Disk>,
+    store: StoreId,
+    options: &LogOptions,
+) -> Result<Found, Fault> {
     let (ids, spare_numbers) = list(disk.as_ref())?;
     let chain = walk(disk.as_ref(), &ids)?;
     check_store(&chain, store)?;
     // From here on, the directory is modified.
-    let spares = Preallocation::open(Arc::clone(disk), options.segment_bytes, options.spare_segments, &spare_numbers)?;
+    let spares = Preallocation::open(
+        Arc::clone(disk),
+        options.segment_bytes,
+        options.spare_segments,
+        &spare_numbers,
+    )?;
     let Some(newest) = chain.last() else { return fresh(store, spares) };
 
     let new_id = newest.segment.id + 1;
@@ -102,10 +114,12 @@ pub(crate) fn has_segments(disk: &dyn Disk) -> Result<bool, Fault> {
     Ok(!list(disk)?.0.is_empty())
 }
 
-/// Lists the ids of the segments and the numbers of the spare files. Other files are left alone, because the segments' headers
-/// reveal a wrong directory.
+/// Lists the ids of the segments and the numbers of the spare files. Other files are left alone,
+/// because the segments' headers reveal a wrong directory.
 fn list(disk: &dyn Disk) -> Result<(BTreeSet<u64>, Vec<u64>), Fault> {
-    let names = disk.list().map_err(|error| Fault::io(format!("listing the raft log's directory {}", disk.place("")), error))?;
+    let names = disk.list().map_err(|error| {
+        Fault::io(format!("listing the raft log's directory {}", disk.place("")), error)
+    })?;
     let mut ids = BTreeSet::new();
     let mut spares = Vec::new();
     for name in &names {
@@ -118,12 +132,15 @@ fn list(disk: &dyn Disk) -> Result<(BTreeSet<u64>, Vec<u64>), Fault> {
         }
     }
 
-    // No header names the newest segment, so the log would open without it after a tool has renamed or compressed it.
+    // No header names the newest segment, so the log would open without it after a tool has renamed
+    // or compressed it.
     for name in &names {
         if let Some(id) = FileKind::segment_behind(name).filter(|id| Some(id) > ids.last()) {
             let segment = FileKind::Segment(id).name();
-            let detail =
-                format!("it seems to be the missing file {segment}; put that file back, or move this one away if it is not");
+            let detail = format!(
+                "it seems to be the missing file {segment}; put that file back, or move this one \
+                 away if it is not"
+            );
             return Err(Fault::corrupt(disk.place(name), detail));
         }
     }
@@ -143,8 +160,10 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
         let oldest = *oldest.get_or_insert(header.oldest);
         let previous = header.previous;
         if id < oldest || (id > oldest && previous >= id) {
-            let detail =
-                format!("it names segment {previous} as its predecessor and {oldest} as the oldest of the log; {ADVICE}");
+            let detail = format!(
+                "it names segment {previous} as its predecessor and {oldest} as the oldest of the \
+                 log; {ADVICE}"
+            );
             return Err(Fault::corrupt(format!("{} at byte 32", segment.place), detail));
         }
 
@@ -156,8 +175,10 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
 
         if !ids.contains(&previous) {
             let missing = disk.place(&FileKind::Segment(previous).name());
-            let detail =
-                format!("the file is missing, but {place} follows it and the log needs all segments from {oldest} on; {ADVICE}");
+            let detail = format!(
+                "the file is missing, but {place} follows it and the log needs all segments from \
+                 {oldest} on; {ADVICE}"
+            );
             return Err(Fault::corrupt(missing, detail));
         }
         id = previous;
@@ -167,14 +188,15 @@ fn walk(disk: &dyn Disk, ids: &BTreeSet<u64>) -> Result<Vec<Link>, Fault> {
     Ok(chain)
 }
 
-/// Checks that the log belongs to this store (data directory). Another store's log holds votes and entries of replicas that this
-/// store does not have.
+/// Checks that the log belongs to this store (data directory). Another store's log holds votes and
+/// entries of replicas that this store does not have.
 fn check_store(chain: &[Link], store: StoreId) -> Result<(), Fault> {
     let Some(link) = chain.iter().find(|link| link.header.store != store) else { return Ok(()) };
     let found = link.header.store;
     let detail = format!(
-        "it belongs to the log of store {found}, and this data directory is store {store}: the files were copied or mounted from another node; \
-         put this store's own log back, or replace this node by a new one (the other replicas have the data)"
+        "it belongs to the log of store {found}, and this data directory is store {store}: the \
+         files were copied or mounted from another node; put this store's own log back, or replace \
+         this node by a new one (the other replicas have the data)"
     );
     Err(Fault::corrupt(format!("{} at byte 72", link.segment.place), detail))
 }
@@ -184,13 +206,32 @@ fn fresh(store: StoreId, spares: Preallocation) -> Result<Found, Fault> {
     let draft = spares.take(0)?;
     let size = draft.size;
     let groups = Vec::new();
-    let header = Header { id: 1, size, oldest: 1, previous: 0, previous_end: 0, first_sequence: 1, store, groups }.encode();
+    let header = Header {
+        id: 1,
+        size,
+        oldest: 1,
+        previous: 0,
+        previous_end: 0,
+        first_sequence: 1,
+        store,
+        groups,
+    }
+    .encode();
     draft.write(0, &header)?;
     let tail = header.len() as u64;
     let filled = draft.filled;
     let active = Arc::new(spares.publish(draft, 1)?);
     let segments = BTreeMap::from([(1, Arc::clone(&active))]);
-    Ok(Found { index: Index::default(), segments, active, tail, filled, next_sequence: 1, spares, torn: None })
+    Ok(Found {
+        index: Index::default(),
+        segments,
+        active,
+        tail,
+        filled,
+        next_sequence: 1,
+        spares,
+        torn: None,
+    })
 }
 
 /// The result of looking for a frame at an offset.
@@ -199,7 +240,11 @@ pub(super) enum FrameAt<'w> {
     Bad(String),
 }
 
-pub(super) fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) -> Result<FrameAt<'w>, Fault> {
+pub(super) fn frame_at<'w>(
+    window: &'w mut Window<'_>,
+    offset: u64,
+    end: u64,
+) -> Result<FrameAt<'w>, Fault> {
     let Some(header) = FrameHeader::parse(window.get(offset, FRAME_HEADER_BYTES)?) else {
         return Ok(FrameAt::Bad("the segment ends inside its header".to_owned()));
     };
@@ -215,13 +260,17 @@ pub(super) fn frame_at<'w>(window: &'w mut Window<'_>, offset: u64, end: u64) ->
     let body = window.get(offset + FRAME_HEADER_BYTES as u64, length)?;
     let sum = header.sum(id, body);
     if body.len() < length || sum != header.crc {
-        return Ok(FrameAt::Bad(format!("its CRC-32 is {:08x}, its bytes give {sum:08x}", header.crc)));
+        return Ok(FrameAt::Bad(format!(
+            "its CRC-32 is {:08x}, its bytes give {sum:08x}",
+            header.crc
+        )));
     }
     Ok(FrameAt::Good(header, body))
 }
 
-/// Returns the next offset at which a frame with one of these sequence numbers could start. Stale frames in a recycled segment
-/// have lower numbers, so they are skipped without computing their checksums.
+/// Returns the next offset at which a frame with one of these sequence numbers could start. Stale
+/// frames in a recycled segment have lower numbers, so they are skipped without computing their
+/// checksums.
 pub(super) fn candidate(
     window: &mut Window<'_>,
     mut offset: u64,
@@ -230,8 +279,8 @@ pub(super) fn candidate(
     let zeros = vec![0_u8; SEARCH_BYTES];
     loop {
         let chunk = window.get(offset, SEARCH_BYTES)?;
-        // Every recovery searches a whole segment, most of which was never written. Skip all-zero chunks with one
-        // comparison.
+        // Every recovery searches a whole segment, most of which was never written. Skip all-zero
+        // chunks with one comparison.
         let written = if zeros.starts_with(chunk) { 0 } else { chunk.len() };
         for (at, place) in (offset..).step_by(STEP).zip((0..written).step_by(STEP)) {
             let Some(found) = chunk.get(place..).and_then(FrameHeader::parse) else { break };
@@ -261,8 +310,10 @@ struct Replay {
 
 impl Replay {
     fn start(chain: &[Link]) -> Self {
-        let (groups, sequence) =
-            chain.first().map(|link| (&link.header.groups[..], link.header.first_sequence)).unwrap_or_default();
+        let (groups, sequence) = chain
+            .first()
+            .map(|link| (&link.header.groups[..], link.header.first_sequence))
+            .unwrap_or_default();
         Self { index: Index::from_hard_states(groups), sequence, end: 0, torn: None }
     }
 
@@ -272,28 +323,37 @@ impl Replay {
         if link.header.first_sequence != self.sequence {
             let stored = link.header.first_sequence;
             let found = self.sequence;
-            let detail =
-                format!("it says that its first frame is {stored}, but the segments before it end with frame {}", found - 1);
+            let detail = format!(
+                "it says that its first frame is {stored}, but the segments before it end with \
+                 frame {}",
+                found - 1
+            );
             return Err(Fault::corrupt(place(), format!("{detail}; {ADVICE}")));
         }
         if link.header.groups != self.index.hard_states() {
-            let detail = "the votes and purge points in its header are not those of the segments before it";
+            let detail =
+                "the votes and purge points in its header are not those of the segments before it";
             return Err(Fault::corrupt(place(), format!("{detail}; {ADVICE}")));
         }
         Ok(())
     }
 
-    /// Replays a segment other than the newest, up to the end offset that its successor's header records.
+    /// Replays a segment other than the newest, up to the end offset that its successor's header
+    /// records.
     fn sealed(&mut self, link: &Link, end: u64) -> Result<(), Fault> {
         let mut window = Window::new(&link.segment);
         let mut offset = link.first_frame();
         while offset < end {
             let sequence = self.sequence;
             match frame_at(&mut window, offset, end)? {
-                FrameAt::Good(header, body) => offset = self.frame(&link.segment, link.segment.id, offset, header, body)?,
+                FrameAt::Good(header, body) => {
+                    offset = self.frame(&link.segment, link.segment.id, offset, header, body)?
+                }
                 FrameAt::Bad(why) => {
-                    let detail =
-                        format!("frame {sequence} is bad ({why}), but the next segment recorded good frames up to byte {end}");
+                    let detail = format!(
+                        "frame {sequence} is bad ({why}), but the next segment recorded good \
+                         frames up to byte {end}"
+                    );
                     return Err(Fault::corrupt(
                         format!("{} at byte {offset}", link.segment.place),
                         format!("{detail}; {ADVICE}"),
@@ -303,8 +363,10 @@ impl Replay {
         }
 
         if offset > end {
-            let detail =
-                format!("the next segment recorded its end there, but its first frame starts at byte {offset}; {ADVICE}");
+            let detail = format!(
+                "the next segment recorded its end there, but its first frame starts at byte \
+                 {offset}; {ADVICE}"
+            );
             return Err(Fault::corrupt(format!("{} at byte {end}", link.segment.place), detail));
         }
 
@@ -312,8 +374,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Replays the newest segment up to its first invalid frame. The index locates its entries at the same offsets in segment
-    /// `new_id`, to which they will be copied.
+    /// Replays the newest segment up to its first invalid frame. The index locates its entries at
+    /// the same offsets in segment `new_id`, to which they will be copied.
     fn newest(&mut self, link: &Link, new_id: u64) -> Result<(), Fault> {
         let segment = &link.segment;
         let mut window = Window::new(segment);
@@ -321,20 +383,28 @@ impl Replay {
         let mut synced = 0;
         let why = loop {
             match frame_at(&mut window, offset, segment.size)? {
-                FrameAt::Good(header, body) if header.sequence == self.sequence && header.synced >= synced => {
+                FrameAt::Good(header, body)
+                    if header.sequence == self.sequence && header.synced >= synced =>
+                {
                     synced = header.synced;
                     offset = self.frame(segment, new_id, offset, header, body)?;
                 }
-                // In a log written by an older Kontiki version, the last frame may be followed by frames that an interrupted
-                // recovery wrote into the same file under the same segment id.
-                FrameAt::Good(header, _) => break format!("in its place is frame {} of an earlier attempt", header.sequence),
+                // In a log written by an older Kontiki version, the last frame may be followed by
+                // frames that an interrupted recovery wrote into the same file under the same
+                // segment id.
+                FrameAt::Good(header, _) => {
+                    break format!(
+                        "in its place is frame {} of an earlier attempt",
+                        header.sequence
+                    );
+                }
                 FrameAt::Bad(why) => break why,
             }
         };
 
         self.end = offset;
-        let began =
-            FrameHeader::parse(window.get(offset, FRAME_HEADER_BYTES)?).is_some_and(|found| found.sequence == self.sequence);
+        let began = FrameHeader::parse(window.get(offset, FRAME_HEADER_BYTES)?)
+            .is_some_and(|found| found.sequence == self.sequence);
         let later = self.search_behind(&mut window, offset, &why)?;
         if began || later {
             self.torn = Some(TornTail { file: segment.place.clone(), offset });
@@ -342,20 +412,23 @@ impl Replay {
         Ok(())
     }
 
-    /// Searches for valid frames after an invalid one, at every offset where a frame could start. Returns whether there are
-    /// any. Fails if one proves that the invalid frame was durable.
+    /// Searches for valid frames after an invalid one, at every offset where a frame could start.
+    /// Returns whether there are any. Fails if one proves that the invalid frame was durable.
     fn search_behind(&self, window: &mut Window<'_>, bad: u64, why: &str) -> Result<bool, Fault> {
         let Segment { size, ref place, .. } = *window.segment();
         let mut any = false;
         let mut offset = bad;
-        while let Some((at, found)) = candidate(window, offset, self.sequence + 1..self.sequence.saturating_add(size))? {
+        while let Some((at, found)) =
+            candidate(window, offset, self.sequence + 1..self.sequence.saturating_add(size))?
+        {
             let good = matches!(frame_at(window, at, size)?, FrameAt::Good(..));
             if good && found.synced >= self.sequence {
                 let frame = self.sequence;
                 let later = found.sequence;
                 let detail = format!(
-                    "frame {frame} is bad ({why}), but frame {later} at byte {at} is good and was written after frame {frame} was \
-                     durable: this is damage, not an interrupted write; {ADVICE}"
+                    "frame {frame} is bad ({why}), but frame {later} at byte {at} is good and was \
+                     written after frame {frame} was durable: this is damage, not an interrupted \
+                     write; {ADVICE}"
                 );
                 return Err(Fault::corrupt(format!("{place} at byte {bad}"), detail));
             }
@@ -366,17 +439,32 @@ impl Replay {
     }
 
     /// Applies a valid frame, and returns the offset of the next one.
-    fn frame(&mut self, segment: &Segment, locate_in: u64, offset: u64, header: FrameHeader, body: &[u8]) -> Result<u64, Fault> {
-        let bad =
-            |at: u64, detail: String| Fault::corrupt(format!("{} at byte {at}", segment.place), format!("{detail}; {ADVICE}"));
+    fn frame(
+        &mut self,
+        segment: &Segment,
+        locate_in: u64,
+        offset: u64,
+        header: FrameHeader,
+        body: &[u8],
+    ) -> Result<u64, Fault> {
+        let bad = |at: u64, detail: String| {
+            Fault::corrupt(format!("{} at byte {at}", segment.place), format!("{detail}; {ADVICE}"))
+        };
         if header.sequence != self.sequence {
-            return Err(bad(offset, format!("a good frame has number {}, expected is {}", header.sequence, self.sequence)));
+            return Err(bad(
+                offset,
+                format!(
+                    "a good frame has number {}, expected is {}",
+                    header.sequence, self.sequence
+                ),
+            ));
         }
         let start = offset + FRAME_HEADER_BYTES as u64;
         for record in decode(body) {
             let (at, view) = record.map_err(|detail| bad(offset, detail))?;
             let at = start + at as u64;
-            let location = Location::of(locate_in, at, view).ok_or_else(|| bad(at, "it lies beyond 4 GiB".to_owned()))?;
+            let location = Location::of(locate_in, at, view)
+                .ok_or_else(|| bad(at, "it lies beyond 4 GiB".to_owned()))?;
             self.index.apply(view, location).map_err(|detail| bad(at, detail))?;
         }
         self.sequence += 1;
@@ -388,7 +476,10 @@ impl Replay {
         for (group, index) in &self.index.groups {
             if let Some((from, to)) = index.missing() {
                 let place = format!("{} at byte 64", disk.place(&FileKind::Segment(oldest).name()));
-                let detail = format!("entries {from} to {} of {group} should be in the log, but are in no segment", to - 1);
+                let detail = format!(
+                    "entries {from} to {} of {group} should be in the log, but are in no segment",
+                    to - 1
+                );
                 return Err(Fault::corrupt(place, format!("{detail}; {ADVICE}")));
             }
         }
@@ -402,9 +493,14 @@ impl Link {
     }
 }
 
-/// Copies the valid frames of a segment to a fresh file, at the same offsets and under the new id. Returns the new segment
-/// and the offset up to which it has no holes.
-fn move_newest(old: &Segment, end: u64, header: Header, spares: &Preallocation) -> Result<(Segment, u64), Fault> {
+/// Copies the valid frames of a segment to a fresh file, at the same offsets and under the new id.
+/// Returns the new segment and the offset up to which it has no holes.
+fn move_newest(
+    old: &Segment,
+    end: u64,
+    header: Header,
+    spares: &Preallocation,
+) -> Result<(Segment, u64), Fault> {
     let draft = spares.take(end)?;
     let id = header.id;
     let mut out = Header { size: draft.size, ..header }.encode();
@@ -415,8 +511,10 @@ fn move_newest(old: &Segment, end: u64, header: Header, spares: &Preallocation) 
     while offset < end {
         let FrameAt::Good(found, body) = frame_at(&mut window, offset, end)? else {
             spares.discard(&draft);
-            let detail =
-                format!("the frame was good a moment ago and is bad now: the disk gives different bytes each time; {ADVICE}");
+            let detail = format!(
+                "the frame was good a moment ago and is bad now: the disk gives different bytes \
+                 each time; {ADVICE}"
+            );
             return Err(Fault::corrupt(format!("{} at byte {offset}", old.place), detail));
         };
         frame.fill_encoded(body);
@@ -435,14 +533,20 @@ fn move_newest(old: &Segment, end: u64, header: Header, spares: &Preallocation) 
     Ok((spares.publish(draft, id)?, filled))
 }
 
-/// Returns the segment files that are no longer needed. They are removed rather than recycled, because they may have holes.
+/// Returns the segment files that are no longer needed. They are removed rather than recycled,
+/// because they may have holes.
 fn leftovers(ids: &BTreeSet<u64>, keep: &BTreeMap<u64, Arc<Segment>>) -> Vec<Retired> {
-    ids.iter().filter(|id| !keep.contains_key(id)).map(|id| Retired { id: *id, size: 0, reuse: false }).collect()
+    ids.iter()
+        .filter(|id| !keep.contains_key(id))
+        .map(|id| Retired { id: *id, size: 0, reuse: false })
+        .collect()
 }
 
 impl Draft {
     /// Writes bytes to the file that will become a segment.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), Fault> {
-        self.file.write_at(offset, bytes).map_err(|error| Fault::io(format!("writing {} at byte {offset}", self.place), error))
+        self.file
+            .write_at(offset, bytes)
+            .map_err(|error| Fault::io(format!("writing {} at byte {offset}", self.place), error))
     }
 }

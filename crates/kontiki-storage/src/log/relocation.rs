@@ -1,16 +1,17 @@
-//! Bounds the log while some group cannot be purged. The newest segments are replaced by one that has only their live entries, and
-//! the older ones stay where they are. So entries that are too many to copy, or unreadable, need not be touched.
+//! Bounds the log while some group cannot be purged. The newest segments are replaced by one that
+//! has only their live entries, and the older ones stay where they are. So entries that are too
+//! many to copy, or unreadable, need not be touched.
 //!
 //! ```text
 //!   before:   7 ████ ◄─ 8 ███░ ◄─ 9 ░█░░ ◄─ 10 ░░░░ ◄─ 11 ░░█▁        █ live   ░ purged   ▁ unused
 //!   after:    7 ████ ◄─ 8 ███░ ◄─ 12 ██▁▁
 //! ```
 //!
-//! The new segment takes over the header of the first one that it replaces, and its records lead from there to the present state.
-//! Recovery therefore sees an ordinary chain.
+//! The new segment takes over the header of the first one that it replaces, and its records lead
+//! from there to the present state. Recovery therefore sees an ordinary chain.
 //!
-//! **Invariant:** every group's entries and hard state stay the same, also after a crash, because the new segment gets its name only
-//! when it is complete and durable.
+//! **Invariant:** every group's entries and hard state stay the same, also after a crash, because
+//! the new segment gets its name only when it is complete and durable.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,8 @@ use super::{Failure, Log, classify_early_fault};
 
 /// Entries are copied in pieces of about this size, to bound the memory.
 const PIECE_BYTES: usize = 1024 * 1024;
-/// All writes wait for a relocation, so it copies more than this only if it would otherwise free nothing.
+/// All writes wait for a relocation, so it copies more than this only if it would otherwise free
+/// nothing.
 const COPY_BYTES_USUAL: u64 = 128 * 1024 * 1024;
 /// The most that a relocation copies. Offsets in a segment have 32 bits.
 const COPY_BYTES_MAX: u64 = 3 * 1024 * 1024 * 1024;
@@ -52,9 +54,9 @@ enum Obstacle {
 }
 
 impl Log {
-    /// Frees the space of the purged entries that follow the oldest live one, if that is at least twice what must be copied. A
-    /// segment that turns out to be unreadable is kept, and reported once to `on_damage`. On failure, the log is either unchanged or
-    /// poisoned.
+    /// Frees the space of the purged entries that follow the oldest live one, if that is at least
+    /// twice what must be copied. A segment that turns out to be unreadable is kept, and reported
+    /// once to `on_damage`. On failure, the log is either unchanged or poisoned.
     pub fn relocate(&mut self, mut on_damage: impl FnMut(Fault)) -> Result<(), Fault> {
         self.sync()?;
         loop {
@@ -78,18 +80,29 @@ impl Log {
             let state = self.shared.state.read();
             (state.index.clone(), state.segments[&from].clone())
         };
-        let start = first_replaced.header().map_err(|fault| Obstacle::Unreadable { segment: from, fault })?;
+        let start = first_replaced
+            .header()
+            .map_err(|fault| Obstacle::Unreadable { segment: from, fault })?;
         drop(first_replaced);
 
         let id = self.active.id + 1;
-        let oldest = index.oldest().map(|(_, segment)| segment).filter(|oldest| *oldest < from).unwrap_or(id);
+        let oldest = index
+            .oldest()
+            .map(|(_, segment)| segment)
+            .filter(|oldest| *oldest < from)
+            .unwrap_or(id);
         let records = hard_state_records(&start, &index, from);
-        let record_bytes: u64 = records.iter().map(|record| record.size_bytes() as u64 + FRAME_OVERHEAD_BYTES).sum();
+        let record_bytes: u64 =
+            records.iter().map(|record| record.size_bytes() as u64 + FRAME_OVERHEAD_BYTES).sum();
         let header_bytes = start.encode().len() as u64;
 
-        let draft = self.spares.take(header_bytes + record_bytes + entry_bytes + LAST_FRAME_BYTES).map_err(early)?;
+        let draft = self
+            .spares
+            .take(header_bytes + record_bytes + entry_bytes + LAST_FRAME_BYTES)
+            .map_err(early)?;
         let header = Header { id, oldest, size: draft.size, ..start };
-        let mut copy = Replacement { draft, id, index, tail: header_bytes, sequence: header.first_sequence };
+        let mut copy =
+            Replacement { draft, id, index, tail: header_bytes, sequence: header.first_sequence };
         if let Err(obstacle) = self.fill_replacement(&mut copy, &header, &records, from) {
             self.spares.discard(&copy.draft);
             return Err(obstacle);
@@ -101,8 +114,15 @@ impl Log {
         self.activate(draft, id, tail, oldest..from, Some(index)).map_err(Obstacle::Write)
     }
 
-    fn fill_replacement(&self, copy: &mut Replacement, header: &Header, records: &[Record], from: u64) -> Result<(), Obstacle> {
-        let to_copy = |(group, found): (&PartitionId, &GroupIndex)| (*group, found.first_index_from(from));
+    fn fill_replacement(
+        &self,
+        copy: &mut Replacement,
+        header: &Header,
+        records: &[Record],
+        from: u64,
+    ) -> Result<(), Obstacle> {
+        let to_copy =
+            |(group, found): (&PartitionId, &GroupIndex)| (*group, found.first_index_from(from));
         let firsts: Vec<_> = copy.index.groups.iter().map(to_copy).collect();
 
         copy.draft.write(0, &header.encode()).map_err(early)?;
@@ -117,11 +137,17 @@ impl Log {
         }
 
         // Damage to the last frame would pass for a torn write, so that frame has no effect.
-        let no_change = firsts.first().map(|(group, _)| Record::Truncate { group: *group, from: u64::MAX });
+        let no_change =
+            firsts.first().map(|(group, _)| Record::Truncate { group: *group, from: u64::MAX });
         copy.append(no_change.as_slice(), self.frame_bytes_max)
     }
 
-    fn copy_entries(&self, copy: &mut Replacement, group: PartitionId, mut next: u64) -> Result<(), Obstacle> {
+    fn copy_entries(
+        &self,
+        copy: &mut Replacement,
+        group: PartitionId,
+        mut next: u64,
+    ) -> Result<(), Obstacle> {
         let reader = self.reader();
         while let Some(segment) = reader.segment_of(group, next) {
             // A piece comes from one segment, so that a fault shows which segment must stay.
@@ -138,11 +164,13 @@ impl Log {
     }
 }
 
-/// Chooses the segments whose replacement frees the most, less twice the bytes to copy. Only those after an unreadable one are eligible.
+/// Chooses the segments whose replacement frees the most, less twice the bytes to copy. Only those
+/// after an unreadable one are eligible.
 fn plan(state: &State) -> Option<Plan> {
     let (_, oldest) = state.index.oldest()?;
     let mut live_bytes = BTreeMap::<u64, u64>::new();
-    for (_, location) in state.index.groups.values().flat_map(|group| group.locations(0, u64::MAX)) {
+    for (_, location) in state.index.groups.values().flat_map(|group| group.locations(0, u64::MAX))
+    {
         let bytes = u64::from(location.length) + ENTRY_HEADER_BYTES as u64 + FRAME_OVERHEAD_BYTES;
         *live_bytes.entry(location.segment).or_default() += bytes;
     }
@@ -151,7 +179,9 @@ fn plan(state: &State) -> Option<Plan> {
     let mut best_gain = 0;
     let mut freed = 0;
     let mut entry_bytes = 0;
-    for (at, (id, segment)) in state.segments.range(oldest.max(state.unreadable + 1)..).rev().enumerate() {
+    for (at, (id, segment)) in
+        state.segments.range(oldest.max(state.unreadable + 1)..).rev().enumerate()
+    {
         entry_bytes += live_bytes.get(id).unwrap_or(&0);
         if entry_bytes > if best.is_some() { COPY_BYTES_USUAL } else { COPY_BYTES_MAX } {
             break;
@@ -168,8 +198,8 @@ fn plan(state: &State) -> Option<Plan> {
     best
 }
 
-/// Returns the records that lead from the hard states at the start of the segment `from` to the present ones, and leave each group
-/// with only its entries in earlier segments.
+/// Returns the records that lead from the hard states at the start of the segment `from` to the
+/// present ones, and leave each group with only its entries in earlier segments.
 fn hard_state_records(start: &Header, now: &Index, from: u64) -> Vec<Record> {
     let is_gone = |group: &PartitionId| !now.groups.contains_key(group);
     let gone = start.groups.iter().map(|(group, _)| *group).filter(is_gone);
@@ -178,12 +208,19 @@ fn hard_state_records(start: &Header, now: &Index, from: u64) -> Vec<Record> {
     for (&group, found) in &now.groups {
         let Bounds { first, next, purged } = found.hard.bounds;
         let first_copied = found.first_index_from(from);
-        // A group without earlier entries starts afresh, because it may have been forgotten and created again meanwhile.
+        // A group without earlier entries starts afresh, because it may have been forgotten and
+        // created again meanwhile.
         if first_copied == first {
             records.push(Record::Forget { group });
-            // Only an entry can set a first index that does not follow a purge. The truncation removes it again.
+            // Only an entry can set a first index that does not follow a purge. The truncation
+            // removes it again.
             if next.is_some() && purged.and_then(|upto| upto.checked_add(1)) != Some(first) {
-                records.push(Record::Entry { group, index: first, head: Bytes::new(), body: Bytes::new() });
+                records.push(Record::Entry {
+                    group,
+                    index: first,
+                    head: Bytes::new(),
+                    body: Bytes::new(),
+                });
             }
         }
 
@@ -245,8 +282,15 @@ mod tests {
     fn impossible_bounds_fail_a_relocation_but_not_the_log() {
         for purged in [9, u64::MAX] {
             let options = LogOptions { segment_bytes: 1024, ..LogOptions::default() };
-            let (mut log, _) = Log::open(Arc::new(SimulatedDisk::new(1)), StoreId::default(), options).expect("opens");
-            let entry = Record::Entry { group: PartitionId(1), index: 0, head: Bytes::new(), body: Bytes::new() };
+            let (mut log, _) =
+                Log::open(Arc::new(SimulatedDisk::new(1)), StoreId::default(), options)
+                    .expect("opens");
+            let entry = Record::Entry {
+                group: PartitionId(1),
+                index: 0,
+                head: Bytes::new(),
+                body: Bytes::new(),
+            };
             log.write(&[entry]).and_then(|()| log.shrink()).expect("writes");
 
             let mut odd = GroupIndex::default();

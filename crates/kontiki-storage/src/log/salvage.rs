@@ -1,7 +1,9 @@
-//! Reads what is left of a log that recovery rejects: every frame that passes its checksum, in whichever segments exist.
+//! Reads what is left of a log that recovery rejects: every frame that passes its checksum, in
+//! whichever segments exist.
 //!
-//! Frames are numbered, so a lost one shows as a jump. What it held is unknown, and so each group may lack its last entries until
-//! a later entry or a later segment header shows where its log ends.
+//! Frames are numbered, so a lost one shows as a jump. What it held is unknown, and so each group
+//! may lack its last entries until a later entry or a later segment header shows where its log
+//! ends.
 //!
 //! **Invariant:** the files are not modified.
 
@@ -17,7 +19,8 @@ use super::recovery::{FrameAt, candidate, frame_at};
 use super::segment::{FileKind, Segment, Window};
 use crate::disk::Disk;
 
-/// More frames than this are never lost in a row. The limit keeps random bytes from passing as the header of a frame.
+/// More frames than this are never lost in a row. The limit keeps random bytes from passing as the
+/// header of a frame.
 const JUMP_FRAMES_MAX: u64 = 1 << 40;
 
 /// The readable part of a log.
@@ -27,7 +30,8 @@ pub struct SalvagedLog {
     groups: BTreeMap<PartitionId, SalvagedGroup>,
     /// The sequence number of the next frame, or 0 if it is unknown.
     sequence: u64,
-    /// Whether frames were lost after the last readable header, so that whole groups may be missing.
+    /// Whether frames were lost after the last readable header, so that whole groups may be
+    /// missing.
     has_lost_frames: bool,
 }
 
@@ -57,7 +61,8 @@ struct Place {
 impl SalvagedGroup {
     /// Returns whether every entry from `index` on is readable.
     pub fn is_complete_from(&self, index: u64) -> bool {
-        !self.may_lack_end && self.entries.range(index..).count() as u64 == self.next.saturating_sub(index)
+        !self.may_lack_end
+            && self.entries.range(index..).count() as u64 == self.next.saturating_sub(index)
     }
 
     fn end_before(&mut self, next: u64) {
@@ -79,15 +84,20 @@ impl SalvagedLog {
         for (segment, header) in open_chain(disk, store)? {
             match &header {
                 Some(header) => log.note_header(header),
-                // Nothing proves that the previous segment was read to its end, unless a frame of this one follows on.
+                // Nothing proves that the previous segment was read to its end, unless a frame of
+                // this one follows on.
                 None if log.sequence == 0 => log.note_lost_frames(),
                 None => {}
             }
 
-            let end = log.read_frames(&segment, header.as_ref().map_or(0, |header| header.encode().len() as u64))?;
+            let end = log.read_frames(
+                &segment,
+                header.as_ref().map_or(0, |header| header.encode().len() as u64),
+            )?;
             let was_truncated = header.as_ref().is_none_or(|header| segment.size < header.size);
             let next = FrameHeader::parse(Window::new(&segment).get(end, FRAME_HEADER_BYTES)?);
-            if end == 0 || (was_truncated && next.is_none_or(|next| next.sequence == log.sequence)) {
+            if end == 0 || (was_truncated && next.is_none_or(|next| next.sequence == log.sequence))
+            {
                 log.note_lost_frames();
             }
             log.segments.push(segment);
@@ -108,7 +118,8 @@ impl SalvagedLog {
 
     /// Returns what is known about a group.
     pub fn group(&self, group: PartitionId) -> SalvagedGroup {
-        let unknown = || SalvagedGroup { may_lack_end: self.has_lost_frames, ..SalvagedGroup::default() };
+        let unknown =
+            || SalvagedGroup { may_lack_end: self.has_lost_frames, ..SalvagedGroup::default() };
         self.groups.get(&group).cloned().unwrap_or_else(unknown)
     }
 
@@ -118,16 +129,29 @@ impl SalvagedLog {
     }
 
     /// Returns the readable entries of a group from the index `from` on, each with its index.
-    pub fn entries(&self, group: PartitionId, from: u64) -> impl Iterator<Item = Result<(u64, Bytes), Fault>> {
-        let places = self.groups.get(&group).into_iter().flat_map(move |found| found.entries.range(from..));
+    pub fn entries(
+        &self,
+        group: PartitionId,
+        from: u64,
+    ) -> impl Iterator<Item = Result<(u64, Bytes), Fault>> {
+        let places =
+            self.groups.get(&group).into_iter().flat_map(move |found| found.entries.range(from..));
         places.map(move |(index, place)| {
             let segment = &self.segments[place.segment];
             let at = || format!("{} at byte {}", segment.place, place.offset);
 
             let mut record = vec![0; ENTRY_HEADER_BYTES + place.payload_bytes];
-            segment.file.read_at(place.offset, &mut record).map_err(|error| Fault::io(format!("reading {}", at()), error))?;
+            segment
+                .file
+                .read_at(place.offset, &mut record)
+                .map_err(|error| Fault::io(format!("reading {}", at()), error))?;
             let payload = entry_payload(&record.into(), group, *index);
-            Ok((*index, payload.ok_or_else(|| Fault::corrupt(at(), "the disk gives different bytes each time"))?))
+            Ok((
+                *index,
+                payload.ok_or_else(|| {
+                    Fault::corrupt(at(), "the disk gives different bytes each time")
+                })?,
+            ))
         })
     }
 
@@ -137,7 +161,8 @@ impl SalvagedLog {
         self.groups.values_mut().for_each(|group| group.may_lack_end = true);
     }
 
-    /// Takes the state of all groups from a header, which makes up for all lost records other than entries.
+    /// Takes the state of all groups from a header, which makes up for all lost records other than
+    /// entries.
     fn note_header(&mut self, header: &Header) {
         let mut before = std::mem::take(&mut self.groups);
         for (id, state) in &header.groups {
@@ -152,12 +177,15 @@ impl SalvagedLog {
         self.has_lost_frames = false;
     }
 
-    /// Reads the intact frames of the next segment from `start` on, and returns the offset after the last one.
+    /// Reads the intact frames of the next segment from `start` on, and returns the offset after
+    /// the last one.
     fn read_frames(&mut self, segment: &Segment, start: u64) -> Result<u64, Fault> {
         let mut window = Window::new(segment);
         let mut offset = start;
         let mut end = start;
-        while let Some((at, found)) = candidate(&mut window, offset, self.sequence..self.sequence + JUMP_FRAMES_MAX)? {
+        while let Some((at, found)) =
+            candidate(&mut window, offset, self.sequence..self.sequence + JUMP_FRAMES_MAX)?
+        {
             let FrameAt::Good(_, body) = frame_at(&mut window, at, segment.size)? else {
                 offset = at + FRAME_ALIGN;
                 continue;
@@ -177,18 +205,24 @@ impl SalvagedLog {
     }
 
     fn note_record(&mut self, view: View<'_>, offset: u64) {
-        let unknown = SalvagedGroup { may_lack_end: self.has_lost_frames, ..SalvagedGroup::default() };
+        let unknown =
+            SalvagedGroup { may_lack_end: self.has_lost_frames, ..SalvagedGroup::default() };
         let group = self.groups.entry(view.group()).or_insert(unknown);
         match view {
             View::Entry { index, length, .. } => {
                 // This also makes up for a lost truncation.
                 group.end_before(index.saturating_add(1));
-                group.entries.insert(index, Place { segment: self.segments.len(), offset, payload_bytes: length as usize });
+                group.entries.insert(
+                    index,
+                    Place { segment: self.segments.len(), offset, payload_bytes: length as usize },
+                );
                 group.may_lack_end = false;
             }
             View::Truncate { from, .. } => group.end_before(from.min(group.next).max(group.first)),
             View::Purge { upto, .. } => group.start_at(upto.saturating_add(1)),
-            View::Committed { committed, .. } => group.committed = Some(Bytes::copy_from_slice(committed)),
+            View::Committed { committed, .. } => {
+                group.committed = Some(Bytes::copy_from_slice(committed))
+            }
             View::Forget { group } => {
                 self.groups.remove(&group);
             }
@@ -199,14 +233,19 @@ impl SalvagedLog {
 
 /// Returns the ids of all segments, oldest first.
 fn segment_ids(disk: &dyn Disk) -> Result<Vec<u64>, Fault> {
-    let names = disk.list().map_err(|error| Fault::io(format!("listing the raft log's directory {}", disk.place("")), error))?;
-    let id_of = |name: &String| if let FileKind::Segment(id) = FileKind::parse(name)? { Some(id) } else { None };
+    let names = disk.list().map_err(|error| {
+        Fault::io(format!("listing the raft log's directory {}", disk.place("")), error)
+    })?;
+    let id_of = |name: &String| {
+        if let FileKind::Segment(id) = FileKind::parse(name)? { Some(id) } else { None }
+    };
     let mut ids: Vec<u64> = names.iter().filter_map(id_of).collect();
     ids.sort_unstable();
     Ok(ids)
 }
 
-/// Opens the segments that may be part of the log, oldest first, each with its header if that is intact.
+/// Opens the segments that may be part of the log, oldest first, each with its header if that is
+/// intact.
 fn open_chain(disk: &dyn Disk, store: StoreId) -> Result<Vec<(Segment, Option<Header>)>, Fault> {
     let mut ids = segment_ids(disk)?;
     let mut chain = Vec::new();
@@ -240,28 +279,44 @@ mod tests {
     const BUSY: PartitionId = PartitionId(2);
     const IDLE: PartitionId = PartitionId(3);
 
-    /// Writes one entry of `IDLE`, and then ten of `BUSY`. Each of the three segments has up to four frames.
+    /// Writes one entry of `IDLE`, and then ten of `BUSY`. Each of the three segments has up to
+    /// four frames.
     fn written() -> SimulatedDisk {
         let disk = SimulatedDisk::new(1);
-        let options = LogOptions { segment_bytes: 4600, spare_segments: 0, ..LogOptions::default() };
-        let (mut log, _) = Log::open(Arc::new(disk.clone()), StoreId::default(), options).expect("opens");
+        let options =
+            LogOptions { segment_bytes: 4600, spare_segments: 0, ..LogOptions::default() };
+        let (mut log, _) =
+            Log::open(Arc::new(disk.clone()), StoreId::default(), options).expect("opens");
         for (group, index) in [(IDLE, 0)].into_iter().chain((0..10).map(|index| (BUSY, index))) {
-            log.write(&[Record::Entry { group, index, head: Bytes::new(), body: vec![7; 1000].into() }]).expect("writes");
+            log.write(&[Record::Entry {
+                group,
+                index,
+                head: Bytes::new(),
+                body: vec![7; 1000].into(),
+            }])
+            .expect("writes");
             log.sync().expect("syncs");
         }
         assert_eq!(log.segments(), 3);
         disk
     }
 
-    /// Returns the entries of `BUSY` that are lost, and whether `BUSY` and `IDLE` may lack their ends.
-    fn lost_after(damage: impl FnOnce(&SimulatedDisk) -> std::io::Result<()>) -> (Vec<u64>, [bool; 2]) {
+    /// Returns the entries of `BUSY` that are lost, and whether `BUSY` and `IDLE` may lack their
+    /// ends.
+    fn lost_after(
+        damage: impl FnOnce(&SimulatedDisk) -> std::io::Result<()>,
+    ) -> (Vec<u64>, [bool; 2]) {
         let disk = written();
         damage(&disk).expect("damages");
 
         let log = SalvagedLog::read(&disk, StoreId::default()).expect("reads");
-        let found: Vec<u64> = log.entries(BUSY, 0).map(|entry| entry.expect("is intact").0).collect();
+        let found: Vec<u64> =
+            log.entries(BUSY, 0).map(|entry| entry.expect("is intact").0).collect();
         assert_eq!(log.group(BUSY).is_complete_from(0), found.len() == 10);
-        ((0..10).filter(|index| !found.contains(index)).collect(), [BUSY, IDLE].map(|group| log.group(group).may_lack_end))
+        (
+            (0..10).filter(|index| !found.contains(index)).collect(),
+            [BUSY, IDLE].map(|group| log.group(group).may_lack_end),
+        )
     }
 
     #[test]
@@ -270,7 +325,11 @@ mod tests {
         assert_eq!(lost_after(|_| Ok(())), (vec![], [false, false]));
         assert_eq!(lost_after(|disk| disk.flip_bit(&second, 8 * 1500)), (vec![4], [false, false]));
         assert_eq!(lost_after(|disk| disk.remove(&second)), (vec![3, 4, 5, 6], [false, false]));
-        assert_eq!(lost_after(|disk| disk.flip_bit(&third, 8 * 20)), (vec![], [false, false]), "a header");
+        assert_eq!(
+            lost_after(|disk| disk.flip_bit(&third, 8 * 20)),
+            (vec![], [false, false]),
+            "a header"
+        );
         assert_eq!(lost_after(|disk| disk.flip_bit(&third, 8 * 1500)), (vec![8], [false, true]));
         assert_eq!(lost_after(|disk| disk.truncate(&third, 1500)), (vec![8, 9], [true, true]));
         assert_eq!(lost_after(|disk| disk.truncate(&third, 0)), (vec![7, 8, 9], [true, true]));

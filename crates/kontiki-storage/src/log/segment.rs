@@ -1,7 +1,8 @@
 //! Segment files: their names, and buffered reading.
 //!
-//! `0000000007.segment` is segment 7, and `0000000003.spare` is a file that waits to become a segment. Segment ids only
-//! increase, and no two files in use ever share one. The numbers of spares have no meaning.
+//! `0000000007.segment` is segment 7, and `0000000003.spare` is a file that waits to become a
+//! segment. Segment ids only increase, and no two files in use ever share one. The numbers of
+//! spares have no meaning.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use kontiki_types::Fault;
 use super::header::{Header, PREFIX_BYTES};
 use crate::disk::{Disk, DiskFile};
 
-/// The read size when scanning a segment: large enough to amortise system calls, yet negligible in memory.
+/// The read size when scanning a segment: large enough to amortise system calls, yet negligible in
+/// memory.
 const WINDOW_BYTES: usize = 256 * 1024;
 
 /// The kinds of files in the log's directory.
@@ -48,7 +50,8 @@ impl FileKind {
     }
 }
 
-/// An open segment. Readers hold it while they read. A segment that has readers is removed, never recycled.
+/// An open segment. Readers hold it while they read. A segment that has readers is removed, never
+/// recycled.
 pub(crate) struct Segment {
     pub(crate) id: u64,
     pub(crate) size: u64,
@@ -64,12 +67,19 @@ impl Segment {
         let length = segment.size;
         let header = segment.header()?;
         if header.id != id {
-            let detail = format!("it holds segment {}, so the file was renamed or copied; {}", header.id, super::ADVICE);
+            let detail = format!(
+                "it holds segment {}, so the file was renamed or copied; {}",
+                header.id,
+                super::ADVICE
+            );
             return Err(Fault::corrupt(format!("{} at byte 16", segment.place), detail));
         }
         if length < header.size {
-            let detail =
-                format!("the file ends here, but it was {} bytes long: it was truncated; {}", header.size, super::ADVICE);
+            let detail = format!(
+                "the file ends here, but it was {} bytes long: it was truncated; {}",
+                header.size,
+                super::ADVICE
+            );
             return Err(Fault::corrupt(format!("{} at byte {length}", segment.place), detail));
         }
         segment.size = header.size;
@@ -80,8 +90,12 @@ impl Segment {
     pub(crate) fn open_unchecked(disk: &dyn Disk, id: u64) -> Result<Self, Fault> {
         let name = FileKind::Segment(id).name();
         let place = disk.place(&name);
-        let file = disk.open(&name, false).map_err(|error| Fault::io(format!("opening {place}"), error))?;
-        let size = file.len().map_err(|error| Fault::io(format!("reading the length of {place}"), error))?;
+        let file = disk
+            .open(&name, false)
+            .map_err(|error| Fault::io(format!("opening {place}"), error))?;
+        let size = file
+            .len()
+            .map_err(|error| Fault::io(format!("reading the length of {place}"), error))?;
         Ok(Self { id, size, file, place })
     }
 
@@ -89,7 +103,10 @@ impl Segment {
     pub(crate) fn header(&self) -> Result<Header, Fault> {
         let mut window = Window::new(self);
         let header_bytes = Header::length(&self.place, window.get(0, PREFIX_BYTES)?)?;
-        Header::decode(&self.place, window.get(0, usize::try_from(header_bytes).unwrap_or(usize::MAX))?)
+        Header::decode(
+            &self.place,
+            window.get(0, usize::try_from(header_bytes).unwrap_or(usize::MAX))?,
+        )
     }
 }
 
@@ -123,7 +140,9 @@ impl<'a> Window<'a> {
                 self.start = offset;
                 self.buffer.resize(count.max(WINDOW_BYTES.min(left)), 0);
                 let read = self.segment.file.read_at(offset, &mut self.buffer);
-                let read = read.map_err(|error| Fault::io(format!("reading {} at byte {offset}", self.segment.place), error))?;
+                let read = read.map_err(|error| {
+                    Fault::io(format!("reading {} at byte {offset}", self.segment.place), error)
+                })?;
                 self.buffer.truncate(read);
                 0
             }
@@ -141,9 +160,15 @@ mod tests {
         for kind in [FileKind::Segment(7), FileKind::Spare(0), FileKind::Segment(u64::MAX)] {
             assert_eq!(FileKind::parse(&kind.name()), Some(kind));
         }
-        for name in
-            ["", "7.segment", "0000000007", "0000000007.segment.bak", "+000000007.segment", "00000000007.segment", "notes.txt"]
-        {
+        for name in [
+            "",
+            "7.segment",
+            "0000000007",
+            "0000000007.segment.bak",
+            "+000000007.segment",
+            "00000000007.segment",
+            "notes.txt",
+        ] {
             assert_eq!(FileKind::parse(name), None, "{name}");
         }
     }

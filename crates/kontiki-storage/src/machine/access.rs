@@ -1,5 +1,5 @@
-//! Describes which keys a command reads and writes when it is applied, without applying it. Where data is damaged, this tells
-//! which commands are affected.
+//! Describes which keys a command reads and writes when it is applied, without applying it. Where
+//! data is damaged, this tells which commands are affected.
 
 use bytes::Bytes;
 use kontiki_types::pinned::{self, Change, Import, PinnedStep};
@@ -15,7 +15,8 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// The keys of one write, or of one step of a transaction. Keys that expire, or go with their lease, are not included.
+/// The keys of one write, or of one step of a transaction. Keys that expire, or go with their
+/// lease, are not included.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     pub(crate) reads: Vec<KeyRange>,
@@ -26,7 +27,8 @@ pub struct Access {
 }
 
 impl Access {
-    /// Describes a step. The keys of a pinned (etcd-compatible) step are taken to be in the namespace `pinned`.
+    /// Describes a step. The keys of a pinned (etcd-compatible) step are taken to be in the
+    /// namespace `pinned`.
     pub fn of<B: AsRef<[u8]>>(step: &Step<B>, pinned: NamespaceId) -> Self {
         match step {
             Step::Write(write) => Self::of_write(write),
@@ -58,9 +60,12 @@ impl Access {
         let reads: Vec<KeyRange> = conditions.map(Condition::span).collect();
         let mut access = Self { is_conditional: !reads.is_empty(), reads, ..Self::default() };
         for op in ops {
-            access.is_conditional |= !matches!(op, Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. });
+            access.is_conditional |=
+                !matches!(op, Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. });
             let outcome = match op {
-                Op::Put { value, .. } | Op::PutFor { value, .. } | Op::PutKeepingTtl { value, .. } => {
+                Op::Put { value, .. }
+                | Op::PutFor { value, .. }
+                | Op::PutKeepingTtl { value, .. } => {
                     Outcome::Value(Bytes::copy_from_slice(value.as_ref()))
                 }
                 Op::Delete { .. } | Op::DeleteRange { .. } => Outcome::Deleted,
@@ -84,18 +89,27 @@ impl Access {
         match &step.change {
             Change::Txn(txn) => {
                 access.reads.extend(txn.compares().map(|compare| range(&compare.range)));
-                for op in txn.blocks.iter().flat_map(|block| block.success.iter().chain(&block.failure)) {
+                for op in
+                    txn.blocks.iter().flat_map(|block| block.success.iter().chain(&block.failure))
+                {
                     match op {
                         pinned::Op::Range(asked) => access.reads.push(range(&asked.range)),
                         pinned::Op::Put(put) => {
-                            access.writes.push((one(&put.key), put.value.clone().map_or(Outcome::Unknown, Outcome::Value)));
+                            access.writes.push((
+                                one(&put.key),
+                                put.value.clone().map_or(Outcome::Unknown, Outcome::Value),
+                            ));
                         }
-                        pinned::Op::Delete(delete) => access.writes.push((range(&delete.range), Outcome::Deleted)),
+                        pinned::Op::Delete(delete) => {
+                            access.writes.push((range(&delete.range), Outcome::Deleted))
+                        }
                         pinned::Op::Block(_) => {}
                     }
                 }
             }
-            Change::Import(Import::Copy { range: copied, .. }) => access.writes.push((range(copied), Outcome::Unknown)),
+            Change::Import(Import::Copy { range: copied, .. }) => {
+                access.writes.push((range(copied), Outcome::Unknown))
+            }
             Change::Import(Import::Follow { changes }) => {
                 access.writes.extend(changes.iter().map(|pair| (one(&pair.key), Outcome::Unknown)));
             }

@@ -9,9 +9,14 @@ use super::Machine;
 use crate::engine::{Batch, Engine};
 
 impl Machine {
-    /// Creates a replica that serves the records in the descriptor's range up to the version `clock`. It has no sessions, locks or
-    /// leases, and must never join a group.
-    pub(crate) fn adopt(engine: Arc<dyn Engine>, descriptor: Descriptor, clock: Version, position: Bytes) -> Result<(), Fault> {
+    /// Creates a replica that serves the records in the descriptor's range up to the version
+    /// `clock`. It has no sessions, locks or leases, and must never join a group.
+    pub(crate) fn adopt(
+        engine: Arc<dyn Engine>,
+        descriptor: Descriptor,
+        clock: Version,
+        position: Bytes,
+    ) -> Result<(), Fault> {
         let mut machine = Self::create(engine, descriptor, ReplicaId(1))?;
         machine.state.clock = machine.state.clock.max(clock);
         machine.state.position = Some(position);

@@ -10,20 +10,28 @@ use super::apply::ApplyContext;
 use crate::schema::Key;
 
 impl Machine {
-    /// Returns whether this state machine has stopped because it failed a replica check (a comparison of the replicas' data).
+    /// Returns whether this state machine has stopped because it failed a replica check (a
+    /// comparison of the replicas' data).
     pub fn has_failed_check(&self) -> bool {
         self.fault.is_some() && self.state.check.stops(self.replica)
     }
 }
 
 impl ApplyContext<'_, '_> {
-    /// Applies the replica check command of log entry `index`. Returns a fault if the command stops this replica. The entry is
-    /// then not applied, so the replica stops at the same entry after a restart.
-    pub(super) fn check_step(&mut self, index: u64, command: &CheckCommand) -> Result<Reply, Fault> {
+    /// Applies the replica check command of log entry `index`. Returns a fault if the command stops
+    /// this replica. The entry is then not applied, so the replica stops at the same entry after a
+    /// restart.
+    pub(super) fn check_step(
+        &mut self,
+        index: u64,
+        command: &CheckCommand,
+    ) -> Result<Reply, Fault> {
         let partition = self.state.descriptor.id;
         let refused = |why: String| Ok(Reply::Rejected(Reject::invalid(why)));
         match command {
-            CheckCommand::Begin if !self.state.check.to_remove(&self.state.descriptor).is_empty() => {
+            CheckCommand::Begin
+                if !self.state.check.to_remove(&self.state.descriptor).is_empty() =>
+            {
                 refused(format!("a replica of {partition} that differs is about to be removed"))
             }
             CheckCommand::Begin => {
@@ -37,14 +45,17 @@ impl ApplyContext<'_, '_> {
             }
             CheckCommand::End { epoch, .. } if *epoch != self.state.descriptor.epoch => {
                 self.changed.replicas.push(Effect::CheckEnded);
-                refused(format!("the range or the replicas of {partition} have changed during the check"))
+                refused(format!(
+                    "the range or the replicas of {partition} have changed during the check"
+                ))
             }
             CheckCommand::End { state, .. } => {
                 self.store_check(state.clone(), Effect::CheckEnded);
                 match &state.finding {
-                    Some((finding, _)) if state.stops(self.replica) => {
-                        Err(Fault::corrupt(format!("replica {} of {partition}", self.replica), &finding.detail))
-                    }
+                    Some((finding, _)) if state.stops(self.replica) => Err(Fault::corrupt(
+                        format!("replica {} of {partition}", self.replica),
+                        &finding.detail,
+                    )),
                     _ => Ok(Reply::None),
                 }
             }
@@ -52,7 +63,10 @@ impl ApplyContext<'_, '_> {
     }
 
     fn store_check(&mut self, state: CheckState, effect: Effect) {
-        self.batch.put(&Key::<&[u8]>::Check { partition: self.state.descriptor.id }.encode(), &encoding::encode(&state));
+        self.batch.put(
+            &Key::<&[u8]>::Check { partition: self.state.descriptor.id }.encode(),
+            &encoding::encode(&state),
+        );
         self.state.check = Arc::new(state);
         self.changed.check = true;
         self.changed.replicas.push(effect);

@@ -1,4 +1,5 @@
-//! Tests the cost of deleted keys, uncached keys and counts, and that the optimisations for them change no result.
+//! Tests the cost of deleted keys, uncached keys and counts, and that the optimisations for them
+//! change no result.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -47,8 +48,8 @@ fn scan(machine: &Machine, reverse: bool) {
     machine.reader().read(&Read::Scan(scan), None).expect("reads");
 }
 
-/// Raises the GC horizon to the clock, and compacts a range that was reported to have many tombstones, as the node's background
-/// loop does. Returns whether there was such a range.
+/// Raises the GC horizon to the clock, and compacts a range that was reported to have many
+/// tombstones, as the node's background loop does. Returns whether there was such a range.
 fn sweep(machine: &mut Machine) -> bool {
     let to = machine.reader().clock();
     apply(machine, &[Command::AdvanceHorizon { to }]);
@@ -58,8 +59,8 @@ fn sweep(machine: &mut Machine) -> bool {
     true
 }
 
-/// Raises the GC horizon to the clock. Then searches for ranges with many tombstones and compacts them, until none is left.
-/// Returns the number of compactions.
+/// Raises the GC horizon to the clock. Then searches for ranges with many tombstones and compacts
+/// them, until none is left. Returns the number of compactions.
 fn probe_and_sweep(machine: &mut Machine) -> usize {
     let engine = machine.engine.clone();
     let mut sweeps = usize::from(sweep(machine));
@@ -71,7 +72,8 @@ fn probe_and_sweep(machine: &mut Machine) -> usize {
 }
 
 pub(super) fn pinned_machine(engine: Arc<dyn Engine>) -> Machine {
-    Machine::create(engine, Descriptor { clock: ClockKind::Counter, ..descriptor(2) }, ReplicaId(1)).expect("creates")
+    Machine::create(engine, Descriptor { clock: ClockKind::Counter, ..descriptor(2) }, ReplicaId(1))
+        .expect("creates")
 }
 
 pub(super) fn pinned_txn(ops: Vec<pinned::Op>) -> Command<Bytes> {
@@ -94,7 +96,10 @@ fn pinned_put(number: u64) -> pinned::Op {
 }
 
 pub(super) fn pinned_delete(from: u64, to: u64) -> pinned::Op {
-    pinned::Op::Delete(pinned::Delete { range: KeyRange::new(name(from), name(to)), with_previous: false })
+    pinned::Op::Delete(pinned::Delete {
+        range: KeyRange::new(name(from), name(to)),
+        with_previous: false,
+    })
 }
 
 pub(super) fn pinned_range(from: u64, to: u64) -> pinned::Range {
@@ -113,7 +118,8 @@ fn pinned_compact(machine: &mut Machine) {
 }
 
 pub(super) fn pinned_page(machine: &Machine, range: pinned::Range) -> pinned::Page {
-    let answer = machine.reader().query(&Query::Read(pinned::Op::Range(range).into()), None).expect("reads");
+    let answer =
+        machine.reader().query(&Query::Read(pinned::Op::Range(range).into()), None).expect("reads");
     let Ok(Body::Txn(mut reply)) = answer.body else { panic!("{answer:?}") };
     let OpReply::Range(_, page) = reply.replies.remove(0) else { panic!("a page") };
     page
@@ -122,7 +128,8 @@ pub(super) fn pinned_page(machine: &Machine, range: pinned::Range) -> pinned::Pa
 /// Returns a seeded generator of numbers below a given bound.
 pub(super) fn dice(mut state: u64) -> impl FnMut(u64) -> u64 {
     move |below| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) % below
     }
 }
@@ -134,7 +141,10 @@ fn a_range_delete_leaves_nothing_to_walk_over() {
     fill(&mut machine, KEYS);
     let delete = [write(vec![], vec![delete_range(0, KEYS)])];
     (0..3).for_each(|_| drop(apply(&mut machine, &delete)));
-    assert!(steps(|| drop(apply(&mut machine, &delete))) < 20, "an apply skips what it has emptied");
+    assert!(
+        steps(|| drop(apply(&mut machine, &delete))) < 20,
+        "an apply skips what it has emptied"
+    );
     assert_eq!(engine.horizons().due_sweep(), None, "the deleted keys can still be read");
     assert!(sweep(&mut machine) && !sweep(&mut machine));
     assert!(steps(|| scan(&machine, true)) < 20);
@@ -160,12 +170,18 @@ fn single_deletes_are_swept_without_a_reader() {
     let mut machine = machine(&engine);
     fill(&mut machine, KEYS);
     // Two distant ranges are emptied in turn, except for one key in a hundred.
-    let doomed = (0..3000).filter(|number| number % 100 != 0).flat_map(|number| [number, number + 7000]);
+    let doomed =
+        (0..3000).filter(|number| number % 100 != 0).flat_map(|number| [number, number + 7000]);
     apply(&mut machine, &[deletes(doomed)]);
     assert!(!engine.horizons().is_probe_due(), "the deleted keys can still be read");
-    assert_eq!(probe_and_sweep(&mut machine), 2, "the live keys between the ranges are not rewritten");
+    assert_eq!(
+        probe_and_sweep(&mut machine),
+        2,
+        "the live keys between the ranges are not rewritten"
+    );
     for from in [0, 7000] {
-        let conditional = [write(vec![unchanged(from, from + 3000, machine.reader().clock())], vec![])];
+        let conditional =
+            [write(vec![unchanged(from, from + 3000, machine.reader().clock())], vec![])];
         let cost = steps(|| drop(apply(&mut machine, &conditional)));
         assert!(cost < 100, "{cost} steps for 30 keys");
     }
@@ -188,7 +204,12 @@ fn single_deletes_of_a_pinned_namespace_are_swept_after_a_compaction() {
     let mut machine = pinned_machine(engine);
     let keys = 3000;
     pinned_fill(&mut machine, keys);
-    apply(&mut machine, &(0..keys).map(|number| pinned_txn(vec![pinned_delete(number, number + 1)])).collect::<Vec<_>>());
+    apply(
+        &mut machine,
+        &(0..keys)
+            .map(|number| pinned_txn(vec![pinned_delete(number, number + 1)]))
+            .collect::<Vec<_>>(),
+    );
     assert_eq!(probe_and_sweep(&mut machine), 0, "only a compaction moves its horizon");
     pinned_compact(&mut machine);
     assert_eq!(probe_and_sweep(&mut machine), 1);
@@ -205,7 +226,9 @@ fn applies_walk_over_a_deleted_key_once() {
     assert!(steps(|| drop(apply(&mut machine, &conditional))) >= KEYS);
     assert!(steps(|| drop(apply(&mut machine, &conditional))) < 20);
     apply(&mut machine, &[write(vec![], vec![put(name(5000), "back")])]);
-    assert!(steps(|| drop(apply(&mut machine, &[write(vec![], vec![delete_range(0, KEYS)])]))) < 20);
+    assert!(
+        steps(|| drop(apply(&mut machine, &[write(vec![], vec![delete_range(0, KEYS)])]))) < 20
+    );
 }
 
 #[test]
@@ -221,10 +244,20 @@ fn a_pinned_range_delete_is_skipped_and_swept_after_a_compaction() {
     assert!(steps(|| assert_eq!(pinned_page(&machine, pinned_range(0, KEYS + 2)).count, 1)) < 20);
 }
 
-/// Applies commands as a node does. Returns their replies, and the most cursor steps that one call took.
-fn apply_bounded(machine: &mut Machine, commands: &[Command<Bytes>], keys_max: usize) -> (Vec<Reply>, u64) {
+/// Applies commands as a node does. Returns their replies, and the most cursor steps that one call
+/// took.
+fn apply_bounded(
+    machine: &mut Machine,
+    commands: &[Command<Bytes>],
+    keys_max: usize,
+) -> (Vec<Reply>, u64) {
     let encoded: Vec<_> = commands.iter().map(encoding::encode).collect();
-    let entry = |(index, command)| Entry { index, position: b"p", membership: None, command: Some(command) };
+    let entry = |(index, command)| Entry {
+        index,
+        position: b"p",
+        membership: None,
+        command: Some(command),
+    };
     let next = machine.applied_index() + 1;
     let mut most = 0;
     loop {
@@ -247,10 +280,16 @@ fn no_step_of_an_apply_passes_many_tombstones() {
     // This leaves more runs of deleted keys than `GAPS_MAX`.
     apply(&mut machine, &[deletes((0..3 * KEYS).filter(|number| number % 300 != 0))]);
     let now = machine.reader().clock();
-    for command in [write(vec![unchanged(0, 3 * KEYS, now)], vec![]), write(vec![], vec![delete_range(0, 3 * KEYS)])] {
+    for command in [
+        write(vec![unchanged(0, 3 * KEYS, now)], vec![]),
+        write(vec![], vec![delete_range(0, 3 * KEYS)]),
+    ] {
         forget_hints(&machine);
         let (replies, most) = apply_bounded(&mut machine, &[command], 500);
-        assert!(matches!(&replies[0], Reply::Writes(outcomes) if outcomes[0].is_ok()), "{replies:?}");
+        assert!(
+            matches!(&replies[0], Reply::Writes(outcomes) if outcomes[0].is_ok()),
+            "{replies:?}"
+        );
         assert!(most < 2000, "{most} steps");
     }
 
@@ -288,12 +327,24 @@ fn a_pinned_transaction_pays_little_for_ranges_that_it_does_not_read() {
     let mut machine = pinned_machine(engine);
     let keys = 3 * KEYS;
     pinned_fill(&mut machine, keys);
-    let exist = |to, relation| pinned::Compare { range: pinned_range(0, to).range, relation, target: pinned::Target::Version(0) };
+    let exist = |to, relation| pinned::Compare {
+        range: pinned_range(0, to).range,
+        relation,
+        target: pinned::Target::Version(0),
+    };
     let put = vec![pinned_put(0)];
     let list = vec![pinned::Op::Range(pinned_range(0, keys))];
     for block in [
-        pinned::Block { compares: vec![exist(1, pinned::Relation::Greater)], success: put.clone(), failure: list },
-        pinned::Block { compares: vec![exist(keys, pinned::Relation::Equal)], success: vec![], failure: put },
+        pinned::Block {
+            compares: vec![exist(1, pinned::Relation::Greater)],
+            success: put.clone(),
+            failure: list,
+        },
+        pinned::Block {
+            compares: vec![exist(keys, pinned::Relation::Equal)],
+            success: vec![],
+            failure: put,
+        },
     ] {
         let (_, most) = apply_bounded(&mut machine, &[pinned_block(block)], usize::MAX);
         assert!(most < KEYS, "{most} steps");
@@ -306,18 +357,22 @@ fn an_apply_stops_after_the_entry_that_fills_its_batch_and_surveys_once() {
     let mut machine = machine(&engine);
     fill(&mut machine, KEYS);
     machine.limit_batches(512 * 1024);
-    let commands: Vec<_> = (0..10).map(|at| write(vec![], vec![delete_range(at * 1000, (at + 1) * 1000)])).collect();
+    let commands: Vec<_> =
+        (0..10).map(|at| write(vec![], vec![delete_range(at * 1000, (at + 1) * 1000)])).collect();
     for (round, rest) in (0..10).step_by(2).map(|done| &commands[done..]).enumerate() {
         let before = machine.applied_index();
         let (replies, steps) = apply_bounded(&mut machine, rest, usize::MAX);
         assert_eq!((replies.len(), machine.applied_index()), (2, before + 2));
         assert!(round == 0 || steps < 2500, "{steps} steps in round {round}");
     }
-    assert!(steps(|| drop(apply(&mut machine, &[write(vec![], vec![delete_range(0, KEYS)])]))) < 100, "keys are left");
+    assert!(
+        steps(|| drop(apply(&mut machine, &[write(vec![], vec![delete_range(0, KEYS)])]))) < 100,
+        "keys are left"
+    );
 }
 
-/// Compares the replies of two replicas. One pre-scans for tombstones, caches its ranges of deleted keys, and is compacted now
-/// and then. The other clears that cache before each command.
+/// Compares the replies of two replicas. One pre-scans for tombstones, caches its ranges of deleted
+/// keys, and is compacted now and then. The other clears that cache before each command.
 fn compare_replicas(
     rounds: usize,
     make: impl Fn(Arc<MemoryEngine>) -> Machine,
@@ -327,11 +382,26 @@ fn compare_replicas(
     let mut plain = make(MemoryEngine::new());
     for round in 0..rounds {
         let commands: Vec<_> = (0..=round % 3).map(|_| command(plain.reader().clock())).collect();
-        for (at, reply) in apply_bounded(&mut skipping, &commands, 1 + round * 37 % 3000).0.into_iter().enumerate() {
+        for (at, reply) in
+            apply_bounded(&mut skipping, &commands, 1 + round * 37 % 3000).0.into_iter().enumerate()
+        {
             forget_hints(&plain);
-            assert_eq!(reply, apply(&mut plain, &commands[at..=at]).replies[0], "round {round}: {:?}", commands[at]);
-            let is_refused = |step: &StepReply| !matches!(step, StepReply::Pinned(answer) if answer.body.is_ok());
-            assert!(!matches!(&reply, Reply::Steps(steps) if steps.iter().any(is_refused)), "{reply:?}");
+            assert_eq!(
+                reply,
+                apply(&mut plain, &commands[at..=at]).replies[0],
+                "round {round}: {:?}",
+                commands[at]
+            );
+            let is_refused = |step: &StepReply| {
+                !matches!(
+                    step,
+                    StepReply::Pinned(answer) if answer.body.is_ok()
+                )
+            };
+            assert!(
+                !matches!(&reply, Reply::Steps(steps) if steps.iter().any(is_refused)),
+                "{reply:?}"
+            );
         }
         if round % 50 == 0 {
             skipping.engine.compact(b"", b"").expect("compacts");
@@ -360,12 +430,19 @@ fn compare_replicas_at_scale(rounds: usize, scale: u64) {
             let since = Version(clock.0.saturating_sub(roll(6)));
             match roll(40) {
                 0 => Command::AdvanceHorizon { to: Version(clock.0.saturating_sub(8)) },
-                1..=3 => write(vec![], (from..from + length).map(|number| put(name(number), "v")).collect()),
+                1..=3 => write(
+                    vec![],
+                    (from..from + length).map(|number| put(name(number), "v")).collect(),
+                ),
                 4..=12 => write(vec![], vec![put(name(from), "v")]),
                 13..=17 => deletes(from..from + length),
                 18..=26 => write(
                     vec![],
-                    vec![put(name(roll(200 * scale)), "v"), delete_range(from, from + length), put(name(roll(200 * scale)), "v")],
+                    vec![
+                        put(name(roll(200 * scale)), "v"),
+                        delete_range(from, from + length),
+                        put(name(roll(200 * scale)), "v"),
+                    ],
                 ),
                 _ => write(vec![unchanged(from, from + length, since)], vec![]),
             }
@@ -387,9 +464,16 @@ fn gaps_change_no_reply_of_a_pinned_namespace() {
                 0 => (from..from + length).map(pinned_put).collect(),
                 1..=2 => vec![pinned_put(from)],
                 3..=5 => {
-                    vec![pinned_put(from + length), pinned_delete(from, from + length), pinned::Op::Range(pinned_range(0, 300))]
+                    vec![
+                        pinned_put(from + length),
+                        pinned_delete(from, from + length),
+                        pinned::Op::Range(pinned_range(0, 300)),
+                    ]
                 }
-                _ => vec![pinned::Op::Range(pinned::Range { revision, ..pinned_range(from, from + length) })],
+                _ => vec![pinned::Op::Range(pinned::Range {
+                    revision,
+                    ..pinned_range(from, from + length)
+                })],
             })
         },
     );
@@ -416,13 +500,22 @@ fn only_an_apply_that_misses_the_cache_prefetches() {
     }));
 
     let value = Bytes::from(vec![7; 100]);
-    let puts = (0..KEYS).map(|number| Op::Put { key: user(name(number)), value: value.clone() }).collect();
+    let puts =
+        (0..KEYS).map(|number| Op::Put { key: user(name(number)), value: value.clone() }).collect();
     apply(&mut machine, &[write(vec![], puts)]);
     engine.flush().expect("flushes");
     apply(&mut machine, &[write(vec![], (1..100).map(|number| put(name(number), "v")).collect())]);
     assert_eq!(calls.load(Ordering::Relaxed), 0, "puts read nothing");
 
-    let conditional = || write(numbers().take(20).map(|number| Condition::Exists { key: user(name(number)) }).collect(), vec![]);
+    let conditional = || {
+        write(
+            numbers()
+                .take(20)
+                .map(|number| Condition::Exists { key: user(name(number)) })
+                .collect(),
+            vec![],
+        )
+    };
     apply(&mut machine, &[conditional(), deletes(numbers().skip(20))]);
     assert_eq!(calls.load(Ordering::Relaxed), 1);
 
@@ -437,8 +530,11 @@ fn a_list_in_pages_and_a_poll_count_their_range_once_while_it_changes() {
     let keys = 2000;
     let mut roll = dice(3);
     pinned_fill(&mut machine, keys);
-    let first =
-        |from: &Bytes, limit| pinned::Range { range: KeyRange::new(from.clone(), "l"), limit, ..pinned::Range::default() };
+    let first = |from: &Bytes, limit| pinned::Range {
+        range: KeyRange::new(from.clone(), "l"),
+        limit,
+        ..pinned::Range::default()
+    };
     let mut from = name(0);
     for round in 0..15 {
         let count = pinned::Range { count_only: true, ..first(&name(0), 0) };
@@ -446,12 +542,21 @@ fn a_list_in_pages_and_a_poll_count_their_range_once_while_it_changes() {
             let mut page = pinned::Page::default();
             let cost = steps(|| page = pinned_page(&machine, asked.clone()));
             assert!(round == 0 || cost < 300, "{cost} steps for {asked:?}");
-            assert_eq!(page.count, pinned_page(&machine, first(&asked.range.start, 0)).pairs.len() as u64);
+            assert_eq!(
+                page.count,
+                pinned_page(&machine, first(&asked.range.start, 0)).pairs.len() as u64
+            );
             if asked.limit == 50 {
                 from = [&page.pairs[49].key[..], &[0]].concat().into();
             }
         }
         let gone = roll(keys);
-        apply(&mut machine, &[pinned_txn(vec![pinned_delete(gone, gone + 7)]), pinned_txn(vec![pinned_put(roll(2 * keys))])]);
+        apply(
+            &mut machine,
+            &[
+                pinned_txn(vec![pinned_delete(gone, gone + 7)]),
+                pinned_txn(vec![pinned_put(roll(2 * keys))]),
+            ],
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The event buffer: the newest rows of a replica, kept in memory while the replica is watched. All watchers share it.
+//! The event buffer: the newest rows of a replica, kept in memory while the replica is watched. All
+//! watchers share it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,13 +12,15 @@ use crate::engine::{Batch, Change};
 use crate::mvcc::{self, Flags, Kind};
 use crate::schema;
 
-/// The memory overhead of a buffered row, in bytes, in addition to the row size that counts towards limits.
+/// The memory overhead of a buffered row, in bytes, in addition to the row size that counts towards
+/// limits.
 const ROW_BYTES: usize = 192;
 
 /// The event buffer of one replica.
 #[derive(Debug)]
 pub(super) struct EventBuffer {
-    /// The rows, grouped by version and sorted by key within each version. Keys include their namespace prefix.
+    /// The rows, grouped by version and sorted by key within each version. Keys include their
+    /// namespace prefix.
     rows: BTreeMap<Version, Vec<Event>>,
     /// The buffer holds every row above this version.
     since: Version,
@@ -37,13 +40,18 @@ impl EventBuffer {
     pub(super) fn follow(&mut self, batch: &Batch, closed: Version) {
         let mut bytes = Vec::new();
         let mut ends = Vec::new();
-        let records = || batch.changes().filter_map(data_of).filter(|(_, version, ..)| *version > self.since);
+        let records =
+            || batch.changes().filter_map(data_of).filter(|(_, version, ..)| *version > self.since);
         bytes.reserve_exact(records().map(|(part, .., record)| part.len() + record.len()).sum());
 
         for (part, version, on_disk, record) in records() {
             let start = bytes.len();
             // Decoding cannot fail, because this state machine has just encoded these records.
-            let (Some(()), Ok(kind)) = (schema::put_data_key(&mut bytes, part), mvcc::kind(on_disk, record)) else { continue };
+            let (Some(()), Ok(kind)) =
+                (schema::put_data_key(&mut bytes, part), mvcc::kind(on_disk, record))
+            else {
+                continue;
+            };
             let key = start..bytes.len();
             bytes.extend_from_slice(mvcc::value(record));
             ends.push((
@@ -62,7 +70,11 @@ impl EventBuffer {
             rows.reserve_exact(of_one.len());
 
             for (_, key, value, expired) in of_one {
-                let mut event = Event::new(bytes.slice(key.clone()), value.clone().map(|value| bytes.slice(value)), version);
+                let mut event = Event::new(
+                    bytes.slice(key.clone()),
+                    value.clone().map(|value| bytes.slice(value)),
+                    version,
+                );
                 event.expired = *expired;
                 rows.push(event);
             }
@@ -86,10 +98,15 @@ impl EventBuffer {
         }
     }
 
-    /// Returns the rows above `after` and up to `upto`, by version. Returns `None` if the buffer does not reach back that
-    /// far.
-    pub(super) fn between(&self, after: Version, upto: Version) -> Option<impl Iterator<Item = (&Version, &Vec<Event>)>> {
-        (after >= self.since).then(|| self.rows.range((Bound::Excluded(after), Bound::Included(upto.max(after)))))
+    /// Returns the rows above `after` and up to `upto`, by version. Returns `None` if the buffer
+    /// does not reach back that far.
+    pub(super) fn between(
+        &self,
+        after: Version,
+        upto: Version,
+    ) -> Option<impl Iterator<Item = (&Version, &Vec<Event>)>> {
+        (after >= self.since)
+            .then(|| self.rows.range((Bound::Excluded(after), Bound::Included(upto.max(after)))))
     }
 }
 

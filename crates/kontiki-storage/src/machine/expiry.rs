@@ -1,7 +1,8 @@
 //! Applies the leader's expiry and renewal steps for leases and keys with a TTL.
 //!
-//! **Invariant:** a step carries no deadlines. The state machine checks each deadline against the lease clock again, because a
-//! renewal or a put may have been applied first, and the proposer may already have lost its leadership.
+//! **Invariant:** a step carries no deadlines. The state machine checks each deadline against the
+//! lease clock again, because a renewal or a put may have been applied first, and the proposer may
+//! already have lost its leadership.
 
 use std::borrow::Cow;
 
@@ -17,11 +18,18 @@ use crate::schema::Key;
 
 impl ApplyContext<'_, '_> {
     /// Applies one expiry or renewal step.
-    pub(super) fn expiry_step(&mut self, stamp_ms: u64, epoch: Epoch, step: &EndStep) -> Result<StepReply, Stop> {
+    pub(super) fn expiry_step(
+        &mut self,
+        stamp_ms: u64,
+        epoch: Epoch,
+        step: &EndStep,
+    ) -> Result<StepReply, Stop> {
         self.check_epoch(epoch)?;
         match step {
             EndStep::Time => Ok(StepReply::Done),
-            EndStep::Renew { leases } => Ok(StepReply::Renewed(leases.iter().map(|lease| self.renew(*lease)).collect())),
+            EndStep::Renew { leases } => {
+                Ok(StepReply::Renewed(leases.iter().map(|lease| self.renew(*lease)).collect()))
+            }
             EndStep::Expire { leases, keys } => {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = (0, 0);
@@ -52,7 +60,8 @@ impl ApplyContext<'_, '_> {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = 0;
                 for (lease, upto) in leases {
-                    let keys: Vec<Bytes> = self.state.expiry.lock().keys_up_to(*lease, *upto).cloned().collect();
+                    let keys: Vec<Bytes> =
+                        self.state.expiry.lock().keys_up_to(*lease, *upto).cloned().collect();
                     if !keys.is_empty() && self.check_keys_free(keys.iter()).is_ok() {
                         keys.iter().for_each(|key| self.expire(key, version));
                         ended += 1;
@@ -63,8 +72,9 @@ impl ApplyContext<'_, '_> {
         }
     }
 
-    /// Drops leases and deadline records. The leader has already deleted their keys. If a lease still has keys in this partition,
-    /// it is kept without a deadline, like a lease whose home key is in another partition.
+    /// Drops leases and deadline records. The leader has already deleted their keys. If a lease
+    /// still has keys in this partition, it is kept without a deadline, like a lease whose home key
+    /// is in another partition.
     fn purge(&mut self, range: &KeyRange, leases: &[LeaseId], keys: &[Bytes]) -> StepReply {
         let range = range.intersect(&self.state.descriptor.range);
         let mut table = self.state.expiry.lock();
@@ -84,8 +94,9 @@ impl ApplyContext<'_, '_> {
         StepReply::Ended { leases: dropped.0, keys: dropped.1 }
     }
 
-    /// Expires a lease whose deadline has passed, before a transaction locks it. A locked lease cannot expire, so a series of
-    /// overlapping transactions would otherwise keep the lease alive without a renewal.
+    /// Expires a lease whose deadline has passed, before a transaction locks it. A locked lease
+    /// cannot expire, so a series of overlapping transactions would otherwise keep the lease alive
+    /// without a renewal.
     pub(super) fn expire_if_due(&mut self, stamp_ms: u64, lease: LeaseId) -> Result<(), Stop> {
         let table = self.state.expiry.lock();
         if !table.is_expired(lease) {
@@ -98,8 +109,9 @@ impl ApplyContext<'_, '_> {
         Ok(())
     }
 
-    /// Before a transaction locks keys for an add or a TTL-keeping put, expires those that are past their deadline. Otherwise a
-    /// series of transactions would keep a counter alive, because a locked key does not expire.
+    /// Before a transaction locks keys for an add or a TTL-keeping put, expires those that are past
+    /// their deadline. Otherwise a series of transactions would keep a counter alive, because a
+    /// locked key does not expire.
     pub(super) fn expire_before_update(&mut self, stamp_ms: u64, part: &Part) -> Result<(), Stop> {
         for op in part.ops() {
             let (Op::Add { key, .. } | Op::PutKeepingTtl { key, .. }) = op else { continue };
@@ -115,15 +127,16 @@ impl ApplyContext<'_, '_> {
 
     fn renew(&mut self, lease: LeaseId) -> u64 {
         match self.state.expiry.lock().renew(lease, &mut self.batch) {
-            // A transaction that grants the lease may be acknowledged but not yet resolved here. Returning the TTL of that grant
-            // is safe, because the TTL starts when the transaction is resolved, which is later than this renewal.
+            // A transaction that grants the lease may be acknowledged but not yet resolved here.
+            // Returning the TTL of that grant is safe, because the TTL starts when the transaction
+            // is resolved, which is later than this renewal.
             0 => self.state.locks.granting(lease).unwrap_or(0),
             ttl_ms => ttl_ms,
         }
     }
 
-    /// Removes a lease and deletes its keys, unless a transaction has locked the lease or one of the keys. Returns whether the
-    /// lease was removed.
+    /// Removes a lease and deletes its keys, unless a transaction has locked the lease or one of
+    /// the keys. Returns whether the lease was removed.
     fn remove_lease(&mut self, lease: LeaseId, version: Version) -> Result<bool, Fault> {
         if self.state.pinned.is_some() {
             return self.revoke(lease).map(|()| true);
@@ -137,7 +150,8 @@ impl ApplyContext<'_, '_> {
         Ok(true)
     }
 
-    /// Drops a key's deadline record if the deadline has passed. Returns whether the key was deleted too.
+    /// Drops a key's deadline record if the deadline has passed. Returns whether the key was
+    /// deleted too.
     fn expire_key(&mut self, key: &Bytes, version: Version) -> Result<bool, Fault> {
         let record = match self.deadlines.get(key) {
             _ if !self.state.descriptor.range.contains(key) => None,
@@ -146,8 +160,8 @@ impl ApplyContext<'_, '_> {
         };
         let mut table = self.state.expiry.lock();
         let deadline = record.map(|record| table.deadline_of(key, record));
-        let waits =
-            deadline.is_some_and(|deadline| deadline > table.led_ms()) || self.check_keys_free([key].into_iter()).is_err();
+        let waits = deadline.is_some_and(|deadline| deadline > table.led_ms())
+            || self.check_keys_free([key].into_iter()).is_err();
         table.note_soon(key, deadline.filter(|_| waits));
         drop(table);
         let Some((ttl_set_at, _)) = record.filter(|_| !waits) else { return Ok(false) };

@@ -1,5 +1,5 @@
-//! Exports a replica's state as a header followed by chunks of rows. The receiver requests the chunks in order, and may
-//! request one again.
+//! Exports a replica's state as a header followed by chunks of rows. The receiver requests the
+//! chunks in order, and may request one again.
 //!
 //! ```text
 //!   view ─► Export ─► header
@@ -8,8 +8,9 @@
 //!                 ─► ... ─► None                                   cover all ranges of the state
 //! ```
 //!
-//! Everything is read from one engine snapshot (`View`), so the export is consistent however long it takes. No state is kept
-//! between chunks, so an interrupted snapshot transfer resumes at the first chunk that the receiver lacks.
+//! Everything is read from one engine snapshot (`View`), so the export is consistent however long
+//! it takes. No state is kept between chunks, so an interrupted snapshot transfer resumes at the
+//! first chunk that the receiver lacks.
 
 use std::sync::Arc;
 
@@ -39,8 +40,8 @@ pub struct Chunk {
     pub rows: Rows,
 }
 
-/// Rows in wire format. Each row is the key's length, the value's length, the key and the value. Each length takes four bytes and
-/// is little endian.
+/// Rows in wire format. Each row is the key's length, the value's length, the key and the value.
+/// Each length takes four bytes and is little endian.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rows {
     bytes: Bytes,
@@ -52,12 +53,18 @@ const ROW_HEADER_BYTES: usize = 8;
 
 /// Returns the engine ranges that hold a replica's rows, in order.
 pub(super) fn ranges(header: &Header) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let by_key = schema::kinds_by_key(header.has_ends).iter().map(|kind| kind(&header.descriptor.range));
-    [schema::sessions(header.descriptor.id)].into_iter().chain(by_key).filter(|(from, to)| from < to).collect()
+    let by_key =
+        schema::kinds_by_key(header.has_ends).iter().map(|kind| kind(&header.descriptor.range));
+    [schema::sessions(header.descriptor.id)]
+        .into_iter()
+        .chain(by_key)
+        .filter(|(from, to)| from < to)
+        .collect()
 }
 
 impl Machine {
-    /// Exports a partition's replica from an engine snapshot. Returns `None` if the snapshot has no such replica.
+    /// Exports a partition's replica from an engine snapshot. Returns `None` if the snapshot has no
+    /// such replica.
     pub fn export(view: Arc<dyn View>, partition: PartitionId) -> Result<Option<Export>, Fault> {
         let loaded = header::load(&|key| view.get(key), partition)?;
         Ok(loaded.map(|(header, _)| Export { view, header: Arc::new(header) }))
@@ -81,11 +88,15 @@ impl Export {
         &self.view
     }
 
-    /// Returns the chunk that starts at `from`, or `None` if there are no more chunks. Pass an empty `from` for the first
-    /// chunk, and then the previous chunk's `to`. A chunk ends before the row that would make it exceed `bytes_max`, but
-    /// holds at least one row if any remains.
+    /// Returns the chunk that starts at `from`, or `None` if there are no more chunks. Pass an
+    /// empty `from` for the first chunk, and then the previous chunk's `to`. A chunk ends before
+    /// the row that would make it exceed `bytes_max`, but holds at least one row if any remains.
     pub fn chunk(&self, from: &[u8], bytes_max: usize) -> Result<Option<Chunk>, Fault> {
-        let Some((start, end)) = ranges(&self.header).into_iter().find(|(_, end)| from < end.as_slice()) else { return Ok(None) };
+        let Some((start, end)) =
+            ranges(&self.header).into_iter().find(|(_, end)| from < end.as_slice())
+        else {
+            return Ok(None);
+        };
         let start = start.max(from.to_vec());
         let mut cursor = self.view.cursor(&start, &end)?;
         cursor.seek(&start)?;
@@ -100,7 +111,8 @@ impl Export {
             }
 
             for part in [key, value] {
-                let length = u32::try_from(part.len()).map_err(|_| Fault::corrupt(schema::place(key), "it has 4 GiB or more"))?;
+                let length = u32::try_from(part.len())
+                    .map_err(|_| Fault::corrupt(schema::place(key), "it has 4 GiB or more"))?;
                 bytes.extend_from_slice(&length.to_le_bytes());
             }
 
@@ -123,7 +135,10 @@ impl Rows {
         while !rest.is_empty() {
             let at = bytes.len() - rest.len();
             let (_, after) = split(rest).ok_or_else(|| {
-                Fault::corrupt(format!("row {count} of a chunk, at byte {at} of {}", bytes.len()), "it is truncated")
+                Fault::corrupt(
+                    format!("row {count} of a chunk, at byte {at} of {}", bytes.len()),
+                    "it is truncated",
+                )
             })?;
             rest = after;
             count += 1;

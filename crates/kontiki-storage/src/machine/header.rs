@@ -1,5 +1,6 @@
-//! The header of a replica's state: everything except its rows. On disk it is two records, the replica's identity and its
-//! applied position. In a snapshot it is sent as one message, before the rows.
+//! The header of a replica's state: everything except its rows. On disk it is two records, the
+//! replica's identity and its applied position. In a snapshot it is sent as one message, before the
+//! rows.
 
 use bytes::Bytes;
 use kontiki_types::{Descriptor, Fault, PartitionId, ReplicaId, Version, encoding};
@@ -16,21 +17,23 @@ pub struct Header {
     pub applied_index: u64,
     /// The partition's version clock.
     pub clock: Version,
-    /// The oldest version that may be read. Of older records, only those visible at this version are kept.
+    /// The oldest version that may be read. Of older records, only those visible at this version
+    /// are kept.
     pub horizon: Version,
     /// The Raft log position of the last entry applied. Opaque to this crate.
     pub position: Option<Bytes>,
     /// The last Raft membership applied. Opaque to this crate.
     pub membership: Option<Bytes>,
-    /// Whether the partition has ever had a lease or a key with a TTL. If so, its state includes two more ranges of engine keys:
-    /// one for the keys' deadlines and one for their leases.
+    /// Whether the partition has ever had a lease or a key with a TTL. If so, its state includes
+    /// two more ranges of engine keys: one for the keys' deadlines and one for their leases.
     pub has_ends: bool,
 }
 
 /// A function that reads a record, from an engine or from an engine snapshot.
 pub(super) type Get<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Bytes>, Fault>;
 
-/// The stored form of the applied position: index, clock, position (`None` before the first entry), membership and horizon.
+/// The stored form of the applied position: index, clock, position (`None` before the first entry),
+/// membership and horizon.
 pub(super) type AppliedRecord<B> = (u64, Version, Option<B>, Option<B>, Version);
 
 /// Encodes the value of a replica record.
@@ -38,8 +41,12 @@ pub(super) fn replica_record(descriptor: &Descriptor, replica: ReplicaId, out: &
     encoding::encode_into(&(descriptor, replica), out);
 }
 
-/// Reads the descriptor and the replica id that this engine stores for a partition. Returns `None` if it has no such replica.
-pub(super) fn load_replica(get: Get<'_>, partition: PartitionId) -> Result<Option<(Descriptor, ReplicaId)>, Fault> {
+/// Reads the descriptor and the replica id that this engine stores for a partition. Returns `None`
+/// if it has no such replica.
+pub(super) fn load_replica(
+    get: Get<'_>,
+    partition: PartitionId,
+) -> Result<Option<(Descriptor, ReplicaId)>, Fault> {
     let key = Key::<&[u8]>::Replica { partition }.encode();
     let Some(stored) = get(&key)? else { return Ok(None) };
     decode_replica(&key, &stored).map(Some)
@@ -48,7 +55,8 @@ pub(super) fn load_replica(get: Get<'_>, partition: PartitionId) -> Result<Optio
 /// Decodes the descriptor and the replica id from a `Key::Replica` record.
 pub(super) fn decode_replica(key: &[u8], stored: &[u8]) -> Result<(Descriptor, ReplicaId), Fault> {
     let corrupt = |detail: String| Fault::corrupt(schema::place(key), detail);
-    let (descriptor, replica): (Descriptor, ReplicaId) = encoding::decode(stored).map_err(|error| corrupt(error.to_string()))?;
+    let (descriptor, replica): (Descriptor, ReplicaId) =
+        encoding::decode(stored).map_err(|error| corrupt(error.to_string()))?;
     match Key::decode(key)? {
         Key::Replica { partition } if partition != descriptor.id => {
             Err(corrupt(format!("it describes {}, not {partition}", descriptor.id)))
@@ -57,16 +65,32 @@ pub(super) fn decode_replica(key: &[u8], stored: &[u8]) -> Result<(Descriptor, R
     }
 }
 
-/// Reads a replica's `Key::Replica` and `Key::Applied` records. Returns `None` if there is no replica.
-pub(super) fn load(get: Get<'_>, partition: PartitionId) -> Result<Option<(Header, ReplicaId)>, Fault> {
+/// Reads a replica's `Key::Replica` and `Key::Applied` records. Returns `None` if there is no
+/// replica.
+pub(super) fn load(
+    get: Get<'_>,
+    partition: PartitionId,
+) -> Result<Option<(Header, ReplicaId)>, Fault> {
     let Some((descriptor, replica)) = load_replica(get, partition)? else { return Ok(None) };
     let key = Key::<&[u8]>::Applied { partition }.encode();
     let corrupt = |detail: String| Fault::corrupt(schema::place(&key), detail);
-    let stored = get(&key)?.ok_or_else(|| corrupt(format!("{partition} has a replica here but no applied record")))?;
+    let stored = get(&key)?
+        .ok_or_else(|| corrupt(format!("{partition} has a replica here but no applied record")))?;
     let (applied_index, clock, position, membership, horizon): AppliedRecord<Bytes> =
         encoding::decode(&stored).map_err(|error| corrupt(error.to_string()))?;
     let has_expiry = has_expiry(get, partition)?;
-    Ok(Some((Header { descriptor, applied_index, clock, horizon, position, membership, has_ends: has_expiry }, replica)))
+    Ok(Some((
+        Header {
+            descriptor,
+            applied_index,
+            clock,
+            horizon,
+            position,
+            membership,
+            has_ends: has_expiry,
+        },
+        replica,
+    )))
 }
 
 /// Reads [`Header::has_ends`].
@@ -75,21 +99,32 @@ pub(super) fn has_expiry(get: Get<'_>, partition: PartitionId) -> Result<bool, F
 }
 
 /// Reads a record that holds one value; `None` if it is not there.
-pub(super) fn load_value<T: DeserializeOwned>(get: Get<'_>, key: &Key<&[u8]>) -> Result<Option<T>, Fault> {
+pub(super) fn load_value<T: DeserializeOwned>(
+    get: Get<'_>,
+    key: &Key<&[u8]>,
+) -> Result<Option<T>, Fault> {
     let key = key.encode();
-    let decode =
-        |stored: Bytes| encoding::decode(&stored).map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()));
+    let decode = |stored: Bytes| {
+        encoding::decode(&stored)
+            .map_err(|error| Fault::corrupt(schema::place(&key), error.to_string()))
+    };
     get(&key)?.map(decode).transpose()
 }
 
 impl Header {
     /// Returns the fields that are stored in the `Key::Applied` record.
     pub(super) fn applied(&self) -> AppliedRecord<&Bytes> {
-        (self.applied_index, self.clock, self.position.as_ref(), self.membership.as_ref(), self.horizon)
+        (
+            self.applied_index,
+            self.clock,
+            self.position.as_ref(),
+            self.membership.as_ref(),
+            self.horizon,
+        )
     }
 
-    /// Encodes the header for sending. If `has_ends` is set, the byte 1 is appended. Nodes below cluster level 7 reject such a
-    /// header.
+    /// Encodes the header for sending. If `has_ends` is set, the byte 1 is appended. Nodes below
+    /// cluster level 7 reject such a header.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = encoding::encode(&(&self.descriptor, self.applied()));
         bytes.extend(self.has_ends.then_some(1));
@@ -98,12 +133,23 @@ impl Header {
 
     /// Reads what [`Header::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        let (decoded, has_expiry): (Result<(Descriptor, AppliedRecord<Bytes>), _>, _) = match (encoding::decode(bytes), bytes) {
-            (Err(encoding::DecodeError::Trailing(1)), [before @ .., 1]) => (encoding::decode(before), true),
-            (decoded, _) => (decoded, false),
-        };
-        let (descriptor, (applied_index, clock, position, membership, horizon)) =
-            decoded.map_err(|error| Fault::corrupt("the header of a snapshot", error.to_string()))?;
-        Ok(Self { descriptor, applied_index, clock, horizon, position, membership, has_ends: has_expiry })
+        let (decoded, has_expiry): (Result<(Descriptor, AppliedRecord<Bytes>), _>, _) =
+            match (encoding::decode(bytes), bytes) {
+                (Err(encoding::DecodeError::Trailing(1)), [before @ .., 1]) => {
+                    (encoding::decode(before), true)
+                }
+                (decoded, _) => (decoded, false),
+            };
+        let (descriptor, (applied_index, clock, position, membership, horizon)) = decoded
+            .map_err(|error| Fault::corrupt("the header of a snapshot", error.to_string()))?;
+        Ok(Self {
+            descriptor,
+            applied_index,
+            clock,
+            horizon,
+            position,
+            membership,
+            has_ends: has_expiry,
+        })
     }
 }

@@ -1,7 +1,9 @@
 //! Tests the limits on range conditions, which depend on the kind of command.
 
 use bytes::Bytes;
-use kontiki_types::limits::{CONDITION_KEYS_MAX, CONDITION_RAISED_RANGES_MAX, CONDITION_RANGE_KEYS_MAX, CONDITION_RANGES_MAX};
+use kontiki_types::limits::{
+    CONDITION_KEYS_MAX, CONDITION_RAISED_RANGES_MAX, CONDITION_RANGE_KEYS_MAX, CONDITION_RANGES_MAX,
+};
 use kontiki_types::txn::{Step, StepReply};
 use kontiki_types::{Command, Condition, Op, Reject, Reply, Version};
 
@@ -12,19 +14,30 @@ use crate::engine::MemoryEngine;
 
 const RANGE_KEYS: u64 = CONDITION_RANGE_KEYS_MAX as u64;
 
-/// Applies a write in a command with the raised limits, and then in one without. Returns the limit that each has exceeded.
-fn exceeded(machine: &mut Machine, conditions: Vec<Condition<Bytes>>, ops: Vec<Op<Bytes>>) -> [Option<usize>; 2] {
+/// Applies a write in a command with the raised limits, and then in one without. Returns the limit
+/// that each has exceeded.
+fn exceeded(
+    machine: &mut Machine,
+    conditions: Vec<Condition<Bytes>>,
+    ops: Vec<Op<Bytes>>,
+) -> [Option<usize>; 2] {
     let Command::Writes { stamp_ms, writes } = write(conditions, ops) else { panic!("writes") };
     let steps: Vec<_> = writes.into_iter().map(Step::Write).collect();
     let after = Version::ZERO;
-    let commands =
-        [Command::Raised { led_ms: None, stamp_ms, after, steps: steps.clone() }, Command::Steps { stamp_ms, after, steps }];
+    let commands = [
+        Command::Raised { led_ms: None, stamp_ms, after, steps: steps.clone() },
+        Command::Steps { stamp_ms, after, steps },
+    ];
 
     let replies = apply(machine, &commands).replies;
     [0, 1].map(|at| match &replies[at] {
         Reply::Steps(steps) => match &steps[0] {
             StepReply::Written(_) => None,
-            StepReply::Rejected(Reject::TooLarge { what, limit, .. }) if what.contains("under `k") => Some(*limit as usize),
+            StepReply::Rejected(Reject::TooLarge { what, limit, .. })
+                if what.contains("under `k") =>
+            {
+                Some(*limit as usize)
+            }
             other => panic!("{other:?}"),
         },
         other => panic!("{other:?}"),
@@ -55,7 +68,10 @@ fn only_a_raised_command_may_have_many_ranges() {
 fn the_ranges_of_a_raised_command_share_one_limit_on_their_keys() {
     let mut machine = filled();
     let mut ranges = vec![unchanged(0, 2 * RANGE_KEYS, Version::MAX); CONDITION_RANGES_MAX / 2];
-    assert_eq!(exceeded(&mut machine, ranges.clone(), vec![]), [None, Some(CONDITION_RANGE_KEYS_MAX)]);
+    assert_eq!(
+        exceeded(&mut machine, ranges.clone(), vec![]),
+        [None, Some(CONDITION_RANGE_KEYS_MAX)]
+    );
 
     ranges.push(unchanged(0, 1, Version::MAX));
     assert_eq!(exceeded(&mut machine, ranges, vec![])[0], Some(CONDITION_KEYS_MAX));
@@ -65,9 +81,15 @@ fn the_ranges_of_a_raised_command_share_one_limit_on_their_keys() {
 fn a_range_that_a_write_depends_on_is_never_deleted_in_part() {
     let mut machine = filled();
     let range = vec![unchanged(0, RANGE_KEYS + 1, Version::MAX)];
-    assert_eq!(exceeded(&mut machine, range.clone(), vec![delete_range(0, RANGE_KEYS + 1)]), [Some(CONDITION_RANGE_KEYS_MAX); 2]);
+    assert_eq!(
+        exceeded(&mut machine, range.clone(), vec![delete_range(0, RANGE_KEYS + 1)]),
+        [Some(CONDITION_RANGE_KEYS_MAX); 2]
+    );
 
     let wider = vec![unchanged(0, 2 * RANGE_KEYS, Version::MAX)];
-    assert_eq!(exceeded(&mut machine, wider, vec![delete_range(1, RANGE_KEYS + 2)]), [Some(CONDITION_RANGE_KEYS_MAX); 2]);
+    assert_eq!(
+        exceeded(&mut machine, wider, vec![delete_range(1, RANGE_KEYS + 2)]),
+        [Some(CONDITION_RANGE_KEYS_MAX); 2]
+    );
     assert_eq!(exceeded(&mut machine, range, vec![delete_range(0, 1)])[0], None);
 }

@@ -1,30 +1,33 @@
-//! Loads rows into the replicas of a stopped node, without log entries. The records are those that puts would have written.
+//! Loads rows into the replicas of a stopped node, without log entries. The records are those that
+//! puts would have written.
 //!
 //! ```text
 //!   Load::begin ─► put, put, ...          ─► finish: clocks, flushed ─► deadlines ─► rows
 //!                  staged apart from the data          each step is atomic and durable
 //! ```
 //!
-//! After a failure before the last step, no row is visible. The earlier steps may leave behind an advanced clock, or a deadline
-//! without its row, and both are harmless.
+//! After a failure before the last step, no row is visible. The earlier steps may leave behind an
+//! advanced clock, or a deadline without its row, and both are harmless.
 //!
-//! **Invariant:** a load changes the state without changing the applied position. So no other replica of these partitions may
-//! exist, and none may later be built from their logs.
+//! **Invariant:** a load changes the state without changing the applied position. So no other
+//! replica of these partitions may exist, and none may later be built from their logs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kontiki_types::key::{self, NAMESPACE_PREFIX_BYTES};
 use kontiki_types::lease::Lifetime;
-use kontiki_types::{CallError, ClockKind, Fault, KeyRange, NamespaceId, PartitionId, Reject, Version, limits};
+use kontiki_types::{
+    CallError, ClockKind, Fault, KeyRange, NamespaceId, PartitionId, Reject, Version, limits,
+};
 
 use super::{Machine, State};
 use crate::engine::{Batch, Change, Engine, Stage};
 use crate::mvcc::{self, Flags};
 use crate::schema::{self, ByKey, Key};
 
-/// The maximum number of rows that share a version. It is limited because an ordered watch holds all events of a version in
-/// memory.
+/// The maximum number of rows that share a version. It is limited because an ordered watch holds
+/// all events of a version in memory.
 const VERSION_ROWS_MAX: usize = 2048;
 /// A new version begins once the rows of the current one have this many bytes.
 const VERSION_BYTES_MAX: usize = 512 * 1024;
@@ -60,13 +63,16 @@ struct Staged {
 
 impl std::fmt::Debug for Load {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Load").field("namespaces", &self.namespaces).field("version", &self.version).finish_non_exhaustive()
+        f.debug_struct("Load")
+            .field("namespaces", &self.namespaces)
+            .field("version", &self.version)
+            .finish_non_exhaustive()
     }
 }
 
 impl Load {
-    /// Begins a load into an engine that holds all partitions of a cluster, and that nothing else uses. The rows get versions
-    /// above `above`, and above the clocks of all partitions.
+    /// Begins a load into an engine that holds all partitions of a cluster, and that nothing else
+    /// uses. The rows get versions above `above`, and above the clocks of all partitions.
     pub fn begin(engine: Arc<dyn Engine>, above: Version) -> Result<Self, CallError> {
         const ADVICE: &str = "start the node, and stop it once it is ready and idle";
 
@@ -77,24 +83,42 @@ impl Load {
 
         states.sort_by(|one, other| one.descriptor.range.start.cmp(&other.descriptor.range.start));
 
-        // Each range must start where the previous one ends. An empty bound stands for either end of the key space.
+        // Each range must start where the previous one ends. An empty bound stands for either end
+        // of the key space.
         let unbounded: &[u8] = &[];
-        let starts = states.iter().map(|state| &state.descriptor.range.start[..]).chain([unbounded]);
-        let ends = [unbounded].into_iter().chain(states.iter().map(|state| &state.descriptor.range.end[..]));
+        let starts =
+            states.iter().map(|state| &state.descriptor.range.start[..]).chain([unbounded]);
+        let ends = [unbounded]
+            .into_iter()
+            .chain(states.iter().map(|state| &state.descriptor.range.end[..]));
         if states.is_empty() || !starts.eq(ends) {
-            return Err(Reject::invalid(format!("some partitions have no replica here; {ADVICE}")).into());
+            return Err(
+                Reject::invalid(format!("some partitions have no replica here; {ADVICE}")).into()
+            );
         }
 
-        // Reject the load if a transaction holds locks, because it could later commit a row at a version below that of a loaded
-        // row.
+        // Reject the load if a transaction holds locks, because it could later commit a row at a
+        // version below that of a loaded row.
         if let Some(locked) = states.iter().find(|state| !state.locks.is_empty()) {
-            return Err(Reject::invalid(format!("a transaction holds keys of {}; {ADVICE}", locked.descriptor.id)).into());
+            return Err(Reject::invalid(format!(
+                "a transaction holds keys of {}; {ADVICE}",
+                locked.descriptor.id
+            ))
+            .into());
         }
 
-        let version = states.iter().filter(|state| state.pinned.is_none()).map(|state| state.clock).fold(above, Version::max);
+        let version = states
+            .iter()
+            .filter(|state| state.pinned.is_none())
+            .map(|state| state.clock)
+            .fold(above, Version::max);
         Ok(Self {
             rows: Staged { stage: engine.stage_for_load()?, kind: schema::data, namespace: None },
-            deadlines: Staged { stage: engine.stage_for_load()?, kind: schema::timed, namespace: None },
+            deadlines: Staged {
+                stage: engine.stage_for_load()?,
+                kind: schema::timed,
+                namespace: None,
+            },
             engine,
             states,
             namespaces: BTreeSet::new(),
@@ -106,9 +130,16 @@ impl Load {
         })
     }
 
-    /// Stages a row with the user key `user`. The rows of a namespace must be consecutive and in ascending key order, and the
-    /// namespace must have no records yet. A rejected row changes nothing. After a fault, the load is unusable.
-    pub fn put(&mut self, namespace: NamespaceId, user: &[u8], value: &[u8], ttl_ms: Option<u64>) -> Result<(), CallError> {
+    /// Stages a row with the user key `user`. The rows of a namespace must be consecutive and in
+    /// ascending key order, and the namespace must have no records yet. A rejected row changes
+    /// nothing. After a fault, the load is unusable.
+    pub fn put(
+        &mut self,
+        namespace: NamespaceId,
+        user: &[u8],
+        value: &[u8],
+        ttl_ms: Option<u64>,
+    ) -> Result<(), CallError> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone().into());
         }
@@ -117,7 +148,10 @@ impl Load {
         limits::check_value(value)?;
         ttl_ms.map_or(Ok(()), limits::check_ttl)?;
         if self.version.next(ClockKind::Hybrid, 0).is_exhausted() {
-            return Err(Reject::invalid("no version is left for it; a partition's clock was advanced beyond use").into());
+            return Err(Reject::invalid(
+                "no version is left for it; a partition's clock was advanced beyond use",
+            )
+            .into());
         }
 
         if self.rows.namespace != Some(namespace) {
@@ -125,7 +159,10 @@ impl Load {
             self.namespaces.insert(namespace);
         } else if user <= &self.key[NAMESPACE_PREFIX_BYTES..] {
             let last = key::display_user(&self.key);
-            let why = format!("it does not come after the previous key `{last}`; give each key once, in ascending order");
+            let why = format!(
+                "it does not come after the previous key `{last}`; give each key once, in \
+                 ascending order"
+            );
             return Err(Reject::invalid(why).into());
         }
 
@@ -150,10 +187,15 @@ impl Load {
         let (from, to) = schema::data(&range);
         let mut cursor = self.engine.cursor(&from, &to)?;
         cursor.seek(&from)?;
-        let why = if self.states.iter().any(|state| !takes_rows(state) && state.descriptor.range.overlaps(&range)) {
+        let why = if self
+            .states
+            .iter()
+            .any(|state| !takes_rows(state) && state.descriptor.range.overlaps(&range))
+        {
             "the namespace is pinned or reserved for the system; write it through a running node"
         } else if self.namespaces.contains(&namespace) {
-            "rows of another namespace have come in between; give all rows of a namespace consecutively"
+            "rows of another namespace have come in between; give all rows of a namespace \
+             consecutively"
         } else if cursor.valid() {
             "the namespace already has rows, or deleted ones; load into a new namespace"
         } else {
@@ -163,20 +205,29 @@ impl Load {
     }
 
     /// Stages the records of the row whose key and version are `self.key` and `self.version`.
-    fn stage(&mut self, namespace: NamespaceId, value: &[u8], ttl_ms: Option<u64>) -> Result<(), Fault> {
+    fn stage(
+        &mut self,
+        namespace: NamespaceId,
+        value: &[u8],
+        ttl_ms: Option<u64>,
+    ) -> Result<(), Fault> {
         let key = &self.key[..];
         let version = self.version;
         let flags = ttl_ms.map_or(Flags::None, |ttl_ms| Flags::Ends(Lifetime::Timed { ttl_ms }));
         let on_disk = Key::Data { key, version };
         self.buffer.clear();
-        self.buffer.put_with(|out| on_disk.encode_into(out), |out| mvcc::record_into(Some(value), flags, out));
+        self.buffer.put_with(
+            |out| on_disk.encode_into(out),
+            |out| mvcc::record_into(Some(value), flags, out),
+        );
         self.rows.put_last(namespace, &self.buffer)?;
         let Some(ttl_ms) = ttl_ms else { return Ok(()) };
-        let home = self.states.partition_point(|state| &state.descriptor.range.start[..] <= key) - 1;
+        let home =
+            self.states.partition_point(|state| &state.descriptor.range.start[..] <= key) - 1;
         let state = &mut self.states[home];
         state.has_expiry = true;
-        // `set_ttl` writes the deadline last, possibly after a record for the lease clock. Only the deadline is staged, because
-        // `finish` stores the lease clock.
+        // `set_ttl` writes the deadline last, possibly after a record for the lease clock. Only the
+        // deadline is staged, because `finish` stores the lease clock.
         state.expiry.lock().set_ttl(key, version, ttl_ms, &mut self.buffer);
         self.deadlines.put_last(namespace, &self.buffer)
     }
@@ -187,7 +238,8 @@ impl Load {
         if let Some(fault) = fault {
             return Err(fault);
         }
-        // Write the remaining rows first, so that a full disk is likely to be noticed before anything has changed.
+        // Write the remaining rows first, so that a full disk is likely to be noticed before
+        // anything has changed.
         rows.stage.seal()?;
         deadlines.stage.seal()?;
         let mut batch = Batch::new();
@@ -215,8 +267,8 @@ impl Staged {
     /// Stages the last record of a batch.
     fn put_last(&mut self, namespace: NamespaceId, batch: &Batch) -> Result<(), Fault> {
         if self.namespace != Some(namespace) {
-            // Only adjacent namespaces may share a table file. Otherwise the file could overlap another file, and the two could
-            // not both be placed in the last level of the LSM tree.
+            // Only adjacent namespaces may share a table file. Otherwise the file could overlap
+            // another file, and the two could not both be placed in the last level of the LSM tree.
             if self.namespace.and_then(|last| last.0.checked_add(1)) != Some(namespace.0) {
                 self.stage.seal()?;
             }

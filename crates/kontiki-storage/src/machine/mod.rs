@@ -1,5 +1,5 @@
-//! The state machine of one replica. It applies log entries and returns replies and effects. Replicas that apply the same entries
-//! hold the same data and return the same replies.
+//! The state machine of one replica. It applies log entries and returns replies and effects.
+//! Replicas that apply the same entries hold the same data and return the same replies.
 //!
 //! ```text
 //!            entries                      ┌─ records of the keys written
@@ -10,21 +10,27 @@
 //!   reads ◄── MachineReader, on any thread, concurrently with apply
 //! ```
 //!
-//! - `apply` decodes and applies entries (with `write`, `txn`, `plan`, `expiry`, `conditions`, `reshape`, `pinned`). It sees its
-//!   own earlier writes through `overlay`. One call that applies a slice of entries is called *an apply*.
+//! - `apply` decodes and applies entries (with `write`, `txn`, `plan`, `expiry`, `conditions`,
+//!   `reshape`, `pinned`). It sees its own earlier writes through `overlay`. One call that applies
+//!   a slice of entries is called *an apply*.
 //! - `export` and `import` transfer a whole replica to another node, and `destroy` removes one.
 //! - `load` writes rows into the replicas of a stopped node, without log entries.
-//! - `check` applies the entries of a replica check, and `digest` reads what the replicas then compare.
-//! - `read` reads at a version. New records are in the engine briefly before they are published, but no reader sees them,
-//!   because readers read at the published clock. So reads need neither an engine snapshot nor apply's lock.
-//! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their deleted keys.
-//! - `access` lists the keys of a command, and `adopt` creates a replica for orphaned data. Both serve damaged stores.
+//! - `check` applies the entries of a replica check, and `digest` reads what the replicas then
+//!   compare.
+//! - `read` reads at a version. New records are in the engine briefly before they are published,
+//!   but no reader sees them, because readers read at the published clock. So reads need neither an
+//!   engine snapshot nor apply's lock.
+//! - `survey` pre-scans the ranges that an apply will read, so that the apply can skip their
+//!   deleted keys.
+//! - `access` lists the keys of a command, and `adopt` creates a replica for orphaned data. Both
+//!   serve damaged stores.
 //! - `event_buffer` keeps the newest rows for watchers.
 //!
-//! **Invariant:** nothing here reads the time, a random number or a setting. The limits that affect a reply are part of the
-//! replicated format, because all replicas must use the same ones.
+//! **Invariant:** nothing here reads the time, a random number or a setting. The limits that affect
+//! a reply are part of the replicated format, because all replicas must use the same ones.
 //!
-//! **Invariant:** the data is never ahead of or behind the applied record, because both are written in one batch.
+//! **Invariant:** the data is never ahead of or behind the applied record, because both are written
+//! in one batch.
 
 mod access;
 mod adopt;
@@ -86,7 +92,8 @@ pub use survey::Survey;
 pub struct Entry<'a> {
     /// Its index, which must be greater than the previous entry's.
     pub index: u64,
-    /// The entry's Raft log position (term, leader, index), which is stored once the entry is applied. Opaque to this crate.
+    /// The entry's Raft log position (term, leader, index), which is stored once the entry is
+    /// applied. Opaque to this crate.
     pub position: &'a [u8],
     /// The Raft membership that the entry sets, if any. Opaque to this crate.
     pub membership: Option<&'a [u8]>,
@@ -127,7 +134,8 @@ struct State {
     seal: Option<Seal>,
     /// The progress and the finding of replica checks.
     check: Arc<CheckState>,
-    /// The child of the last split since this replica was opened. It is only a routing hint, and is not stored.
+    /// The child of the last split since this replica was opened. It is only a routing hint, and is
+    /// not stored.
     child: Option<Arc<Descriptor>>,
 }
 
@@ -137,33 +145,44 @@ struct Opened {
     state: State,
 }
 
-/// The state machine of one replica. Its single owner applies entries, and [`Machine::reader`] provides readers.
+/// The state machine of one replica. Its single owner applies entries, and [`Machine::reader`]
+/// provides readers.
 pub struct Machine {
     engine: Arc<dyn Engine>,
     replica: ReplicaId,
     state: State,
     published: Arc<Published>,
-    /// The first fault. After it, the in-memory state may be ahead of the engine, so nothing more is applied.
+    /// The first fault. After it, the in-memory state may be ahead of the engine, so nothing more
+    /// is applied.
     fault: Option<Fault>,
     prefetcher: Option<Prefetcher>,
-    /// The unfinished pre-scan for tombstones, for the entries that [`Machine::apply_bounded`] has postponed.
+    /// The unfinished pre-scan for tombstones, for the entries that [`Machine::apply_bounded`] has
+    /// postponed.
     survey: Option<Survey>,
     batch_bytes_max: usize,
 }
 
 impl std::fmt::Debug for Machine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Machine").field("replica", &self.replica).field("state", &self.state).finish_non_exhaustive()
+        f.debug_struct("Machine")
+            .field("replica", &self.replica)
+            .field("state", &self.state)
+            .finish_non_exhaustive()
     }
 }
 
 impl Machine {
-    /// Creates an empty replica and returns its state machine. Like every write, this is durable after the next `Engine::flush`,
-    /// which the caller must run before the replica votes.
+    /// Creates an empty replica and returns its state machine. Like every write, this is durable
+    /// after the next `Engine::flush`, which the caller must run before the replica votes.
     ///
-    /// Returns a fault if this engine already holds a replica of the partition, has removed this replica or a newer one
-    /// ([`Machine::tombstone`]), or holds another partition with an overlapping range.
-    pub fn create(engine: Arc<dyn Engine>, descriptor: Descriptor, replica: ReplicaId) -> Result<Self, Fault> {
+    /// Returns a fault if this engine already holds a replica of the partition, has removed this
+    /// replica or a newer one ([`Machine::tombstone`]), or holds another partition with an
+    /// overlapping range.
+    pub fn create(
+        engine: Arc<dyn Engine>,
+        descriptor: Descriptor,
+        replica: ReplicaId,
+    ) -> Result<Self, Fault> {
         let partition = descriptor.id;
 
         // Use one listing for both checks, because a concurrent split may create this partition.
@@ -176,13 +195,19 @@ impl Machine {
 
         if let Some(gone) = Self::tombstone(&*engine, partition)?.filter(|gone| replica <= *gone) {
             return Err(Fault::Invariant(format!(
-                "{partition} had replica {gone} here, which was removed, and {replica} was to be created, which is not newer"
+                "{partition} had replica {gone} here, which was removed, and {replica} was to be \
+                 created, which is not newer"
             )));
         }
 
-        if let Some(other) = held.iter().find(|(other, _)| other.range.overlaps(&descriptor.range)).map(|(other, _)| other.id) {
+        if let Some(other) = held
+            .iter()
+            .find(|(other, _)| other.range.overlaps(&descriptor.range))
+            .map(|(other, _)| other.id)
+        {
             return Err(Fault::Invariant(format!(
-                "{replica} of {partition} was to be created with the range {}, which overlaps that of {other} here",
+                "{replica} of {partition} was to be created with the range {}, which overlaps that \
+                 of {other} here",
                 descriptor.range
             )));
         }
@@ -224,14 +249,29 @@ impl Machine {
     fn load(engine: &dyn Engine, partition: PartitionId) -> Result<Option<Opened>, Fault> {
         let get = |key: &[u8]| engine.get(key);
         let Some((header, replica)) = header::load(&get, partition)? else { return Ok(None) };
-        let Header { descriptor, applied_index, clock, horizon, position, membership, has_ends: has_expiry } = header;
-        let expiry = if has_expiry { Ends::load(engine, &descriptor, applied_index)? } else { Ends::new(&descriptor) };
+        let Header {
+            descriptor,
+            applied_index,
+            clock,
+            horizon,
+            position,
+            membership,
+            has_ends: has_expiry,
+        } = header;
+        let expiry = if has_expiry {
+            Ends::load(engine, &descriptor, applied_index)?
+        } else {
+            Ends::new(&descriptor)
+        };
         let floor = header::load_value(&get, &Key::Floor { partition })?;
         let seal = header::load_value(&get, &Key::Seal { partition })?;
         let sessions = Sessions::load(engine, partition)?;
 
         let (locks, decisions) = locks::load(engine, partition)?;
-        let head = || header::load_value(&get, &Key::Pinned { partition }).map(|head| Arc::new(head.unwrap_or_default()));
+        let head = || {
+            header::load_value(&get, &Key::Pinned { partition })
+                .map(|head| Arc::new(head.unwrap_or_default()))
+        };
         let state = State {
             pinned: descriptor.is_pinned().then(head).transpose()?,
             descriptor: Arc::new(descriptor),
@@ -247,7 +287,9 @@ impl Machine {
             expiry,
             has_expiry,
             seal,
-            check: Arc::new(header::load_value(&get, &Key::Check { partition })?.unwrap_or_default()),
+            check: Arc::new(
+                header::load_value(&get, &Key::Check { partition })?.unwrap_or_default(),
+            ),
             child: None,
         };
         Ok(Some(Opened { replica, state }))
@@ -262,7 +304,9 @@ impl Machine {
         while cursor.valid() {
             match Key::decode(cursor.key())? {
                 Key::Replica { partition } => found.push(partition),
-                other => return Err(Fault::Invariant(format!("{other:?} lies among the replicas"))),
+                other => {
+                    return Err(Fault::Invariant(format!("{other:?} lies among the replicas")));
+                }
             }
             cursor.next()?;
         }
@@ -273,18 +317,29 @@ impl Machine {
         let Opened { replica, state } = opened;
         let published = Arc::new(Published::new(&state, Arc::clone(&engine)));
         state.announce_horizon(&*engine);
-        Self { engine, replica, state, published, fault: None, prefetcher: None, survey: None, batch_bytes_max: usize::MAX }
+        Self {
+            engine,
+            replica,
+            state,
+            published,
+            fault: None,
+            prefetcher: None,
+            survey: None,
+            batch_bytes_max: usize::MAX,
+        }
     }
 
-    /// Sets the prefetcher. After the first cache miss in a slice of entries, the prefetcher reads in parallel all the keys that
-    /// those entries need. Without a prefetcher, the keys are read one by one.
+    /// Sets the prefetcher. After the first cache miss in a slice of entries, the prefetcher reads
+    /// in parallel all the keys that those entries need. Without a prefetcher, the keys are read
+    /// one by one.
     pub fn set_prefetcher(&mut self, prefetcher: Prefetcher) {
         self.prefetcher = Some(prefetcher);
     }
 
-    /// Makes an apply stop after the entry that brings its batch to `bytes_max` bytes of memory. The limit is needed because a
-    /// few small entries can delete millions of keys. After an early stop, [`Applied::replies`] has fewer replies than there were
-    /// entries, and the caller must apply the remaining entries next.
+    /// Makes an apply stop after the entry that brings its batch to `bytes_max` bytes of memory.
+    /// The limit is needed because a few small entries can delete millions of keys. After an early
+    /// stop, [`Applied::replies`] has fewer replies than there were entries, and the caller must
+    /// apply the remaining entries next.
     pub fn limit_batches(&mut self, bytes_max: usize) {
         self.batch_bytes_max = bytes_max;
     }
@@ -319,9 +374,9 @@ impl Machine {
         self.state.applied_index
     }
 
-    /// Returns the last index of the most recently installed snapshot, 0 for a replica created by a split, and `None` otherwise.
-    /// The log may lack the entries up to this index. It may even end before this index, as long as no later entry has been
-    /// applied.
+    /// Returns the last index of the most recently installed snapshot, 0 for a replica created by a
+    /// split, and `None` otherwise. The log may lack the entries up to this index. It may even end
+    /// before this index, as long as no later entry has been applied.
     pub fn floor(&self) -> Option<u64> {
         self.state.floor
     }
@@ -350,17 +405,26 @@ impl Machine {
 impl State {
     fn put_replica(&self, replica: ReplicaId, batch: &mut Batch) {
         let key = Key::<&[u8]>::Replica { partition: self.descriptor.id };
-        batch.put_with(|out| key.encode_into(out), |out| header::replica_record(&self.descriptor, replica, out));
+        batch.put_with(
+            |out| key.encode_into(out),
+            |out| header::replica_record(&self.descriptor, replica, out),
+        );
     }
 
     fn put_applied(&self, batch: &mut Batch) {
         let key = Key::<&[u8]>::Applied { partition: self.descriptor.id };
-        let record: AppliedRecord<&Bytes> =
-            (self.applied_index, self.clock, self.position.as_ref(), self.membership.as_ref(), self.horizon);
+        let record: AppliedRecord<&Bytes> = (
+            self.applied_index,
+            self.clock,
+            self.position.as_ref(),
+            self.membership.as_ref(),
+            self.horizon,
+        );
         batch.put_with(|out| key.encode_into(out), |out| encoding::encode_into(&record, out));
     }
 
-    /// Gives this partition's GC horizon to the engine. It takes effect once all writes so far are durable.
+    /// Gives this partition's GC horizon to the engine. It takes effect once all writes so far are
+    /// durable.
     fn announce_horizon(&self, engine: &dyn Engine) {
         let (from, to) = schema::data(&self.descriptor.range);
         if from < to && self.horizon > Version::ZERO {

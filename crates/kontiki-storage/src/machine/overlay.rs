@@ -1,6 +1,6 @@
-//! The overlay holds the writes of the entries being applied, which are not in the engine yet. Conditions, deletes and range
-//! deletes consult the overlay before the engine. The overlay borrows from the entries where possible, and stays empty if the
-//! entries hold only blind puts.
+//! The overlay holds the writes of the entries being applied, which are not in the engine yet.
+//! Conditions, deletes and range deletes consult the overlay before the engine. The overlay borrows
+//! from the entries where possible, and stays empty if the entries hold only blind puts.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -29,7 +29,8 @@ pub(super) struct Overlay<'e> {
 }
 
 impl<'e> Overlay<'e> {
-    /// Creates an empty overlay. If `kept` is `false`, the overlay stores nothing, which suffices if no command will read it.
+    /// Creates an empty overlay. If `kept` is `false`, the overlay stores nothing, which suffices
+    /// if no command will read it.
     pub(super) fn new(kept: bool) -> Self {
         Self { keys: BTreeMap::new(), kept }
     }
@@ -45,14 +46,29 @@ impl<'e> Overlay<'e> {
     }
 
     /// The keys of a range, in order, with their records.
-    pub(super) fn range(&self, range: &KeyRange) -> impl Iterator<Item = (Bytes, Version, Kind)> + use<'_, 'e> {
-        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end.to_vec()) };
+    pub(super) fn range(
+        &self,
+        range: &KeyRange,
+    ) -> impl Iterator<Item = (Bytes, Version, Kind)> + use<'_, 'e> {
+        let end = if range.end.is_empty() {
+            Bound::Unbounded
+        } else {
+            Bound::Excluded(range.end.to_vec())
+        };
         let bounds = (Bound::Included(range.start.to_vec()), end);
         // `BTreeMap::range` panics on a range whose ends are out of order.
-        let entries = (!range.is_empty())
-            .then(|| self.keys.range::<[u8], _>((bounds.0.as_ref().map(Vec::as_slice), bounds.1.as_ref().map(Vec::as_slice))));
+        let entries = (!range.is_empty()).then(|| {
+            self.keys.range::<[u8], _>((
+                bounds.0.as_ref().map(Vec::as_slice),
+                bounds.1.as_ref().map(Vec::as_slice),
+            ))
+        });
         entries.into_iter().flatten().map(|(key, pending)| {
-            (Bytes::copy_from_slice(key), pending.version, if pending.value.is_some() { Kind::Put } else { Kind::Delete })
+            (
+                Bytes::copy_from_slice(key),
+                pending.version,
+                if pending.value.is_some() { Kind::Put } else { Kind::Delete },
+            )
         })
     }
 }

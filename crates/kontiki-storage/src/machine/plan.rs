@@ -1,6 +1,7 @@
-//! Computes the effects of operations (a *plan*) without executing them, and executes the plan later. A transaction step needs
-//! these two phases. A plain write is also planned if it involves a TTL, a lease, an append or an add, because even its last
-//! operation can cause the whole write to be rejected.
+//! Computes the effects of operations (a *plan*) without executing them, and executes the plan
+//! later. A transaction step needs these two phases. A plain write is also planned if it involves a
+//! TTL, a lease, an append or an add, because even its last operation can cause the whole write to
+//! be rejected.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -16,8 +17,8 @@ use crate::ends::{Appended, Deeds};
 use crate::locks::Rows;
 use crate::mvcc::Flags;
 
-/// Marks a row in `Deeds::lives` that keeps the expiry of the key's previous version. It is unambiguous, because callers cannot
-/// set a TTL of zero. Part of the replicated format.
+/// Marks a row in `Deeds::lives` that keeps the expiry of the key's previous version. It is
+/// unambiguous, because callers cannot set a TTL of zero. Part of the replicated format.
 pub(super) const KEPT: Life<Bytes> = Life::Ms(0);
 
 /// What a range delete does if it covers more than `DELETE_RANGE_KEYS_MAX` keys of the partition.
@@ -48,8 +49,14 @@ impl Plan {
 }
 
 impl ApplyContext<'_, '_> {
-    /// Computes what the operations would do in the current state. They will be executed at `version` or a higher one.
-    pub(super) fn plan(&self, ops: &Indexed<Op<Bytes>>, version: Version, large: LargeRange) -> Result<Plan, Stop> {
+    /// Computes what the operations would do in the current state. They will be executed at
+    /// `version` or a higher one.
+    pub(super) fn plan(
+        &self,
+        ops: &Indexed<Op<Bytes>>,
+        version: Version,
+        large: LargeRange,
+    ) -> Result<Plan, Stop> {
         let mut plan = Plan::default();
         for (_, op) in ops {
             if let Op::Grant { lease, at, ttl_ms } = op {
@@ -61,7 +68,9 @@ impl ApplyContext<'_, '_> {
         for (index, op) in ops {
             let mut result = OpResult::Put;
             match op {
-                Op::Put { key, value } | Op::PutFor { key, value, .. } => plan.set(key, Some(value), op.life()),
+                Op::Put { key, value } | Op::PutFor { key, value, .. } => {
+                    plan.set(key, Some(value), op.life())
+                }
                 Op::Delete { key } => {
                     let existed = match plan.rows.get(key) {
                         Some(planned) => planned.is_some(),
@@ -72,10 +81,13 @@ impl ApplyContext<'_, '_> {
                     }
                     result = OpResult::Deleted { existed };
                 }
-                Op::DeleteRange { .. } if large == LargeRange::Stop => result = self.plan_delete_page(&op.span(), &mut plan)?,
+                Op::DeleteRange { .. } if large == LargeRange::Stop => {
+                    result = self.plan_delete_page(&op.span(), &mut plan)?
+                }
                 Op::DeleteRange { .. } => result = self.plan_delete_range(&op.span(), &mut plan)?,
                 Op::Append { slot, value, .. } => {
-                    let index = u16::try_from(*index).map_err(|_| Reject::invalid("an append is beyond operation 65535"))?;
+                    let index = u16::try_from(*index)
+                        .map_err(|_| Reject::invalid("an append is beyond operation 65535"))?;
                     self.check_appended(slot, appended_key(append_prefix(slot), version, index))?;
                     plan.side_effects.appends.push(Appended {
                         slot: slot.clone(),
@@ -86,9 +98,13 @@ impl ApplyContext<'_, '_> {
                 }
                 Op::Add { key, increment } => result = self.plan_add(key, increment, &mut plan)?,
                 Op::PutKeepingTtl { key, value } => self.plan_put_keeping(key, value, &mut plan)?,
-                Op::Touch { key, ttl_ms } => self.plan_touch(key, *ttl_ms, &mut touched_bytes, &mut plan)?,
+                Op::Touch { key, ttl_ms } => {
+                    self.plan_touch(key, *ttl_ms, &mut touched_bytes, &mut plan)?
+                }
                 Op::Grant { .. } => {}
-                Op::End { lease, at } => result = self.plan_revoke(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?,
+                Op::End { lease, at } => {
+                    result = self.plan_revoke(LeaseRef { id: *lease, at: at.clone() }, &mut plan)?
+                }
             }
             plan.results.push((*index, result));
         }
@@ -103,13 +119,18 @@ impl ApplyContext<'_, '_> {
         let mut keys = self.live_keys(range, DELETE_RANGE_KEYS_MAX + 1)?;
         limits::at_most(limits::DELETED_KEYS, keys.len(), DELETE_RANGE_KEYS_MAX)?;
         keys.retain(|key| !plan.rows.contains_key(key));
-        keys.extend(plan.rows.iter().filter(|(key, value)| value.is_some() && range.contains(key)).map(|(key, _)| key.clone()));
+        keys.extend(
+            plan.rows
+                .iter()
+                .filter(|(key, value)| value.is_some() && range.contains(key))
+                .map(|(key, _)| key.clone()),
+        );
         keys.iter().for_each(|key| plan.set(key, None, None));
         Ok(OpResult::DeletedRange { count: keys.len() as u64, resume: None })
     }
 
-    /// Plans a range delete that stops at the key limit. It chooses the same keys as a directly executed range delete would,
-    /// taking the write's earlier operations into account.
+    /// Plans a range delete that stops at the key limit. It chooses the same keys as a directly
+    /// executed range delete would, taking the write's earlier operations into account.
     fn plan_delete_page(&self, range: &KeyRange, plan: &mut Plan) -> Result<OpResult, Stop> {
         let planned = || plan.rows.iter().filter(|(key, _)| range.contains(key));
         let mut keys = self.live_keys(range, DELETE_RANGE_KEYS_MAX + 1 + planned().count())?;
@@ -122,18 +143,30 @@ impl ApplyContext<'_, '_> {
         Ok(OpResult::DeletedRange { count: keys.len() as u64, resume })
     }
 
-    /// Adds the size of the value to `touched_bytes`, which is limited as if the write had carried these values.
-    fn plan_touch(&self, key: &Bytes, ttl_ms: u64, touched_bytes: &mut usize, plan: &mut Plan) -> Result<(), Stop> {
+    /// Adds the size of the value to `touched_bytes`, which is limited as if the write had carried
+    /// these values.
+    fn plan_touch(
+        &self,
+        key: &Bytes,
+        ttl_ms: u64,
+        touched_bytes: &mut usize,
+        plan: &mut Plan,
+    ) -> Result<(), Stop> {
         let Some(value) = self.plan_update(key, plan)? else { return Ok(()) };
         *touched_bytes += value.len();
-        limits::at_most("size in bytes of the values that a write touches", *touched_bytes, REQUEST_BYTES_MAX)?;
+        limits::at_most(
+            "size in bytes of the values that a write touches",
+            *touched_bytes,
+            REQUEST_BYTES_MAX,
+        )?;
         plan.set(key, Some(&value), Some(&Life::Ms(ttl_ms)));
         Ok(())
     }
 
     fn plan_revoke(&self, lease: LeaseRef, plan: &mut Plan) -> Result<OpResult, Stop> {
         let table = self.state.expiry.lock();
-        let is_granted = plan.side_effects.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
+        let is_granted =
+            plan.side_effects.grants.get(&lease.id).is_some_and(|(at, _)| *at == lease.at);
         let existed = is_granted || table.ttl_of(&lease).is_some_and(|ttl_ms| ttl_ms > 0);
         if existed {
             self.check_lease_free(lease.id, table.keys_of(lease.id))?;
@@ -148,24 +181,39 @@ impl ApplyContext<'_, '_> {
     }
 
     /// Checks that no transaction has locked any of the keys.
-    pub(super) fn check_keys_free<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Stop> {
-        let holder = self.state.locks.holder(std::iter::empty(), keys.map(|key| KeyRange::of_key(key)));
+    pub(super) fn check_keys_free<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k Bytes>,
+    ) -> Result<(), Stop> {
+        let holder =
+            self.state.locks.holder(std::iter::empty(), keys.map(|key| KeyRange::of_key(key)));
         holder.map_or(Ok(()), |txn| Err(Stop::Locked(txn)))
     }
 
-    /// Checks that no transaction has locked a lease or one of its keys, so that the lease may expire or be revoked.
-    pub(super) fn check_lease_free<'k>(&self, lease: LeaseId, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Stop> {
-        self.state.locks.using(lease).map_or_else(|| self.check_keys_free(keys), |txn| Err(Stop::Locked(txn)))
+    /// Checks that no transaction has locked a lease or one of its keys, so that the lease may
+    /// expire or be revoked.
+    pub(super) fn check_lease_free<'k>(
+        &self,
+        lease: LeaseId,
+        keys: impl Iterator<Item = &'k Bytes>,
+    ) -> Result<(), Stop> {
+        self.state
+            .locks
+            .using(lease)
+            .map_or_else(|| self.check_keys_free(keys), |txn| Err(Stop::Locked(txn)))
     }
 
-    /// Checks the existence of the leases to which a transaction attaches keys. The attached keys may be in other partitions, but
-    /// the leases' home keys must be in this one.
-    pub(super) fn check_leases_exist(&self, leases: &BTreeSet<(LeaseId, Bytes)>) -> Result<(), Stop> {
+    /// Checks the existence of the leases to which a transaction attaches keys. The attached keys
+    /// may be in other partitions, but the leases' home keys must be in this one.
+    pub(super) fn check_leases_exist(
+        &self,
+        leases: &BTreeSet<(LeaseId, Bytes)>,
+    ) -> Result<(), Stop> {
         for (id, at) in leases {
             let ttl_ms = self.state.expiry.lock().ttl_of(&LeaseRef { id: *id, at: at.clone() });
             if ttl_ms.ok_or_else(|| self.stale_epoch())? == 0 {
-                // If the home key is locked, report that instead of a missing lease. A transaction that grants the lease may be
-                // acknowledged but not yet resolved here.
+                // If the home key is locked, report that instead of a missing lease. A transaction
+                // that grants the lease may be acknowledged but not yet resolved here.
                 self.check_keys_free([at].into_iter())?;
                 return Err(Reject::lease_ended(at.clone()).into());
             }
@@ -184,36 +232,55 @@ impl ApplyContext<'_, '_> {
         let prefix = key::display_user(append_prefix(slot));
         let bound = key::display_user(&own.start);
         Err(Reject::invalid(format!(
-            "a partition begins at `{bound}`, behind the key that an append to `{prefix}` would make; merge there, or take another prefix"
+            "a partition begins at `{bound}`, behind the key that an append to `{prefix}` would \
+             make; merge there, or take another prefix"
         )))
     }
 
-    /// Checks the limits of the expiry table, and that the leases whose home keys are in this partition exist.
+    /// Checks the limits of the expiry table, and that the leases whose home keys are in this
+    /// partition exist.
     fn check_leases(&self, side_effects: &Deeds) -> Result<(), Stop> {
         let table = self.state.expiry.lock();
         table.check(side_effects)?;
         let is_gone = |id: LeaseId, at: &Bytes| {
-            !side_effects.grants.contains_key(&id) && table.ttl_of(&LeaseRef { id, at: at.clone() }) == Some(0)
+            !side_effects.grants.contains_key(&id)
+                && table.ttl_of(&LeaseRef { id, at: at.clone() }) == Some(0)
         };
-        let Some((_, _, at)) = side_effects.leased().find(|(_, id, at)| is_gone(*id, at)) else { return Ok(()) };
-        // If the home key is locked, report that instead of a missing lease. A transaction that grants the lease may be
-        // acknowledged but not yet resolved here.
+        let Some((_, _, at)) = side_effects.leased().find(|(_, id, at)| is_gone(*id, at)) else {
+            return Ok(());
+        };
+        // If the home key is locked, report that instead of a missing lease. A transaction that
+        // grants the lease may be acknowledged but not yet resolved here.
         self.check_keys_free([at].into_iter())?;
         Err(Reject::lease_ended(at.clone()).into())
     }
 
     /// Writes the planned rows and applies their side effects, at `version`.
-    pub(super) fn apply_plan(&mut self, rows: &Rows, side_effects: &Deeds, version: Version) -> Result<(), Fault> {
+    pub(super) fn apply_plan(
+        &mut self,
+        rows: &Rows,
+        side_effects: &Deeds,
+        version: Version,
+    ) -> Result<(), Fault> {
         for (id, (at, ttl_ms)) in &side_effects.grants {
             self.state.expiry.lock().grant(*id, at, *ttl_ms, version, &mut self.batch);
         }
         self.state.has_expiry |= !side_effects.grants.is_empty();
         for (key, value) in rows {
-            let is_of_ended =
-                || self.state.expiry.lock().lease_of(key).is_some_and(|(id, _)| side_effects.ends.contains_key(&id));
+            let is_of_ended = || {
+                self.state
+                    .expiry
+                    .lock()
+                    .lease_of(key)
+                    .is_some_and(|(id, _)| side_effects.ends.contains_key(&id))
+            };
             match value {
-                Some(value) if side_effects.lives.get(key) == Some(&KEPT) => self.put_keeping(key, version, value)?,
-                Some(value) => self.put_with_expiry(key, version, value, side_effects.lives.get(key)),
+                Some(value) if side_effects.lives.get(key) == Some(&KEPT) => {
+                    self.put_keeping(key, version, value)?
+                }
+                Some(value) => {
+                    self.put_with_expiry(key, version, value, side_effects.lives.get(key))
+                }
                 None if !side_effects.ends.is_empty() && is_of_ended() => {
                     self.record(Cow::Owned(key.to_vec()), version, None, Flags::Expired)
                 }
@@ -221,22 +288,36 @@ impl ApplyContext<'_, '_> {
             }
         }
         for Appended { slot, index, value, life } in &side_effects.appends {
-            self.put_with_expiry(&appended_key(append_prefix(slot), version, *index), version, value, life.as_ref());
+            self.put_with_expiry(
+                &appended_key(append_prefix(slot), version, *index),
+                version,
+                value,
+                life.as_ref(),
+            );
         }
         side_effects.ends.keys().for_each(|id| self.state.expiry.lock().end(*id, &mut self.batch));
         Ok(())
     }
 
-    fn put_with_expiry(&mut self, key: &Bytes, version: Version, value: &Bytes, life: Option<&Life<Bytes>>) {
+    fn put_with_expiry(
+        &mut self,
+        key: &Bytes,
+        version: Version,
+        value: &Bytes,
+        life: Option<&Life<Bytes>>,
+    ) {
         let flags = life.map_or(Flags::None, |life| Flags::Ends(life.lifetime()));
         self.record(Cow::Owned(key.to_vec()), version, Some(Cow::Owned(value.to_vec())), flags);
         match life {
             None => return,
             Some(Life::Ms(ttl_ms)) => {
-                let record = self.state.expiry.lock().set_ttl(key, version, *ttl_ms, &mut self.batch);
+                let record =
+                    self.state.expiry.lock().set_ttl(key, version, *ttl_ms, &mut self.batch);
                 self.deadlines.insert(key.clone(), Some(record));
             }
-            Some(Life::Lease { lease, at }) => self.state.expiry.lock().attach(key, version, (*lease, at), &mut self.batch),
+            Some(Life::Lease { lease, at }) => {
+                self.state.expiry.lock().attach(key, version, (*lease, at), &mut self.batch)
+            }
         }
         self.state.has_expiry = true;
     }

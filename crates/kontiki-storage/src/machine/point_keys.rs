@@ -1,5 +1,5 @@
-//! Lists the individual keys that commands may read when they are applied, for prefetching. The list is only a hint, so a
-//! missing or superfluous key changes no result.
+//! Lists the individual keys that commands may read when they are applied, for prefetching. The
+//! list is only a hint, so a missing or superfluous key changes no result.
 
 use kontiki_types::lease::EndStep;
 use kontiki_types::limits::PREFETCH_KEYS_MAX;
@@ -13,9 +13,12 @@ struct Keys<'a> {
     found: Vec<Vec<u8>>,
 }
 
-/// Returns, for each key that the commands may read, the engine key at which to seek for its newest record. The keys are in
-/// command order.
-pub(super) fn of<'c, 'e: 'c>(descriptor: &Descriptor, commands: impl Iterator<Item = &'c Command<&'e [u8]>>) -> Vec<Vec<u8>> {
+/// Returns, for each key that the commands may read, the engine key at which to seek for its newest
+/// record. The keys are in command order.
+pub(super) fn of<'c, 'e: 'c>(
+    descriptor: &Descriptor,
+    commands: impl Iterator<Item = &'c Command<&'e [u8]>>,
+) -> Vec<Vec<u8>> {
     let mut keys = Keys { descriptor, found: Vec::new() };
     for command in commands {
         match command {
@@ -28,8 +31,10 @@ pub(super) fn of<'c, 'e: 'c>(descriptor: &Descriptor, commands: impl Iterator<It
 
 impl Keys<'_> {
     fn add(&mut self, key: &[u8]) {
-        // The commands have not been validated yet, so a key may be too short or belong to another partition.
-        let is_valid = key.len() > key::NAMESPACE_PREFIX_BYTES && self.descriptor.range.contains(key);
+        // The commands have not been validated yet, so a key may be too short or belong to another
+        // partition.
+        let is_valid =
+            key.len() > key::NAMESPACE_PREFIX_BYTES && self.descriptor.range.contains(key);
         if is_valid && self.found.len() < PREFETCH_KEYS_MAX {
             self.found.push(Key::Data { key, version: Version::MAX }.encode());
         }
@@ -38,7 +43,9 @@ impl Keys<'_> {
     fn step(&mut self, step: &Step<&[u8]>) {
         match step {
             Step::Write(write) => self.write(write),
-            Step::Txn(_, step) => step.part().into_iter().for_each(|part| self.reads(part.conditions(), part.ops())),
+            Step::Txn(_, step) => {
+                step.part().into_iter().for_each(|part| self.reads(part.conditions(), part.ops()))
+            }
             Step::Ends(_, step) => {
                 if let EndStep::Expire { keys, .. } = &**step {
                     keys.iter().for_each(|key| self.add(key));
@@ -62,11 +69,17 @@ impl Keys<'_> {
         ops: impl Iterator<Item = &'a Op<B>>,
     ) {
         conditions.for_each(|condition| self.add(condition.key()));
-        ops.filter(|op| matches!(op, Op::Delete { .. } | Op::Touch { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. }))
-            .for_each(|op| self.add(op.key()));
+        ops.filter(|op| {
+            matches!(
+                op,
+                Op::Delete { .. } | Op::Touch { .. } | Op::Add { .. } | Op::PutKeepingTtl { .. }
+            )
+        })
+        .for_each(|op| self.add(op.key()));
     }
 
-    /// Adds the keys of an etcd transaction block. In a pinned (etcd-compatible) namespace, a put also reads its key.
+    /// Adds the keys of an etcd transaction block. In a pinned (etcd-compatible) namespace, a put
+    /// also reads its key.
     fn block(&mut self, block: &pinned::Block) {
         let of_ops = block.success.iter().chain(&block.failure).filter_map(|op| match op {
             pinned::Op::Put(put) => Some(&put.key),

@@ -1,7 +1,9 @@
-//! The operations that change a key's value but not its expiry: an add, and a put that keeps the TTL.
+//! The operations that change a key's value but not its expiry: an add, and a put that keeps the
+//! TTL.
 //!
-//! A plan records only that the expiry is kept. The expiry itself is read when the plan is executed. It cannot change in
-//! between, because a prepared transaction has locked the key, and a locked key does not expire.
+//! A plan records only that the expiry is kept. The expiry itself is read when the plan is
+//! executed. It cannot change in between, because a prepared transaction has locked the key, and a
+//! locked key does not expire.
 
 use std::borrow::Cow;
 
@@ -26,9 +28,15 @@ impl Plan {
 }
 
 impl ApplyContext<'_, '_> {
-    pub(super) fn plan_add(&self, key: &Bytes, increment: &Increment, plan: &mut Plan) -> Result<OpResult, Stop> {
+    pub(super) fn plan_add(
+        &self,
+        key: &Bytes,
+        increment: &Increment,
+        plan: &mut Plan,
+    ) -> Result<OpResult, Stop> {
         let old = self.plan_update(key, plan)?;
-        let sum = counter::add(old.as_deref(), increment).map_err(|reason| counter::reject(key.clone(), reason))?;
+        let sum = counter::add(old.as_deref(), increment)
+            .map_err(|reason| counter::reject(key.clone(), reason))?;
         if let (None, Some(ttl_ms)) = (old, increment.ttl_ms) {
             plan.side_effects.lives.insert(key.clone(), Life::Ms(ttl_ms));
         }
@@ -36,7 +44,12 @@ impl ApplyContext<'_, '_> {
         Ok(counter::result(sum))
     }
 
-    pub(super) fn plan_put_keeping(&self, key: &Bytes, value: &Bytes, plan: &mut Plan) -> Result<(), Stop> {
+    pub(super) fn plan_put_keeping(
+        &self,
+        key: &Bytes,
+        value: &Bytes,
+        plan: &mut Plan,
+    ) -> Result<(), Stop> {
         let exists = match plan.rows.get(key) {
             Some(planned) => planned.is_some(),
             None => {
@@ -48,14 +61,19 @@ impl ApplyContext<'_, '_> {
 
         // A key that has expired would otherwise come back without an expiry.
         if !exists && self.is_strict {
-            return Err(Reject::ConditionFailed { index: Reject::KEPT_TTL_INDEX, key: key.clone(), version: None }.into());
+            return Err(Reject::ConditionFailed {
+                index: Reject::KEPT_TTL_INDEX,
+                key: key.clone(),
+                version: None,
+            }
+            .into());
         }
         plan.rows.insert(key.clone(), Some(value.clone()));
         Ok(())
     }
 
-    /// Returns a key's value after the operations planned so far, and plans to keep its expiry. The caller must plan the
-    /// key's new row.
+    /// Returns a key's value after the operations planned so far, and plans to keep its expiry. The
+    /// caller must plan the key's new row.
     pub(super) fn plan_update(&self, key: &Bytes, plan: &mut Plan) -> Result<Option<Bytes>, Fault> {
         if let Some(planned) = plan.rows.get(key) {
             return Ok(planned.clone());
@@ -67,18 +85,33 @@ impl ApplyContext<'_, '_> {
 
     /// Writes a new version of a key that keeps the expiry of the previous version.
     ///
-    /// If the key has a lease, the attachment keeps the version at which the key was attached. If the attachment got the new
-    /// version, frequent updates could keep the key alive after its lease has expired in another partition, or pass the key on to
-    /// a later lease with the same id.
-    pub(super) fn put_keeping(&mut self, key: &Bytes, version: Version, value: &Bytes) -> Result<(), Fault> {
+    /// If the key has a lease, the attachment keeps the version at which the key was attached. If
+    /// the attachment got the new version, frequent updates could keep the key alive after its
+    /// lease has expired in another partition, or pass the key on to a later lease with the same
+    /// id.
+    pub(super) fn put_keeping(
+        &mut self,
+        key: &Bytes,
+        version: Version,
+        value: &Bytes,
+    ) -> Result<(), Fault> {
         let (_, flags) = self.newest_with_flags(key)?;
         if let Flags::Ends(Lifetime::Timed { .. }) = flags
-            && let Some(old) = self.deadlines.get(key).copied().map_or_else(|| Ends::deadline_record(self.engine, key), Ok)?
+            && let Some(old) = self
+                .deadlines
+                .get(key)
+                .copied()
+                .map_or_else(|| Ends::deadline_record(self.engine, key), Ok)?
         {
             let record = self.state.expiry.lock().keep_deadline(key, old, version, &mut self.batch);
             self.deadlines.insert(key.clone(), Some(record));
         }
-        self.record_attached(Cow::Owned(key.to_vec()), version, Some(Cow::Owned(value.to_vec())), flags);
+        self.record_attached(
+            Cow::Owned(key.to_vec()),
+            version,
+            Some(Cow::Owned(value.to_vec())),
+            flags,
+        );
         Ok(())
     }
 
@@ -86,6 +119,8 @@ impl ApplyContext<'_, '_> {
         if let Some(pending) = self.overlay.get(key) {
             return Ok((pending.value.as_deref().map(Bytes::copy_from_slice), pending.flags));
         }
-        mvcc::value_and_flags(self.point_reads.newest(&Key::Data { key, version: Version::MAX }.encode())?)
+        mvcc::value_and_flags(
+            self.point_reads.newest(&Key::Data { key, version: Version::MAX }.encode())?,
+        )
     }
 }

@@ -1,15 +1,19 @@
 //! Reads old events in version order, although the engine stores them by key.
 //!
 //! ```text
-//!   collect   one pass over the range puts each changed key into a heap, under its first new version
-//!   merge     pop the lowest version, read that record, and push the key back under its next version
+//!   collect   one pass over the range puts each changed key into a heap, under its first new
+//!             version
+//!   merge     pop the lowest version, read that record, and push the key back under its next
+//!             version
 //! ```
 //!
-//! The heap holds no values, and one entry for a key however often it has changed. The pass also delivers the one version that
-//! follows the watcher's position. So each of its pages advances that position, and the client sees that the replica is working.
+//! The heap holds no values, and one entry for a key however often it has changed. The pass also
+//! delivers the one version that follows the watcher's position. So each of its pages advances that
+//! position, and the client sees that the replica is working.
 //!
-//! **Invariant:** a heap is only a cache. If memory runs short, it gives up its newest versions, and another pass collects them.
-//! That pass reads only the `zones` that have such versions, so a log or a queue of any length takes linear time.
+//! **Invariant:** a heap is only a cache. If memory runs short, it gives up its newest versions,
+//! and another pass collects them. That pass reads only the `zones` that have such versions, so a
+//! log or a queue of any length takes linear time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -28,12 +32,14 @@ use super::zones::Zones;
 use crate::engine::Engine;
 use crate::{schema, simulation};
 
-/// The bytes of records after which a page ends even without events. A client abandons a replica that is silent for seconds.
+/// The bytes of records after which a page ends even without events. A client abandons a replica
+/// that is silent for seconds.
 const PAGE_READ_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// The least that a record counts towards `PAGE_READ_BYTES_MAX`.
 const RECORD_BYTES_MIN: usize = PAGE_READ_BYTES_MAX / SCAN_KEYS_LOOKED_AT_MAX;
 
-/// The memory that the backlogs of a node's ordered watches share. When it is exceeded, the largest backlog shrinks.
+/// The memory that the backlogs of a node's ordered watches share. When it is exceeded, the largest
+/// backlog shrinks.
 #[derive(Debug)]
 pub struct BacklogBudget {
     bytes_max: usize,
@@ -48,10 +54,16 @@ impl BacklogBudget {
 
     /// Returns an empty backlog for a watch of `range`.
     pub fn backlog(self: &Arc<Self>, range: KeyRange) -> Arc<Backlog> {
-        Arc::new(Backlog { budget: Arc::clone(self), range, heap: Mutex::default(), bytes: AtomicUsize::new(0) })
+        Arc::new(Backlog {
+            budget: Arc::clone(self),
+            range,
+            heap: Mutex::default(),
+            bytes: AtomicUsize::new(0),
+        })
     }
 
-    /// Counts a backlog that has grown, and shrinks backlogs until all fit. The caller must not hold the lock of any.
+    /// Counts a backlog that has grown, and shrinks backlogs until all fit. The caller must not
+    /// hold the lock of any.
     fn make_room(&self, grown: &Arc<Backlog>) {
         let mut known = self.backlogs.lock();
         let mut backlogs: Vec<_> = known.iter().filter_map(Weak::upgrade).collect();
@@ -83,9 +95,14 @@ impl Backlog {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins a pass, and returns its first page. Returns `None` for a single version or a part of the watched range, which are
-    /// read in key order.
-    pub(crate) fn begin(self: &Arc<Self>, engine: &dyn Engine, hints: &Hints, asked: &Between) -> Result<Option<Events>, Fault> {
+    /// Begins a pass, and returns its first page. Returns `None` for a single version or a part of
+    /// the watched range, which are read in key order.
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        engine: &dyn Engine,
+        hints: &Hints,
+        asked: &Between,
+    ) -> Result<Option<Events>, Fault> {
         if asked.range != self.range || asked.upto <= following(asked.after) {
             return Ok(None);
         }
@@ -95,17 +112,31 @@ impl Backlog {
     }
 
     /// Returns the next page, or `None` if no pass has begun that covers it.
-    pub(crate) fn resume(self: &Arc<Self>, engine: &dyn Engine, hints: &Hints, asked: &Between) -> Result<Option<Events>, Fault> {
-        let is_rest_of_version = asked.upto == following(asked.after) && asked.range.end == self.range.end;
-        let is_in_order = asked.range == self.range || (is_rest_of_version && self.range.contains_range(&asked.range));
+    pub(crate) fn resume(
+        self: &Arc<Self>,
+        engine: &dyn Engine,
+        hints: &Hints,
+        asked: &Between,
+    ) -> Result<Option<Events>, Fault> {
+        let is_rest_of_version =
+            asked.upto == following(asked.after) && asked.range.end == self.range.end;
+        let is_in_order = asked.range == self.range
+            || (is_rest_of_version && self.range.contains_range(&asked.range));
 
         let before = self.size_bytes();
         let page = self.change(|kept| {
             if let Some(heap) = kept.as_mut().filter(|_| asked.range == self.range) {
                 heap.restart_if_used_up(asked);
             }
-            let Some(mut heap) = kept.take().filter(|heap| is_in_order && heap.covers(asked)) else { return Ok(None) };
-            let page = if heap.is_collected { heap.merge(engine, asked)? } else { heap.collect(engine, hints, asked)? };
+            let Some(mut heap) = kept.take().filter(|heap| is_in_order && heap.covers(asked))
+            else {
+                return Ok(None);
+            };
+            let page = if heap.is_collected {
+                heap.merge(engine, asked)?
+            } else {
+                heap.collect(engine, hints, asked)?
+            };
             *kept = (page.reached.lowest() < heap.goal).then_some(heap);
             Ok(Some(page))
         });
@@ -123,7 +154,8 @@ impl Backlog {
     }
 }
 
-/// A key, as a span of `Heap::parts`, with its next version. Entries sort by version and then by key.
+/// A key, as a span of `Heap::parts`, with its next version. Entries sort by version and then by
+/// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
     version: Version,
@@ -166,7 +198,8 @@ impl Heap {
         }
     }
 
-    /// Begins a pass for the versions that the heap has given up, once the watcher has reached them.
+    /// Begins a pass for the versions that the heap has given up, once the watcher has reached
+    /// them.
     fn restart_if_used_up(&mut self, asked: &Between) {
         if self.is_collected && (self.upto..self.goal).contains(&asked.after) {
             let zones = std::mem::take(&mut self.zones);
@@ -178,13 +211,23 @@ impl Heap {
         self.parts.len() + self.entries.len() * size_of::<Entry>()
     }
 
-    /// Returns whether the heap can serve a page. The watcher may be ahead, if an identical watch has shared pages with it.
+    /// Returns whether the heap can serve a page. The watcher may be ahead, if an identical watch
+    /// has shared pages with it.
     fn covers(&self, asked: &Between) -> bool {
-        if self.is_collected { self.next <= start_of(asked) && asked.after < self.upto } else { self.next == start_of(asked) }
+        if self.is_collected {
+            self.next <= start_of(asked) && asked.after < self.upto
+        } else {
+            self.next == start_of(asked)
+        }
     }
 
     /// Continues the pass. The page has the events of the version that follows `asked.after`.
-    fn collect(&mut self, engine: &dyn Engine, hints: &Hints, asked: &Between) -> Result<Events, Fault> {
+    fn collect(
+        &mut self,
+        engine: &dyn Engine,
+        hints: &Hints,
+        asked: &Between,
+    ) -> Result<Events, Fault> {
         let first = following(asked.after);
         let mut page = Filling::new(Some(engine), asked.filters);
         if let Some(zone) = self.zones.first_due(&asked.range, self.upto) {
@@ -215,11 +258,17 @@ impl Heap {
 
         let mut lowest = Version::MAX;
         let mut read_bytes = 0;
-        while let Some(bytes) = walk.next_record_bytes().filter(|_| read_bytes < read_bytes_max() && !page.is_full()) {
+        while let Some(bytes) =
+            walk.next_record_bytes().filter(|_| read_bytes < read_bytes_max() && !page.is_full())
+        {
             read_bytes += RECORD_BYTES_MIN + bytes;
-            walk.pass(
-                |cursor, part, version| if version > after { page.push_record(&key_of(part)?, version, cursor) } else { Ok(()) },
-            )?;
+            walk.pass(|cursor, part, version| {
+                if version > after {
+                    page.push_record(&key_of(part)?, version, cursor)
+                } else {
+                    Ok(())
+                }
+            })?;
 
             let Some((part, version)) = walk.next_version(spare.as_mut())? else { continue };
             lowest = lowest.min(version);
@@ -242,12 +291,19 @@ impl Heap {
         let mut page = Filling::new(Some(engine), asked.filters);
 
         let mut read_bytes = 0;
-        while let Some(&Reverse(entry)) = self.entries.peek().filter(|entry| entry.0.version <= upto) {
+        while let Some(&Reverse(entry)) =
+            self.entries.peek().filter(|entry| entry.0.version <= upto)
+        {
             let part = entry.part(&self.parts);
             let key = key_of(part)?;
             self.next = (entry.version, key.clone());
             if page.is_full() || read_bytes >= read_bytes_max() {
-                return Ok(page.end_at(&asked.range, entry.version, &key, Version(entry.version.0 - 1)));
+                return Ok(page.end_at(
+                    &asked.range,
+                    entry.version,
+                    &key,
+                    Version(entry.version.0 - 1),
+                ));
             }
 
             self.entries.pop();
@@ -259,7 +315,9 @@ impl Heap {
                 }
                 versions.prev()?;
             }
-            if let Some(version) = version_here(&*versions, part)?.filter(|version| *version <= self.upto) {
+            if let Some(version) =
+                version_here(&*versions, part)?.filter(|version| *version <= self.upto)
+            {
                 self.entries.push(Reverse(Entry { version, ..entry }));
             }
         }

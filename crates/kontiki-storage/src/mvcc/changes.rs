@@ -1,5 +1,6 @@
-//! Lists the changes to a range since a version. For each key it returns the newest write visible at the read version, if
-//! that write is newer than `after`. Unlike a scan, it also reports deletions.
+//! Lists the changes to a range since a version. For each key it returns the newest write visible
+//! at the read version, if that write is newer than `after`. Unlike a scan, it also reports
+//! deletions.
 //!
 //! ```text
 //!   after 10, read at 30     a: put 5           nothing: unchanged since 10
@@ -19,8 +20,9 @@ use super::scan::{Forward, key_of};
 use super::{Hints, Kind, kind, value};
 use crate::engine::Engine;
 
-/// Returns one page of the changes visible at version `at`, and where the next page starts. `rows_max` must be at least 1. The
-/// caller must ensure that no tombstone newer than `asked.after` has been dropped.
+/// Returns one page of the changes visible at version `at`, and where the next page starts.
+/// `rows_max` must be at least 1. The caller must ensure that no tombstone newer than `asked.after`
+/// has been dropped.
 pub(crate) fn changes_with(
     engine: &dyn Engine,
     hints: Option<&Hints>,

@@ -1,7 +1,9 @@
-//! The journal: the engine keys of a replica's latest data records, in the order in which they were applied. It says which keys
-//! have changed recently, which the engine could only find out by reading all of them.
+//! The journal: the engine keys of a replica's latest data records, in the order in which they were
+//! applied. It says which keys have changed recently, which the engine could only find out by
+//! reading all of them.
 //!
-//! Every put pays for the journal, so a key is only appended to a buffer. Readers decode, filter and sort.
+//! Every put pays for the journal, so a key is only appended to a buffer. Readers decode, filter
+//! and sort.
 
 use std::collections::VecDeque;
 use std::iter;
@@ -56,10 +58,18 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(clock: Version) -> Self {
-        Self { full: VecDeque::new(), open: Vec::new(), open_at: 0, start: 0, since: clock, written_bytes: 0 }
+        Self {
+            full: VecDeque::new(),
+            open: Vec::new(),
+            open_at: 0,
+            start: 0,
+            since: clock,
+            written_bytes: 0,
+        }
     }
 
-    /// Empties the journal, because records have appeared without a batch. Earlier positions become invalid.
+    /// Empties the journal, because records have appeared without a batch. Earlier positions become
+    /// invalid.
     pub(super) fn reset(&mut self, clock: Version) {
         let start = self.position().0 + 1;
         let written_bytes = self.written_bytes.wrapping_add(UNKNOWN_BYTES);
@@ -70,8 +80,15 @@ impl Journal {
         Position(self.open_at + self.open.len() as u64)
     }
 
-    /// Appends the keys of a batch. `clock` and `closed` are the replica's versions after the batch.
-    pub(super) fn append(&mut self, batch: &Batch, clock: Version, closed: impl FnOnce() -> Version, budget: &CacheBudget) {
+    /// Appends the keys of a batch. `clock` and `closed` are the replica's versions after the
+    /// batch.
+    pub(super) fn append(
+        &mut self,
+        batch: &Batch,
+        clock: Version,
+        closed: impl FnOnce() -> Version,
+        budget: &CacheBudget,
+    ) {
         for (key, bytes) in batch.keys_and_sizes().filter(|(key, _)| schema::is_data(key)) {
             self.written_bytes = self.written_bytes.wrapping_add(bytes as u64);
             self.open.extend_from_slice(&(key.len() as u32).to_le_bytes());
@@ -97,7 +114,8 @@ impl Journal {
         }
     }
 
-    /// Calls `each` with the key prefix of every record appended after `position`. Returns `false` if some are forgotten.
+    /// Calls `each` with the key prefix of every record appended after `position`. Returns `false`
+    /// if some are forgotten.
     pub(super) fn replay(&self, Position(position): Position, mut each: impl FnMut(&[u8])) -> bool {
         if position < self.start {
             return false;
@@ -115,7 +133,8 @@ impl Journal {
         true
     }
 
-    /// Returns the chunks that hold all records above `after` and up to `upto`, or `None` if some are forgotten.
+    /// Returns the chunks that hold all records above `after` and up to `upto`, or `None` if some
+    /// are forgotten.
     pub(super) fn between(&self, after: Version, upto: Version) -> Option<Vec<Chunk>> {
         if after < self.since {
             return None;
@@ -123,12 +142,22 @@ impl Journal {
 
         let mut chunks = Vec::new();
         for chunk in self.full.range(self.full.partition_point(|chunk| chunk.clock <= after)..) {
-            chunks.push(Chunk { keys: chunk.keys.upgrade()?, end: chunk.end, clock: chunk.clock, closed: chunk.closed });
+            chunks.push(Chunk {
+                keys: chunk.keys.upgrade()?,
+                end: chunk.end,
+                clock: chunk.clock,
+                closed: chunk.closed,
+            });
             if chunk.closed >= upto {
                 return Some(chunks);
             }
         }
-        chunks.push(Chunk { keys: Arc::new(self.open.clone()), end: self.position().0, clock: Version::MAX, closed: upto });
+        chunks.push(Chunk {
+            keys: Arc::new(self.open.clone()),
+            end: self.position().0,
+            clock: Version::MAX,
+            closed: upto,
+        });
         Some(chunks)
     }
 }

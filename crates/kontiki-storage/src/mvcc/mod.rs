@@ -7,8 +7,8 @@
 //!   b          │ !10         "old"        at 25 it finds the delete, so b is absent; at 15, "old"
 //! ```
 //!
-//! This module knows nothing about partitions or clocks. A read at a version that can still receive writes returns whatever
-//! has been written so far.
+//! This module knows nothing about partitions or clocks. A read at a version that can still receive
+//! writes returns whatever has been written so far.
 
 mod backlog;
 mod changes;
@@ -29,7 +29,9 @@ use crate::engine::Engine;
 use crate::schema;
 
 pub(crate) use crate::record::record_into;
-pub use crate::record::{Flags, HEADER_BYTES, Kind, delete_into, flags, kind, pair, put_into, value};
+pub use crate::record::{
+    Flags, HEADER_BYTES, Kind, delete_into, flags, kind, pair, put_into, value,
+};
 pub use backlog::{Backlog, BacklogBudget};
 pub(crate) use changes::changes_with;
 pub(crate) use gaps::Gap;
@@ -42,9 +44,13 @@ pub(crate) use recent::recent_events;
 pub(crate) use scan::{Forward, page_with};
 pub use scan::{Page, page};
 
-/// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns `None` if the key is absent
-/// at `at`.
-pub fn value_at(engine: &dyn Engine, key: &[u8], at: Version) -> Result<Option<(Version, Bytes)>, Fault> {
+/// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns
+/// `None` if the key is absent at `at`.
+pub fn value_at(
+    engine: &dyn Engine,
+    key: &[u8],
+    at: Version,
+) -> Result<Option<(Version, Bytes)>, Fault> {
     value_of(engine.newest(&schema::Key::Data { key, version: at }.encode())?)
 }
 
@@ -73,7 +79,9 @@ pub(crate) fn head_of(newest: Option<(Bytes, Bytes)>) -> Result<Option<Head>, Fa
 }
 
 /// Decodes the value and the flags from a result of [`Engine::newest`].
-pub(crate) fn value_and_flags(newest: Option<(Bytes, Bytes)>) -> Result<(Option<Bytes>, Flags), Fault> {
+pub(crate) fn value_and_flags(
+    newest: Option<(Bytes, Bytes)>,
+) -> Result<(Option<Bytes>, Flags), Fault> {
     let found = newest.as_ref().map_or(Flags::None, |(_, record)| flags(record));
     Ok((value_of(newest)?.map(|(_, value)| value), found))
 }
@@ -83,5 +91,7 @@ fn version_of(key: &[u8]) -> Result<Version, Fault> {
 }
 
 fn split(key: &[u8]) -> Result<(&[u8], Version), Fault> {
-    schema::split_data(key).ok_or_else(|| Fault::corrupt(schema::place(key), "it is no data record, though it lies among them"))
+    schema::split_data(key).ok_or_else(|| {
+        Fault::corrupt(schema::place(key), "it is no data record, though it lies among them")
+    })
 }

@@ -1,6 +1,7 @@
-//! Prefetches keys while log entries are applied. An apply reads the keys of conditions and deletes one after the other, and
-//! would wait for the disk for each one. So at the first cache miss, other threads are asked to read all those keys in parallel.
-//! The threads discard their results. The apply still reads each key itself, and now finds it in the cache.
+//! Prefetches keys while log entries are applied. An apply reads the keys of conditions and deletes
+//! one after the other, and would wait for the disk for each one. So at the first cache miss, other
+//! threads are asked to read all those keys in parallel. The threads discard their results. The
+//! apply still reads each key itself, and now finds it in the cache.
 //!
 //! An apply of plain puts, or one whose keys are cached, does not even collect the keys.
 
@@ -16,8 +17,8 @@ use crate::engine::Engine;
 /// The number of keys that justifies waking one more thread.
 const KEYS_PER_THREAD: usize = 8;
 
-/// A callback that asks other threads to call [`Prefetch::run`]. It may also do nothing. It is called while entries are applied,
-/// so it must not block.
+/// A callback that asks other threads to call [`Prefetch::run`]. It may also do nothing. It is
+/// called while entries are applied, so it must not block.
 pub type Prefetcher = Arc<dyn Fn(&Arc<Prefetch>) + Send + Sync>;
 
 /// The point reads that a slice of log entries is about to make.
@@ -40,7 +41,8 @@ impl Prefetch {
         self.keys.len() / KEYS_PER_THREAD
     }
 
-    /// Reads the keys that no other thread has taken, until none is left or the entries have been applied. Blocks.
+    /// Reads the keys that no other thread has taken, until none is left or the entries have been
+    /// applied. Blocks.
     pub fn run(&self) {
         while let Some(key) = self.keys.get(self.next.fetch_add(1, Ordering::Relaxed)) {
             // The applying thread will hit the same fault and report it.
@@ -78,8 +80,13 @@ impl<'a> PointReads<'a> {
             if let Ok(found) = cached.newest(from) {
                 return Ok(found);
             }
-            let prefetch =
-                || Arc::new(Prefetch { engine: Arc::clone(self.engine), keys: (self.keys)(), next: AtomicUsize::new(0) });
+            let prefetch = || {
+                Arc::new(Prefetch {
+                    engine: Arc::clone(self.engine),
+                    keys: (self.keys)(),
+                    next: AtomicUsize::new(0),
+                })
+            };
             prefetcher(self.started.get_or_init(prefetch));
         }
         self.engine.newest(from)

@@ -1,4 +1,5 @@
-//! Reads recent events without a scan of their range. The journal names the records, and each is read with one point read.
+//! Reads recent events without a scan of their range. The journal names the records, and each is
+//! read with one point read.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +15,21 @@ use crate::{schema, simulation};
 
 /// The number of records after which a page takes no further chunk of the journal.
 const PAGE_RECORDS: usize = 8192;
-/// Searching up to this many chunks of the journal costs less than finding out whether a range is small.
+/// Searching up to this many chunks of the journal costs less than finding out whether a range is
+/// small.
 const FEW_CHUNKS: usize = 8;
-/// A range with fewer keys and bytes than these is scanned faster than many chunks are searched. Thousands of watches of single
-/// keys may resume at once.
+/// A range with fewer keys and bytes than these is scanned faster than many chunks are searched.
+/// Thousands of watches of single keys may resume at once.
 const SMALL_RANGE_KEYS: usize = 32;
 const SMALL_RANGE_BYTES: usize = 128 * 1024;
 
-/// Reads one page of events. Returns `None` if the journal does not reach back far enough, or if a scan is cheaper.
-pub(crate) fn recent_events(engine: &dyn Engine, hints: &Hints, asked: &Between) -> Result<Option<Events>, Fault> {
+/// Reads one page of events. Returns `None` if the journal does not reach back far enough, or if a
+/// scan is cheaper.
+pub(crate) fn recent_events(
+    engine: &dyn Engine,
+    hints: &Hints,
+    asked: &Between,
+) -> Result<Option<Events>, Fault> {
     let Some(chunks) = hints.journal(asked.after, asked.upto) else { return Ok(None) };
     if chunks.len() > FEW_CHUNKS && is_small(engine, hints, asked)? {
         return Ok(None);
@@ -31,7 +38,9 @@ pub(crate) fn recent_events(engine: &dyn Engine, hints: &Hints, asked: &Between)
 
     let (records, upto) = select(&chunks, asked);
     if !asked.filters.newest_only {
-        let rows = records.into_iter().filter_map(|(version, part)| load(engine, asked, part, version).transpose());
+        let rows = records
+            .into_iter()
+            .filter_map(|(version, part)| load(engine, asked, part, version).transpose());
         return page_by_version(Some(engine), asked, rows, upto).map(Some);
     }
 
@@ -64,19 +73,25 @@ fn is_small(engine: &dyn Engine, hints: &Hints, asked: &Between) -> Result<bool,
     Ok(false)
 }
 
-/// Returns the versions and key prefixes of the first records that were asked for, in order, and the version up to which they
-/// are complete. The journal itself is not in version order, because a transaction commits below the clock.
+/// Returns the versions and key prefixes of the first records that were asked for, in order, and
+/// the version up to which they are complete. The journal itself is not in version order, because a
+/// transaction commits below the clock.
 fn select<'c>(chunks: &'c [Chunk], asked: &Between) -> (Vec<(Version, &'c [u8])>, Version) {
     let (from, to) = schema::data(&asked.range);
     let mut records = Vec::new();
     let mut upto = asked.upto;
     for chunk in chunks {
         for (part, version) in chunk.records() {
-            if asked.after < version && version <= upto && (from.as_slice()..to.as_slice()).contains(&part) {
+            if asked.after < version
+                && version <= upto
+                && (from.as_slice()..to.as_slice()).contains(&part)
+            {
                 records.push((version, part));
             }
         }
-        if records.len() >= simulation::threshold("watch-page-records", PAGE_RECORDS, 2) && chunk.closed > asked.after {
+        if records.len() >= simulation::threshold("watch-page-records", PAGE_RECORDS, 2)
+            && chunk.closed > asked.after
+        {
             upto = upto.min(chunk.closed);
             break;
         }
@@ -88,8 +103,14 @@ fn select<'c>(chunks: &'c [Chunk], asked: &Between) -> (Vec<(Version, &'c [u8])>
     (records, upto)
 }
 
-/// Reads one record. It is missing only if the GC horizon has passed it, which the caller checks afterwards.
-fn load(engine: &dyn Engine, asked: &Between, part: &[u8], version: Version) -> Result<Option<Event>, Fault> {
+/// Reads one record. It is missing only if the GC horizon has passed it, which the caller checks
+/// afterwards.
+fn load(
+    engine: &dyn Engine,
+    asked: &Between,
+    part: &[u8],
+    version: Version,
+) -> Result<Option<Event>, Fault> {
     let on_disk = at(part, version);
     let Some(record) = engine.get(&on_disk)? else { return Ok(None) };
     event_of(key_of(part)?, version, (&on_disk, &record), asked.filters).map(Some)

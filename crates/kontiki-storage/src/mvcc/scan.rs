@@ -1,9 +1,10 @@
 //! Scans iterate over the keys of a range at one version, forwards or in reverse, a page at a time.
 //!
-//! A scan visits keys, not records. It skips a key's other versions with a few single steps and then a seek, so a key with
-//! a million versions costs no more than two seeks. A page examines a bounded number of keys, even if all of them are
-//! deleted, and then returns where to resume. Every scan reports dense runs of tombstones, so that they get removed.
-//! Until then, a scan that has its replica's `Hints` skips each run that an earlier scan has passed.
+//! A scan visits keys, not records. It skips a key's other versions with a few single steps and
+//! then a seek, so a key with a million versions costs no more than two seeks. A page examines a
+//! bounded number of keys, even if all of them are deleted, and then returns where to resume. Every
+//! scan reports dense runs of tombstones, so that they get removed. Until then, a scan that has its
+//! replica's `Hints` skips each run that an earlier scan has passed.
 
 use bytes::Bytes;
 use kontiki_types::limits::SCAN_KEYS_LOOKED_AT_MAX;
@@ -17,8 +18,8 @@ use crate::engine::{Cursor, Engine, Tally};
 use crate::record::is_tombstone;
 use crate::schema::{self, past};
 
-/// The number of single steps over one key's versions before a seek is used instead. A seek costs about as much as eight
-/// steps.
+/// The number of single steps over one key's versions before a seek is used instead. A seek costs
+/// about as much as eight steps.
 const STEPS_MAX: usize = 8;
 
 /// The maximum bytes reserved in advance for the rows of a page.
@@ -32,7 +33,8 @@ pub(crate) struct Forward<'a> {
     part: Vec<u8>,
     /// The number of cursor steps so far. A seek counts as `STEPS_MAX` steps.
     steps: usize,
-    /// How many records of the last key were passed above the read version, and the version of the last of them.
+    /// How many records of the last key were passed above the read version, and the version of the
+    /// last of them.
     newer: (usize, Version),
     tally: Tally<'a>,
     skipping: Option<Skipping<'a>>,
@@ -40,7 +42,11 @@ pub(crate) struct Forward<'a> {
 
 impl<'a> Forward<'a> {
     /// Opens an iterator over `range` at a version.
-    pub(crate) fn open(engine: &'a dyn Engine, range: &KeyRange, at: Version) -> Result<Self, Fault> {
+    pub(crate) fn open(
+        engine: &'a dyn Engine,
+        range: &KeyRange,
+        at: Version,
+    ) -> Result<Self, Fault> {
         Self::skipping(engine, None, range, at, at)
     }
 
@@ -56,10 +62,19 @@ impl<'a> Forward<'a> {
         let (from, to) = schema::data(range);
         let mut cursor = engine.cursor(&from, &to)?;
         cursor.seek(&from)?;
-        Ok(Self { cursor, at, part: Vec::new(), steps: 0, newer: (0, at), tally: Tally::new(engine), skipping })
+        Ok(Self {
+            cursor,
+            at,
+            part: Vec::new(),
+            steps: 0,
+            newer: (0, at),
+            tally: Tally::new(engine),
+            skipping,
+        })
     }
 
-    /// Returns the next key that has a record visible at the read version, with that record's version and kind.
+    /// Returns the next key that has a record visible at the read version, with that record's
+    /// version and kind.
     pub(crate) fn next_record(&mut self) -> Result<Option<(Bytes, Version, Kind)>, Fault> {
         let mut found = None;
         while found.is_none() {
@@ -74,16 +89,22 @@ impl<'a> Forward<'a> {
         Ok(found)
     }
 
-    /// Advances past the next key, and calls `take` with its record that is visible at the read version, if any. Returns
-    /// `false` at the end of the range. A known run of deleted keys counts as one key without a record.
-    pub(crate) fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
+    /// Advances past the next key, and calls `take` with its record that is visible at the read
+    /// version, if any. Returns `false` at the end of the range. A known run of deleted keys counts
+    /// as one key without a record.
+    pub(crate) fn pass(
+        &mut self,
+        mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>,
+    ) -> Result<bool, Fault> {
         self.newer.0 = 0;
         if !self.cursor.valid() {
             return Ok(false);
         }
         let (part, newest) = split(self.cursor.key())?;
         let deleted = is_tombstone(self.cursor.value()).then_some(newest);
-        if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.visit(part, deleted)) {
+        if let Some(exit) =
+            self.skipping.as_mut().and_then(|skipping| skipping.visit(part, deleted))
+        {
             self.cursor.seek(&exit)?;
             self.steps += STEPS_MAX;
             return Ok(true);
@@ -100,7 +121,11 @@ impl<'a> Forward<'a> {
             } else if !found {
                 found = true;
                 steps = 0;
-                tombstone = if version == newest { deleted } else { is_tombstone(self.cursor.value()).then_some(version) };
+                tombstone = if version == newest {
+                    deleted
+                } else {
+                    is_tombstone(self.cursor.value()).then_some(version)
+                };
                 take(&*self.cursor, &self.part, version)?;
             }
             steps += 1;
@@ -118,9 +143,12 @@ impl<'a> Forward<'a> {
         Ok(true)
     }
 
-    /// Returns the prefix of the key that was just passed, and its lowest version above the read version. The `spare` cursor is
-    /// used only for a key with many such versions.
-    pub(super) fn next_version(&self, spare: &mut dyn Cursor) -> Result<Option<(&[u8], Version)>, Fault> {
+    /// Returns the prefix of the key that was just passed, and its lowest version above the read
+    /// version. The `spare` cursor is used only for a key with many such versions.
+    pub(super) fn next_version(
+        &self,
+        spare: &mut dyn Cursor,
+    ) -> Result<Option<(&[u8], Version)>, Fault> {
         let version = match self.newer {
             (0, _) => None,
             (1..=STEPS_MAX, version) => Some(version),
@@ -158,23 +186,40 @@ struct Reverse<'a> {
 }
 
 impl<'a> Reverse<'a> {
-    fn open(engine: &'a dyn Engine, hints: Option<&'a Hints>, range: &KeyRange, at: Version) -> Result<Self, Fault> {
+    fn open(
+        engine: &'a dyn Engine,
+        hints: Option<&'a Hints>,
+        range: &KeyRange,
+        at: Version,
+    ) -> Result<Self, Fault> {
         let skipping = hints.map(|hints| Skipping::begin(hints, Direction::Reverse, at));
         let (from, to) = schema::data(range);
         let mut cursor = engine.cursor(&from, &to)?;
         cursor.seek_for_prev(&to)?;
-        Ok(Self { cursor, at, part: Vec::new(), newest: Version::ZERO, tally: Tally::new(engine), skipping })
+        Ok(Self {
+            cursor,
+            at,
+            part: Vec::new(),
+            newest: Version::ZERO,
+            tally: Tally::new(engine),
+            skipping,
+        })
     }
 
-    /// Moves backwards past the current key, from its oldest version to its newest. Calls `take` with records at or below
-    /// the read version, of which the last is the visible one. Returns `false` at the start of the range.
-    fn pass(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<bool, Fault> {
+    /// Moves backwards past the current key, from its oldest version to its newest. Calls `take`
+    /// with records at or below the read version, of which the last is the visible one. Returns
+    /// `false` at the start of the range.
+    fn pass(
+        &mut self,
+        mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>,
+    ) -> Result<bool, Fault> {
         if !self.cursor.valid() {
             return Ok(false);
         }
         split(self.cursor.key())?.0.clone_into(&mut self.part);
 
-        // A key's tombstone is the last of its records in this direction, so ask the hints before reading any.
+        // A key's tombstone is the last of its records in this direction, so ask the hints before
+        // reading any.
         if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.skip(&self.part)) {
             self.cursor.seek_for_prev(&exit)?;
             return Ok(true);
@@ -188,13 +233,18 @@ impl<'a> Reverse<'a> {
         self.tally.passed(&self.part, tombstone);
 
         let deleted = tombstone.filter(|version| *version == self.newest);
-        if let Some(exit) = self.skipping.as_mut().and_then(|skipping| skipping.visit(&self.part, deleted)) {
+        if let Some(exit) =
+            self.skipping.as_mut().and_then(|skipping| skipping.visit(&self.part, deleted))
+        {
             self.cursor.seek_for_prev(&exit)?;
         }
         Ok(true)
     }
 
-    fn pass_versions(&mut self, mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>) -> Result<(), Fault> {
+    fn pass_versions(
+        &mut self,
+        mut take: impl FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
         for _ in 0..STEPS_MAX {
             let Some(version) = version_here(&*self.cursor, &self.part)? else { return Ok(()) };
             self.newest = version;
@@ -212,7 +262,8 @@ impl<'a> Reverse<'a> {
             if let Some(version) = version_here(&*self.cursor, &self.part)? {
                 take(&*self.cursor, &self.part, version)?;
             }
-            // Every record's key has a version after its key prefix, so this lands just before the key's newest version.
+            // Every record's key has a version after its key prefix, so this lands just before the
+            // key's newest version.
             self.cursor.seek_for_prev(&self.part)?;
         }
         Ok(())
@@ -233,17 +284,24 @@ pub struct Page {
     pub rows: Vec<Row>,
     /// Where the next page starts: see `ReadData::Page::resume`.
     pub resume: Option<Bytes>,
-    /// The cost of a forward scan, in cursor steps. A seek counts as the number of steps that take as long. 0 for a reverse scan.
+    /// The cost of a forward scan, in cursor steps. A seek counts as the number of steps that take
+    /// as long. 0 for a reverse scan.
     pub steps: usize,
 }
 
-/// Returns one page of a scan at a version, without a replica's hints. The scripts that test engines call this.
+/// Returns one page of a scan at a version, without a replica's hints. The scripts that test
+/// engines call this.
 pub fn page(engine: &dyn Engine, scan: &Scan, at: Version) -> Result<Page, Fault> {
     page_with(engine, None, scan, at)
 }
 
 /// One page of a scan at a version. `rows_max` is at least 1.
-pub(crate) fn page_with(engine: &dyn Engine, hints: Option<&Hints>, scan: &Scan, at: Version) -> Result<Page, Fault> {
+pub(crate) fn page_with(
+    engine: &dyn Engine,
+    hints: Option<&Hints>,
+    scan: &Scan,
+    at: Version,
+) -> Result<Page, Fault> {
     if scan.range.is_empty() {
         return Ok(Page::default());
     }
@@ -261,22 +319,32 @@ pub(crate) fn page_with(engine: &dyn Engine, hints: Option<&Hints>, scan: &Scan,
 /// A callback that receives a record of the key being visited.
 type Take<'a> = dyn FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault> + 'a;
 
-/// Collects rows by calling `pass`, which visits one key. Returns the rows, and whether the page filled up before the range
-/// ended.
-fn fill(scan: &Scan, mut pass: impl FnMut(&mut Take<'_>) -> Result<bool, Fault>) -> Result<(Vec<Row>, bool), Fault> {
-    let mut rows = Rows { keys_only: scan.keys_only, rows_max: scan.rows_max as usize, bytes: Vec::new(), ends: Vec::new() };
+/// Collects rows by calling `pass`, which visits one key. Returns the rows, and whether the page
+/// filled up before the range ended.
+fn fill(
+    scan: &Scan,
+    mut pass: impl FnMut(&mut Take<'_>) -> Result<bool, Fault>,
+) -> Result<(Vec<Row>, bool), Fault> {
+    let mut rows = Rows {
+        keys_only: scan.keys_only,
+        rows_max: scan.rows_max as usize,
+        bytes: Vec::new(),
+        ends: Vec::new(),
+    };
     let mut full = false;
     for _ in 0..SCAN_KEYS_LOOKED_AT_MAX {
         let number = rows.ends.len();
         if full || !pass(&mut |cursor, part, version| rows.set(number, cursor, part, version))? {
             return Ok((rows.into_rows(), full));
         }
-        full = rows.ends.len() >= scan.rows_max as usize || rows.bytes.len() >= scan.bytes_max as usize;
+        full = rows.ends.len() >= scan.rows_max as usize
+            || rows.bytes.len() >= scan.bytes_max as usize;
     }
     Ok((rows.into_rows(), true))
 }
 
-/// The rows of a page, stored consecutively in one shared buffer. Allocating for each row would cost as much as reading it.
+/// The rows of a page, stored consecutively in one shared buffer. Allocating for each row would
+/// cost as much as reading it.
 struct Rows {
     keys_only: bool,
     rows_max: usize,
@@ -292,9 +360,15 @@ struct End {
 }
 
 impl Rows {
-    /// Sets row `number` to the record at the cursor, replacing any earlier record for that row. A tombstone removes the
-    /// row.
-    fn set(&mut self, number: usize, cursor: &dyn Cursor, part: &[u8], version: Version) -> Result<(), Fault> {
+    /// Sets row `number` to the record at the cursor, replacing any earlier record for that row. A
+    /// tombstone removes the row.
+    fn set(
+        &mut self,
+        number: usize,
+        cursor: &dyn Cursor,
+        part: &[u8],
+        version: Version,
+    ) -> Result<(), Fault> {
         self.ends.truncate(number);
         self.bytes.truncate(self.ends.last().map_or(0, |end| end.value));
         let record = cursor.value();
@@ -308,8 +382,8 @@ impl Rows {
         }
         self.ends.push(End { key, value: self.bytes.len(), version });
         if number == 0 {
-            // A page usually reaches its row limit, with rows similar in size to the first. Reserving now avoids copying the
-            // buffer each time it grows.
+            // A page usually reaches its row limit, with rows similar in size to the first.
+            // Reserving now avoids copying the buffer each time it grows.
             let more = self.bytes.len().saturating_mul(self.rows_max - 1);
             if more <= RESERVED_BYTES_MAX {
                 self.bytes.reserve(more);

@@ -1,5 +1,5 @@
-//! Connects one scan to its replica's gaps (key ranges in which all keys are deleted). The scan skips the known gaps, and adds
-//! those that it discovers.
+//! Connects one scan to its replica's gaps (key ranges in which all keys are deleted). The scan
+//! skips the known gaps, and adds those that it discovers.
 
 use kontiki_types::Version;
 
@@ -8,7 +8,8 @@ use super::hints::{Found, Hints, Run};
 use super::journal::Position;
 use crate::{schema, simulation};
 
-/// The maximum number of gaps that a scan collects before it adds them. Applies wait while it does so.
+/// The maximum number of gaps that a scan collects before it adds them. Applies wait while it does
+/// so.
 const FOUND_MAX: usize = 1024;
 
 /// One scan's use of gaps.
@@ -18,7 +19,8 @@ pub(super) struct Skipping<'a> {
     direction: Direction,
     /// Tombstones at or below this version may be skipped.
     upto: Version,
-    /// The deleted keys that the scan has passed since the last live key or gap. Its buffers are reused.
+    /// The deleted keys that the scan has passed since the last live key or gap. Its buffers are
+    /// reused.
     passed: Gap,
     /// Whether `passed` adjoins another gap. It is then kept however short it is.
     adjoins: bool,
@@ -28,11 +30,19 @@ pub(super) struct Skipping<'a> {
 impl<'a> Skipping<'a> {
     /// Call this **before** opening the scan's cursor.
     pub(super) fn begin(hints: &'a Hints, direction: Direction, upto: Version) -> Self {
-        Self { hints, began: hints.position(), direction, upto, passed: Gap::default(), adjoins: false, found: Found::default() }
+        Self {
+            hints,
+            began: hints.position(),
+            direction,
+            upto,
+            passed: Gap::default(),
+            adjoins: false,
+            found: Found::default(),
+        }
     }
 
-    /// Records a key. `tombstone` is the version of its newest record, if that is a tombstone. If the key lies in a known run,
-    /// returns the engine key to which the scan must skip.
+    /// Records a key. `tombstone` is the version of its newest record, if that is a tombstone. If
+    /// the key lies in a known run, returns the engine key to which the scan must skip.
     #[inline]
     pub(super) fn visit(&mut self, part: &[u8], tombstone: Option<Version>) -> Option<Vec<u8>> {
         if let Some(version) = tombstone.filter(|version| *version <= self.upto) {
@@ -44,16 +54,19 @@ impl<'a> Skipping<'a> {
         None
     }
 
-    /// If a key lies in a known run, returns the engine key to which the scan must skip. Otherwise the key must still be visited.
+    /// If a key lies in a known run, returns the engine key to which the scan must skip. Otherwise
+    /// the key must still be visited.
     pub(super) fn skip(&mut self, part: &[u8]) -> Option<Vec<u8>> {
-        let Run { entry, exit, newest } = self.hints.run_at(part, self.direction, self.upto, &mut self.found)?;
+        let Run { entry, exit, newest } =
+            self.hints.run_at(part, self.direction, self.upto, &mut self.found)?;
         simulation::probe("gap-is-skipped", true);
         if self.is_in_run() {
             match self.direction {
                 Direction::Forward => self.passed.to = entry,
                 Direction::Reverse => self.passed.from = entry,
             }
-            // A gap that only links two others has no tombstone, and would be forgotten before them.
+            // A gap that only links two others has no tombstone, and would be forgotten before
+            // them.
             if self.passed.tombstones == 0 {
                 self.passed.newest = newest;
             }

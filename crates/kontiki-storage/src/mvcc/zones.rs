@@ -1,5 +1,6 @@
-//! A zone map of a watched range: for each page that a pass has read, the lowest version that was still to be delivered there.
-//! If a backlog needs several passes, the later ones skip the zones that have nothing for them.
+//! A zone map of a watched range: for each page that a pass has read, the lowest version that was
+//! still to be delivered there. If a backlog needs several passes, the later ones skip the zones
+//! that have nothing for them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -20,7 +21,8 @@ pub(super) struct Zones {
 }
 
 impl Zones {
-    /// Returns the first part of `rest` that may have undelivered versions up to `upto`. It ends where the next zone begins.
+    /// Returns the first part of `rest` that may have undelivered versions up to `upto`. It ends
+    /// where the next zone begins.
     pub(super) fn first_due(&self, rest: &KeyRange, upto: Version) -> Option<KeyRange> {
         let mut start = &rest.start;
         while let Some((end, _)) = self.by_start.get(start).filter(|(_, lowest)| *lowest > upto) {
@@ -34,7 +36,8 @@ impl Zones {
         Some(KeyRange::new(start.clone(), next.map_or(&rest.end, |(start, _)| start).clone()))
     }
 
-    /// Records the lowest undelivered version in `read`, which is the beginning of a result of [`Zones::first_due`].
+    /// Records the lowest undelivered version in `read`, which is the beginning of a result of
+    /// [`Zones::first_due`].
     pub(super) fn note(&mut self, read: KeyRange, lowest: Version) {
         if let Some(zone) = self.by_start.get_mut(&read.start) {
             *zone = (read.end, lowest);

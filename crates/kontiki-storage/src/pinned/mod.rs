@@ -1,5 +1,5 @@
-//! The storage of a pinned namespace (an etcd-compatible namespace in a single partition): its key-value pairs, its
-//! transactions, and its history by revision.
+//! The storage of a pinned namespace (an etcd-compatible namespace in a single partition): its
+//! key-value pairs, its transactions, and its history by revision.
 //!
 //! ```text
 //!   Data      one record for each change of a key, whose version is the revision
@@ -7,8 +7,8 @@
 //!   Pinned    the [`Head`]
 //! ```
 //!
-//! The partition's horizon is the compacted revision. Engine compactions drop the data below it, and `Trim` steps drop the
-//! history below it.
+//! The partition's horizon is the compacted revision. Engine compactions drop the data below it,
+//! and `Trim` steps drop the history below it.
 
 mod counts;
 mod history;
@@ -21,13 +21,16 @@ use kontiki_types::pinned::{Member, Revision};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::counts::Counts;
-pub(crate) use self::history::{RECENT_BYTES_MAX, Recent, read_history, trim_history, write_history};
+pub(crate) use self::history::{
+    RECENT_BYTES_MAX, Recent, read_history, trim_history, write_history,
+};
 pub(crate) use self::pairs::{Pairs, Pending};
 pub use self::total::Recount;
 pub(crate) use self::total::Total;
 pub(crate) use self::txn::{Stage, TxnOutcome, run};
 
-/// The metadata that a pinned (etcd-compatible) partition keeps in addition to its keys and leases. Stored as is.
+/// The metadata that a pinned (etcd-compatible) partition keeps in addition to its keys and leases.
+/// Stored as is.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Head {
     /// No history is left below this revision.

@@ -1,5 +1,5 @@
-//! Reads the key-value pairs of a pinned (etcd-compatible) namespace at a revision, from the engine and from the pending writes
-//! of the entries being applied.
+//! Reads the key-value pairs of a pinned (etcd-compatible) namespace at a revision, from the engine
+//! and from the pending writes of the entries being applied.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -33,7 +33,8 @@ pub(crate) struct Pending {
     pub(crate) copied: Option<Revision>,
 }
 
-/// Reads the key-value pairs of a pinned (etcd-compatible) namespace, merging the engine's records with the pending writes.
+/// Reads the key-value pairs of a pinned (etcd-compatible) namespace, merging the engine's records
+/// with the pending writes.
 #[derive(Clone, Copy)]
 pub(crate) struct Pairs<'a> {
     pub(crate) engine: &'a dyn Engine,
@@ -45,7 +46,10 @@ pub(crate) struct Pairs<'a> {
 }
 
 /// Returns the values whose keys lie in `range`, from a map indexed by user key.
-pub(super) fn within<'m, T>(map: &'m BTreeMap<Bytes, T>, range: &'m KeyRange) -> impl Iterator<Item = &'m T> {
+pub(super) fn within<'m, T>(
+    map: &'m BTreeMap<Bytes, T>,
+    range: &'m KeyRange,
+) -> impl Iterator<Item = &'m T> {
     let from_start = map.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
     from_start.take_while(|(key, _)| range.contains(key)).map(|(_, found)| found)
 }
@@ -55,9 +59,21 @@ fn newest(changes: &[Pair], at: Revision) -> Option<&Pair> {
 }
 
 /// Decodes the key-value pair in a record. Returns `None` for a tombstone.
-fn stored<'r>(key: &'r [u8], version: Version, on_disk: &[u8], record: &'r [u8]) -> Result<Option<Pair<&'r [u8]>>, Fault> {
-    let foreign = || Fault::corrupt(schema::place(on_disk), "it is stored in a pinned namespace, but is not a key-value pair");
-    (mvcc::kind(on_disk, record)? == Kind::Put).then(|| mvcc::pair(key, version, record).ok_or_else(foreign)).transpose()
+fn stored<'r>(
+    key: &'r [u8],
+    version: Version,
+    on_disk: &[u8],
+    record: &'r [u8],
+) -> Result<Option<Pair<&'r [u8]>>, Fault> {
+    let foreign = || {
+        Fault::corrupt(
+            schema::place(on_disk),
+            "it is stored in a pinned namespace, but is not a key-value pair",
+        )
+    };
+    (mvcc::kind(on_disk, record)? == Kind::Put)
+        .then(|| mvcc::pair(key, version, record).ok_or_else(foreign))
+        .transpose()
 }
 
 impl Pairs<'_> {
@@ -66,22 +82,27 @@ impl Pairs<'_> {
         if let Some(pair) = self.pending.keys.get(user).and_then(|changes| newest(changes, at)) {
             return Ok((!pair.is_deleted()).then(|| pair.clone()));
         }
-        let from = Key::Data { key: key::internal(self.namespace, user), version: version_of(at) }.encode();
-        let newest = self.point_reads.map_or_else(|| self.engine.newest(&from), |reads| reads.newest(&from));
+        let from = Key::Data { key: key::internal(self.namespace, user), version: version_of(at) }
+            .encode();
+        let newest =
+            self.point_reads.map_or_else(|| self.engine.newest(&from), |reads| reads.newest(&from));
         let Some((on_disk, record)) = newest? else { return Ok(None) };
         let version = schema::split_data(&on_disk).map_or(Version::ZERO, |(_, version)| version);
-        Ok(stored(user, version, &on_disk, &record)?.map(|Pair { value, created, modified, version, lease, .. }| Pair {
-            key: user.clone(),
-            value: record.slice_ref(value),
-            created,
-            modified,
-            version,
-            lease,
-        }))
+        Ok(stored(user, version, &on_disk, &record)?.map(
+            |Pair { value, created, modified, version, lease, .. }| Pair {
+                key: user.clone(),
+                value: record.slice_ref(value),
+                created,
+                modified,
+                version,
+                lease,
+            },
+        ))
     }
 
-    /// Calls `take` with the key-value pairs of a range in key order, until it returns `false`. The changes in `above` override
-    /// both the engine and the pending writes. They must lie in the range and be in key order.
+    /// Calls `take` with the key-value pairs of a range in key order, until it returns `false`. The
+    /// changes in `above` override both the engine and the pending writes. They must lie in the
+    /// range and be in key order.
     pub(crate) fn each<'p>(
         &'p self,
         range: &'p KeyRange,
@@ -102,7 +123,13 @@ impl Pairs<'_> {
             }
         } else if goes_on {
             let internal = KeyRange::in_namespace(self.namespace, &range.start, &range.end);
-            let mut walk = Forward::skipping(self.engine, Some(self.hints), &internal, version_of(at), Version::MAX)?;
+            let mut walk = Forward::skipping(
+                self.engine,
+                Some(self.hints),
+                &internal,
+                version_of(at),
+                Version::MAX,
+            )?;
             let mut key = Vec::new();
             let mut has_more = true;
             while goes_on && has_more {
@@ -119,7 +146,8 @@ impl Pairs<'_> {
                     }
 
                     if goes_on && !is_replaced {
-                        goes_on = stored(user, version, cursor.key(), cursor.value())?.is_none_or(&mut show);
+                        goes_on = stored(user, version, cursor.key(), cursor.value())?
+                            .is_none_or(&mut show);
                     }
                     Ok(())
                 })?;

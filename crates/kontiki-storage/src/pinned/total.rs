@@ -1,12 +1,14 @@
-//! The total size of a pinned (etcd-compatible) namespace: the data records that the engine must keep, before compression. These
-//! records are the newest key-value pairs and their history since the compacted revision.
+//! The total size of a pinned (etcd-compatible) namespace: the data records that the engine must
+//! keep, before compression. These records are the newest key-value pairs and their history since
+//! the compacted revision.
 //!
 //! ```text
 //!   total = the size that the last count (a scan of all records) found + the bytes written since
 //! ```
 //!
-//! Only a compaction frees records, so the sum is exact until the next compaction. The sum is then too high until the records are
-//! counted again. The figure is neither stored nor replicated, and is never read while log entries are applied.
+//! Only a compaction frees records, so the sum is exact until the next compaction. The sum is then
+//! too high until the records are counted again. The figure is neither stored nor replicated, and
+//! is never read while log entries are applied.
 
 use kontiki_types::{Fault, KeyRange, Version};
 
@@ -28,7 +30,8 @@ struct Mark {
     horizon: Version,
     /// The bytes of the data records that were written since the replica was opened.
     written_bytes: u64,
-    /// How many times a Raft snapshot or an import has changed the records since the replica was opened.
+    /// How many times a Raft snapshot or an import has changed the records since the replica was
+    /// opened.
     replacements: u64,
 }
 
@@ -47,22 +50,31 @@ impl Total {
 
     /// Records a batch that the engine has accepted.
     pub(crate) fn follow(&mut self, clock: Version, horizon: Version, written_bytes: usize) {
-        self.now = Mark { clock, horizon, written_bytes: self.now.written_bytes + written_bytes as u64, ..self.now };
+        self.now = Mark {
+            clock,
+            horizon,
+            written_bytes: self.now.written_bytes + written_bytes as u64,
+            ..self.now
+        };
     }
 
-    /// Notes that something other than new revisions, such as a Raft snapshot or an import, has changed the records.
+    /// Notes that something other than new revisions, such as a Raft snapshot or an import, has
+    /// changed the records.
     pub(crate) fn replace(&mut self, clock: Version, horizon: Version) {
         self.now = Mark { clock, horizon, replacements: self.now.replacements + 1, ..self.now };
     }
 
-    /// Returns the namespace's total size in bytes, or `None` until the first scan of its records has finished.
+    /// Returns the namespace's total size in bytes, or `None` until the first scan of its records
+    /// has finished.
     pub(crate) fn bytes(&self) -> Option<u64> {
         self.counted.map(|(bytes, at)| bytes + self.now.written_bytes - at.written_bytes)
     }
 
     /// Returns whether counting the records again could yield a different size.
     pub(crate) fn is_stale(&self) -> bool {
-        self.counted.is_none_or(|(_, at)| (at.horizon, at.replacements) != (self.now.horizon, self.now.replacements))
+        self.counted.is_none_or(|(_, at)| {
+            (at.horizon, at.replacements) != (self.now.horizon, self.now.replacements)
+        })
     }
 
     /// Begins a count of the partition's records as they are now.
@@ -77,8 +89,8 @@ impl Total {
     }
 }
 
-/// A scan in progress that measures the size of a pinned (etcd-compatible) namespace's records. It holds no engine snapshot
-/// between its steps.
+/// A scan in progress that measures the size of a pinned (etcd-compatible) namespace's records. It
+/// holds no engine snapshot between its steps.
 #[derive(Debug)]
 pub struct Recount {
     at: Mark,
@@ -107,7 +119,12 @@ impl Recount {
                 return Ok(false);
             }
 
-            let no_data = || Fault::corrupt(schema::place(cursor.key()), "it is stored among the data records, but is not one");
+            let no_data = || {
+                Fault::corrupt(
+                    schema::place(cursor.key()),
+                    "it is stored among the data records, but is not one",
+                )
+            };
             let (part, version) = schema::split_data(cursor.key()).ok_or_else(no_data)?;
             let bytes = record_bytes(cursor.as_ref());
             effort += bytes + RECORD_EFFORT_BYTES;
@@ -128,7 +145,8 @@ impl Recount {
     }
 }
 
-/// Moves the cursor past the versions of the key with the prefix `part`. Returns the cost of doing so, expressed in bytes.
+/// Moves the cursor past the versions of the key with the prefix `part`. Returns the cost of doing
+/// so, expressed in bytes.
 fn pass_versions(cursor: &mut dyn Cursor, part: &mut Vec<u8>) -> Result<u64, Fault> {
     let mut effort = 0;
     for _ in 0..STEPS_BEFORE_SEEK {

@@ -1,5 +1,6 @@
-//! Evaluates an etcd transaction on the key-value pairs of one revision, without changing anything. The caller writes the
-//! resulting events. The same code can therefore answer a read, apply a write, and reproduce the original reply for a retry.
+//! Evaluates an etcd transaction on the key-value pairs of one revision, without changing anything.
+//! The caller writes the resulting events. The same code can therefore answer a read, apply a
+//! write, and reproduce the original reply for a retry.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -8,8 +9,8 @@ use std::iter;
 use bytes::Bytes;
 use kontiki_types::limits::{MESSAGE_BYTES_MAX, PINNED_ANSWER_BYTES_MAX};
 use kontiki_types::pinned::{
-    Compare, Delete, Event, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal, Relation, Revision, Target,
-    Txn, TxnReply,
+    Compare, Delete, Event, Field, NO_LEASE, Op, OpReply, Order, Page, Pair, Put, Range, Refusal,
+    Relation, Revision, Target, Txn, TxnReply,
 };
 use kontiki_types::{Fault, KeyRange};
 
@@ -50,7 +51,8 @@ struct Run<'a> {
     stage: &'a Stage<'a>,
     txn: &'a Txn,
     events: Vec<Event>,
-    /// Maps each key to its position in `events`. Filled lazily, so it may cover only a prefix of `events`.
+    /// Maps each key to its position in `events`. Filled lazily, so it may cover only a prefix of
+    /// `events`.
     places: BTreeMap<Bytes, usize>,
     /// The bytes of the key-value pairs collected for the reply.
     bytes: usize,
@@ -66,7 +68,15 @@ pub(crate) fn run(stage: &Stage<'_>, txn: &Txn) -> Result<TxnOutcome, Fault> {
         return Ok(Err(refusal));
     }
     let is_raised = txn.is_raised();
-    let mut run = Run { stage, txn, events: Vec::new(), places: BTreeMap::new(), bytes: 0, deleted_bytes: 0, is_raised };
+    let mut run = Run {
+        stage,
+        txn,
+        events: Vec::new(),
+        places: BTreeMap::new(),
+        bytes: 0,
+        deleted_bytes: 0,
+        is_raised,
+    };
     match run.block(0) {
         Ok(reply) => Ok(Ok((reply, run.events))),
         Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
@@ -99,7 +109,8 @@ fn sort(pairs: &mut [Pair], (field, order): (Field, Order)) {
         Field::Modified => one.modified.cmp(&other.modified),
         Field::Value => one.value.cmp(&other.value),
     };
-    let direct = if order == Order::Descending { Ordering::reverse } else { std::convert::identity };
+    let direct =
+        if order == Order::Descending { Ordering::reverse } else { std::convert::identity };
     pairs.sort_by(|one, other| direct(ascending(one, other)));
 }
 
@@ -114,26 +125,32 @@ impl Run<'_> {
         for compare in &block.compares {
             succeeded = succeeded && self.compare(compare)?;
         }
-        let replies = if succeeded { &block.success } else { &block.failure }.iter().map(|op| match op {
-            Op::Range(range) => self.range(range),
-            Op::Put(put) => self.put(put),
-            Op::Delete(delete) => self.delete(delete),
-            Op::Block(inner) => self.block(*inner).map(OpReply::Block),
-        });
+        let replies =
+            if succeeded { &block.success } else { &block.failure }.iter().map(|op| match op {
+                Op::Range(range) => self.range(range),
+                Op::Put(put) => self.put(put),
+                Op::Delete(delete) => self.delete(delete),
+                Op::Block(inner) => self.block(*inner).map(OpReply::Block),
+            });
         Ok(TxnReply { succeeded, replies: replies.collect::<Result<_, _>>()? })
     }
 
     fn compare(&self, compare: &Compare) -> Result<bool, Fault> {
         let mut all_hold = None;
-        self.stage
-            .pairs
-            .each(&compare.range, self.stage.revision, iter::empty(), |pair| *all_hold.insert(holds(compare, &pair)))?;
+        self.stage.pairs.each(&compare.range, self.stage.revision, iter::empty(), |pair| {
+            *all_hold.insert(holds(compare, &pair))
+        })?;
         Ok(all_hold.unwrap_or_else(|| holds(compare, &Pair::default())))
     }
 
-    /// Like [`Pairs::each`]. If `at` is not positive, reads the newest revision together with this transaction's changes so
-    /// far.
-    fn each(&mut self, range: &KeyRange, at: Revision, take: impl FnMut(Pair<&[u8]>) -> bool) -> Result<(), Fault> {
+    /// Like [`Pairs::each`]. If `at` is not positive, reads the newest revision together with this
+    /// transaction's changes so far.
+    fn each(
+        &mut self,
+        range: &KeyRange,
+        at: Revision,
+        take: impl FnMut(Pair<&[u8]>) -> bool,
+    ) -> Result<(), Fault> {
         if at > 0 {
             return self.stage.pairs.each(range, at, iter::empty(), take);
         }
@@ -145,24 +162,33 @@ impl Run<'_> {
 
     fn range(&mut self, asked: &Range) -> Result<OpReply, Stop> {
         match asked.revision {
-            revision if revision > self.stage.revision => return Err(Refusal::FutureRevision.into()),
-            revision if revision > 0 && revision < self.stage.compacted => return Err(Refusal::Compacted.into()),
+            revision if revision > self.stage.revision => {
+                return Err(Refusal::FutureRevision.into());
+            }
+            revision if revision > 0 && revision < self.stage.compacted => {
+                return Err(Refusal::Compacted.into());
+            }
             _ => {}
         }
 
-        let limit = usize::try_from(asked.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit =
+            usize::try_from(asked.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let (field, order) = asked.sort;
         let is_filtered = asked.modified != (0, 0) || asked.created != (0, 0);
         let is_in_key_order = field == Field::Key && order != Order::Descending;
         let needs_all = !is_in_key_order && (is_filtered || order != Order::Unstated);
-        let is_inside = |found, (least, most)| (least == 0 || found >= least) && (most == 0 || found <= most);
+        let is_inside =
+            |found, (least, most)| (least == 0 || found >= least) && (most == 0 || found <= most);
 
         let mut page = Page::default();
         let mut bytes = self.bytes;
         self.each(&asked.range, asked.revision, |mut pair| {
             page.count += 1;
             let has_room = needs_all || page.pairs.len() <= limit;
-            if has_room && !asked.count_only && is_inside(pair.modified, asked.modified) && is_inside(pair.created, asked.created)
+            if has_room
+                && !asked.count_only
+                && is_inside(pair.modified, asked.modified)
+                && is_inside(pair.created, asked.created)
             {
                 if asked.keys_only && field != Field::Value {
                     pair.value = &[];
@@ -172,7 +198,8 @@ impl Run<'_> {
                 // Pairs that sort beyond the limit can be dropped early.
                 if page.pairs.len() / 4 > limit {
                     sort(&mut page.pairs, asked.sort);
-                    bytes -= page.pairs.drain(limit + 1..).map(|pair| pair.size_bytes()).sum::<usize>();
+                    bytes -=
+                        page.pairs.drain(limit + 1..).map(|pair| pair.size_bytes()).sum::<usize>();
                 }
             }
             bytes <= PINNED_ANSWER_BYTES_MAX && (has_room || !asked.skips_count)
@@ -196,7 +223,8 @@ impl Run<'_> {
         if self.bytes > PINNED_ANSWER_BYTES_MAX { Err(Refusal::AnswerTooLarge) } else { Ok(()) }
     }
 
-    /// Runs a put. No earlier operation can have changed the key, because `Txn::check` rejects that.
+    /// Runs a put. No earlier operation can have changed the key, because `Txn::check` rejects
+    /// that.
     fn put(&mut self, put: &Put) -> Result<OpReply, Stop> {
         put.lease.filter(|lease| *lease != NO_LEASE).map_or(Ok(()), self.stage.check_lease)?;
         let previous = self.stage.pairs.get(&put.key, self.stage.revision)?;
@@ -204,7 +232,12 @@ impl Run<'_> {
         let before = previous.as_ref();
         let pair = Pair {
             key: put.key.clone(),
-            value: put.value.as_ref().or(before.map(|before| &before.value)).ok_or(Refusal::KeyNotFound)?.clone(),
+            value: put
+                .value
+                .as_ref()
+                .or(before.map(|before| &before.value))
+                .ok_or(Refusal::KeyNotFound)?
+                .clone(),
             lease: put.lease.or(before.map(|before| before.lease)).ok_or(Refusal::KeyNotFound)?,
             created: before.map_or(modified, |before| before.created),
             version: before.map_or(1, |before| before.version.saturating_add(1)),
@@ -214,17 +247,22 @@ impl Run<'_> {
         let returned = before.filter(|_| put.with_previous).cloned();
         let bytes = before.map_or(0, Pair::size_bytes);
 
-        // Count the copy of the old pair towards the size limit of the answer, but only if the transaction or the old pair
-        // exceeds the default size limits. Within those limits, the copies are bounded anyway, and replicas that run older
-        // Kontiki versions must reach the same result.
-        if (put.with_previous || put.value.is_none()) && (self.is_raised || bytes > MESSAGE_BYTES_MAX) {
+        // Count the copy of the old pair towards the size limit of the answer, but only if the
+        // transaction or the old pair exceeds the default size limits. Within those limits, the
+        // copies are bounded anyway, and replicas that run older Kontiki versions must reach the
+        // same result.
+        if (put.with_previous || put.value.is_none())
+            && (self.is_raised || bytes > MESSAGE_BYTES_MAX)
+        {
             self.keep(bytes)?;
         }
 
-        // As in a delete, the events omit the previous values once their total size exceeds the event buffer's capacity.
+        // As in a delete, the events omit the previous values once their total size exceeds the
+        // event buffer's capacity.
         self.deleted_bytes += bytes;
         let is_kept = self.deleted_bytes <= RECENT_BYTES_MAX;
-        let previous = previous.map(|old| if is_kept { old } else { Pair::deleted(put.key.clone(), 0) });
+        let previous =
+            previous.map(|old| if is_kept { old } else { Pair::deleted(put.key.clone(), 0) });
         self.events.push(Event { pair, previous });
         Ok(OpReply::Put(modified, returned))
     }
@@ -236,19 +274,25 @@ impl Run<'_> {
         let buffer_left = RECENT_BYTES_MAX.saturating_sub(self.deleted_bytes);
         self.each(&delete.range, 0, |pair| {
             bytes += pair.size_bytes();
-            // Omit the previous values once their total size exceeds the event buffer's capacity. The events will not fit in the
-            // buffer anyway, so watchers will read those values from the engine.
+            // Omit the previous values once their total size exceeds the event buffer's capacity.
+            // The events will not fit in the buffer anyway, so watchers will read those values from
+            // the engine.
             let keeps_value = delete.with_previous || bytes <= buffer_left;
-            found.push(if keeps_value { pair.copied() } else { Pair::deleted(Bytes::copy_from_slice(pair.key), 0) });
+            found.push(if keeps_value {
+                pair.copied()
+            } else {
+                Pair::deleted(Bytes::copy_from_slice(pair.key), 0)
+            });
             !delete.with_previous || bytes <= PINNED_ANSWER_BYTES_MAX
         })?;
         self.deleted_bytes += bytes;
         self.keep(if delete.with_previous { bytes } else { 0 })?;
         let count = found.len() as u64;
         let returned = if delete.with_previous { found.clone() } else { Vec::new() };
-        self.events.extend(
-            found.into_iter().map(|pair| Event { pair: Pair::deleted(pair.key.clone(), modified), previous: Some(pair) }),
-        );
+        self.events.extend(found.into_iter().map(|pair| Event {
+            pair: Pair::deleted(pair.key.clone(), modified),
+            previous: Some(pair),
+        }));
         Ok(OpReply::Delete(self.revision(), count, returned))
     }
 }

@@ -1,11 +1,13 @@
-//! Replaces the replicas of an engine with new ones that cover all data records, when the old replicas' records are incomplete.
+//! Replaces the replicas of an engine with new ones that cover all data records, when the old
+//! replicas' records are incomplete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kontiki_types::{
-    ClockKind, Descriptor, Epoch, Fault, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId, Version, encoding, key,
+    ClockKind, Descriptor, Epoch, Fault, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId,
+    Version, encoding, key,
 };
 
 use crate::engine::{Batch, Engine};
@@ -37,13 +39,17 @@ impl Namespaces {
         while cursor.valid() {
             if let Key::Data { key, version } = Key::decode(cursor.key())? {
                 let namespace = key::namespace_of(&key);
-                newest.entry(namespace).and_modify(|known| *known = version.max(*known)).or_insert(version);
+                newest
+                    .entry(namespace)
+                    .and_modify(|known| *known = version.max(*known))
+                    .or_insert(version);
                 pinned.extend(mvcc::pair(&key, version, cursor.value()).map(|_| namespace));
             }
             cursor.next()?;
         }
 
-        let (pinned, others): (BTreeMap<_, _>, BTreeMap<_, _>) = newest.into_iter().partition(|(id, _)| pinned.contains(id));
+        let (pinned, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            newest.into_iter().partition(|(id, _)| pinned.contains(id));
         Ok(Self { clock: others.into_values().max().unwrap_or_default(), pinned })
     }
 
@@ -63,10 +69,12 @@ impl Namespaces {
         self.clock
     }
 
-    /// Divides the key space into the system namespace, the pinned namespaces, and the ranges between those.
+    /// Divides the key space into the system namespace, the pinned namespaces, and the ranges
+    /// between those.
     fn ranges(&self) -> Vec<(KeyRange, ClockKind, Version)> {
         let mut start = KeyRange::namespace(NamespaceId::DEFAULT).start;
-        let mut ranges = vec![(KeyRange::new(Bytes::new(), start.clone()), ClockKind::Hybrid, self.clock)];
+        let mut ranges =
+            vec![(KeyRange::new(Bytes::new(), start.clone()), ClockKind::Hybrid, self.clock)];
         for (namespace, revision) in &self.pinned {
             let own = KeyRange::namespace(*namespace);
             ranges.push((KeyRange::new(start, own.start.clone()), ClockKind::Hybrid, self.clock));
@@ -83,7 +91,8 @@ impl Namespaces {
     }
 }
 
-/// Returns an index up to which a partition's log is known to be applied. The record may be outdated, if a newer one is lost.
+/// Returns an index up to which a partition's log is known to be applied. The record may be
+/// outdated, if a newer one is lost.
 pub fn applied_index(engine: &dyn Engine, partition: PartitionId) -> Result<Option<u64>, Fault> {
     type Applied = (u64, Version, Option<Bytes>, Option<Bytes>, Version);
 
@@ -93,14 +102,24 @@ pub fn applied_index(engine: &dyn Engine, partition: PartitionId) -> Result<Opti
 }
 
 /// Returns a descriptor that a partition has had, if one is left.
-pub fn descriptor(engine: &dyn Engine, partition: PartitionId) -> Result<Option<Descriptor>, Fault> {
+pub fn descriptor(
+    engine: &dyn Engine,
+    partition: PartitionId,
+) -> Result<Option<Descriptor>, Fault> {
     let record = engine.get(&Key::<&[u8]>::Replica { partition }.encode())?;
-    Ok(record.and_then(|record| encoding::decode::<(Descriptor, ReplicaId)>(&record).ok()).map(|(descriptor, _)| descriptor))
+    Ok(record
+        .and_then(|record| encoding::decode::<(Descriptor, ReplicaId)>(&record).ok())
+        .map(|(descriptor, _)| descriptor))
 }
 
-/// Deletes everything except the data records, and creates replicas on `node` that cover all keys and have applied `position`.
-/// Their epoch is zero, so any real replica ranks higher.
-pub fn adopt_records(engine: &Arc<dyn Engine>, namespaces: &Namespaces, node: NodeId, position: &Bytes) -> Result<(), Fault> {
+/// Deletes everything except the data records, and creates replicas on `node` that cover all keys
+/// and have applied `position`. Their epoch is zero, so any real replica ranks higher.
+pub fn adopt_records(
+    engine: &Arc<dyn Engine>,
+    namespaces: &Namespaces,
+    node: NodeId,
+    position: &Bytes,
+) -> Result<(), Fault> {
     let (data_from, data_to) = schema::data(&KeyRange::all());
     delete(engine.as_ref(), &[], &data_from)?;
     delete(engine.as_ref(), &data_to, &[])?;
@@ -108,7 +127,11 @@ pub fn adopt_records(engine: &Arc<dyn Engine>, namespaces: &Namespaces, node: No
     // Real ids are counted up from the system partition's.
     let ids = [PartitionId::SYSTEM].into_iter().chain((0..u64::MAX).rev().map(PartitionId));
     for (id, (range, clock, newest)) in ids.zip(namespaces.ranges()) {
-        let descriptor = Descriptor { epoch: Epoch { conf: 0, bounds: 0 }, clock, ..Descriptor::new(id, range, &[node]) };
+        let descriptor = Descriptor {
+            epoch: Epoch { conf: 0, bounds: 0 },
+            clock,
+            ..Descriptor::new(id, range, &[node])
+        };
         Machine::adopt(engine.clone(), descriptor, newest, position.clone())?;
     }
     Ok(())

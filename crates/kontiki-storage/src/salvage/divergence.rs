@@ -1,7 +1,9 @@
-//! Finds the writes that a replay may decide otherwise than the node did, because the replay lacks some data.
+//! Finds the writes that a replay may decide otherwise than the node did, because the replay lacks
+//! some data.
 //!
-//! It is not enough to look at the conditions on lost keys. A write that is decided otherwise also shifts the versions of later
-//! writes, which later conditions compare. So every conditional write after the first read of a lost key counts.
+//! It is not enough to look at the conditions on lost keys. A write that is decided otherwise also
+//! shifts the versions of later writes, which later conditions compare. So every conditional write
+//! after the first read of a lost key counts.
 
 use kontiki_types::{Command, KeyRange, key};
 
@@ -21,10 +23,15 @@ impl Divergence {
         Self { unreliable: lost, written: Vec::new() }
     }
 
-    /// Takes the next command of the replica that holds `range`. A parent's commands must come before those of its children.
+    /// Takes the next command of the replica that holds `range`. A parent's commands must come
+    /// before those of its children.
     pub fn note(&mut self, range: &KeyRange, command: &Command<&[u8]>) {
         for access in Access::of_command(command, key::namespace_of(&range.start)) {
-            if !access.reads.iter().any(|read| self.unreliable.iter().any(|unreliable| unreliable.overlaps(read))) {
+            if !access
+                .reads
+                .iter()
+                .any(|read| self.unreliable.iter().any(|unreliable| unreliable.overlaps(read)))
+            {
                 continue;
             }
 

@@ -1,8 +1,9 @@
-//! Brings the data up to date with the log when the replicas' own records are lost. The entries cannot be applied then, because
-//! it is unknown which of them have been, and the sessions and locks are gone.
+//! Brings the data up to date with the log when the replicas' own records are lost. The entries
+//! cannot be applied then, because it is unknown which of them have been, and the sessions and
+//! locks are gone.
 //!
-//! Only the last write to each key matters. If it was unconditional, it is repeated. Otherwise the key is reported, unless its
-//! record shows that the write took effect.
+//! Only the last write to each key matters. If it was unconditional, it is repeated. Otherwise the
+//! key is reported, unless its record shows that the write took effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,11 +40,14 @@ pub struct Redo {
 impl Redo {
     /// Takes a command that is known to be applied, so that a retry of its requests is recognised.
     pub fn note_applied(&mut self, command: &Command<&[u8]>) {
-        let requests = Access::of_command(command, NamespaceId::SYSTEM).into_iter().filter_map(|access| access.request);
+        let requests = Access::of_command(command, NamespaceId::SYSTEM)
+            .into_iter()
+            .filter_map(|access| access.request);
         self.requests.extend(requests.map(|request| (request.session, request.sequence)));
     }
 
-    /// Takes the next command of a group. The steps of etcd's API may belong to any of the namespaces `pinned`.
+    /// Takes the next command of a group. The steps of etcd's API may belong to any of the
+    /// namespaces `pinned`.
     pub fn note(&mut self, group: PartitionId, command: &Command<&[u8]>, pinned: &[NamespaceId]) {
         let Some(stamp_ms) = command.stamp_ms() else { return };
 
@@ -54,18 +58,29 @@ impl Redo {
             .flat_map(|access| &access.writes)
             .any(|(keys, _)| key::namespace_of(&keys.start) == NamespaceId::SYSTEM)
         {
-            accesses = pinned.iter().flat_map(|namespace| Access::of_command(command, *namespace)).collect();
+            accesses = pinned
+                .iter()
+                .flat_map(|namespace| Access::of_command(command, *namespace))
+                .collect();
             if pinned.is_empty() {
-                self.affected.push(KeyRange::new(KeyRange::namespace(NamespaceId::DEFAULT).end, Bytes::new()));
+                self.affected.push(KeyRange::new(
+                    KeyRange::namespace(NamespaceId::DEFAULT).end,
+                    Bytes::new(),
+                ));
             }
         }
 
         for access in accesses {
             // A retry takes effect only if the earlier attempt did not.
-            let is_retry = access.request.is_some_and(|request| !self.requests.insert((request.session, request.sequence)));
+            let is_retry = access
+                .request
+                .is_some_and(|request| !self.requests.insert((request.session, request.sequence)));
             for (keys, outcome) in access.writes {
                 let is_conditional = access.is_conditional || is_retry;
-                self.note_write(keys, Last { group, stamp_ms, outcome, is_conditional, is_only: true });
+                self.note_write(
+                    keys,
+                    Last { group, stamp_ms, outcome, is_conditional, is_only: true },
+                );
             }
         }
     }
@@ -78,7 +93,11 @@ impl Redo {
             return self.affected.push(keys);
         }
 
-        let inside = self.last.range(keys.start.clone()..).map(|(key, _)| key.clone()).take_while(|key| keys.contains(key));
+        let inside = self
+            .last
+            .range(keys.start.clone()..)
+            .map(|(key, _)| key.clone())
+            .take_while(|key| keys.contains(key));
         for key in inside.collect::<Vec<_>>() {
             self.note_key(key, Last { outcome: Outcome::Deleted, is_conditional: true, ..write });
         }
@@ -87,8 +106,11 @@ impl Redo {
 
     fn note_key(&mut self, key: Bytes, write: Last) {
         match self.last.get_mut(&key) {
-            // A split or a merge has moved the key, and the groups are not read in the order of time.
-            Some(known) if known.group != write.group && known.stamp_ms > write.stamp_ms => known.is_only = false,
+            // A split or a merge has moved the key, and the groups are not read in the order of
+            // time.
+            Some(known) if known.group != write.group && known.stamp_ms > write.stamp_ms => {
+                known.is_only = false
+            }
             Some(known) => *known = Last { is_only: false, ..write },
             None => {
                 self.last.insert(key, write);
@@ -96,8 +118,13 @@ impl Redo {
         }
     }
 
-    /// Writes what can be repeated, above all versions in `namespaces`, and returns the keys that remain in doubt.
-    pub fn finish(mut self, engine: &dyn Engine, namespaces: &mut Namespaces) -> Result<Vec<KeyRange>, Fault> {
+    /// Writes what can be repeated, above all versions in `namespaces`, and returns the keys that
+    /// remain in doubt.
+    pub fn finish(
+        mut self,
+        engine: &dyn Engine,
+        namespaces: &mut Namespaces,
+    ) -> Result<Vec<KeyRange>, Fault> {
         for range in union(std::mem::take(&mut self.deleted)) {
             let mut keys = Forward::open(engine, &range, Version::MAX)?;
             while let Some((key, _, kind)) = keys.next_record()? {
@@ -126,8 +153,12 @@ impl Redo {
                 continue;
             }
 
-            let value = if let Outcome::Value(value) = &last.outcome { Some(&value[..]) } else { None };
-            batch.put_with(|out| Key::Data { key, version }.encode_into(out), |out| mvcc::record_into(value, Flags::None, out));
+            let value =
+                if let Outcome::Value(value) = &last.outcome { Some(&value[..]) } else { None };
+            batch.put_with(
+                |out| Key::Data { key, version }.encode_into(out),
+                |out| mvcc::record_into(value, Flags::None, out),
+            );
             if batch.size_bytes() >= BATCH_BYTES {
                 engine.write(&std::mem::take(&mut batch))?;
             }
@@ -137,10 +168,14 @@ impl Redo {
     }
 }
 
-/// Returns the version, the value and the flags of a key's newest record. A key without records counts as deleted at version 0.
+/// Returns the version, the value and the flags of a key's newest record. A key without records
+/// counts as deleted at version 0.
 fn newest(engine: &dyn Engine, key: &[u8]) -> Result<(Version, Outcome, Flags), Fault> {
     let found = engine.newest(&Key::Data { key, version: Version::MAX }.encode())?;
-    let version = found.as_ref().and_then(|(stored, _)| schema::split_data(stored)).map_or(Version::ZERO, |(_, version)| version);
+    let version = found
+        .as_ref()
+        .and_then(|(stored, _)| schema::split_data(stored))
+        .map_or(Version::ZERO, |(_, version)| version);
     let (value, flags) = mvcc::value_and_flags(found)?;
     Ok((version, value.map_or(Outcome::Deleted, Outcome::Value), flags))
 }

@@ -18,9 +18,11 @@ fn any_key() -> impl Strategy<Value = Key<Bytes>> {
         any::<u64>().prop_map(|partition| Key::Applied { partition: PartitionId(partition) }),
         any::<u64>().prop_map(|partition| Key::Floor { partition: PartitionId(partition) }),
         any::<u64>().prop_map(|partition| Key::Tombstone { partition: PartitionId(partition) }),
-        (any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(keeper, opener, opened)| Key::Session {
-            partition: PartitionId(keeper),
-            session: SessionId { partition: PartitionId(opener), opened: Version(opened) },
+        (any::<u64>(), any::<u64>(), any::<u64>()).prop_map(|(keeper, opener, opened)| {
+            Key::Session {
+                partition: PartitionId(keeper),
+                session: SessionId { partition: PartitionId(opener), opened: Version(opened) },
+            }
         }),
         (0..3u32, user, any::<u64>()).prop_map(|(namespace, user, version)| Key::Data {
             key: key::internal(NamespaceId(namespace), &user),
@@ -35,7 +37,10 @@ fn golden_bytes() {
     let golden = [
         (Key::Replica { partition: PartitionId(7) }, "010000000000000007"),
         (Key::Applied { partition: PartitionId(7) }, "020000000000000007"),
-        (Key::Session { partition: PartitionId(7), session }, "03000000000000000700000000000000020000000000000102"),
+        (
+            Key::Session { partition: PartitionId(7), session },
+            "03000000000000000700000000000000020000000000000102",
+        ),
         (Key::Floor { partition: PartitionId(7) }, "040000000000000007"),
         (Key::Tombstone { partition: PartitionId(7) }, "050000000000000007"),
         (data(b"abc", 1), "100000000161626300 00fffffffffffffffe"),
@@ -67,7 +72,10 @@ fn foreign_bytes_are_a_fault_that_names_them() {
 proptest! {
     #[test]
     fn the_first_zero_is_found_as_by_a_loop(
-        bytes in proptest::collection::vec(prop_oneof![1 => Just(0u8), 3 => Just(1u8), 3 => Just(0x80u8), 9 => any::<u8>()], 0..40)
+        bytes in proptest::collection::vec(
+            prop_oneof![1 => Just(0u8), 3 => Just(1u8), 3 => Just(0x80u8), 9 => any::<u8>()],
+            0..40
+        )
     ) {
         prop_assert_eq!(first_zero(&bytes), bytes.iter().position(|byte| *byte == 0));
     }
@@ -79,7 +87,9 @@ proptest! {
 
     #[test]
     fn data_sorts_by_key_and_then_newest_first(a in any_key(), b in any_key()) {
-        if let (Key::Data { key: key_a, version: at_a }, Key::Data { key: key_b, version: at_b }) = (&a, &b) {
+        if let (Key::Data { key: key_a, version: at_a }, Key::Data { key: key_b, version: at_b }) =
+            (&a, &b)
+        {
             let expected = key_a.cmp(key_b).then(at_b.cmp(at_a));
             prop_assert_eq!(a.encode().cmp(&b.encode()), expected);
         }

@@ -1,4 +1,5 @@
-//! Tests of the session table's limits and format. The behaviour that clients see is tested in `tests/scripts/sessions`.
+//! Tests of the session table's limits and format. The behaviour that clients see is tested in
+//! `tests/scripts/sessions`.
 
 use std::sync::Arc;
 
@@ -18,11 +19,18 @@ fn request(session: SessionId, sequence: u64, acknowledged_below: u64) -> Reques
 }
 
 fn done(version: u64) -> Outcome {
-    Outcome::Applied(kontiki_types::WriteReply { version: Version(version), results: vec![OpResult::Put] })
+    Outcome::Applied(kontiki_types::WriteReply {
+        version: Version(version),
+        results: vec![OpResult::Put],
+    })
 }
 
 fn failed(key: usize) -> Outcome {
-    Outcome::Rejected(Reject::ConditionFailed { index: 0, key: Bytes::from(vec![b'k'; key]), version: None })
+    Outcome::Rejected(Reject::ConditionFailed {
+        index: 0,
+        key: Bytes::from(vec![b'k'; key]),
+        version: None,
+    })
 }
 
 fn remember(table: &mut Sessions, session: SessionId, sequence: u64, outcome: Outcome, now: u64) {
@@ -34,10 +42,14 @@ fn is_new(table: &Sessions, session: SessionId, sequence: u64) -> bool {
 }
 
 fn is_expired(table: &Sessions, session: SessionId, sequence: u64) -> bool {
-    matches!(table.admit(&request(session, sequence, 0), 7), Admission::Refused(Reject::SessionExpired { .. }))
+    matches!(
+        table.admit(&request(session, sequence, 0), 7),
+        Admission::Refused(Reject::SessionExpired { .. })
+    )
 }
 
-/// Writes the changes, reloads the table, and asserts that it equals the original, including its sizes.
+/// Writes the changes, reloads the table, and asserts that it equals the original, including its
+/// sizes.
 fn check_disk(engine: &Arc<MemoryEngine>, table: &mut Sessions) {
     let mut batch = Batch::new();
     table.write_changes(&mut batch);
@@ -53,9 +65,14 @@ fn golden_record() {
     remember(&mut table, session, 4, failed(1), 70_000);
     let mut batch = Batch::new();
     table.write_changes(&mut batch);
-    let Some(crate::engine::Change::Put { key, value }) = batch.changes().next() else { panic!("one record") };
+    let Some(crate::engine::Change::Put { key, value }) = batch.changes().next() else {
+        panic!("one record")
+    };
     assert_eq!(hex::encode(key), "03000000000000000200000000000000020000000000050000");
-    assert_eq!(hex::encode(value), "01fc70110100010203070 0fc701101000100040701 0000016b00".replace(' ', ""));
+    assert_eq!(
+        hex::encode(value),
+        "01fc70110100010203070 0fc701101000100040701 0000016b00".replace(' ', "")
+    );
 }
 
 #[test]
@@ -69,7 +86,10 @@ fn a_record_that_does_not_parse_is_a_fault_that_names_it() {
         let mut batch = Batch::new();
         batch.put(&key.encode(), damaged);
         engine.write(&batch).expect("writes");
-        assert!(matches!(Sessions::load(&*engine, PartitionId(2)), Err(Fault::Corrupt { .. })), "{damaged:?}");
+        assert!(
+            matches!(Sessions::load(&*engine, PartitionId(2)), Err(Fault::Corrupt { .. })),
+            "{damaged:?}"
+        );
     }
 }
 
@@ -77,14 +97,20 @@ fn a_record_that_does_not_parse_is_a_fault_that_names_it() {
 fn too_many_sessions_push_out_the_least_recently_used() {
     let engine = MemoryEngine::new();
     let mut table = table();
-    let sessions: Vec<_> = (1..=SESSIONS_MAX as u64).map(|version| table.open(Version(version), ClockKind::Hybrid)).collect();
+    let sessions: Vec<_> = (1..=SESSIONS_MAX as u64)
+        .map(|version| table.open(Version(version), ClockKind::Hybrid))
+        .collect();
     assert_eq!(table.len(), SESSIONS_MAX);
     remember(&mut table, sessions[0], 1, done(5000), 5000);
     check_disk(&engine, &mut table);
     let newest = table.open(Version(6000), ClockKind::Hybrid);
     assert_eq!(table.len(), SESSIONS_MAX);
     assert!(!is_expired(&table, sessions[0], 1), "it was used after the second was opened");
-    assert!(is_expired(&table, sessions[1], 1) && is_new(&table, sessions[2], 1) && is_new(&table, newest, 1));
+    assert!(
+        is_expired(&table, sessions[1], 1)
+            && is_new(&table, sessions[2], 1)
+            && is_new(&table, newest, 1)
+    );
     check_disk(&engine, &mut table);
 }
 
@@ -181,7 +207,9 @@ fn golden_records_of_watermarks_and_an_adopted_session() {
     table.track_evictions(Version(3), Version(5));
     let mut batch = Batch::new();
     table.clone().write_changes(&mut batch);
-    let Some(crate::engine::Change::Put { key, value }) = batch.changes().next() else { panic!("one record") };
+    let Some(crate::engine::Change::Put { key, value }) = batch.changes().next() else {
+        panic!("one record")
+    };
     assert_eq!(hex::encode(key), "030000000000000002ffffffffffffffff09");
     assert_eq!(hex::encode(value), "01 0000 03 01 0205".replace(' ', ""));
     check_disk(&engine, &mut table);
@@ -189,7 +217,9 @@ fn golden_records_of_watermarks_and_an_adopted_session() {
     table.adopt(SessionId { partition: PartitionId(3), opened: Version(4) }, Version(6));
     let mut batch = Batch::new();
     table.clone().write_changes(&mut batch);
-    let Some(crate::engine::Change::Put { value, .. }) = batch.changes().next() else { panic!("one record") };
+    let Some(crate::engine::Change::Put { value, .. }) = batch.changes().next() else {
+        panic!("one record")
+    };
     assert_eq!(hex::encode(value), "01 06 01 00 01".replace(' ', ""));
     check_disk(&engine, &mut table);
 }
@@ -199,7 +229,8 @@ fn too_many_openers_share_a_watermark_that_covers_all_their_evicted_sessions() {
     let engine = MemoryEngine::new();
     let mut table = table();
     table.track_evictions(Version::ZERO, Version::ZERO);
-    let of = |opener: u64, opened| SessionId { partition: PartitionId(opener), opened: Version(opened) };
+    let of =
+        |opener: u64, opened| SessionId { partition: PartitionId(opener), opened: Version(opened) };
     let last = 10 + 2 * kontiki_types::limits::SESSION_WATERMARKS_MAX as u64;
     // Each adoption evicts the session before it.
     for opener in 10..=last {

@@ -31,8 +31,14 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Advances key by key, from `from` until the cursor ends or `bytes_max` more bytes have been read. Returns where to resume.
-    pub(super) fn walk(&mut self, cursor: &mut dyn Cursor, from: &[u8], bytes_max: u64) -> Result<Option<Vec<u8>>, Fault> {
+    /// Advances key by key, from `from` until the cursor ends or `bytes_max` more bytes have been
+    /// read. Returns where to resume.
+    pub(super) fn walk(
+        &mut self,
+        cursor: &mut dyn Cursor,
+        from: &[u8],
+        bytes_max: u64,
+    ) -> Result<Option<Vec<u8>>, Fault> {
         let read_bytes_max = self.read_bytes.saturating_add(bytes_max);
         let mut part = Vec::new();
         cursor.seek(from)?;
@@ -65,12 +71,16 @@ impl Tally {
 
     fn add(&mut self, part: &[u8], bytes: u64) {
         self.live_bytes += bytes;
-        if let Some(open) = self.stretches.last_mut().filter(|open| open.bytes < self.stretch_bytes) {
+        if let Some(open) = self.stretches.last_mut().filter(|open| open.bytes < self.stretch_bytes)
+        {
             open.bytes += bytes;
             return;
         }
         if self.stretches.len() == STRETCHES_MAX {
-            let join = |pair: &[Stretch]| Stretch { from: pair[0].from.clone(), bytes: pair[0].bytes + pair[1].bytes };
+            let join = |pair: &[Stretch]| Stretch {
+                from: pair[0].from.clone(),
+                bytes: pair[0].bytes + pair[1].bytes,
+            };
             self.stretches = self.stretches.chunks_exact(2).map(join).collect();
             self.stretch_bytes = self.live_bytes / self.stretches.len() as u64;
         }
@@ -82,10 +92,13 @@ impl Tally {
     }
 }
 
-/// Returns the start of the histogram bucket that comes closest to having half of the bytes before it.
+/// Returns the start of the histogram bucket that comes closest to having half of the bytes before
+/// it.
 pub(super) fn middle_of(stretches: &[Stretch], live_bytes: u64) -> Option<&[u8]> {
     let first = &stretches.first()?.from;
-    let before = stretches.iter().scan(0, |sum, stretch| Some((std::mem::replace(sum, *sum + stretch.bytes), &stretch.from)));
+    let before = stretches.iter().scan(0, |sum, stretch| {
+        Some((std::mem::replace(sum, *sum + stretch.bytes), &stretch.from))
+    });
     let inner = before.filter(|(_, from)| *from != first);
     inner.min_by_key(|(before, _)| before.abs_diff(live_bytes / 2)).map(|(_, from)| from.as_slice())
 }
@@ -94,7 +107,11 @@ pub(super) fn middle_of(stretches: &[Stretch], live_bytes: u64) -> Option<&[u8]>
 pub(super) fn even_middle_of(stretches: &[Stretch]) -> Option<&[u8]> {
     let all: u64 = stretches.iter().map(|stretch| stretch.bytes).sum();
     let middle = middle_of(stretches, all)?;
-    let before: u64 = stretches.iter().filter(|stretch| stretch.from.as_slice() < middle).map(|stretch| stretch.bytes).sum();
+    let before: u64 = stretches
+        .iter()
+        .filter(|stretch| stretch.from.as_slice() < middle)
+        .map(|stretch| stretch.bytes)
+        .sum();
     (before.min(all - before) >= all / 5).then_some(middle)
 }
 

@@ -1,4 +1,5 @@
-//! Compares the estimate with the true size, on both engines and for each way in which data can be written.
+//! Compares the estimate with the true size, on both engines and for each way in which data can be
+//! written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use super::*;
 use crate::engine::{Batch, MemoryEngine, RocksEngine, RocksOptions};
 use crate::mvcc;
 
-/// The number of rows. At about 500 bytes each they total 12 MB, which is too much for the estimate to read completely.
+/// The number of rows. At about 500 bytes each they total 12 MB, which is too much for the estimate
+/// to read completely.
 const ROWS: u64 = 24_000;
 
 /// An engine, and the live bytes of each key in it.
@@ -40,7 +42,9 @@ fn shuffled() -> impl Iterator<Item = u64> {
 
 /// Returns a 480-byte value, of which `noisy` bytes are incompressible.
 fn value(seed: u64, noisy: usize) -> Vec<u8> {
-    let states = std::iter::successors(Some(seed), |state| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1)));
+    let states = std::iter::successors(Some(seed), |state| {
+        Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1))
+    });
     let mut value: Vec<_> = states.skip(2).take(noisy).map(|state| (state >> 56) as u8).collect();
     value.resize(480, b' ');
     value
@@ -70,21 +74,32 @@ impl Data {
     }
 
     fn size(&self, range: &KeyRange) -> Size {
-        measure(self.engine.as_ref(), range, Precision::Quick, self.version, &|| false).expect("estimated")
+        measure(self.engine.as_ref(), range, Precision::Quick, self.version, &|| false)
+            .expect("estimated")
     }
 
     fn truth(&self, range: &KeyRange) -> u64 {
         self.live.iter().filter(|(key, _)| range.contains(key)).map(|(_, bytes)| bytes).sum()
     }
 
-    /// Asserts that the size is within 10% of the truth, and that 42% to 58% of the bytes precede the middle key.
+    /// Asserts that the size is within 10% of the truth, and that 42% to 58% of the bytes precede
+    /// the middle key.
     #[track_caller]
     fn check(&self, range: &KeyRange) -> Size {
         let size = self.size(range);
         let truth = self.truth(range);
-        assert!(size.live_bytes.abs_diff(truth) <= truth / 10, "{}: {size:?}, in truth {truth}", self.name);
-        let left = self.truth(&KeyRange::new(range.start.clone(), size.middle.clone().expect("a middle")));
-        assert!((42..=58).contains(&(left * 100 / truth)), "{}: {left} of {truth} lie before the middle of {size:?}", self.name);
+        assert!(
+            size.live_bytes.abs_diff(truth) <= truth / 10,
+            "{}: {size:?}, in truth {truth}",
+            self.name
+        );
+        let left =
+            self.truth(&KeyRange::new(range.start.clone(), size.middle.clone().expect("a middle")));
+        assert!(
+            (42..=58).contains(&(left * 100 / truth)),
+            "{}: {left} of {truth} lie before the middle of {size:?}",
+            self.name
+        );
         size
     }
 }
@@ -98,11 +113,17 @@ fn a_small_range_is_exact_and_needs_two_keys_for_a_middle() {
     on_both_engines(|data| {
         assert_eq!(data.size(&all()), Size::default());
         data.put([7; 20].into_iter(), 0);
-        assert_eq!((data.size(&all()).live_bytes, data.size(&all()).middle), (data.truth(&all()), None));
+        assert_eq!(
+            (data.size(&all()).live_bytes, data.size(&all()).middle),
+            (data.truth(&all()), None)
+        );
         data.flush();
         data.put(8..10, 0);
         data.write(row(9), None);
-        assert_eq!((data.size(&all()).live_bytes, data.size(&all()).middle), (data.truth(&all()), Some(row(8))));
+        assert_eq!(
+            (data.size(&all()).live_bytes, data.size(&all()).middle),
+            (data.truth(&all()), Some(row(8)))
+        );
         data.put(0..1000, 480);
         assert_eq!(data.check(&all()).live_bytes, data.truth(&all()));
     });
@@ -181,8 +202,14 @@ fn a_large_range_in_tables_is_read_only_in_part() {
 #[test]
 fn a_quick_sample_replaces_a_thorough_size_only_if_it_clearly_differs() {
     let after = |is_misleading| {
-        let thorough = Size { live_bytes: 100, verified_bytes: 100, is_misleading, ..Size::default() };
-        let quick = |(live_bytes, doubt_bytes)| Size { live_bytes, doubt_bytes, precision: Precision::Quick, ..Size::default() };
+        let thorough =
+            Size { live_bytes: 100, verified_bytes: 100, is_misleading, ..Size::default() };
+        let quick = |(live_bytes, doubt_bytes)| Size {
+            live_bytes,
+            doubt_bytes,
+            precision: Precision::Quick,
+            ..Size::default()
+        };
         [(70, None), (70, Some(20)), (0, Some(0)), (130, Some(20)), (200, Some(20))]
             .map(|sample| quick(sample).after(&thorough).live_bytes)
     };
@@ -194,7 +221,8 @@ fn a_quick_sample_replaces_a_thorough_size_only_if_it_clearly_differs() {
 fn a_quick_sample_is_confirmed_only_near_the_most_that_the_range_can_hold() {
     let counted = Size { live_bytes: 100, ..Size::default() }.confirmed_by(1000, None);
     let quick = |live_bytes| Size { live_bytes, precision: Precision::Quick, ..Size::default() };
-    let is_confirmed = |size: Size, previous| size.confirmed_by(1100, previous).precision == Precision::Thorough;
+    let is_confirmed =
+        |size: Size, previous| size.confirmed_by(1100, previous).precision == Precision::Thorough;
     assert_eq!(
         [100, 174, 175, 225, 226].map(|bytes| is_confirmed(quick(bytes), Some(&counted))),
         [false, false, true, true, false]
@@ -212,7 +240,8 @@ fn a_cancelled_count_stops_between_two_pages() {
     on_both_engines(|data| {
         data.put(0..ROWS, 0);
         let has_begun = std::cell::Cell::new(false);
-        let counted = measure(data.engine.as_ref(), &all(), Precision::Exact, 0, &|| has_begun.replace(true));
+        let counted =
+            measure(data.engine.as_ref(), &all(), Precision::Exact, 0, &|| has_begun.replace(true));
         assert!(matches!(counted, Err(Fault::Io { .. })), "{counted:?}");
     });
 }
@@ -220,7 +249,9 @@ fn a_cancelled_count_stops_between_two_pages() {
 #[test]
 fn a_long_middle_key_is_shortened() {
     on_both_engines(|data| {
-        (0..100).for_each(|number| data.write([&row(number)[..], &[0; 4000]].concat().into(), Some(b"v")));
+        (0..100).for_each(|number| {
+            data.write([&row(number)[..], &[0; 4000]].concat().into(), Some(b"v"))
+        });
         assert_eq!(data.check(&all()).middle.map(|middle| middle.len()), Some(MIDDLE_BYTES));
     });
 }
@@ -229,14 +260,21 @@ fn a_long_middle_key_is_shortened() {
 fn the_stored_middle_follows_old_versions_and_halves_shared_tables() {
     on_both_engines(|data| {
         data.put(0..2000, 480);
-        assert_eq!(data.size(&all()).stored_middle, data.check(&all()).middle, "without old versions");
+        assert_eq!(
+            data.size(&all()).stored_middle,
+            data.check(&all()).middle,
+            "without old versions"
+        );
         if data.name != "rocks" {
             return;
         }
         data.put(std::iter::repeat_n(100, 15_000), 480);
         data.flush();
         let size = data.size(&all());
-        assert!(size.stored_bytes > 7_000_000 && size.middle.is_some() && size.stored_middle.is_none(), "{size:?}");
+        assert!(
+            size.stored_bytes > 7_000_000 && size.middle.is_some() && size.stored_middle.is_none(),
+            "{size:?}"
+        );
 
         data.put([200, 100, 200, 200].into_iter().cycle().take(24_000), 480);
         data.flush();
@@ -245,7 +283,10 @@ fn the_stored_middle_follows_old_versions_and_halves_shared_tables() {
         assert!(row(100) < middle && middle <= row(200), "{size:?}");
         for half in [KeyRange::new(all().start, middle.clone()), KeyRange::new(middle, all().end)] {
             let half = data.size(&half);
-            assert!(half.stored_bytes < size.stored_bytes / 3 * 2 && half.stored_middle.is_none(), "{half:?} of {size:?}");
+            assert!(
+                half.stored_bytes < size.stored_bytes / 3 * 2 && half.stored_middle.is_none(),
+                "{half:?} of {size:?}"
+            );
         }
     });
 }

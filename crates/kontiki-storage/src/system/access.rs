@@ -1,8 +1,10 @@
-//! The access rules, the namespaces and the audit rows, stored as keys of the system partition. This file reads them, and
-//! builds the conditions and operations that change them.
+//! The access rules, the namespaces and the audit rows, stored as keys of the system partition.
+//! This file reads them, and builds the conditions and operations that change them.
 
 use bytes::Bytes;
-use kontiki_types::access::{AuditRow, Mode, Policy, Rules, RulesHead, User, authorities_of, set_authorities};
+use kontiki_types::access::{
+    AuditRow, Mode, Policy, Rules, RulesHead, User, authorities_of, set_authorities,
+};
 use kontiki_types::limits::{AUDIT_ROWS_MAX, FORMER_NAMES_MAX, FORMER_PINNED_NAMES_MAX};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{Namespace, Namespaces, Quotas};
@@ -28,27 +30,37 @@ fn system_key(name: &[u8]) -> Bytes {
     key::internal(NamespaceId::SYSTEM, name)
 }
 
-/// Reads the access rules of a cluster that has been created. Returns `None` if they are no newer than version `known`.
+/// Reads the access rules of a cluster that has been created. Returns `None` if they are no newer
+/// than version `known`.
 pub fn read_rules(reader: &MachineReader, known: u64) -> Result<Option<Rules>, Fault> {
     Ok(read_policy(reader, known)?.map(|policy| policy.rules().clone()))
 }
 
-/// Like [`read_rules`], but also reads the namespaces and etcd's accounts and roles at the same version.
+/// Like [`read_rules`], but also reads the namespaces and etcd's accounts and roles at the same
+/// version.
 pub fn read_policy(reader: &MachineReader, known: u64) -> Result<Option<Policy>, Fault> {
     let at = reader.clock();
-    let head = value(reader, system_key(HEAD), at)?.unwrap_or_else(|| Rules::empty(Rules::UNWRITTEN, Mode::Open).head);
+    let head = value(reader, system_key(HEAD), at)?
+        .unwrap_or_else(|| Rules::empty(Rules::UNWRITTEN, Mode::Open).head);
     if head.version <= known {
         return Ok(None);
     }
-    let name = |key: &[u8]| String::from_utf8_lossy(&key[key::NAMESPACE_PREFIX_BYTES + USER.len()..]).into_owned();
-    let users = rows(reader, prefixed(USER), at)?.into_iter().map(|row| Ok((name(&row.key), user(&row)?)));
+    let name = |key: &[u8]| {
+        String::from_utf8_lossy(&key[key::NAMESPACE_PREFIX_BYTES + USER.len()..]).into_owned()
+    };
+    let users =
+        rows(reader, prefixed(USER), at)?.into_iter().map(|row| Ok((name(&row.key), user(&row)?)));
     let rules = Rules { head, users: users.collect::<Result<_, Fault>>()? };
-    let stored: Vec<Namespace> = rows(reader, prefixed(NAMESPACE), at)?.iter().map(namespace).collect::<Result<_, _>>()?;
+    let stored: Vec<Namespace> =
+        rows(reader, prefixed(NAMESPACE), at)?.iter().map(namespace).collect::<Result<_, _>>()?;
     let next = value(reader, system_key(NEXT_NAMESPACE), at)?.unwrap_or_default();
     let mut logins = Logins::default();
     for row in rows(reader, prefixed(LOGINS), at)? {
-        let added = logins.add_record(&row.key[key::NAMESPACE_PREFIX_BYTES + LOGINS.len()..], &row.value);
-        added.map_err(|error| Fault::corrupt(format!("system key `{}`", key::display(&row.key)), error.to_string()))?;
+        let added =
+            logins.add_record(&row.key[key::NAMESPACE_PREFIX_BYTES + LOGINS.len()..], &row.value);
+        added.map_err(|error| {
+            Fault::corrupt(format!("system key `{}`", key::display(&row.key)), error.to_string())
+        })?;
     }
     Ok(Some(Policy::with_logins(rules, Namespaces::of(next, stored), logins)))
 }
@@ -67,7 +79,8 @@ pub fn change_logins(before: &Logins, after: &Logins) -> Vec<Op<Bytes>> {
     ops
 }
 
-/// Decodes the record of a user. From cluster level 18 on, the authorities of its keys may be appended to it.
+/// Decodes the record of a user. From cluster level 18 on, the authorities of its keys may be
+/// appended to it.
 fn user(row: &Row) -> Result<User, Fault> {
     if let Ok(plain) = encoding::decode(&row.value) {
         return Ok(plain);
@@ -77,50 +90,59 @@ fn user(row: &Row) -> Result<User, Fault> {
     Ok(user)
 }
 
-/// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be appended to it, and from level
-/// 16 on, its quota `total_bytes` may follow that.
+/// Decodes the record of a namespace. From cluster level 11 on, its `named_at` field may be
+/// appended to it, and from level 16 on, its quota `total_bytes` may follow that.
 fn namespace(row: &Row) -> Result<Namespace, Fault> {
     if let Ok(plain) = encoding::decode(&row.value) {
         return Ok(plain);
     }
-    let (mut namespace, named_at, total_bytes) = match encoding::decode::<(Namespace, Version)>(&row.value) {
-        Ok((namespace, named_at)) => (namespace, named_at, Quotas::UNLIMITED),
-        Err(_) => decode(row)?,
-    };
+    let (mut namespace, named_at, total_bytes) =
+        match encoding::decode::<(Namespace, Version)>(&row.value) {
+            Ok((namespace, named_at)) => (namespace, named_at, Quotas::UNLIMITED),
+            Err(_) => decode(row)?,
+        };
     namespace.named_at = named_at;
     namespace.quotas.total_bytes = total_bytes;
     Ok(namespace)
 }
 
-/// Returns two operations. The first stores a namespace's record, or deletes it if `table` lacks the namespace. The second stores
-/// the next namespace id.
+/// Returns two operations. The first stores a namespace's record, or deletes it if `table` lacks
+/// the namespace. The second stores the next namespace id.
 pub fn set_namespace(table: &Namespaces, id: NamespaceId) -> [Op<Bytes>; 2] {
     let key = numbered(NAMESPACE, id.0.into());
     let record = match table.get(id) {
-        Some(namespace) if namespace.quotas.total_bytes != Quotas::UNLIMITED => {
-            Op::Put { key, value: encoding::encode(&(namespace, namespace.named_at, namespace.quotas.total_bytes)).into() }
-        }
+        Some(namespace) if namespace.quotas.total_bytes != Quotas::UNLIMITED => Op::Put {
+            key,
+            value: encoding::encode(&(namespace, namespace.named_at, namespace.quotas.total_bytes))
+                .into(),
+        },
         Some(namespace) if namespace.named_at > Version::ZERO => {
             Op::Put { key, value: encoding::encode(&(namespace, namespace.named_at)).into() }
         }
         Some(namespace) => Op::Put { key, value: encoding::encode(namespace).into() },
         None => Op::Delete { key },
     };
-    [record, Op::Put { key: system_key(NEXT_NAMESPACE), value: encoding::encode(&table.next()).into() }]
+    [
+        record,
+        Op::Put { key: system_key(NEXT_NAMESPACE), value: encoding::encode(&table.next()).into() },
+    ]
 }
 
-/// Reads the former names of pinned (etcd-compatible) namespaces that were renamed or deleted, oldest first.
+/// Reads the former names of pinned (etcd-compatible) namespaces that were renamed or deleted,
+/// oldest first.
 pub fn read_former_pinned_names(reader: &MachineReader) -> Result<Vec<String>, Fault> {
     Ok(value(reader, system_key(FORMER_PINNED_NAMES), reader.clock())?.unwrap_or_default())
 }
 
-/// Returns the operation that stores the former names of pinned (etcd-compatible) namespaces, keeping only the newest names.
+/// Returns the operation that stores the former names of pinned (etcd-compatible) namespaces,
+/// keeping only the newest names.
 pub fn put_former_pinned_names(names: &[String]) -> Op<Bytes> {
     let newest = &names[names.len().saturating_sub(FORMER_PINNED_NAMES_MAX)..];
     Op::Put { key: system_key(FORMER_PINNED_NAMES), value: encoding::encode(&newest).into() }
 }
 
-/// Reads the namespace names that a rename or a deletion has freed, oldest first, each with the namespace that last had it.
+/// Reads the namespace names that a rename or a deletion has freed, oldest first, each with the
+/// namespace that last had it.
 pub fn read_former_names(reader: &MachineReader) -> Result<Vec<(String, NamespaceId)>, Fault> {
     Ok(value(reader, system_key(FORMER_NAMES), reader.clock())?.unwrap_or_default())
 }
@@ -139,8 +161,8 @@ pub fn head_is(head: &RulesHead) -> Condition<Bytes> {
     }
 }
 
-/// Returns the operation that stores the access rules other than the users: their version, the mode and the nodes' certificate
-/// keys.
+/// Returns the operation that stores the access rules other than the users: their version, the mode
+/// and the nodes' certificate keys.
 pub fn put_head(head: &RulesHead) -> Op<Bytes> {
     Op::Put { key: system_key(HEAD), value: encoding::encode(head).into() }
 }
@@ -169,8 +191,8 @@ pub fn read_audit(reader: &MachineReader, after: u64) -> Result<Vec<AuditRow>, F
     rows(reader, range, reader.clock())?.iter().map(decode).collect()
 }
 
-/// Returns a write that appends an audit row unless its number is taken, and deletes the oldest row once the retention limit is
-/// reached.
+/// Returns a write that appends an audit row unless its number is taken, and deletes the oldest row
+/// once the retention limit is reached.
 pub fn append_audit(row: &AuditRow) -> (Condition<Bytes>, [Op<Bytes>; 3]) {
     let key = numbered(ROW, row.number);
     let ops = [
@@ -187,12 +209,17 @@ mod tests {
 
     #[test]
     fn golden_records_of_names_that_change_their_owner() {
-        let names = Op::Put { key: Bytes::from_static(b"\0\0\0\0former-names"), value: Bytes::from_static(b"\x01\x01\x01a\x02") };
+        let names = Op::Put {
+            key: Bytes::from_static(b"\0\0\0\0former-names"),
+            value: Bytes::from_static(b"\x01\x01\x01a\x02"),
+        };
         assert_eq!(put_former_names(&[("a".to_owned(), NamespaceId(2))]), names);
         let record = Namespace::new(NamespaceId(2), "a");
         let mut table = Namespaces::of(NamespaceId(3), [record.clone()]);
         table.set_named_at(record.id, Version(5));
-        let [Op::Put { value, .. }, _] = set_namespace(&table, record.id) else { panic!("the record is stored") };
+        let [Op::Put { value, .. }, _] = set_namespace(&table, record.id) else {
+            panic!("the record is stored")
+        };
         assert_eq!(value, [&encoding::encode(&record)[..], &[5]].concat());
     }
 
@@ -202,7 +229,9 @@ mod tests {
         let mut record = plain.clone();
         record.quotas.total_bytes = 7;
         let table = Namespaces::of(NamespaceId(3), [record.clone()]);
-        let [Op::Put { key, value }, _] = set_namespace(&table, record.id) else { panic!("the record is stored") };
+        let [Op::Put { key, value }, _] = set_namespace(&table, record.id) else {
+            panic!("the record is stored")
+        };
         assert_eq!(value, [&encoding::encode(&plain)[..], &[0, 7]].concat());
         assert_eq!(namespace(&Row { key, value, version: Version(1) }).expect("decodes"), record);
     }
@@ -211,10 +240,15 @@ mod tests {
     fn golden_record_of_a_user_with_authorities() {
         use kontiki_types::access::{AuthorityId, Fingerprint, UserKey};
 
-        let key = |authority| UserKey { fingerprint: Fingerprint([1; 32]), expires_ms: None, authority };
-        for (authority, appended) in [(None, &[][..]), (Some(AuthorityId([7; 8])), &[2, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7][..])] {
+        let key =
+            |authority| UserKey { fingerprint: Fingerprint([1; 32]), expires_ms: None, authority };
+        for (authority, appended) in
+            [(None, &[][..]), (Some(AuthorityId([7; 8])), &[2, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7][..])]
+        {
             let record = User { keys: vec![key(None), key(authority)], grants: Vec::new() };
-            let Op::Put { key, value } = set_user("ann", Some(&record)) else { panic!("the record is stored") };
+            let Op::Put { key, value } = set_user("ann", Some(&record)) else {
+                panic!("the record is stored")
+            };
             assert_eq!(value, [&encoding::encode(&record)[..], appended].concat());
             assert_eq!(user(&Row { key, value, version: Version(1) }).expect("decodes"), record);
         }
@@ -226,7 +260,10 @@ mod tests {
         let mut after = Logins::default();
         before.roles.extend([("kept".to_owned(), Vec::new()), ("old".to_owned(), Vec::new())]);
         after.roles.insert("kept".to_owned(), Vec::new());
-        assert_eq!(change_logins(&before, &after), [Op::Delete { key: Bytes::from_static(b"\0\0\0\0logins/role/old") }]);
+        assert_eq!(
+            change_logins(&before, &after),
+            [Op::Delete { key: Bytes::from_static(b"\0\0\0\0logins/role/old") }]
+        );
         assert_eq!(change_logins(&Logins::default(), &after)[0].key(), b"\0\0\0\0logins");
     }
 
@@ -235,12 +272,26 @@ mod tests {
         assert_eq!(put_head(&RulesHead::default()).key(), b"\0\0\0\0access");
         assert_eq!(set_user("ann", None).key(), b"\0\0\0\0user/ann");
         let [record, next] = set_namespace(&Namespaces::default(), NamespaceId(2));
-        assert_eq!((record.key(), next.key()), (&b"\0\0\0\0namespace/\0\0\0\0\0\0\0\x02"[..], &b"\0\0\0\0namespace"[..]));
-        let names =
-            Op::Put { key: Bytes::from_static(b"\0\0\0\0former-pinned-names"), value: Bytes::from_static(b"\x01\x01\x04etcd") };
+        assert_eq!(
+            (record.key(), next.key()),
+            (&b"\0\0\0\0namespace/\0\0\0\0\0\0\0\x02"[..], &b"\0\0\0\0namespace"[..])
+        );
+        let names = Op::Put {
+            key: Bytes::from_static(b"\0\0\0\0former-pinned-names"),
+            value: Bytes::from_static(b"\x01\x01\x04etcd"),
+        };
         assert_eq!(put_former_pinned_names(&["etcd".to_owned()]), names);
-        let (_, ops) = append_audit(&AuditRow { number: 10_001, at_ms: 0, user: String::new(), change: String::new() });
-        let keys = ["0000000061756469742f0000000000002711", "000000006175646974", "0000000061756469742f0000000000000001"];
+        let (_, ops) = append_audit(&AuditRow {
+            number: 10_001,
+            at_ms: 0,
+            user: String::new(),
+            change: String::new(),
+        });
+        let keys = [
+            "0000000061756469742f0000000000002711",
+            "000000006175646974",
+            "0000000061756469742f0000000000000001",
+        ];
         assert_eq!(ops.map(|op| hex::encode(op.key())), keys);
     }
 }

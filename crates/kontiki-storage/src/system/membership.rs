@@ -1,4 +1,5 @@
-//! The system keys that store the namespaces' replication factors, and the former members at whose addresses a node may rejoin.
+//! The system keys that store the namespaces' replication factors, and the former members at whose
+//! addresses a node may rejoin.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +14,22 @@ const READMITTED: &[u8] = b"readmitted/";
 
 /// Reads the cluster's replication factor, which follows its id and name in their record.
 pub fn read_cluster_replicas(reader: &MachineReader) -> Result<Option<u32>, Fault> {
-    Ok(value::<(ClusterId, String, u32)>(reader, cluster_key(), reader.clock())?.map(|(_, _, replicas)| replicas))
+    Ok(value::<(ClusterId, String, u32)>(reader, cluster_key(), reader.clock())?
+        .map(|(_, _, replicas)| replicas))
 }
 
 /// Reads the replication factors of the namespaces that have their own.
-pub fn read_namespace_replicas(reader: &MachineReader) -> Result<BTreeMap<NamespaceId, u32>, Fault> {
-    rows(reader, prefixed(REPLICAS), reader.clock())?.iter().map(|row| Ok((NamespaceId(number(row)?), decode(row)?))).collect()
+pub fn read_namespace_replicas(
+    reader: &MachineReader,
+) -> Result<BTreeMap<NamespaceId, u32>, Fault> {
+    rows(reader, prefixed(REPLICAS), reader.clock())?
+        .iter()
+        .map(|row| Ok((NamespaceId(number(row)?), decode(row)?)))
+        .collect()
 }
 
-/// Returns the operation that sets a namespace's replication factor. With `None`, the namespace inherits the cluster's factor.
+/// Returns the operation that sets a namespace's replication factor. With `None`, the namespace
+/// inherits the cluster's factor.
 pub fn set_namespace_replicas(id: NamespaceId, replicas: Option<u32>) -> Op<Bytes> {
     let key = numbered(REPLICAS, id.0.into());
     match replicas {
@@ -30,9 +38,13 @@ pub fn set_namespace_replicas(id: NamespaceId, replicas: Option<u32>) -> Op<Byte
     }
 }
 
-/// Reads the former members that an operator has readmitted, and at whose addresses no node has joined since.
+/// Reads the former members that an operator has readmitted, and at whose addresses no node has
+/// joined since.
 pub fn read_readmitted(reader: &MachineReader) -> Result<BTreeSet<NodeId>, Fault> {
-    rows(reader, prefixed(READMITTED), reader.clock())?.iter().map(|row| number(row).map(NodeId)).collect()
+    rows(reader, prefixed(READMITTED), reader.clock())?
+        .iter()
+        .map(|row| number(row).map(NodeId))
+        .collect()
 }
 
 /// Records the readmission of a former member, or deletes the record.
@@ -43,9 +55,14 @@ pub fn set_readmitted(node: NodeId, is_readmitted: bool) -> Op<Bytes> {
 
 /// Returns the number at the end of a row's key.
 fn number<T: TryFrom<u64>>(row: &Row) -> Result<T, Fault> {
-    let number = row.key.last_chunk::<8>().and_then(|last| T::try_from(u64::from_be_bytes(*last)).ok());
-    number
-        .ok_or_else(|| Fault::corrupt(format!("system key `{}`", key::display(&row.key)), "it ends with no valid id".to_owned()))
+    let number =
+        row.key.last_chunk::<8>().and_then(|last| T::try_from(u64::from_be_bytes(*last)).ok());
+    number.ok_or_else(|| {
+        Fault::corrupt(
+            format!("system key `{}`", key::display(&row.key)),
+            "it ends with no valid id".to_owned(),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -54,9 +71,17 @@ mod tests {
 
     #[test]
     fn the_records_keep_their_bytes() {
-        let Op::Put { key, value } = set_namespace_replicas(NamespaceId(2), Some(5)) else { panic!("not a put") };
-        assert_eq!((&key[..], &value[..]), (&b"\0\0\0\0replicas/\0\0\0\0\0\0\0\x02"[..], &b"\x01\x05"[..]));
+        let Op::Put { key, value } = set_namespace_replicas(NamespaceId(2), Some(5)) else {
+            panic!("not a put")
+        };
+        assert_eq!(
+            (&key[..], &value[..]),
+            (&b"\0\0\0\0replicas/\0\0\0\0\0\0\0\x02"[..], &b"\x01\x05"[..])
+        );
         let Op::Put { key, value } = set_readmitted(NodeId(4), true) else { panic!("not a put") };
-        assert_eq!((&key[..], &value[..]), (&b"\0\0\0\0readmitted/\0\0\0\0\0\0\0\x04"[..], &b""[..]));
+        assert_eq!(
+            (&key[..], &value[..]),
+            (&b"\0\0\0\0readmitted/\0\0\0\0\0\0\0\x04"[..], &b""[..])
+        );
     }
 }

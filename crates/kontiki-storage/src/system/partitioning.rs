@@ -21,9 +21,11 @@ const MERGE_UNKNOWN: &[u8] = b"merge-unknown";
 pub struct Partitioning {
     /// The id for the child of the next split. `None` before the first split.
     pub next: Option<PartitionId>,
-    /// The settings for splits and merges. `None` in a cluster that was created below cluster level 13 and has not changed them.
+    /// The settings for splits and merges. `None` in a cluster that was created below cluster level
+    /// 13 and has not changed them.
     pub settings: Option<PartitionSettings>,
-    /// The split keys that users have requested, as internal keys. Automatic merges do not cross them.
+    /// The split keys that users have requested, as internal keys. Automatic merges do not cross
+    /// them.
     pub cuts: BTreeSet<Bytes>,
 }
 
@@ -41,15 +43,24 @@ impl Partitioning {
         })
     }
 
-    /// Returns a compare-and-swap that sets the partition id for the next split's child, if that id is unchanged since it was
-    /// read.
+    /// Returns a compare-and-swap that sets the partition id for the next split's child, if that id
+    /// is unchanged since it was read.
     pub fn put_next(&self, next: PartitionId) -> (Condition<Bytes>, Op<Bytes>) {
-        replace(named(NEXT), self.next.map(|known| encoding::encode(&known)), encoding::encode(&next))
+        replace(
+            named(NEXT),
+            self.next.map(|known| encoding::encode(&known)),
+            encoding::encode(&next),
+        )
     }
 
-    /// Returns a compare-and-swap that replaces the settings if they are unchanged since they were read.
+    /// Returns a compare-and-swap that replaces the settings if they are unchanged since they were
+    /// read.
     pub fn put_settings(&self, settings: &PartitionSettings) -> (Condition<Bytes>, Op<Bytes>) {
-        replace(named(SETTINGS), self.settings.map(|known| encoding::encode(&known)), encoding::encode(settings))
+        replace(
+            named(SETTINGS),
+            self.settings.map(|known| encoding::encode(&known)),
+            encoding::encode(settings),
+        )
     }
 }
 
@@ -63,12 +74,15 @@ pub fn delete_cut(at: &[u8]) -> Op<Bytes> {
     Op::Delete { key: named(&[SPLIT_KEY, at].concat()) }
 }
 
-/// Reads the reason for each split key that the cluster has chosen. After a merge removes a boundary, its record may remain until
-/// the next split.
+/// Reads the reason for each split key that the cluster has chosen. After a merge removes a
+/// boundary, its record may remain until the next split.
 pub fn read_reasons(reader: &MachineReader) -> Result<BTreeMap<Bytes, BoundaryReason>, Fault> {
     let mut reasons = BTreeMap::new();
     for row in rows(reader, prefixed(REASON), reader.clock())? {
-        reasons.insert(row.key.slice(NAMESPACE_PREFIX_BYTES + REASON.len()..), BoundaryReason::named(&decode::<String>(&row)?));
+        reasons.insert(
+            row.key.slice(NAMESPACE_PREFIX_BYTES + REASON.len()..),
+            BoundaryReason::named(&decode::<String>(&row)?),
+        );
     }
     Ok(reasons)
 }
@@ -82,8 +96,8 @@ pub fn set_reason(at: &[u8], reason: Option<BoundaryReason>) -> Op<Bytes> {
     }
 }
 
-/// Reads whether an operator has allowed merges across partition boundaries of unknown origin. Such boundaries are then treated
-/// like those that the cluster has chosen itself.
+/// Reads whether an operator has allowed merges across partition boundaries of unknown origin. Such
+/// boundaries are then treated like those that the cluster has chosen itself.
 pub fn read_merges_unknown(reader: &MachineReader) -> Result<bool, Fault> {
     Ok(value(reader, named(MERGE_UNKNOWN), reader.clock())?.unwrap_or(false))
 }
@@ -111,7 +125,9 @@ mod tests {
 
     #[test]
     fn the_record_of_a_reason_keeps_its_bytes() {
-        let Op::Put { key, value } = set_reason(b"\0\0\0\x01m", Some(BoundaryReason::Size)) else { panic!("not a put") };
+        let Op::Put { key, value } = set_reason(b"\0\0\0\x01m", Some(BoundaryReason::Size)) else {
+            panic!("not a put")
+        };
         assert_eq!(&key[..], b"\0\0\0\0reason/\0\0\0\x01m");
         assert_eq!(&value[..], b"\x01\x04size");
     }

@@ -1,11 +1,13 @@
-//! One session writes to many partitions, and no retry is applied twice. This must hold across evictions, splits, merges,
-//! restarts, snapshots and the upgrade to cluster level 10, with an independent clock in each partition.
+//! One session writes to many partitions, and no retry is applied twice. This must hold across
+//! evictions, splits, merges, restarts, snapshots and the upgrade to cluster level 10, with an
+//! independent clock in each partition.
 
 use bytes::Bytes;
 use kontiki_types::limits::SESSION_AGE_MS_MAX;
 use kontiki_types::reshape::Reshape;
 use kontiki_types::{
-    Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Reject, Reply, RequestId, SessionId, Version, Write, key,
+    Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, Reject, Reply, RequestId,
+    SessionId, Version, Write, key,
 };
 use proptest::prelude::*;
 
@@ -35,7 +37,9 @@ fn any_event() -> impl Strategy<Value = Event> {
         12 => (key(), any::<usize>()).prop_map(|(key, session)| Event::Write { key, session }),
         6 => any::<usize>().prop_map(Event::Retry),
         2 => key().prop_map(Event::Evict),
-        3 => (key(), any::<bool>()).prop_map(|(at, child_is_left)| Event::Split { at, child_is_left }),
+        3 => (key(), any::<bool>()).prop_map(
+            |(at, child_is_left)| Event::Split { at, child_is_left }
+        ),
         3 => any::<usize>().prop_map(Event::Merge),
         1 => Just(Event::Upgrade),
         1 => key().prop_map(Event::Reopen),
@@ -55,9 +59,18 @@ struct Cluster {
 
 impl Cluster {
     fn new(is_upgraded: bool) -> Self {
-        let partition =
-            |id, start, end| Descriptor::new(PartitionId(id), KeyRange::new(key_of(start), key_of(end)), &[NodeId(1)]);
-        let node = Node::new(&[partition(2, b'a', b'c'), partition(3, b'c', b'e'), partition(4, b'e', b'g')]);
+        let partition = |id, start, end| {
+            Descriptor::new(
+                PartitionId(id),
+                KeyRange::new(key_of(start), key_of(end)),
+                &[NodeId(1)],
+            )
+        };
+        let node = Node::new(&[
+            partition(2, b'a', b'c'),
+            partition(3, b'c', b'e'),
+            partition(4, b'e', b'g'),
+        ]);
         Self { node, is_upgraded, sessions: Vec::new(), sent: Vec::new(), refusals: 0 }
     }
 
@@ -81,11 +94,16 @@ impl Cluster {
 
     /// Sends a new request, and returns whether it was applied.
     fn write(&mut self, key: u8, session: SessionId) -> bool {
-        self.sent.push((RequestId { session, sequence: self.sent.len() as u64 + 1, acknowledged_below: 0 }, key, None));
+        self.sent.push((
+            RequestId { session, sequence: self.sent.len() as u64 + 1, acknowledged_below: 0 },
+            key,
+            None,
+        ));
         self.send(self.sent.len() - 1)
     }
 
-    /// Sends a request for the first time or again, and returns whether it was answered with a version.
+    /// Sends a request for the first time or again, and returns whether it was answered with a
+    /// version.
     fn send(&mut self, number: usize) -> bool {
         let (request, key, first) = self.sent[number];
         if self.is_upgraded {
@@ -94,15 +112,25 @@ impl Cluster {
 
         let epoch = self.node.holder(&key_of(key)).descriptor().epoch;
         let put = Op::Put { key: key_of(key), value: Bytes::new() };
-        let writes = vec![Write { epoch, request: Some(request), conditions: vec![], ops: vec![put] }];
-        let Reply::Writes(mut replies) = self.node.apply(self.home(key), Command::Writes { stamp_ms: 0, writes }) else {
+        let writes =
+            vec![Write { epoch, request: Some(request), conditions: vec![], ops: vec![put] }];
+        let Reply::Writes(mut replies) =
+            self.node.apply(self.home(key), Command::Writes { stamp_ms: 0, writes })
+        else {
             panic!("a write is answered as one")
         };
 
         match replies.remove(0) {
             Ok(reply) => {
-                assert_eq!(first.unwrap_or(reply.version), reply.version, "{request} was applied twice");
-                assert!(reply.version > request.session.opened, "{request} has written below its session's version");
+                assert_eq!(
+                    first.unwrap_or(reply.version),
+                    reply.version,
+                    "{request} was applied twice"
+                );
+                assert!(
+                    reply.version > request.session.opened,
+                    "{request} has written below its session's version"
+                );
                 self.sent[number].2 = Some(reply.version);
                 true
             }
@@ -124,7 +152,10 @@ impl Cluster {
         match event {
             Event::Open { key, stamp_ms } => {
                 let session = self.open(key, stamp_ms);
-                assert!(self.write(key, session), "a new session always works for the key that it was opened with");
+                assert!(
+                    self.write(key, session),
+                    "a new session always works for the key that it was opened with"
+                );
             }
             Event::Write { key, session } if !self.sessions.is_empty() => {
                 self.write(key, self.sessions[session % self.sessions.len()]);
@@ -134,7 +165,10 @@ impl Cluster {
             }
             Event::Write { .. } | Event::Retry(_) => {}
             Event::Evict(key) => {
-                self.open(key, self.node.holder(&key_of(key)).reader().clock().ms() + SESSION_AGE_MS_MAX + 1);
+                self.open(
+                    key,
+                    self.node.holder(&key_of(key)).reader().clock().ms() + SESSION_AGE_MS_MAX + 1,
+                );
             }
             Event::Split { at, child_is_left } => {
                 self.track(self.home(at), Version::ZERO);
@@ -142,11 +176,13 @@ impl Cluster {
             }
             Event::Merge(bound) => {
                 let map = self.node.map();
-                let Some([left, right]) = map.partitions.windows(2).nth(bound % (map.partitions.len() - 1).max(1)) else {
+                let Some([left, right]) =
+                    map.partitions.windows(2).nth(bound % (map.partitions.len() - 1).max(1))
+                else {
                     return;
                 };
-                // Only the right partition is told to track session evictions. The left one may start to do so in the merge
-                // itself.
+                // Only the right partition is told to track session evictions. The left one may
+                // start to do so in the merge itself.
                 self.track(right.id, Version::ZERO);
                 let seal = self.node.seal(left, right).expect("nothing is in the way");
                 let merged = self.node.reshape(left.id, Reshape::Absorb { right: right.id, seal });
@@ -171,13 +207,19 @@ impl Cluster {
 
 proptest! {
     #[test]
-    fn no_retry_is_applied_twice(is_upgraded: bool, events in prop::collection::vec(any_event(), 1..80)) {
+    fn no_retry_is_applied_twice(
+        is_upgraded: bool,
+        events in prop::collection::vec(any_event(), 1..80)
+    ) {
         Cluster::new(is_upgraded).walk(events);
     }
 
     #[test]
-    fn without_evictions_no_session_is_refused(events in prop::collection::vec(any_event(), 1..80)) {
-        let cluster = Cluster::new(true).walk(events.into_iter().filter(|event| !matches!(event, Event::Evict(_))));
+    fn without_evictions_no_session_is_refused(
+        events in prop::collection::vec(any_event(), 1..80)
+    ) {
+        let cluster = Cluster::new(true)
+            .walk(events.into_iter().filter(|event| !matches!(event, Event::Evict(_))));
         prop_assert_eq!(cluster.refusals, 0);
     }
 }
@@ -193,7 +235,10 @@ fn an_eviction_from_before_the_upgrade_is_respected_by_later_children() {
         cluster.happen(Event::Split { at: b'b', child_is_left: false });
         cluster.happen(Event::Upgrade);
         assert!(!cluster.send(0), "the child has the row, but not the reply");
-        assert!(cluster.write(b'e', session), "a partition that has never known the session may adopt it");
+        assert!(
+            cluster.write(b'e', session),
+            "a partition that has never known the session may adopt it"
+        );
     }
 }
 
@@ -203,7 +248,11 @@ fn a_merge_after_the_upgrade_keeps_a_session_that_is_older_than_the_neighbours_l
     let session = cluster.open(b'a', 5);
     assert!(cluster.write(b'a', session));
     cluster.open(b'c', 50);
-    let mut cluster = cluster.walk([Event::Split { at: b'd', child_is_left: false }, Event::Upgrade, Event::Merge(0)]);
+    let mut cluster = cluster.walk([
+        Event::Split { at: b'd', child_is_left: false },
+        Event::Upgrade,
+        Event::Merge(0),
+    ]);
     assert!(cluster.send(0));
 }
 
@@ -227,17 +276,27 @@ fn evictions_do_not_affect_the_sessions_of_other_openers() {
     for _ in 0..3 {
         cluster.happen(Event::Evict(b'e'));
     }
-    assert!(cluster.write(b'e', session), "the partition's clock is hours ahead, and it has evicted newer sessions");
+    assert!(
+        cluster.write(b'e', session),
+        "the partition's clock is hours ahead, and it has evicted newer sessions"
+    );
 }
 
 #[test]
 fn the_floor_of_a_restore_passes_through_splits_and_merges() {
     let mut cluster = Cluster::new(true);
     cluster.track(cluster.home(b'c'), Version(100));
-    let cluster = &mut cluster.walk([Event::Split { at: b'd', child_is_left: false }, Event::Merge(0), Event::Snapshots]);
+    let cluster = &mut cluster.walk([
+        Event::Split { at: b'd', child_is_left: false },
+        Event::Merge(0),
+        Event::Snapshots,
+    ]);
     let opened_at = |version| SessionId { partition: PartitionId(9), opened: Version(version) };
     for key in [b'c', b'd'] {
-        assert_eq!([cluster.adopt(key, opened_at(100)), cluster.adopt(key, opened_at(101))], [false, true]);
+        assert_eq!(
+            [cluster.adopt(key, opened_at(100)), cluster.adopt(key, opened_at(101))],
+            [false, true]
+        );
     }
 }
 
@@ -245,7 +304,12 @@ fn the_floor_of_a_restore_passes_through_splits_and_merges() {
 fn ids_that_no_partition_can_have_given_are_refused() {
     let mut cluster = Cluster::new(true);
     for (partition, opened) in [(0, 7), (u64::MAX, 7), (2, 7), (3, 0), (3, u64::MAX)] {
-        assert!(!cluster.adopt(b'a', SessionId { partition: PartitionId(partition), opened: Version(opened) }));
+        assert!(
+            !cluster.adopt(
+                b'a',
+                SessionId { partition: PartitionId(partition), opened: Version(opened) }
+            )
+        );
     }
     cluster.happen(Event::Reopen(b'a'));
     assert_eq!(cluster.node.holder(&key_of(b'a')).reader().clock(), Version::ZERO);

@@ -6,7 +6,8 @@
 //!   cursor FROM TO          holds a view; then: seek K, seek_for_prev K, next, prev
 //!   record a@20=new b@10    one batch of versions, likewise
 //!   value a@25              page FROM TO at=V [reverse=true] [keys_only=true] [rows=N] [bytes=N]
-//!   stage a..f a=1 c=2      stages that [a, f) holds a and c; once more: more ranges; then: install, or unstage
+//!   stage a..f a=1 c=2      stages that [a, f) holds a and c; once more: more ranges; then:
+//!                           install, or unstage
 //!   view NAME               holds a view; then: look NAME FROM TO, unview NAME
 //!   compact FROM TO         flush, crash
 //! ```
@@ -27,8 +28,8 @@ use super::{EngineFixture, On, bytes, echo, parse, show, text};
 
 pub(crate) struct EngineRunner {
     fixture: EngineFixture,
-    /// The cursor's moves since it was opened. They are replayed for each command, because a cursor cannot be stored
-    /// alongside the engine that it borrows.
+    /// The cursor's moves since it was opened. They are replayed for each command, because a cursor
+    /// cannot be stored alongside the engine that it borrows.
     moves: Vec<Command>,
     stage: Option<Box<dyn Stage>>,
     views: BTreeMap<String, Arc<dyn View>>,
@@ -39,7 +40,13 @@ type Output = Result<String, Box<dyn Error>>;
 
 impl EngineRunner {
     pub(crate) fn new(on: On) -> Self {
-        Self { fixture: EngineFixture::new(on), moves: Vec::new(), stage: None, views: BTreeMap::new(), echo: false }
+        Self {
+            fixture: EngineFixture::new(on),
+            moves: Vec::new(),
+            stage: None,
+            views: BTreeMap::new(),
+            echo: false,
+        }
     }
 
     fn positional(command: &Command) -> Vec<String> {
@@ -129,10 +136,15 @@ impl EngineRunner {
             "next" => cursor.next()?,
             _ => cursor.prev()?,
         }
-        Ok(if cursor.valid() { format!("{}={}", text(cursor.key()), text(cursor.value())) } else { "nowhere".to_owned() })
+        Ok(if cursor.valid() {
+            format!("{}={}", text(cursor.key()), text(cursor.value()))
+        } else {
+            "nowhere".to_owned()
+        })
     }
 
-    /// Replays the recorded cursor moves on a fresh cursor, so that the script sees the resulting position.
+    /// Replays the recorded cursor moves on a fresh cursor, so that the script sees the resulting
+    /// position.
     fn move_cursor(&mut self, command: &Command) -> Output {
         self.moves.push(command.clone());
         let (from, to) = Self::bounds(&self.moves[0]);
@@ -156,7 +168,9 @@ impl EngineRunner {
             let (user, version) = place.split_once('@').ok_or("key@version")?;
             let key = schema::Key::Data { key: internal(user), version: parse(version) };
             match value {
-                Some(value) => batch.put_with(|out| key.encode_into(out), |out| mvcc::put_into(&value, out)),
+                Some(value) => {
+                    batch.put_with(|out| key.encode_into(out), |out| mvcc::put_into(&value, out))
+                }
                 None => batch.put_with(|out| key.encode_into(out), mvcc::delete_into),
             }
         }
@@ -169,7 +183,13 @@ impl EngineRunner {
         for place in Self::positional(command) {
             let (user, version) = place.split_once('@').ok_or("key@version")?;
             match mvcc::value_at(&*self.fixture.engine(), &internal(user), parse(version))? {
-                Some((version, value)) => writeln!(out, "{}: {} of {}", text(&bytes(&place)), text(&value), show(version))?,
+                Some((version, value)) => writeln!(
+                    out,
+                    "{}: {} of {}",
+                    text(&bytes(&place)),
+                    text(&value),
+                    show(version)
+                )?,
                 None => writeln!(out, "{}: absent", text(&bytes(&place)))?,
             }
         }
@@ -179,7 +199,9 @@ impl EngineRunner {
     fn page(&self, command: &Command) -> Output {
         let args = Self::positional(command);
         let end = if args[1] == "end" { "" } else { &args[1] };
-        let number = |name: &str| Self::option(command, name).map(|text| text.parse::<u32>().expect("a number"));
+        let number = |name: &str| {
+            Self::option(command, name).map(|text| text.parse::<u32>().expect("a number"))
+        };
         let scan = Scan {
             range: KeyRange::in_namespace(NamespaceId::DEFAULT, &bytes(&args[0]), &bytes(end)),
             reverse: Self::option(command, "reverse").is_some(),
@@ -200,8 +222,10 @@ fn internal(user: &str) -> Bytes {
 /// Formats a page's rows and its resume key, with user keys.
 pub(crate) fn show_page(rows: &[Row], resume: Option<&Bytes>) -> String {
     let user = |key: &[u8]| text(key::split_internal(key).map_or(key, |(_, user)| user));
-    let mut lines: Vec<String> =
-        rows.iter().map(|row| format!("{}={} of {}", user(&row.key), text(&row.value), show(row.version))).collect();
+    let mut lines: Vec<String> = rows
+        .iter()
+        .map(|row| format!("{}={} of {}", user(&row.key), text(&row.value), show(row.version)))
+        .collect();
     if let Some(resume) = resume {
         lines.push(format!("resume {}", user(resume)));
     }
@@ -232,7 +256,11 @@ impl Runner for EngineRunner {
                         value.map_or("absent".to_owned(), |value| format!("`{}`", text(&value)))
                     ))
                 };
-                Ok(Self::positional(command).iter().map(show).collect::<Result<Vec<_>, _>>()?.join("\n"))
+                Ok(Self::positional(command)
+                    .iter()
+                    .map(show)
+                    .collect::<Result<Vec<_>, _>>()?
+                    .join("\n"))
             }
             "scan" => self.scan(command),
             "cursor" => {
@@ -245,13 +273,20 @@ impl Runner for EngineRunner {
             "page" => self.page(command),
             "flush" => self.fixture.engine().flush().map(|()| String::new()).map_err(Into::into),
             "stage" => self.stage(command),
-            "install" => self.stage.take().ok_or("nothing is staged")?.install().map(|()| String::new()).map_err(Into::into),
+            "install" => self
+                .stage
+                .take()
+                .ok_or("nothing is staged")?
+                .install()
+                .map(|()| String::new())
+                .map_err(Into::into),
             "unstage" => {
                 self.stage = None;
                 Ok(String::new())
             }
             "view" => {
-                self.views.insert(Self::positional(command)[0].clone(), self.fixture.engine().view());
+                self.views
+                    .insert(Self::positional(command)[0].clone(), self.fixture.engine().view());
                 Ok(String::new())
             }
             "unview" => {
@@ -261,7 +296,11 @@ impl Runner for EngineRunner {
             "look" => self.look(command),
             "compact" => {
                 let (from, to) = Self::bounds(command);
-                self.fixture.engine().compact(&from, &to).map(|()| String::new()).map_err(Into::into)
+                self.fixture
+                    .engine()
+                    .compact(&from, &to)
+                    .map(|()| String::new())
+                    .map_err(Into::into)
             }
             "crash" => {
                 self.stage = None;

@@ -1,5 +1,6 @@
-//! Runs scripts about the state machine and its sessions (`scripts/machine`, `scripts/sessions`). Every command that
-//! changes something is one log entry, encoded and decoded as on the way through a log.
+//! Runs scripts about the state machine and its sessions (`scripts/machine`, `scripts/sessions`).
+//! Every command that changes something is one log entry, encoded and decoded as on the way through
+//! a log.
 //!
 //! ```text
 //!   create [id=2] [start=a] [end=z] [clock=counter]      a replica; user keys, namespace `default`; id=1 is the system's
@@ -35,8 +36,9 @@ use kontiki_types::counter::{self, Increment};
 use kontiki_types::read::{Change, Changes, ReadData, Scan};
 use kontiki_types::reshape::Seal;
 use kontiki_types::{
-    CallError, ClockKind, Command, Condition, Descriptor, Effect, Epoch, KeyRange, NamespaceId, NodeId, Op, OpResult,
-    PartitionId, Read, Reject, ReplicaId, Reply, RequestId, SessionId, Version, Write, WriteReply, encoding, key,
+    CallError, ClockKind, Command, Condition, Descriptor, Effect, Epoch, KeyRange, NamespaceId,
+    NodeId, Op, OpResult, PartitionId, Read, Reject, ReplicaId, Reply, RequestId, SessionId,
+    Version, Write, WriteReply, encoding, key,
 };
 
 use super::engine_runner::show_page;
@@ -55,7 +57,8 @@ pub(crate) struct MachineRunner {
     wall_ms: u64,
     sessions: BTreeMap<String, SessionId>,
     next_index: u64,
-    /// The entries queued between the script commands `begin` and `apply`. `None` outside of such a block.
+    /// The entries queued between the script commands `begin` and `apply`. `None` outside of such a
+    /// block.
     batch: Option<Vec<Queued>>,
     packing: bool,
     echo: bool,
@@ -101,7 +104,8 @@ impl MachineRunner {
         if let Some(end) = args.take_key("end") {
             range.end = if end == "none" { Bytes::new() } else { internal(end) };
         }
-        let mut descriptor = Descriptor::new(PartitionId(id), range, &[NodeId(1), NodeId(2), NodeId(3)]);
+        let mut descriptor =
+            Descriptor::new(PartitionId(id), range, &[NodeId(1), NodeId(2), NodeId(3)]);
         if args.take_key("clock") == Some("counter") {
             descriptor.clock = ClockKind::Counter;
         }
@@ -134,21 +138,33 @@ impl MachineRunner {
     fn apply(&mut self, queued: &[Queued]) -> Output {
         let encoded: Vec<Option<Vec<u8>>> = queued
             .iter()
-            .map(|queued| if let Queued::Command(command) = queued { Some(encoding::encode(command)) } else { None })
+            .map(|queued| {
+                if let Queued::Command(command) = queued {
+                    Some(encoding::encode(command))
+                } else {
+                    None
+                }
+            })
             .collect();
 
-        let positions: Vec<String> = (self.next_index..).take(queued.len()).map(|index| format!("T1-{index}")).collect();
+        let positions: Vec<String> =
+            (self.next_index..).take(queued.len()).map(|index| format!("T1-{index}")).collect();
         let entries: Vec<Entry<'_>> = (self.next_index..)
             .zip(queued)
             .zip(encoded.iter().zip(&positions))
             .map(|((index, queued), (command, position))| Entry {
                 index,
                 position: position.as_bytes(),
-                membership: if let Queued::Member(name) = queued { Some(name.as_bytes()) } else { None },
+                membership: if let Queued::Member(name) = queued {
+                    Some(name.as_bytes())
+                } else {
+                    None
+                },
                 command: command.as_deref(),
             })
             .collect();
-        let Applied { replies, effects } = self.machine.as_mut().ok_or("create a replica first")?.apply(&entries)?;
+        let Applied { replies, effects } =
+            self.machine.as_mut().ok_or("create a replica first")?.apply(&entries)?;
         self.next_index += queued.len() as u64;
 
         let mut out = String::new();
@@ -161,12 +177,17 @@ impl MachineRunner {
         Ok(out + &show_effects(&effects))
     }
 
-    fn write<'a>(&self, args: impl IntoIterator<Item = &'a Argument>) -> Result<Write<Bytes>, Box<dyn Error>> {
+    fn write<'a>(
+        &self,
+        args: impl IntoIterator<Item = &'a Argument>,
+    ) -> Result<Write<Bytes>, Box<dyn Error>> {
         let epoch = self.machine()?.descriptor().epoch;
         let mut write = Write { epoch, request: None, conditions: vec![], ops: vec![] };
         let mut request: Option<RequestId> = None;
         for argument in args {
-            let Argument::KeyValue(name, value) = argument else { return Err(format!("what is {argument}?").into()) };
+            let Argument::KeyValue(name, value) = argument else {
+                return Err(format!("what is {argument}?").into());
+            };
             let (first, second) = value.split_once('/').unwrap_or((value, ""));
             let key = internal(first);
             let rest = Bytes::from(bytes(second));
@@ -177,32 +198,53 @@ impl MachineRunner {
                     request = Some(RequestId { session, sequence: 1, acknowledged_below: 1 });
                 }
                 "seq" => request.as_mut().ok_or("by= comes first")?.sequence = value.parse()?,
-                "ack" => request.as_mut().ok_or("by= comes first")?.acknowledged_below = value.parse()?,
+                "ack" => {
+                    request.as_mut().ok_or("by= comes first")?.acknowledged_below = value.parse()?
+                }
                 "bounds" => write.epoch = Epoch { bounds: value.parse()?, ..epoch },
                 "conf" => write.epoch = Epoch { conf: value.parse()?, ..epoch },
                 "put" => write.ops.push(Op::Put { key, value: rest }),
-                "system" => write.ops.push(Op::Put { key: key::internal(NamespaceId::SYSTEM, first.as_bytes()), value: rest }),
+                "system" => write.ops.push(Op::Put {
+                    key: key::internal(NamespaceId::SYSTEM, first.as_bytes()),
+                    value: rest,
+                }),
                 "raw" => write.ops.push(Op::Put { key: Bytes::from(bytes(first)), value: rest }),
                 "delete" => write.ops.push(Op::Delete { key }),
                 "add" => {
-                    let numbers = second.split('/').map(str::parse).collect::<Result<Vec<i64>, _>>()?;
+                    let numbers =
+                        second.split('/').map(str::parse).collect::<Result<Vec<i64>, _>>()?;
                     let mut increment = Box::new(Increment::by(numbers[0]));
                     increment.min = numbers.get(1).copied();
                     increment.max = numbers.get(2).copied();
                     write.ops.push(Op::Add { key, increment });
                 }
                 "range" => {
-                    let end = if second == "end" { self.machine()?.descriptor().range.end.clone() } else { internal(second) };
+                    let end = if second == "end" {
+                        self.machine()?.descriptor().range.end.clone()
+                    } else {
+                        internal(second)
+                    };
                     write.ops.push(Op::DeleteRange { start: key, end });
                 }
                 "exists" => write.conditions.push(Condition::Exists { key }),
                 "absent" => write.conditions.push(Condition::Absent { key }),
-                "version" => write.conditions.push(Condition::VersionIs { key, version: parse(second) }),
-                "above" => write.conditions.push(Condition::VersionAbove { key, version: parse(second) }),
-                "below" => write.conditions.push(Condition::VersionBelow { key, version: parse(second) }),
+                "version" => {
+                    write.conditions.push(Condition::VersionIs { key, version: parse(second) })
+                }
+                "above" => {
+                    write.conditions.push(Condition::VersionAbove { key, version: parse(second) })
+                }
+                "below" => {
+                    write.conditions.push(Condition::VersionBelow { key, version: parse(second) })
+                }
                 "unchanged" => {
-                    let (end, since) = second.split_once('/').ok_or("unchanged=START/END/VERSION")?;
-                    write.conditions.push(Condition::Unchanged { start: key, end: internal(end), since: parse(since) });
+                    let (end, since) =
+                        second.split_once('/').ok_or("unchanged=START/END/VERSION")?;
+                    write.conditions.push(Condition::Unchanged {
+                        start: key,
+                        end: internal(end),
+                        since: parse(since),
+                    });
                 }
                 "value" => write.conditions.push(Condition::ValueIs { key, value: rest }),
                 _ => return Err(format!("what is {name}?").into()),
@@ -250,7 +292,9 @@ impl MachineRunner {
         let mut out = String::new();
         for (user, row) in users.iter().zip(values) {
             match row {
-                Some(row) => writeln!(out, "{user}: {} of {}", text(&row.value), show(row.version))?,
+                Some(row) => {
+                    writeln!(out, "{user}: {} of {}", text(&row.value), show(row.version))?
+                }
                 None => writeln!(out, "{user}: absent")?,
             }
         }
@@ -268,7 +312,8 @@ impl MachineRunner {
         let own = self.machine()?.descriptor().range.clone();
         let start = args.next_pos().map_or(own.start, internal);
         let end = args.next_pos().map_or(own.end, internal);
-        let number = |text: Option<&str>, or: u32| text.map_or(or, |text| text.parse().expect("a number"));
+        let number =
+            |text: Option<&str>, or: u32| text.map_or(or, |text| text.parse().expect("a number"));
         let scan = Scan {
             range: KeyRange::new(start, end),
             reverse,
@@ -290,7 +335,9 @@ impl MachineRunner {
         let mut args = line.consume_args();
         let at = args.take_key("at").map(parse);
         let after = parse(args.take_key("after").ok_or("changes after=VERSION")?);
-        let mut number = |key: &str, or: u32| args.take_key(key).map_or(or, |text| text.parse().expect("a number"));
+        let mut number = |key: &str, or: u32| {
+            args.take_key(key).map_or(or, |text| text.parse().expect("a number"))
+        };
         let rows_max = number("rows", 100);
         let bytes_max = number("bytes", 10_000);
 
@@ -303,14 +350,22 @@ impl MachineRunner {
             Err(error) => return Ok(show_error(&error)),
             Ok(reply) => reply,
         };
-        let ReadData::Changes { changes, resume } = reply.data else { return Err("not changes".into()) };
+        let ReadData::Changes { changes, resume } = reply.data else {
+            return Err("not changes".into());
+        };
 
         let user = |key: &[u8]| text(key::split_internal(key).map_or(key, |(_, user)| user));
         let told = |change: &Change| match &change.value {
-            Some(value) => format!("{}={} of {}", user(&change.key), text(value), show(change.version)),
+            Some(value) => {
+                format!("{}={} of {}", user(&change.key), text(value), show(change.version))
+            }
             None => format!("{} removed by {}", user(&change.key), show(change.version)),
         };
-        let lines: Vec<String> = changes.iter().map(told).chain(resume.map(|key| format!("resume {}", user(&key)))).collect();
+        let lines: Vec<String> = changes
+            .iter()
+            .map(told)
+            .chain(resume.map(|key| format!("resume {}", user(&key))))
+            .collect();
         Ok(if lines.is_empty() { "nothing".to_owned() } else { lines.join("\n") })
     }
 
@@ -322,7 +377,9 @@ impl MachineRunner {
         let index = machine.applied_index();
         let clock = show(machine.reader().clock());
         let descriptor = show_descriptor(&machine.descriptor());
-        Ok(format!("{descriptor}: applied {index} at {position}, membership {membership}, clock {clock}"))
+        Ok(format!(
+            "{descriptor}: applied {index} at {position}, membership {membership}, clock {clock}"
+        ))
     }
 
     fn dump(&self) -> Output {
@@ -348,15 +405,23 @@ impl MachineRunner {
                 | schema::Key::Check { .. }
                 | schema::Key::History { .. }
                 | schema::Key::Timed { .. }
-                | schema::Key::Leased { .. } => writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?,
+                | schema::Key::Leased { .. } => {
+                    writeln!(out, "{} {}", hex::encode(cursor.key()), hex::encode(cursor.value()))?
+                }
                 schema::Key::Session { partition, session } => {
-                    let name = self.sessions.iter().find(|(_, id)| **id == session).map_or("?", |(name, _)| name);
+                    let name = self
+                        .sessions
+                        .iter()
+                        .find(|(_, id)| **id == session)
+                        .map_or("?", |(name, _)| name);
                     writeln!(out, "session {partition} {name}: {} bytes", cursor.value().len())?;
                 }
                 schema::Key::Data { key, version } => {
                     let (namespace, user) = key::split_internal(&key).ok_or("a namespace")?;
                     let value = match mvcc::kind(cursor.key(), cursor.value())? {
-                        mvcc::Kind::Put => format!("`{}`", text(&cursor.value()[mvcc::HEADER_BYTES..])),
+                        mvcc::Kind::Put => {
+                            format!("`{}`", text(&cursor.value()[mvcc::HEADER_BYTES..]))
+                        }
                         mvcc::Kind::Delete => "deleted".to_owned(),
                     };
                     writeln!(out, "{namespace} {} @{} {value}", text(user), show(version))?;
@@ -368,8 +433,8 @@ impl MachineRunner {
         Ok(out)
     }
 
-    /// Closes and reopens the state machine, optionally after a power failure. Without a power failure, the machine must come
-    /// back with exactly the sessions that it had.
+    /// Closes and reopens the state machine, optionally after a power failure. Without a power
+    /// failure, the machine must come back with exactly the sessions that it had.
     fn reopen(&mut self, crash: bool) -> Output {
         let before = self.machine.take().map(|machine| machine.sessions().clone());
         self.parked.clear();
@@ -380,7 +445,11 @@ impl MachineRunner {
         let Some(machine) = &self.machine else { return Ok("no replica".to_owned()) };
         self.next_index = machine.applied_index() + 1;
         if !crash {
-            assert_eq!(Some(machine.sessions()), before.as_ref(), "the sessions read back are those in memory");
+            assert_eq!(
+                Some(machine.sessions()),
+                before.as_ref(),
+                "the sessions read back are those in memory"
+            );
         }
         self.status()
     }
@@ -406,7 +475,8 @@ fn show_descriptor(descriptor: &Descriptor) -> String {
 
 fn show_range(range: &KeyRange) -> String {
     let user = |key: &[u8]| {
-        key::split_internal(key).map_or_else(|| text(key), |(namespace, user)| format!("{namespace}/{}", text(user)))
+        key::split_internal(key)
+            .map_or_else(|| text(key), |(namespace, user)| format!("{namespace}/{}", text(user)))
     };
     let end = if range.end.is_empty() { "none".to_owned() } else { user(&range.end) };
     format!("[{}, {end})", user(&range.start))
@@ -415,9 +485,13 @@ fn show_range(range: &KeyRange) -> String {
 fn show_effects(effects: &[Effect]) -> String {
     let show = |effect: &Effect| match effect {
         Effect::MapChanged => "effect: map changed\n".to_owned(),
-        Effect::DescriptorChanged(now) => format!("effect: descriptor is {}\n", show_descriptor(now)),
+        Effect::DescriptorChanged(now) => {
+            format!("effect: descriptor is {}\n", show_descriptor(now))
+        }
         Effect::Born(child) => format!("effect: born {}\n", child.id),
-        Effect::Absorbed(partition, replica) => format!("effect: absorbed {replica} of {partition}\n"),
+        Effect::Absorbed(partition, replica) => {
+            format!("effect: absorbed {replica} of {partition}\n")
+        }
         Effect::CheckBegun | Effect::CheckEnded => format!("effect: {effect:?}\n"),
     };
     effects.iter().map(show).collect()
@@ -431,8 +505,13 @@ fn show_reply(reply: &Reply) -> String {
         Reply::Descriptor(descriptor) => format!("now {}", show_descriptor(descriptor)),
         Reply::Rejected(reject) => show_reject(reject),
         Reply::Steps(replies) => replies.iter().map(txn::show_step).collect::<Vec<_>>().join("\n"),
-        Reply::Split(halves) => format!("now {}, {}", show_descriptor(&halves[0]), show_descriptor(&halves[1])),
-        Reply::Sealed(seal) => format!("sealed at entry {} into {} epoch {}", seal.index, seal.into.partition, seal.into.epoch),
+        Reply::Split(halves) => {
+            format!("now {}, {}", show_descriptor(&halves[0]), show_descriptor(&halves[1]))
+        }
+        Reply::Sealed(seal) => format!(
+            "sealed at entry {} into {} epoch {}",
+            seal.index, seal.into.partition, seal.into.epoch
+        ),
         Reply::CheckBegun(index) => format!("check begun at entry {index}"),
         Reply::None => "none".to_owned(),
         Reply::Horizon(version) => format!("horizon {}", show(*version)),
@@ -447,7 +526,9 @@ fn show_outcome(outcome: &Result<WriteReply, Reject>) -> String {
                 OpResult::Put => "put".to_owned(),
                 OpResult::Deleted { existed } => format!("deleted existed={existed}"),
                 OpResult::DeletedRange { count, resume: None } => format!("deleted {count}"),
-                OpResult::DeletedRange { count, resume: Some(key) } => format!("deleted {count} resume {}", text(&key[4..])),
+                OpResult::DeletedRange { count, resume: Some(key) } => {
+                    format!("deleted {count} resume {}", text(&key[4..]))
+                }
             });
             format!("{}: {}", show(reply.version), results.collect::<Vec<_>>().join(", "))
         }
@@ -463,11 +544,21 @@ fn show_reject(reject: &Reject) -> String {
             let now = version.map_or("absent".to_owned(), show);
             format!("rejected: condition {index} on {} failed, it is {now}", text(&key[4..]))
         }
-        Reject::SessionExpired { sequence, .. } => format!("rejected: request {sequence}: session expired"),
-        Reject::SessionConflict { sequence, .. } => format!("rejected: request {sequence}: session conflict"),
-        Reject::StaleEpoch { descriptors, .. } => format!("rejected: stale epoch, now {}", show_descriptor(&descriptors[0])),
-        Reject::VersionInFuture { version, newest } => format!("rejected: {} is beyond {}", show(*version), show(*newest)),
-        Reject::VersionTooOld { version, oldest } => format!("rejected: {} is older than {}", show(*version), show(*oldest)),
+        Reject::SessionExpired { sequence, .. } => {
+            format!("rejected: request {sequence}: session expired")
+        }
+        Reject::SessionConflict { sequence, .. } => {
+            format!("rejected: request {sequence}: session conflict")
+        }
+        Reject::StaleEpoch { descriptors, .. } => {
+            format!("rejected: stale epoch, now {}", show_descriptor(&descriptors[0]))
+        }
+        Reject::VersionInFuture { version, newest } => {
+            format!("rejected: {} is beyond {}", show(*version), show(*newest))
+        }
+        Reject::VersionTooOld { version, oldest } => {
+            format!("rejected: {} is older than {}", show(*version), show(*oldest))
+        }
         other => format!("rejected: {other}"),
     }
 }
@@ -500,7 +591,10 @@ impl Runner for MachineRunner {
                 Ok(String::new())
             }
             "write" => {
-                let command = Command::Writes { stamp_ms: self.wall_ms, writes: vec![self.write(&line.args)?] };
+                let command = Command::Writes {
+                    stamp_ms: self.wall_ms,
+                    writes: vec![self.write(&line.args)?],
+                };
                 self.push(Queued::Command(command))
             }
             "prepare" | "commit" | "abort" | "resolve" | "forget" => self.step(line),
@@ -530,7 +624,9 @@ impl Runner for MachineRunner {
                 let to = parse(&first().ok_or("horizon VERSION")?);
                 self.push(Queued::Command(Command::AdvanceHorizon { to }))
             }
-            "compact" => self.fixture.engine().compact(b"", b"").map(|()| String::new()).map_err(Into::into),
+            "compact" => {
+                self.fixture.engine().compact(b"", b"").map(|()| String::new()).map_err(Into::into)
+            }
             "describe" => {
                 let command = self.describe(line)?;
                 self.push(Queued::Command(command))

@@ -1,4 +1,5 @@
-//! Shared code of the storage tests: both engines behind one handle that can simulate a power failure.
+//! Shared code of the storage tests: both engines behind one handle that can simulate a power
+//! failure.
 
 pub(crate) mod engine_runner;
 pub(crate) mod machine_runner;
@@ -46,7 +47,8 @@ impl EngineFixture {
         }
     }
 
-    /// Simulates a power failure that loses all unflushed writes. All other handles on the engine must have been dropped.
+    /// Simulates a power failure that loses all unflushed writes. All other handles on the engine
+    /// must have been dropped.
     pub(crate) fn crash(&mut self) {
         match self {
             Self::Memory(engine) => {
@@ -54,7 +56,11 @@ impl EngineFixture {
             }
             Self::Rocks { dir, engine } => {
                 let old = engine.take().expect("open");
-                assert_eq!(Arc::strong_count(&old), 1, "the engine is still held, so it would not close");
+                assert_eq!(
+                    Arc::strong_count(&old),
+                    1,
+                    "the engine is still held, so it would not close"
+                );
                 drop(old);
                 *engine = Some(open(dir.path()));
             }
@@ -73,7 +79,11 @@ pub(crate) fn open(path: &Path) -> Arc<RocksEngine> {
 
 /// Formats a version as scripts write it: `ms.counter`, or a plain number below 65536.
 pub(crate) fn show(version: Version) -> String {
-    if version.0 < 1 << 16 { version.0.to_string() } else { format!("{}.{}", version.ms(), version.0 & 0xffff) }
+    if version.0 < 1 << 16 {
+        version.0.to_string()
+    } else {
+        format!("{}.{}", version.ms(), version.0 & 0xffff)
+    }
 }
 
 /// Parses a version as `show` formats it. `max` means the newest.
@@ -82,7 +92,9 @@ pub(crate) fn parse(text: &str) -> Version {
         return Version::MAX;
     }
     match text.split_once('.') {
-        Some((ms, counter)) => Version((ms.parse::<u64>().expect("ms") << 16) + counter.parse::<u64>().expect("counter")),
+        Some((ms, counter)) => Version(
+            (ms.parse::<u64>().expect("ms") << 16) + counter.parse::<u64>().expect("counter"),
+        ),
         None => Version(text.parse().expect("a version")),
     }
 }
@@ -104,8 +116,8 @@ pub(crate) fn bytes(text: &str) -> Vec<u8> {
     out
 }
 
-/// Returns whether a block's commands are echoed in its output. With several commands, the echo shows which output belongs
-/// to which.
+/// Returns whether a block's commands are echoed in its output. With several commands, the echo
+/// shows which output belongs to which.
 pub(crate) fn echo(block: &goldenscript::Block) -> bool {
     block.commands.len() > 1
 }

@@ -1,5 +1,5 @@
-//! Tests of transactions that lock a lease while they attach keys to it in other partitions, of purging a namespace, and of
-//! reused lease ids.
+//! Tests of transactions that lock a lease while they attach keys to it in other partitions, of
+//! purging a namespace, and of reused lease ids.
 
 use bytes::Bytes;
 use kontiki_storage::schema::Key;
@@ -7,7 +7,8 @@ use kontiki_types::lease::{EndStep, LeaseId, LeaseRef, Life};
 use kontiki_types::reshape::{Reshape, ReshapeStep};
 use kontiki_types::txn::{Commit, Part, Step, StepReply, TxnId, TxnStep, Vote};
 use kontiki_types::{
-    Command, Epoch, KeyRange, Level, NamespaceId, Op, PartitionId, Reject, Reply, SessionId, Version, Write, encoding, key,
+    Command, Epoch, KeyRange, Level, NamespaceId, Op, PartitionId, Reject, Reply, SessionId,
+    Version, Write, encoding, key,
 };
 
 use crate::common::model::descriptor;
@@ -20,13 +21,23 @@ pub(super) fn internal(user: &str) -> Bytes {
 }
 
 pub(super) fn txn(sequence: u64) -> TxnId {
-    TxnId { session: SessionId { partition: PartitionId(2), opened: Version(3) }, sequence, fingerprint: 0, attempt: 0 }
+    TxnId {
+        session: SessionId { partition: PartitionId(2), opened: Version(3) },
+        sequence,
+        fingerprint: 0,
+        attempt: 0,
+    }
 }
 
 /// Applies a step at a lease clock timestamp, in the lease's home partition.
-pub(super) fn apply(node: &mut Node, led_ms: u64, step: impl FnOnce(Epoch) -> Step<Bytes>) -> StepReply {
+pub(super) fn apply(
+    node: &mut Node,
+    led_ms: u64,
+    step: impl FnOnce(Epoch) -> Step<Bytes>,
+) -> StepReply {
     let home = node.holder(&internal("x")).descriptor();
-    let command = Command::Led { led_ms, stamp_ms: 0, after: Version::ZERO, steps: vec![step(home.epoch)] };
+    let command =
+        Command::Led { led_ms, stamp_ms: 0, after: Version::ZERO, steps: vec![step(home.epoch)] };
     let Reply::Steps(mut replies) = node.apply(home.id, command) else { panic!("replies") };
     replies.remove(0)
 }
@@ -37,7 +48,12 @@ pub(super) fn write(ops: Vec<Op<Bytes>>) -> impl FnOnce(Epoch) -> Step<Bytes> {
 
 fn take(sequence: u64) -> impl FnOnce(Epoch) -> Step<Bytes> {
     let leases = [[(LEASE, internal("x"))].into(), [].into()];
-    let step = TxnStep::PrepareBranches { txn: txn(sequence), anchor: internal("c"), part: Part::default(), leases };
+    let step = TxnStep::PrepareBranches {
+        txn: txn(sequence),
+        anchor: internal("c"),
+        part: Part::default(),
+        leases,
+    };
     |epoch| Step::Txn(epoch, Box::new(step))
 }
 
@@ -63,17 +79,22 @@ fn a_transaction_keeps_its_lease_through_a_split_and_a_restart_but_none_takes_on
     node.reopen(node.holder(&internal("x")).descriptor().id);
     assert!(node.holder(&internal("c")).reader().locks().is_empty());
 
-    assert_eq!(apply(&mut node, 20, write(vec![Op::End { lease: LEASE, at: internal("x") }])), StepReply::Locked(txn(1)));
+    assert_eq!(
+        apply(&mut node, 20, write(vec![Op::End { lease: LEASE, at: internal("x") }])),
+        StepReply::Locked(txn(1))
+    );
     let expire = ends(EndStep::Expire { leases: vec![LEASE], keys: vec![] });
     assert_eq!(apply(&mut node, 1000, expire), StepReply::Ended { leases: 0, keys: 0 });
     assert_eq!(apply(&mut node, 1000, take(2)), StepReply::Locked(txn(1)));
     apply(&mut node, 1000, release(1));
 
-    let StepReply::VotedInPart(voted) = apply(&mut node, 1000, take(2)) else { panic!("the lease is over") };
+    let StepReply::VotedInPart(voted) = apply(&mut node, 1000, take(2)) else {
+        panic!("the lease is over")
+    };
     assert_eq!(voted.1, [Some(Reject::lease_ended(internal("x"))), None]);
     assert_eq!(node.holder(&internal("x")).reader().ends().lock().lease_count(), 0);
-    // The stored vote lacks the rejection, so the partition cannot return that vote when a second coordinator repeats the
-    // prepare.
+    // The stored vote lacks the rejection, so the partition cannot return that vote when a second
+    // coordinator repeats the prepare.
     assert_eq!(apply(&mut node, 1000, take(2)), StepReply::Locked(txn(2)));
     node.check_follower();
 }
@@ -81,8 +102,20 @@ fn a_transaction_keeps_its_lease_through_a_split_and_a_restart_but_none_takes_on
 #[test]
 fn a_purge_drops_only_what_lies_in_its_range() {
     let mut node = with_a_lease();
-    let timed = |user| Op::PutFor { key: internal(user), value: Bytes::new(), life: Box::new(Life::Ms(5000)) };
-    apply(&mut node, 0, write(vec![timed("b"), timed("w"), Op::Grant { lease: LeaseId(8), at: internal("b"), ttl_ms: 1000 }]));
+    let timed = |user| Op::PutFor {
+        key: internal(user),
+        value: Bytes::new(),
+        life: Box::new(Life::Ms(5000)),
+    };
+    apply(
+        &mut node,
+        0,
+        write(vec![
+            timed("b"),
+            timed("w"),
+            Op::Grant { lease: LeaseId(8), at: internal("b"), ttl_ms: 1000 },
+        ]),
+    );
     let range = KeyRange::new(internal("m"), internal("z"));
     let keys = vec![internal("b"), internal("w")];
     let purge = ends(EndStep::Purge { range, leases: vec![LEASE, LeaseId(8)], keys });
@@ -99,16 +132,35 @@ fn a_purge_drops_only_what_lies_in_its_range() {
 fn the_steps_of_level_10_keep_their_bytes() {
     let anchor = Bytes::from("a");
     let leases = [[(LEASE, Bytes::from("h"))].into(), [].into()];
-    let prepare = TxnStep::PrepareBranches { txn: txn(1), anchor: anchor.clone(), part: Part::default(), leases };
+    let prepare = TxnStep::PrepareBranches {
+        txn: txn(1),
+        anchor: anchor.clone(),
+        part: Part::default(),
+        leases,
+    };
+    let commit = Commit {
+        txn: txn(1),
+        acknowledged_below: 0,
+        anchor,
+        part: Part::default(),
+        others: vec![],
+        vote: Vote::default(),
+    };
     let commit =
-        Commit { txn: txn(1), acknowledged_below: 0, anchor, part: Part::default(), others: vec![], vote: Vote::default() };
-    let commit = TxnStep::CommitBranches { commit, leases: Default::default(), refusals: Box::default() };
-    let purge = EndStep::Purge { range: KeyRange::all(), leases: vec![LEASE], keys: vec![Bytes::from("k")] };
+        TxnStep::CommitBranches { commit, leases: Default::default(), refusals: Box::default() };
+    let purge = EndStep::Purge {
+        range: KeyRange::all(),
+        leases: vec![LEASE],
+        keys: vec![Bytes::from("k")],
+    };
     let golden = [
         (encoding::encode(&prepare), "01 05 0203010000 0161 00000000 01070168 00"),
         (encoding::encode(&commit), "01 06 0203010000 00 0161 00000000 00 00000000 0000 0000"),
         (encoding::encode(&purge), "01 04 0000 0107 01016b"),
-        (encoding::encode(&ReshapeStep::CompareTime { applied_index: 4, led_ms: 9 }), "01 05 04 09"),
+        (
+            encoding::encode(&ReshapeStep::CompareTime { applied_index: 4, led_ms: 9 }),
+            "01 05 04 09",
+        ),
     ];
     for (bytes, expected) in golden {
         assert_eq!(hex::encode(bytes), expected.replace(' ', ""));
@@ -144,7 +196,8 @@ fn a_lease_knows_the_keys_of_its_predecessor_after_a_merge_a_restart_and_a_snaps
     let [left, right] = ["c", "x"].map(|user| node.holder(&internal(user)).descriptor());
     let seal = node.seal(&left, &right).expect("sealed");
     node.reshape(left.id, Reshape::Absorb { right: right.id, seal });
-    let changes: [&dyn Fn(&mut Node); 3] = [&|_| {}, &|node| node.reopen(left.id), &|node| node.move_by_snapshots()];
+    let changes: [&dyn Fn(&mut Node); 3] =
+        [&|_| {}, &|node| node.reopen(left.id), &|node| node.move_by_snapshots()];
     for change in changes {
         change(&mut node);
         let ends = table(&node);
@@ -164,16 +217,24 @@ fn the_steps_and_records_of_level_11_keep_their_bytes() {
     let mut node = Node::new(&[descriptor()]);
     let partition = descriptor().id;
     let grant = |lease| write(vec![Op::Grant { lease, at: internal("x"), ttl_ms: 200 }]);
-    let record = |node: &Node, key: Key<&[u8]>| node.record(&key.encode()).expect("is stored").to_vec();
+    let record =
+        |node: &Node, key: Key<&[u8]>| node.record(&key.encode()).expect("is stored").to_vec();
     apply(&mut node, 5, grant(LEASE));
     let untracked = record(&node, Key::Led { partition });
     apply(&mut node, 5, ends(EndStep::TrackGrants));
     assert_eq!(written_at(apply(&mut node, 5, grant(LeaseId(8)))), Version(2));
 
     let anchor = Bytes::from("a");
-    let prepare = TxnStep::PreparePage { txn: txn(1), anchor: anchor.clone(), part: Part::default() };
-    let commit =
-        Commit { txn: txn(1), acknowledged_below: 0, anchor, part: Part::default(), others: vec![], vote: Vote::default() };
+    let prepare =
+        TxnStep::PreparePage { txn: txn(1), anchor: anchor.clone(), part: Part::default() };
+    let commit = Commit {
+        txn: txn(1),
+        acknowledged_below: 0,
+        anchor,
+        part: Part::default(),
+        others: vec![],
+        vote: Vote::default(),
+    };
     let commit = TxnStep::CommitPage(commit);
     let superseded = EndStep::Superseded { leases: vec![(LEASE, Version(4))] };
     let golden = [
@@ -185,14 +246,23 @@ fn the_steps_and_records_of_level_11_keep_their_bytes() {
         (encoding::encode(&commit), "01 08 0203010000 00 0161 00000000 00 00000000"),
         (encoding::encode(&EndStep::TrackGrants), "01 05"),
         (encoding::encode(&superseded), "01 06 010704"),
-        (encoding::encode(&ReshapeStep::GrantVersions { leases: vec![(LEASE, Bytes::from("h"))] }), "01 06 01070168"),
+        (
+            encoding::encode(&ReshapeStep::GrantVersions {
+                leases: vec![(LEASE, Bytes::from("h"))],
+            }),
+            "01 06 01070168",
+        ),
         (encoding::encode(&StepReply::GrantVersions(vec![Version(4)])), "01 0a 0104"),
     ];
     for (bytes, expected) in golden {
         assert_eq!(hex::encode(bytes), expected.replace(' ', ""));
     }
     let in_txn = |step| Step::<Bytes>::Txn(Epoch::default(), Box::new(step));
-    let steps =
-        [in_txn(prepare), in_txn(commit), ends(EndStep::TrackGrants)(Epoch::default()), ends(superseded)(Epoch::default())];
+    let steps = [
+        in_txn(prepare),
+        in_txn(commit),
+        ends(EndStep::TrackGrants)(Epoch::default()),
+        ends(superseded)(Epoch::default()),
+    ];
     assert_eq!(steps.map(|step| step.level()), [Level::OLDEST; 4]);
 }

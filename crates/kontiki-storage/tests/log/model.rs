@@ -1,4 +1,5 @@
-//! A model of a Raft log's contents, without segments, frames or indexes, and a generator of random records to test with.
+//! A model of a Raft log's contents, without segments, frames or indexes, and a generator of random
+//! records to test with.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,16 +73,27 @@ impl Model {
     /// Panics unless the reader returns exactly the entries of the model.
     pub(crate) fn check_entries(&self, reader: &LogReader, context: &str) {
         for (id, group) in &self.groups {
-            let found = reader.read(*id, 0..u64::MAX, usize::MAX).unwrap_or_else(|fault| panic!("{context}: {fault}"));
-            let expected: Vec<_> = group.entries.iter().map(|(index, value)| (*index, value.clone())).collect();
-            assert!(found == expected, "{context}: entries of {id}: {found:?}\nexpected {expected:?}");
-            assert_eq!(reader.last_index(*id), group.summary().last_index, "{context}: last index of {id}");
+            let found = reader
+                .read(*id, 0..u64::MAX, usize::MAX)
+                .unwrap_or_else(|fault| panic!("{context}: {fault}"));
+            let expected: Vec<_> =
+                group.entries.iter().map(|(index, value)| (*index, value.clone())).collect();
+            assert!(
+                found == expected,
+                "{context}: entries of {id}: {found:?}\nexpected {expected:?}"
+            );
+            assert_eq!(
+                reader.last_index(*id),
+                group.summary().last_index,
+                "{context}: last index of {id}"
+            );
         }
     }
 
     /// Returns whether the log has recovered exactly the model's state.
     pub(crate) fn equals(&self, reader: &LogReader, recovered: &Recovered) -> bool {
-        let expected: BTreeMap<_, _> = self.groups.iter().map(|(id, group)| (*id, group.summary())).collect();
+        let expected: BTreeMap<_, _> =
+            self.groups.iter().map(|(id, group)| (*id, group.summary())).collect();
         expected == recovered.groups
             && self.groups.iter().all(|(id, group)| {
                 let found = reader.read(*id, 0..u64::MAX, usize::MAX).unwrap_or_default();
@@ -129,11 +141,18 @@ impl Random {
         match self.below(100) {
             0..60 => {
                 let large = if self.below(20) == 0 { 1500 } else { 120 };
-                let entry =
-                    |index, random: &mut Self| Record::Entry { group, index, head: random.bytes(9), body: random.bytes(large) };
+                let entry = |index, random: &mut Self| Record::Entry {
+                    group,
+                    index,
+                    head: random.bytes(9),
+                    body: random.bytes(large),
+                };
                 (next..=next + self.below(3)).map(|index| entry(index, self)).collect()
             }
-            60..66 => vec![Record::Truncate { group, from: near(first + self.below(next - first.min(next) + 1), self) }],
+            60..66 => vec![Record::Truncate {
+                group,
+                from: near(first + self.below(next - first.min(next) + 1), self),
+            }],
             66..82 => {
                 let low = if self.below(4) == 0 { first.saturating_sub(4) } else { first };
                 let upto = near(low + self.below(next - low.min(next) + 1), self);

@@ -1,5 +1,6 @@
-//! Tests of several interrupted recoveries in a row. All frames here have the same length, so stale frames after the end of
-//! a log line up as if they belonged to it, and only the checksums can tell the difference.
+//! Tests of several interrupted recoveries in a row. All frames here have the same length, so stale
+//! frames after the end of a log line up as if they belonged to it, and only the checksums can tell
+//! the difference.
 
 use bytes::Bytes;
 use kontiki_storage::disk::{Disk, SimulatedDisk};
@@ -31,7 +32,8 @@ enum Cut {
     Torn,
 }
 
-/// A log that goes through several restarts, and the number of records written to it. All records are distinct.
+/// A log that goes through several restarts, and the number of records written to it. All records
+/// are distinct.
 struct Lives {
     run: Run,
     kind: Kind,
@@ -41,7 +43,8 @@ struct Lives {
 impl Lives {
     fn new(seed: u64, kind: Kind) -> Self {
         let mut run = Run::new(seed);
-        run.options = LogOptions { segment_bytes: 2048, spare_segments: 2, ..LogOptions::default() };
+        run.options =
+            LogOptions { segment_bytes: 2048, spare_segments: 2, ..LogOptions::default() };
         Self { run, kind, written: 0 }
     }
 
@@ -52,7 +55,13 @@ impl Lives {
             let record = match self.kind {
                 Kind::Votes => Record::Vote { group: GROUP, vote: bytes },
                 Kind::Entries => {
-                    let next = self.run.newest().groups.get(&GROUP).and_then(|group| group.next).unwrap_or(1);
+                    let next = self
+                        .run
+                        .newest()
+                        .groups
+                        .get(&GROUP)
+                        .and_then(|group| group.next)
+                        .unwrap_or(1);
                     Record::Entry { group: GROUP, index: next, head: bytes.clone(), body: bytes }
                 }
             };
@@ -60,8 +69,8 @@ impl Lives {
         }
     }
 
-    /// Simulates one process until it is killed. It writes `synced` durable records, and `unsynced` more that reach only the page
-    /// cache.
+    /// Simulates one process until it is killed. It writes `synced` durable records, and `unsynced`
+    /// more that reach only the page cache.
     fn live(&mut self, synced: u64, unsynced: u64, context: &str) {
         let mut log = self.run.reopen(context);
         log.prepare_spare().expect("a spare");
@@ -74,7 +83,8 @@ impl Lives {
         self.run.disk.restart();
     }
 
-    /// Runs a recovery that loses power at disk call `at`. Returns whether the recovery completed before that call.
+    /// Runs a recovery that loses power at disk call `at`. Returns whether the recovery completed
+    /// before that call.
     fn start_cut(&mut self, at: u64, cut: Cut, context: &str) -> bool {
         self.run.disk.cut_power_after(at);
         let opened = open(&self.run.disk, &self.run.options);
@@ -89,7 +99,8 @@ impl Lives {
         complete
     }
 
-    /// Checks that a record written now survives the next power failure, and that no dropped record reappears.
+    /// Checks that a record written now survives the next power failure, and that no dropped record
+    /// reappears.
     fn go_on(&mut self, context: &str) {
         let mut log = self.run.reopen(context);
         self.write(&mut log, 1);
@@ -100,11 +111,14 @@ impl Lives {
     }
 }
 
-/// Runs two recoveries after the process is killed, and interrupts each at every possible disk call.
+/// Runs two recoveries after the process is killed, and interrupts each at every possible disk
+/// call.
 #[test]
 fn what_interrupted_starts_have_written_never_comes_back() {
     let mut interrupted = 0;
-    for (kind, cut) in KINDS.into_iter().flat_map(|kind| [Cut::Clean, Cut::Torn].map(|cut| (kind, cut))) {
+    for (kind, cut) in
+        KINDS.into_iter().flat_map(|kind| [Cut::Clean, Cut::Torn].map(|cut| (kind, cut)))
+    {
         for (first, second) in (0..CALLS * CALLS).map(|cuts| (cuts / CALLS, cuts % CALLS)) {
             let context = format!("{kind:?}, {cut:?}, starts cut at calls {first} and {second}");
             let mut lives = Lives::new(first * 100 + second, kind);
@@ -136,16 +150,16 @@ fn no_record_comes_back_in_many_lives() {
     }
 }
 
-/// An older Kontiki version may have written a log over the frames of an interrupted recovery, under the same segment id. Such a
-/// log opens, and holds what was written last.
+/// An older Kontiki version may have written a log over the frames of an interrupted recovery,
+/// under the same segment id. Such a log opens, and holds what was written last.
 #[test]
 fn frames_of_an_earlier_attempt_behind_the_end_are_left_out() {
     for kind in KINDS {
         let context = format!("{kind:?}");
         let mut lives = Lives::new(1, kind);
         lives.live(1, 4, &context);
-        // Run a recovery on a copy of the disk. This builds the segment with all five records that an interrupted recovery would
-        // have left behind.
+        // Run a recovery on a copy of the disk. This builds the segment with all five records that
+        // an interrupted recovery would have left behind.
         let abandoned = lives.run.disk.copy();
         drop(open(&abandoned, &lives.run.options).expect("opens"));
         // The next recovery finds one record, and uses the same segment id.
@@ -179,7 +193,8 @@ fn lay_behind(disk: &SimulatedDisk, other: &SimulatedDisk, name: &str) {
     };
     let (file, bytes) = read(disk);
     let (_, behind) = read(other);
-    let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(8));
+    let end =
+        bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| (last + 1).next_multiple_of(8));
     assert!(behind[end..].iter().any(|byte| *byte != 0), "there is something behind the end");
     file.write_at(end as u64, &behind[end..]).and_then(|()| file.sync_data()).expect("writes");
 }

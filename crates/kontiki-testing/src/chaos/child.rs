@@ -1,7 +1,8 @@
 //! Gives each run a process of its own, by starting the test's program again with only this test.
 //!
-//! Libraries such as tokio derive their random numbers from process-wide counters, and a service may have statics. Only a fresh
-//! process makes a run independent of earlier runs and of other tests, so that it can be shrunk and replayed.
+//! Libraries such as tokio derive their random numbers from process-wide counters, and a service
+//! may have statics. Only a fresh process makes a run independent of earlier runs and of other
+//! tests, so that it can be shrunk and replayed.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -37,12 +38,14 @@ static HAS_PROGRESSED: AtomicBool = AtomicBool::new(false);
 /// What a child is to do.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Assignment {
-    /// The results of the chaos tests that the test function has run before this one. The child returns them without running them.
+    /// The results of the chaos tests that the test function has run before this one. The child
+    /// returns them without running them.
     pub(super) earlier: Vec<Result<Summary, Report>>,
     pub(super) trial: Trial,
 }
 
-/// Runs a trial in a child. `test` is the name of the test function, or `None` outside a test harness.
+/// Runs a trial in a child. `test` is the name of the test function, or `None` outside a test
+/// harness.
 pub(super) fn run(test: Option<&str>, assignment: &Assignment) -> Result<Trace, Box<dyn Error>> {
     let mut command = Command::new(std::env::current_exe()?);
     match test {
@@ -50,7 +53,8 @@ pub(super) fn run(test: Option<&str>, assignment: &Assignment) -> Result<Trace, 
         None => command.args(std::env::args_os().skip(1)),
     };
     command.env(CHILD_VARIABLE, "1").env("RUST_BACKTRACE", "0");
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
 
     let mut input = child.stdin.take().ok_or("the process has no standard input")?;
     let output = std::thread::scope(|scope| {
@@ -64,9 +68,15 @@ pub(super) fn run(test: Option<&str>, assignment: &Assignment) -> Result<Trace, 
         return Ok(encoding::decode_answer(&output.stdout[at + MARKER.len()..])?);
     }
     if output.status.success() {
-        return Err("its process did not reach the chaos test; call `verify` on the thread of the test function".into());
+        return Err(
+            "its process did not reach the chaos test; call `verify` on the thread of the test \
+             function"
+                .into(),
+        );
     }
-    let errors = String::from_utf8_lossy(&output.stderr[output.stderr.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
+    let errors = String::from_utf8_lossy(
+        &output.stderr[output.stderr.len().saturating_sub(OUTPUT_BYTES_MAX)..],
+    );
     Err(format!("its process ended with {}\n{}", output.status, errors.trim()).into())
 }
 
@@ -75,8 +85,11 @@ pub(super) fn assignment() -> Option<&'static Assignment> {
     static ASSIGNMENT: LazyLock<Option<Assignment>> = LazyLock::new(|| {
         std::env::var_os(CHILD_VARIABLE)?;
         let mut bytes = Vec::new();
-        let assignment = io::stdin().read_to_end(&mut bytes).ok().and_then(|_| encoding::decode(&bytes).ok());
-        assignment.or_else(|| fail(&format!("{CHILD_VARIABLE} is set, but the standard input holds no assignment")))
+        let assignment =
+            io::stdin().read_to_end(&mut bytes).ok().and_then(|_| encoding::decode(&bytes).ok());
+        assignment.or_else(|| {
+            fail(&format!("{CHILD_VARIABLE} is set, but the standard input holds no assignment"))
+        })
     });
     ASSIGNMENT.as_ref()
 }
@@ -87,7 +100,10 @@ pub(super) fn serve(simulate: impl FnOnce() -> Trace) -> ! {
         loop {
             std::thread::sleep(STUCK_AFTER);
             if !HAS_PROGRESSED.swap(false, Relaxed) {
-                fail(&format!("simulated time has stood still for {STUCK_AFTER:?}: some code blocks, or loops without sleeping"));
+                fail(&format!(
+                    "simulated time has stood still for {STUCK_AFTER:?}: some code blocks, or \
+                     loops without sleeping"
+                ));
             }
         }
     });

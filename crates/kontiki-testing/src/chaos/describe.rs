@@ -1,6 +1,7 @@
 //! Turns the requests and replies of the service's client into events: ``put `likes` = "7" → @VERSION``.
 //!
-//! **Invariant:** keys and values are shortened and escaped, so they cannot control a terminal or forge a line.
+//! **Invariant:** keys and values are shortened and escaped, so they cannot control a terminal or
+//! forge a line.
 
 use std::fmt::Write as _;
 
@@ -9,7 +10,8 @@ use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::watch::{self, Subscription};
 use kontiki_types::{
-    Bytes, CallError, Condition, KeyRange, NamespaceId, Op, OpResult, Read, ReadReply, Reject, Row, Version, WriteReply, key,
+    Bytes, CallError, Condition, KeyRange, NamespaceId, Op, OpResult, Read, ReadReply, Reject, Row,
+    Version, WriteReply, key,
 };
 
 use super::plan::LOCK_INFIX;
@@ -27,7 +29,8 @@ const ROWS_MAX: usize = 32;
 pub(super) trait Request: Send + 'static {
     type Reply: Send + 'static;
 
-    /// Describes an attempt. Its outcome is `None` if the caller stopped waiting. Returns `None` if it certainly had no effect.
+    /// Describes an attempt. Its outcome is `None` if the caller stopped waiting. Returns `None` if
+    /// it certainly had no effect.
     fn event(&self, outcome: Option<&Result<Self::Reply, CallError>>) -> Option<Event>;
 }
 
@@ -36,9 +39,15 @@ impl Request for Read {
 
     fn event(&self, outcome: Option<&Result<ReadReply, CallError>>) -> Option<Event> {
         let reply = outcome?.as_ref().ok()?;
-        let staleness = if reply.age_ms > 0 { format!(", up to {} ms stale", reply.age_ms) } else { String::new() };
+        let staleness = if reply.age_ms > 0 {
+            format!(", up to {} ms stale", reply.age_ms)
+        } else {
+            String::new()
+        };
         match (self, &reply.data) {
-            (Self::Get { keys }, ReadData::Values(rows)) => Some(get(keys, rows, reply.clock, &staleness)),
+            (Self::Get { keys }, ReadData::Values(rows)) => {
+                Some(get(keys, rows, reply.clock, &staleness))
+            }
             (Self::Scan(asked), ReadData::Page { rows, .. }) => Some(scan(asked, rows, &staleness)),
             _ => None,
         }
@@ -59,12 +68,24 @@ fn get(keys: &[Bytes], rows: &[Option<Row>], clock: Version, staleness: &str) ->
 
 fn scan(asked: &Scan, rows: &[Row], staleness: &str) -> Event {
     let items = list(rows, |row| {
-        let value = if asked.keys_only { String::new() } else { format!(" = {}", value_of(&row.key, &row.value)) };
+        let value = if asked.keys_only {
+            String::new()
+        } else {
+            format!(" = {}", value_of(&row.key, &row.value))
+        };
         format!("{}{value} @{}", name(&row.key), row.version)
     });
 
-    let text = format!("scan {} → {}{staleness}", range(&asked.range), if rows.is_empty() { "no rows" } else { &items });
-    let keys = rows.iter().take(ROWS_MAX).map(|row| (Bytes::copy_from_slice(&row.key), Access::Read(row.version))).collect();
+    let text = format!(
+        "scan {} → {}{staleness}",
+        range(&asked.range),
+        if rows.is_empty() { "no rows" } else { &items }
+    );
+    let keys = rows
+        .iter()
+        .take(ROWS_MAX)
+        .map(|row| (Bytes::copy_from_slice(&row.key), Access::Read(row.version)))
+        .collect();
     Event { keys, ranges: vec![asked.range.clone()], ..Event::new(Kind::Read, &text) }
 }
 
@@ -73,11 +94,19 @@ impl Request for Txn {
 
     fn event(&self, outcome: Option<&Result<Self::Reply, CallError>>) -> Option<Event> {
         let result = match outcome {
-            Some(Ok((Branch::Then, reply))) => format!("{}@{}", sums(&self.write.ops, reply), reply.version),
-            Some(Ok((Branch::Else, reply))) => {
-                format!("else {} @{}", list(self.otherwise.as_deref().unwrap_or_default(), operation), reply.version)
+            Some(Ok((Branch::Then, reply))) => {
+                format!("{}@{}", sums(&self.write.ops, reply), reply.version)
             }
-            Some(Err(CallError::Reject(Reject::ConditionFailed { key, .. }))) => format!("rejected because of {}", name(key)),
+            Some(Ok((Branch::Else, reply))) => {
+                format!(
+                    "else {} @{}",
+                    list(self.otherwise.as_deref().unwrap_or_default(), operation),
+                    reply.version
+                )
+            }
+            Some(Err(CallError::Reject(Reject::ConditionFailed { key, .. }))) => {
+                format!("rejected because of {}", name(key))
+            }
             Some(Err(CallError::Ambiguous(_))) | None => "no reply".to_owned(),
             Some(Err(_)) => return None,
         };
@@ -102,17 +131,30 @@ fn add_keys(event: &mut Event, txn: &Txn, applied: Option<&(Branch, WriteReply)>
 
     let is_else = applied.is_some_and(|(branch, _)| *branch == Branch::Else);
     let version = applied.map(|(_, reply)| reply.version);
-    for (op, index) in txn.otherwise.as_ref().filter(|_| is_else).unwrap_or(&txn.write.ops).iter().zip(0..=u16::MAX) {
-        let is_checked = || txn.write.conditions.iter().any(|condition| condition.span().contains(op.key()));
+    for (op, index) in txn
+        .otherwise
+        .as_ref()
+        .filter(|_| is_else)
+        .unwrap_or(&txn.write.ops)
+        .iter()
+        .zip(0..=u16::MAX)
+    {
+        let is_checked =
+            || txn.write.conditions.iter().any(|condition| condition.span().contains(op.key()));
         let key = Bytes::copy_from_slice(op.key());
         match (op, version) {
             (Op::Grant { .. } | Op::End { .. }, _) => {}
             (Op::DeleteRange { .. }, _) | (Op::Append { .. }, None) => event.ranges.push(op.span()),
             (Op::Append { slot, .. }, Some(version)) => {
-                event.keys.push((appended_key(append_prefix(slot), version, index), Access::Update(version)));
+                event.keys.push((
+                    appended_key(append_prefix(slot), version, index),
+                    Access::Update(version),
+                ));
             }
             (_, None) => event.keys.push((key, Access::Other)),
-            (_, Some(version)) if matches!(op, Op::Add { .. } | Op::Touch { .. }) || is_checked() => {
+            (_, Some(version))
+                if matches!(op, Op::Add { .. } | Op::Touch { .. }) || is_checked() =>
+            {
                 event.keys.push((key, Access::Update(version)))
             }
             (_, Some(version)) => event.keys.push((key, Access::Overwrite(version))),
@@ -127,10 +169,14 @@ fn operation(op: &Op<Bytes>) -> String {
         None => String::new(),
     };
     match op {
-        Op::Put { key, value: new } | Op::PutFor { key, value: new, .. } | Op::PutKeepingTtl { key, value: new } => {
+        Op::Put { key, value: new }
+        | Op::PutFor { key, value: new, .. }
+        | Op::PutKeepingTtl { key, value: new } => {
             format!("put {} = {}{life}", name(key), value_of(key, new))
         }
-        Op::Append { slot, value: new, .. } => format!("append {} to {}{life}", value(new), name(append_prefix(slot))),
+        Op::Append { slot, value: new, .. } => {
+            format!("append {} to {}{life}", value(new), name(append_prefix(slot)))
+        }
         Op::Add { key, increment } => format!("add {} to {}", increment.delta, name(key)),
         Op::Touch { key, ttl_ms } => format!("touch {} for {}", name(key), seconds(*ttl_ms)),
         Op::Delete { key } => format!("delete {}", name(key)),
@@ -144,12 +190,18 @@ fn condition(condition: &Condition<Bytes>) -> String {
     let key = name(condition.key());
     match condition {
         Condition::Exists { .. } => format!("{key} exists"),
-        Condition::Absent { .. } | Condition::VersionIs { version: Version::ZERO, .. } => format!("{key} is absent"),
+        Condition::Absent { .. } | Condition::VersionIs { version: Version::ZERO, .. } => {
+            format!("{key} is absent")
+        }
         Condition::VersionIs { version, .. } => format!("{key} is @{version}"),
-        Condition::ValueIs { value: old, .. } => format!("{key} is {}", value_of(condition.key(), old)),
+        Condition::ValueIs { value: old, .. } => {
+            format!("{key} is {}", value_of(condition.key(), old))
+        }
         Condition::VersionAbove { version, .. } => format!("{key} is after @{version}"),
         Condition::VersionBelow { version, .. } => format!("{key} is before @{version}"),
-        Condition::Unchanged { since, .. } => format!("{} is unchanged since @{since}", range(&condition.span())),
+        Condition::Unchanged { since, .. } => {
+            format!("{} is unchanged since @{since}", range(&condition.span()))
+        }
     }
 }
 
@@ -166,7 +218,8 @@ pub(super) fn subscription(asked: &Subscription) -> Event {
 }
 
 pub(super) fn delivery(asked: &Subscription, events: &[watch::Event]) -> Event {
-    let internal = |event: &watch::Event| key::internal(key::namespace_of(&asked.range.start), &event.key);
+    let internal =
+        |event: &watch::Event| key::internal(key::namespace_of(&asked.range.start), &event.key);
     let items = list(events, |event| {
         let change = match &event.value {
             Some(_) if asked.filters.keys_only => "written".to_owned(),
@@ -181,7 +234,8 @@ pub(super) fn delivery(asked: &Subscription, events: &[watch::Event]) -> Event {
     Event { keys, ..Event::new(Kind::Watch, &format!("receive {items}")) }
 }
 
-/// Returns the part of an internal key that a reader knows: the key itself, or the prefix of a lock's wait queue.
+/// Returns the part of an internal key that a reader knows: the key itself, or the prefix of a
+/// lock's wait queue.
 pub(super) fn subject(internal: &[u8]) -> &[u8] {
     let lock = internal.windows(LOCK_INFIX.len()).position(|part| part == LOCK_INFIX.as_bytes());
     lock.map_or(internal, |at| &internal[..at + LOCK_INFIX.len()])
@@ -189,11 +243,16 @@ pub(super) fn subject(internal: &[u8]) -> &[u8] {
 
 /// Names an internal key.
 pub(super) fn name(internal: &[u8]) -> String {
-    let (namespace, user) = key::split_internal(subject(internal)).unwrap_or((NamespaceId::DEFAULT, internal));
-    let place = if namespace == NamespaceId::DEFAULT { String::new() } else { format!(" in {namespace}") };
+    let (namespace, user) =
+        key::split_internal(subject(internal)).unwrap_or((NamespaceId::DEFAULT, internal));
+    let place =
+        if namespace == NamespaceId::DEFAULT { String::new() } else { format!(" in {namespace}") };
     match user.strip_suffix(LOCK_INFIX.as_bytes()) {
         Some(lock) => format!("lock {}{place}", quoted(lock, '`', KEY_BYTES_MAX)),
-        None => format!("{}{place}", quoted(table_keys::decoded(user).as_deref().unwrap_or(user), '`', KEY_BYTES_MAX)),
+        None => format!(
+            "{}{place}",
+            quoted(table_keys::decoded(user).as_deref().unwrap_or(user), '`', KEY_BYTES_MAX)
+        ),
     }
 }
 
@@ -210,10 +269,13 @@ pub(super) fn range(range: &KeyRange) -> String {
     }
 }
 
-/// Names one end of a range. A table's range often starts or ends right after a row, at a key that is no tuple itself.
+/// Names one end of a range. A table's range often starts or ends right after a row, at a key that
+/// is no tuple itself.
 fn bound(internal: &[u8]) -> String {
     match internal {
-        [row @ .., 0x00 | 0xff] if table_keys::decoded(row).is_some() => format!("after {}", name(row)),
+        [row @ .., 0x00 | 0xff] if table_keys::decoded(row).is_some() => {
+            format!("after {}", name(row))
+        }
         _ => name(internal),
     }
 }
@@ -233,8 +295,11 @@ fn value(value: &[u8]) -> String {
 /// Shows valid UTF-8 as text, and escapes the rest, invisible characters and the quote.
 fn quoted(bytes: &[u8], quote: char, bytes_max: usize) -> String {
     let is_boundary = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
-    let length =
-        if bytes.len() <= bytes_max { bytes.len() } else { (bytes_max - 3..bytes_max).find(is_boundary).unwrap_or(bytes_max) };
+    let length = if bytes.len() <= bytes_max {
+        bytes.len()
+    } else {
+        (bytes_max - 3..bytes_max).find(is_boundary).unwrap_or(bytes_max)
+    };
 
     let mut text = String::from(quote);
     for chunk in bytes[..length].utf8_chunks() {
@@ -261,7 +326,12 @@ fn list<T>(items: &[T], describe: impl Fn(&T) -> String) -> String {
     let join = |items: &[T]| items.iter().map(&describe).collect::<Vec<_>>().join(", ");
     match items {
         [.., last] if items.len() > ITEMS_MAX => {
-            format!("{}, {} more, {}", join(&items[..ITEMS_MAX - 1]), items.len() - ITEMS_MAX, describe(last))
+            format!(
+                "{}, {} more, {}",
+                join(&items[..ITEMS_MAX - 1]),
+                items.len() - ITEMS_MAX,
+                describe(last)
+            )
         }
         _ => join(items),
     }
@@ -284,25 +354,43 @@ mod tests {
             name(&internal(&rows.with((-3, true, None::<u8>, b"\xff")))),
             r#"`sessions/.rows/[-3, true, null, {"hex":"ff"}]`"#
         );
-        assert_eq!(name(&internal(&entries.with(("a/.rows/`\n", 58)))), r#"`sessions/.index/user/["a/.rows/\`\\n", 58]`"#);
+        assert_eq!(
+            name(&internal(&entries.with(("a/.rows/`\n", 58)))),
+            r#"`sessions/.index/user/["a/.rows/\`\\n", 58]`"#
+        );
         assert_eq!(value_of(&internal(&entries.with(7)), Key::tuple(58).as_ref()), "`58`");
 
         let uuid = Key::new([rows.as_ref(), &[0x30], &[0xab; 16]].concat());
-        assert_eq!(name(&internal(&uuid)), r#"`sessions/.rows/{"uuid":"abababab-abab-abab-abab-abababababab"}`"#);
+        assert_eq!(
+            name(&internal(&uuid)),
+            r#"`sessions/.rows/{"uuid":"abababab-abab-abab-abab-abababababab"}`"#
+        );
         assert_eq!(name(&internal(&Key::new("sessions/.rows/plain"))), "`sessions/.rows/plain`");
 
         let (start, end) = entries.with(7).range();
-        assert_eq!(range(&KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &end)), "prefix `sessions/.index/user/7`");
+        assert_eq!(
+            range(&KeyRange::in_namespace(NamespaceId::DEFAULT, &start, &end)),
+            "prefix `sessions/.index/user/7`"
+        );
         let through_58 = KeyRange::new(internal(&rows), key::successor(&internal(&rows.with(58))));
         assert_eq!(range(&through_58), "`sessions/.rows/` to after `sessions/.rows/58`");
     }
 
     #[test]
     fn keys_and_values_stay_short_and_inert_text() {
-        assert_eq!(value("Zoë's \"x\"\n\x1b[2J\u{202e}".as_bytes()), r#""Zoë's \"x\"\n\x1b[2J\u{202e}""#);
+        assert_eq!(
+            value("Zoë's \"x\"\n\x1b[2J\u{202e}".as_bytes()),
+            r#""Zoë's \"x\"\n\x1b[2J\u{202e}""#
+        );
         assert_eq!(value(b"\xff\0"), r#""\xff\x00""#);
-        assert_eq!(value("é".repeat(500).as_bytes()), format!("\"{}\"… (1000 bytes)", "é".repeat(15)));
+        assert_eq!(
+            value("é".repeat(500).as_bytes()),
+            format!("\"{}\"… (1000 bytes)", "é".repeat(15))
+        );
         assert_eq!(name(&key::internal(NamespaceId::DEFAULT, b"a`b")), r"`a\`b`");
-        assert_eq!(name(&key::internal(NamespaceId::DEFAULT, b"jobs/.lock/\x01\x02")), "lock `jobs`");
+        assert_eq!(
+            name(&key::internal(NamespaceId::DEFAULT, b"jobs/.lock/\x01\x02")),
+            "lock `jobs`"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Wraps the endpoints of the service's client, so that its reads, writes and watches reach the injector. The node's own
-//! calls do not pass through here.
+//! Wraps the endpoints of the service's client, so that its reads, writes and watches reach the
+//! injector. The node's own calls do not pass through here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{
-    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Interceptor, Joined, NodeRequest, NodeResponse, NodeStatus,
+    Answer, Answers, ClusterChange, Contact, Delivery, Endpoint, Interceptor, Joined, NodeRequest,
+    NodeResponse, NodeStatus,
 };
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::check::{CheckCall, CheckReply};
@@ -21,8 +22,8 @@ use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
 use kontiki_types::txn::{Branch, ReadRange, StepReply, TurnRequest, Txn, TxnStatus, TxnStep};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{
-    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Read, ReadLevel, ReadReply,
-    Reply, Retry, SessionId, Version, Write, WriteReply, pinned,
+    Bytes, CallError, ClusterId, KeyRange, Level, NamespaceId, NodeId, PartitionId, PartitionMap,
+    Read, ReadLevel, ReadReply, Reply, Retry, SessionId, Version, Write, WriteReply, pinned,
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -39,7 +40,9 @@ impl Interceptor for Injector {
     fn ends_call(&self, error: &CallError) -> bool {
         match error {
             CallError::Ambiguous(ambiguous) => ambiguous.reason == INJECTED,
-            CallError::Retry(Retry::Unavailable { reason } | Retry::Overloaded { what: reason, .. }) => reason == INJECTED,
+            CallError::Retry(
+                Retry::Unavailable { reason } | Retry::Overloaded { what: reason, .. },
+            ) => reason == INJECTED,
             _ => false,
         }
     }
@@ -65,7 +68,11 @@ impl Faulty {
     ) -> Answer<R::Reply> {
         let Self { inner, injector, is_follower } = self.clone();
         match call {
-            Some(call) => Box::pin(injector.attempt(call, request.clone(), is_follower, move || send(inner.as_ref(), request))),
+            Some(call) => {
+                Box::pin(injector.attempt(call, request.clone(), is_follower, move || {
+                    send(inner.as_ref(), request)
+                }))
+            }
             None => send(inner.as_ref(), request),
         }
     }
@@ -82,18 +89,42 @@ macro_rules! forward {
 #[deny(clippy::missing_trait_methods)]
 impl Endpoint for Faulty {
     fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
-        self.send(self.injector.begin_write(&txn), txn, move |inner, txn| inner.commit(route, txn, timeout))
+        self.send(self.injector.begin_write(&txn), txn, move |inner, txn| {
+            inner.commit(route, txn, timeout)
+        })
     }
 
-    fn commit_among(&self, route: Route, txn: Txn, others: Vec<PartitionId>, timeout: Duration) -> Answer<(Branch, WriteReply)> {
-        self.send(self.injector.begin_write(&txn), txn, move |inner, txn| inner.commit_among(route, txn, others, timeout))
+    fn commit_among(
+        &self,
+        route: Route,
+        txn: Txn,
+        others: Vec<PartitionId>,
+        timeout: Duration,
+    ) -> Answer<(Branch, WriteReply)> {
+        self.send(self.injector.begin_write(&txn), txn, move |inner, txn| {
+            inner.commit_among(route, txn, others, timeout)
+        })
     }
 
-    fn read(&self, route: Route, level: ReadLevel, read: Read, timeout: Duration) -> Answer<ReadReply> {
-        self.send(self.injector.begin_read(&read), read, move |inner, read| inner.read(route, level, read, timeout))
+    fn read(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        read: Read,
+        timeout: Duration,
+    ) -> Answer<ReadReply> {
+        self.send(self.injector.begin_read(&read), read, move |inner, read| {
+            inner.read(route, level, read, timeout)
+        })
     }
 
-    fn read_short_page(&self, route: Route, level: ReadLevel, scan: Scan, timeout: Duration) -> Answer<ReadReply> {
+    fn read_short_page(
+        &self,
+        route: Route,
+        level: ReadLevel,
+        scan: Scan,
+        timeout: Duration,
+    ) -> Answer<ReadReply> {
         self.read(route, level, Read::Scan(scan), timeout)
     }
 
@@ -126,14 +157,28 @@ impl Endpoint for Faulty {
         })
     }
 
-    fn validate(&self, route: Route, reads: Vec<ReadRange>, timeout: Duration) -> Answer<Option<Version>> {
+    fn validate(
+        &self,
+        route: Route,
+        reads: Vec<ReadRange>,
+        timeout: Duration,
+    ) -> Answer<Option<Version>> {
         let Self { inner, injector, .. } = self.clone();
         Box::pin(async move {
-            if injector.fails_validation(&reads).await { Ok(None) } else { inner.validate(route, reads, timeout).await }
+            if injector.fails_validation(&reads).await {
+                Ok(None)
+            } else {
+                inner.validate(route, reads, timeout).await
+            }
         })
     }
 
-    fn watch(&self, route: Route, asked: Subscription, timeout: Duration) -> Answer<Answers<Delivery>> {
+    fn watch(
+        &self,
+        route: Route,
+        asked: Subscription,
+        timeout: Duration,
+    ) -> Answer<Answers<Delivery>> {
         let Self { inner, injector, .. } = self.clone();
         Box::pin(async move {
             injector.check_retained(&asked)?;
@@ -177,19 +222,44 @@ impl Endpoint for Faulty {
         fn transfer_leader(partition: PartitionId, to: NodeId, timeout: Duration) -> Answer<()>;
         fn change_cluster(change: ClusterChange, timeout: Duration) -> Answer<Option<Joined>>;
         fn reshape(bound: Bound, at: Bytes, timeout: Duration) -> Answer<Reshaped>;
-        fn partition_settings(change: SettingsChange, timeout: Duration) -> Answer<PartitionSettings>;
-        fn reports(settings: Option<PartitionSettings>, timeout: Duration) -> Answer<Vec<ReplicaReport>>;
-        fn reshape_step(partition: PartitionId, step: ReshapeStep, timeout: Duration) -> Answer<Reply>;
+        fn partition_settings(
+            change: SettingsChange,
+            timeout: Duration,
+        ) -> Answer<PartitionSettings>;
+        fn reports(
+            settings: Option<PartitionSettings>,
+            timeout: Duration,
+        ) -> Answer<Vec<ReplicaReport>>;
+        fn reshape_step(
+            partition: PartitionId,
+            step: ReshapeStep,
+            timeout: Duration,
+        ) -> Answer<Reply>;
         fn maps(timeout: Duration) -> Answer<Answers<PartitionMap>>;
-        fn renew(route: Route, leases: Vec<LeaseRef>, only_look: bool, timeout: Duration) -> Answer<Vec<u64>>;
+        fn renew(
+            route: Route,
+            leases: Vec<LeaseRef>,
+            only_look: bool,
+            timeout: Duration,
+        ) -> Answer<Vec<u64>>;
         fn leases(route: Route, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>>;
-        fn leases_in(route: Route, namespace: NamespaceId, listing: Listing, timeout: Duration) -> Answer<Vec<LeaseStatus>>;
+        fn leases_in(
+            route: Route,
+            namespace: NamespaceId,
+            listing: Listing,
+            timeout: Duration,
+        ) -> Answer<Vec<LeaseStatus>>;
         fn namespaces(selection: Selection, timeout: Duration) -> Answer<NamespaceList>;
         fn change_namespace(change: NamespaceChange, after: u64, timeout: Duration) -> Answer<u64>;
         fn usages(query: UsageQuery, timeout: Duration) -> Answer<Usages>;
         fn pinned(route: Route, call: pinned::Call, timeout: Duration) -> Answer<pinned::Answer>;
         fn key_ttl(route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>>;
-        fn lifetimes(route: Route, range: KeyRange, at: Version, timeout: Duration) -> Answer<Lifetimes>;
+        fn lifetimes(
+            route: Route,
+            range: KeyRange,
+            at: Version,
+            timeout: Duration,
+        ) -> Answer<Lifetimes>;
         fn users(with_users: bool, timeout: Duration) -> Answer<Users>;
         fn change_access(change: AccessChange, after: u64, timeout: Duration) -> Answer<u64>;
         fn await_rules(version: u64, timeout: Duration) -> Answer<()>;

@@ -23,7 +23,8 @@ struct Excerpt<'a> {
 /// Returns the positions of the selected events. The strongest evidence is selected first.
 pub(super) fn select(events: &[Event], races: &[Race], why: &str) -> BTreeSet<usize> {
     let mut excerpt = Excerpt { events, selected: BTreeSet::new(), room: EVENTS_MAX };
-    let frame = excerpt.matching(|event| matches!(event.kind, Kind::Fault(..) | Kind::Repair | Kind::Phase));
+    let frame = excerpt
+        .matching(|event| matches!(event.kind, Kind::Fault(..) | Kind::Repair | Kind::Phase));
     excerpt.selected.extend(&frame);
 
     excerpt.add(last(&excerpt.matching(|_| true), CONTEXT));
@@ -37,7 +38,10 @@ pub(super) fn select(events: &[Event], races: &[Race], why: &str) -> BTreeSet<us
 
     let faults = excerpt.matching(|event| event.fault().is_some());
     excerpt.add_with_operations(&faults);
-    excerpt.add(last(&excerpt.matching(|event| matches!(event.kind, Kind::FailedCall | Kind::FailedOperation)), 2 * CONTEXT));
+    excerpt.add(last(
+        &excerpt.matching(|event| matches!(event.kind, Kind::FailedCall | Kind::FailedOperation)),
+        2 * CONTEXT,
+    ));
     for at in frame {
         excerpt.add(&(at.saturating_sub(CONTEXT)..at).collect::<Vec<_>>());
     }
@@ -69,7 +73,10 @@ impl Excerpt<'_> {
 
     fn add_operation(&mut self, id: u64) {
         if self.room > 0 {
-            self.add(last(&self.matching(|event| event.actor == Some(Actor::Operation(id))), GROUP_MAX));
+            self.add(last(
+                &self.matching(|event| event.actor == Some(Actor::Operation(id))),
+                GROUP_MAX,
+            ));
         }
     }
 
@@ -88,7 +95,9 @@ impl Excerpt<'_> {
     fn add_last_checked_key(&mut self) {
         let last_call = self.events.iter().rfind(|event| event.actor == Some(Actor::Check));
         let Some([(key, _)]) = last_call.map(|event| &event.keys[..]) else { return };
-        let writes = self.matching(|event| event.kind == Kind::Write && event.keys.iter().any(|(other, _)| other == key));
+        let writes = self.matching(|event| {
+            event.kind == Kind::Write && event.keys.iter().any(|(other, _)| other == key)
+        });
         self.add(last(&writes, CONTEXT));
     }
 }
@@ -99,14 +108,21 @@ fn last(positions: &[usize], count: usize) -> &[usize] {
 
 /// Returns the words of a failure's message that may name a key, a value or an operation.
 fn clues(why: &str) -> impl Iterator<Item = &str> {
-    let message = why.strip_prefix("panicked at").and_then(|rest| rest.split_once('\n')).map_or(why, |(_, message)| message);
+    let message = why
+        .strip_prefix("panicked at")
+        .and_then(|rest| rest.split_once('\n'))
+        .map_or(why, |(_, message)| message);
     let words = message.split(|char: char| !char.is_alphanumeric() && !"/_-".contains(char));
-    words.filter(|word| word.contains(|char: char| char.is_ascii_digit() || char == '/')).take(WORDS_MAX)
+    words
+        .filter(|word| word.contains(|char: char| char.is_ascii_digit() || char == '/'))
+        .take(WORDS_MAX)
 }
 
 fn contains_word(text: &str, word: &str) -> bool {
-    let is_alone =
-        |at: usize| !text[..at].ends_with(char::is_alphanumeric) && !text[at + word.len()..].starts_with(char::is_alphanumeric);
+    let is_alone = |at: usize| {
+        !text[..at].ends_with(char::is_alphanumeric)
+            && !text[at + word.len()..].starts_with(char::is_alphanumeric)
+    };
     text.match_indices(word).any(|(at, _)| is_alone(at))
 }
 
@@ -116,9 +132,13 @@ mod tests {
 
     #[test]
     fn the_events_that_a_failure_names_survive_in_a_long_run() {
-        let event = |id: u64| Event::new(Kind::Write, &format!("put `order/{}`", id + 5000)).by(None, Actor::Operation(id));
+        let event = |id: u64| {
+            Event::new(Kind::Write, &format!("put `order/{}`", id + 5000))
+                .by(None, Actor::Operation(id))
+        };
         let events: Vec<_> = (0..3000).map(event).collect();
-        let selected = select(&events, &[], "panicked at src/a.rs:7:9:\nrequest 1200 has lost order/6500");
+        let selected =
+            select(&events, &[], "panicked at src/a.rs:7:9:\nrequest 1200 has lost order/6500");
         assert_eq!(Vec::from_iter(selected), [1200, 1500, 2997, 2998, 2999]);
     }
 }

@@ -33,11 +33,14 @@ pub enum Fault {
     LateRequest,
     /// A read or write has no effect, and fails with `Unavailable` or `Overloaded`.
     Refusal,
-    /// A watch falls behind the retention. It misses events, and ends with `Version` or restarts with a snapshot.
+    /// A watch falls behind the retention. It misses events, and ends with `Version` or restarts
+    /// with a snapshot.
     LaggingWatch,
-    /// A transaction conflicts as if another write had changed what it read, so its closure runs again.
+    /// A transaction conflicts as if another write had changed what it read, so its closure runs
+    /// again.
     Conflict,
-    /// An operation is dropped during a call, as a handler is when its caller hangs up. Not injected by default.
+    /// An operation is dropped during a call, as a handler is when its caller hangs up. Not
+    /// injected by default.
     Cancellation,
 }
 
@@ -61,7 +64,11 @@ impl Fault {
 
     /// Whether the fault hits one call and its caller, and not a machine.
     pub(super) fn hits_a_call(self) -> bool {
-        self.needs_write() || matches!(self, Self::Refusal | Self::LaggingWatch | Self::Conflict | Self::Cancellation)
+        self.needs_write()
+            || matches!(
+                self,
+                Self::Refusal | Self::LaggingWatch | Self::Conflict | Self::Cancellation
+            )
     }
 
     pub(super) fn needs_write(self) -> bool {

@@ -23,9 +23,16 @@ pub(super) struct Finding {
 }
 
 impl Finding {
-    pub(super) fn new(test: String, headline: String, advice: Vec<String>, command: String, trace: Trace) -> Self {
+    pub(super) fn new(
+        test: String,
+        headline: String,
+        advice: Vec<String>,
+        command: String,
+        trace: Trace,
+    ) -> Self {
         let races = races::find(&trace.events);
-        let excerpt = excerpt::select(&trace.events, &races, trace.failure.as_deref().unwrap_or_default());
+        let excerpt =
+            excerpt::select(&trace.events, &races, trace.failure.as_deref().unwrap_or_default());
         Self { test, headline, advice, command, trace, races, excerpt }
     }
 
@@ -33,15 +40,21 @@ impl Finding {
         self.trace.failure.as_deref().unwrap_or_default()
     }
 
-    /// Returns the events of the excerpt, each with its position and the number of events that are left out before it.
+    /// Returns the events of the excerpt, each with its position and the number of events that are
+    /// left out before it.
     pub(super) fn excerpt(&self) -> impl Iterator<Item = (usize, usize, &Event)> {
         let mut next = 0;
-        self.excerpt.iter().map(move |&at| (at, at - std::mem::replace(&mut next, at + 1), &self.trace.events[at]))
+        self.excerpt
+            .iter()
+            .map(move |&at| (at, at - std::mem::replace(&mut next, at + 1), &self.trace.events[at]))
     }
 
     /// Returns the race that the write at this position ends.
     pub(super) fn race_at(&self, at: usize) -> Option<&Race> {
-        self.races.binary_search_by_key(&at, |race| race.overwrite).ok().map(|found| &self.races[found])
+        self.races
+            .binary_search_by_key(&at, |race| race.overwrite)
+            .ok()
+            .map(|found| &self.races[found])
     }
 
     pub(super) fn timeline(&self) -> String {
@@ -51,7 +64,9 @@ impl Finding {
                 lines.push(format!("{:>10}  {omitted} more", "..."));
             }
             lines.push(event.to_string());
-            lines.extend(self.race_at(at).map(|race| format!("{:16}{RACE_LABEL:<13} {}", "", race.sentence(&self.trace.events))));
+            lines.extend(self.race_at(at).map(|race| {
+                format!("{:16}{RACE_LABEL:<13} {}", "", race.sentence(&self.trace.events))
+            }));
         }
         lines.join("\n")
     }

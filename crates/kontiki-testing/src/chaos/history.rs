@@ -1,4 +1,5 @@
-//! What the final check of a chaos test sees: the healed cluster, and the operations of the workload.
+//! What the final check of a chaos test sees: the healed cluster, and the operations of the
+//! workload.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,8 @@ use kontiki_types::{ErrorKind, NodeId};
 
 use crate::cluster::Cluster;
 
-/// A run whose faults have healed and whose operations have ended. `T` is the result of an operation, and `S` is your service.
+/// A run whose faults have healed and whose operations have ended. `T` is the result of an
+/// operation, and `S` is your service.
 #[derive(Debug)]
 pub struct Run<T, S = ()> {
     pub(super) cluster: Cluster,
@@ -28,12 +30,14 @@ impl<T, S> Run<T, S> {
         self.records.iter().filter_map(Record::value)
     }
 
-    /// All operations in the order in which they began, including those that failed or died with their process.
+    /// All operations in the order in which they began, including those that failed or died with
+    /// their process.
     pub fn operations(&self) -> &[Record<T>] {
         &self.records
     }
 
-    /// Each node's instance of your service, to inspect its memory. To let one make calls, pass it to [`Cluster::on`].
+    /// Each node's instance of your service, to inspect its memory. To let one make calls, pass it
+    /// to [`Cluster::on`].
     pub fn services(&self) -> &[Arc<S>] {
         &self.services
     }
@@ -44,7 +48,8 @@ impl<T, S> Run<T, S> {
     }
 }
 
-/// One operation of the workload. If it has neither a value nor an error, its process died or it was cancelled.
+/// One operation of the workload. If it has neither a value nor an error, its process died or it
+/// was cancelled.
 #[derive(Clone, Debug)]
 pub struct Record<T> {
     pub(super) id: u64,

@@ -7,7 +7,9 @@ use std::time::Duration;
 use kontiki_client::{Answer, Delivery};
 use kontiki_types::txn::{ReadRange, Txn};
 use kontiki_types::watch::Subscription;
-use kontiki_types::{Bytes, CallError, Condition, Error, ErrorKind, KeyRange, NodeId, Read, Reject, Retry, Version};
+use kontiki_types::{
+    Bytes, CallError, Condition, Error, ErrorKind, KeyRange, NodeId, Read, Reject, Retry, Version,
+};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -20,9 +22,11 @@ use super::traps::{Call, CallKind, Traps};
 
 /// The cause that every injected error names.
 pub(super) const INJECTED: &str = "an injected fault";
-/// The number of steps for which a call waits until a fault has struck its machine or its operation.
+/// The number of steps for which a call waits until a fault has struck its machine or its
+/// operation.
 const STRIKE_STEPS: u32 = 3;
-/// How long a lagging watch is silent at most. The client would replace a replica that is silent for 3 s.
+/// How long a lagging watch is silent at most. The client would replace a replica that is silent
+/// for 3 s.
 const LAG_MS_MAX: u64 = 1_500;
 /// The number of recently read keys that are kept to recognise commits.
 const READ_KEYS_MAX: usize = 256;
@@ -40,17 +44,25 @@ pub(super) struct Injector {
     /// `None` for the check's client, which suffers no faults.
     node: Option<NodeId>,
     observers: Observers,
-    /// Reads that were refused at a follower. The client repeats them at the leader, where they must fail too.
+    /// Reads that were refused at a follower. The client repeats them at the leader, where they
+    /// must fail too.
     refused: Mutex<Vec<(Call, CallError)>>,
     /// The buffers of the keys and bounds of recent reads.
     read_keys: Mutex<VecDeque<Bytes>>,
-    /// The ranges whose history a lagging watch has lost, each with the oldest version that a watch can resume after.
+    /// The ranges whose history a lagging watch has lost, each with the oldest version that a watch
+    /// can resume after.
     horizons: Mutex<Vec<(KeyRange, Version)>>,
 }
 
 impl Injector {
     pub(super) fn new(node: Option<NodeId>, observers: Observers) -> Self {
-        Self { node, observers, refused: Mutex::default(), read_keys: Mutex::default(), horizons: Mutex::default() }
+        Self {
+            node,
+            observers,
+            refused: Mutex::default(),
+            read_keys: Mutex::default(),
+            horizons: Mutex::default(),
+        }
     }
 
     fn actor(&self) -> Actor {
@@ -80,14 +92,20 @@ impl Injector {
     }
 
     fn announce(&self, planned: &Planned, call: &Call, fate: &str) {
-        self.record(call.actor, Event::new(Kind::Fault(planned.number, planned.fault), &format!("the {call} {fate}")));
+        self.record(
+            call.actor,
+            Event::new(Kind::Fault(planned.number, planned.fault), &format!("the {call} {fate}")),
+        );
     }
 
     pub(super) fn note_failure(&self, error: &CallError) {
         let error = Error::from(error.clone());
         // The event of a rejected write already says so.
         if error.kind() != ErrorKind::ConditionFailed {
-            self.record(self.actor(), Event::new(Kind::FailedCall, &format!("{:?}: {error}", error.kind())));
+            self.record(
+                self.actor(),
+                Event::new(Kind::FailedCall, &format!("{:?}: {error}", error.kind())),
+            );
         }
     }
 }
@@ -119,10 +137,12 @@ impl Injector {
         Some(self.begin(kind, txn.ops().next()?.key()))
     }
 
-    /// Returns the index of a condition that stands for a transaction's read. Only such a condition may fail without a cause.
+    /// Returns the index of a condition that stands for a transaction's read. Only such a condition
+    /// may fail without a cause.
     ///
-    /// It looks like a caller's `if_version`, but shares the very buffer of the key that was read, whereas a batch makes its own
-    /// internal keys. The reads are then forgotten, because a retry of a commit that may have been applied must not be rejected.
+    /// It looks like a caller's `if_version`, but shares the very buffer of the key that was read,
+    /// whereas a batch makes its own internal keys. The reads are then forgotten, because a retry
+    /// of a commit that may have been applied must not be rejected.
     fn take_read_condition(&self, txn: &Txn) -> Option<u32> {
         let mut read_keys = self.read_keys.lock();
         let mut first = None;
@@ -146,7 +166,12 @@ impl Injector {
         is_follower: bool,
         send: impl FnOnce() -> Answer<R::Reply> + Send + 'static,
     ) -> Result<R::Reply, CallError> {
-        if let Some((_, error)) = self.refused.lock().extract_if(.., |(refused, _)| !is_follower && *refused == call).next() {
+        if let Some((_, error)) = self
+            .refused
+            .lock()
+            .extract_if(.., |(refused, _)| !is_follower && *refused == call)
+            .next()
+        {
             return Err(error);
         }
 
@@ -174,7 +199,10 @@ impl Injector {
         }
 
         let reply = send.await?;
-        if !self.node.is_some_and(|node| self.observers.traps.lock().note_reply(node, &call, &reply)) {
+        if !self
+            .node
+            .is_some_and(|node| self.observers.traps.lock().note_reply(node, &call, &reply))
+        {
             return Ok(reply);
         }
         match self.trigger(&call, false).await {
@@ -185,15 +213,23 @@ impl Injector {
 
     fn inject(&self, planned: &mut Planned, call: &Call) -> CallError {
         let (fate, error) = match (planned.fault, call.kind) {
-            (Fault::LostReply, _) => ("is applied, but its reply is lost", CallError::ambiguous(INJECTED)),
+            (Fault::LostReply, _) => {
+                ("is applied, but its reply is lost", CallError::ambiguous(INJECTED))
+            }
             (Fault::LostRequest, _) => ("is lost on its way", CallError::ambiguous(INJECTED)),
-            (Fault::LateRequest, _) => ("arrives after its caller has given up", CallError::ambiguous(INJECTED)),
+            (Fault::LateRequest, _) => {
+                ("arrives after its caller has given up", CallError::ambiguous(INJECTED))
+            }
             (Fault::Conflict, CallKind::Commit(index)) => (
                 "conflicts, so the closure of its transaction runs again",
                 Reject::ConditionFailed { index, key: call.key.clone(), version: None }.into(),
             ),
             _ if planned.dice.chance(2, 3) => ("is refused", CallError::unavailable(INJECTED)),
-            _ => ("is refused", Retry::Overloaded { what: INJECTED.to_owned(), limit: 1, retry_after_ms: 10 }.into()),
+            _ => (
+                "is refused",
+                Retry::Overloaded { what: INJECTED.to_owned(), limit: 1, retry_after_ms: 10 }
+                    .into(),
+            ),
         };
         self.announce(planned, call, fate);
         error
@@ -201,7 +237,11 @@ impl Injector {
 
     /// Returns whether a transaction is to be told that its reads have changed.
     pub(super) async fn fails_validation(&self, reads: &[ReadRange]) -> bool {
-        let Some(call) = reads.first().map(|read| self.begin(CallKind::Validation, &read.range.start)) else { return false };
+        let Some(call) =
+            reads.first().map(|read| self.begin(CallKind::Validation, &read.range.start))
+        else {
+            return false;
+        };
         let Some(planned) = self.trigger(&call, true).await else { return false };
         self.announce(&planned, &call, "counts as outdated in its transaction");
         true
@@ -213,7 +253,12 @@ impl Injector {
     /// Refuses a watch that would resume where a lagging one has stopped.
     pub(super) fn check_retained(&self, asked: &Subscription) -> Result<(), CallError> {
         let version = asked.after.lowest();
-        match self.horizons.lock().iter().find(|(range, oldest)| range.contains_range(&asked.range) && version < *oldest) {
+        match self
+            .horizons
+            .lock()
+            .iter()
+            .find(|(range, oldest)| range.contains_range(&asked.range) && version < *oldest)
+        {
             Some((_, oldest)) => Err(Reject::VersionTooOld { version, oldest: *oldest }.into()),
             None => Ok(()),
         }
@@ -225,8 +270,14 @@ impl Injector {
     }
 
     /// Passes a delivery on, unless its watch is to fall behind.
-    pub(super) async fn deliver(&self, asked: &Subscription, delivery: Delivery) -> Result<Delivery, CallError> {
-        let Some(oldest) = delivery.events.iter().map(|event| event.version).max() else { return Ok(delivery) };
+    pub(super) async fn deliver(
+        &self,
+        asked: &Subscription,
+        delivery: Delivery,
+    ) -> Result<Delivery, CallError> {
+        let Some(oldest) = delivery.events.iter().map(|event| event.version).max() else {
+            return Ok(delivery);
+        };
         let call = self.begin(CallKind::Delivery, &asked.range.start);
         let Some(mut planned) = self.trigger(&call, false).await else {
             self.record(call.actor, describe::delivery(asked, &delivery.events));

@@ -1,4 +1,5 @@
-//! Injects the faults of a plan, and ends each when its time is over. It runs between the steps of the simulation.
+//! Injects the faults of a plan, and ends each when its time is over. It runs between the steps of
+//! the simulation.
 //!
 //! **Invariant:** a fault enters the timeline only if it has happened.
 
@@ -54,7 +55,12 @@ pub(super) struct Nemesis {
 }
 
 impl Nemesis {
-    pub(super) fn new(plan: Plan, profile: Profile, traps: Arc<Mutex<Traps>>, timeline: Arc<Timeline>) -> Self {
+    pub(super) fn new(
+        plan: Plan,
+        profile: Profile,
+        traps: Arc<Mutex<Traps>>,
+        timeline: Arc<Timeline>,
+    ) -> Self {
         Self {
             waiting: plan.faults.into(),
             length_ms: plan.length_ms,
@@ -69,7 +75,8 @@ impl Nemesis {
         }
     }
 
-    /// Does what is due after a step. Returns whether the plan is over, and all faults but those of clocks have ended.
+    /// Does what is due after a step. Returns whether the plan is over, and all faults but those of
+    /// clocks have ended.
     pub(super) fn step(&mut self, stage: &mut Stage) -> bool {
         self.advance();
         self.choose_victims(stage);
@@ -79,7 +86,8 @@ impl Nemesis {
         for (_, node, repair) in repairs {
             self.repair(stage, node, repair);
         }
-        let strikes: Vec<_> = self.strikes.extract_if(.., |strike| strike.at_ms <= now_ms).collect();
+        let strikes: Vec<_> =
+            self.strikes.extract_if(.., |strike| strike.at_ms <= now_ms).collect();
         for strike in strikes {
             self.strike(stage, strike);
         }
@@ -111,7 +119,13 @@ impl Nemesis {
         for Triggered { planned, node, call } in traps.triggered.drain(..) {
             let delay_ms = if let Moment::AfterMs(ms) = planned.moment { ms } else { 0 };
             let occasion = call.occasion(planned.moment);
-            self.strikes.push(Strike { at_ms: now_ms + delay_ms, planned, node, occasion, actor: Some(call.actor) });
+            self.strikes.push(Strike {
+                at_ms: now_ms + delay_ms,
+                planned,
+                node,
+                occasion,
+                actor: Some(call.actor),
+            });
             self.aiming = None;
         }
 
@@ -121,14 +135,24 @@ impl Nemesis {
             // The winner of an election may work for long without a call.
             let holder = traps.holder.filter(|_| planned.dice.chance(2, 3));
             let node = holder.unwrap_or_else(|| planned.dice.pick(stage.machines.hosts()).node);
-            self.strikes.push(Strike { at_ms: now_ms, planned, node, occasion: String::new(), actor: None });
+            self.strikes.push(Strike {
+                at_ms: now_ms,
+                planned,
+                node,
+                occasion: String::new(),
+                actor: None,
+            });
         }
     }
 
     fn strike(&mut self, stage: &mut Stage, strike: Strike) {
         let Strike { mut planned, node, mut occasion, actor, .. } = strike;
         let hosts = stage.machines.hosts().to_vec();
-        let Some(victim) = hosts.iter().position(|host| host.node == node).filter(|at| !self.down.contains(at)) else { return };
+        let Some(victim) =
+            hosts.iter().position(|host| host.node == node).filter(|at| !self.down.contains(at))
+        else {
+            return;
+        };
         let host = &hosts[victim];
         let span_ms = clock::now_ms()..clock::now_ms() + planned.lasts_ms;
         let mut place = Some(node);
@@ -148,7 +172,9 @@ impl Nemesis {
                 stage.machines.kill(victim, Death::PowerCut, true);
                 ("loses power".to_owned(), Repair::Start(vec![victim]))
             }
-            Fault::Restart if host.ask(Box::new(|node| async move { node.stop().await }.boxed())) => {
+            Fault::Restart
+                if host.ask(Box::new(|node| async move { node.stop().await }.boxed())) =>
+            {
                 ("begins to stop".to_owned(), Repair::Start(vec![victim]))
             }
             Fault::Pause if process::pause(host, span_ms.end * 1000) => {
@@ -170,7 +196,8 @@ impl Nemesis {
             Repair::Links(_) => {}
         }
         self.repairs.push((span_ms.end, place, repair));
-        let event = Event::new(Kind::Fault(planned.number, planned.fault), &format!("{text}{occasion}"));
+        let event =
+            Event::new(Kind::Fault(planned.number, planned.fault), &format!("{text}{occasion}"));
         self.timeline.push(Event { node: place, actor, span_ms, ..event });
     }
 
@@ -185,7 +212,13 @@ impl Nemesis {
 
     fn split(&self, host: &Host, mut planned: Planned) {
         // A split at the first key would leave all keys in one partition.
-        let keys: Vec<Bytes> = self.profile.keys.iter().skip(usize::from(self.profile.keys.len() > 1)).cloned().collect();
+        let keys: Vec<Bytes> = self
+            .profile
+            .keys
+            .iter()
+            .skip(usize::from(self.profile.keys.len() > 1))
+            .cloned()
+            .collect();
         if keys.is_empty() {
             return;
         }
@@ -218,7 +251,11 @@ impl Nemesis {
             }
             Repair::Links(trouble) => {
                 stage.end_trouble(trouble);
-                if matches!(trouble.how, How::Delayed { .. }) { "its delay ends" } else { "its network partition heals" }
+                if matches!(trouble.how, How::Delayed { .. }) {
+                    "its delay ends"
+                } else {
+                    "its network partition heals"
+                }
             }
         };
         self.timeline.add(place, Kind::Repair, text);
@@ -238,8 +275,13 @@ fn draw_trouble(planned: &mut Planned, victim: usize, nodes: usize) -> (String, 
     }
 
     let (text, trouble) = match planned.dice.below(5) {
-        0 => ("cannot send to the other nodes", Trouble { from: own, to: others, how: How::OneWay }),
-        1 => ("cannot receive from the other nodes", Trouble { from: others, to: own, how: How::OneWay }),
+        0 => {
+            ("cannot send to the other nodes", Trouble { from: own, to: others, how: How::OneWay })
+        }
+        1 => (
+            "cannot receive from the other nodes",
+            Trouble { from: others, to: own, how: How::OneWay },
+        ),
         2 => ("has its messages held back", Trouble { from: own, to: others, how: How::Held }),
         _ => ("is cut off from the other nodes", Trouble { from: own, to: others, how: How::Cut }),
     };

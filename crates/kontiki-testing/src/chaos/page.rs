@@ -1,6 +1,8 @@
-//! Renders a failed run as one HTML file without scripts: a lane for each node, the excerpt, and all events.
+//! Renders a failed run as one HTML file without scripts: a lane for each node, the excerpt, and
+//! all events.
 //!
-//! A link to a key targets an element in front of the list of all events, and a style rule then hides the rows of other keys.
+//! A link to a key targets an element in front of the list of all events, and a style rule then
+//! hides the rows of other keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,9 +14,11 @@ use super::timeline::{Event, Kind, seconds};
 const STYLE: &str = include_str!("page.css");
 /// The approximate number of labels on the time axis.
 const TICKS: u64 = 8;
-/// The share of a lane that the label of a fault needs. A fault that follows more closely has only its tooltip.
+/// The share of a lane that the label of a fault needs. A fault that follows more closely has only
+/// its tooltip.
 const LABEL_PERCENT: f64 = 9.0;
-/// The number of keys that a reader can follow. Each has a style rule, and a class in each scan that covers it.
+/// The number of keys that a reader can follow. Each has a style rule, and a class in each scan
+/// that covers it.
 const KEYS_MAX: usize = 300;
 /// The number of those that are listed without a click.
 const KEYS_LISTED: usize = 12;
@@ -31,11 +35,17 @@ pub(super) fn render(finding: &Finding) -> String {
     let test = escaped(&finding.test);
     let headline = escaped(&finding.headline);
     let why = escaped(finding.why());
-    let advice: String =
-        finding.advice.iter().map(|advice| format!("<pre class=\"advice\">{}</pre>\n", escaped(advice))).collect();
+    let advice: String = finding
+        .advice
+        .iter()
+        .map(|advice| format!("<pre class=\"advice\">{}</pre>\n", escaped(advice)))
+        .collect();
     let command = escaped(&finding.command);
-    let filters: String =
-        page.keys.values().map(|rank| format!("#k{rank}:target~.event:not(.k{rank},.frame){{display:none}}\n")).collect();
+    let filters: String = page
+        .keys
+        .values()
+        .map(|rank| format!("#k{rank}:target~.event:not(.k{rank},.frame){{display:none}}\n"))
+        .collect();
     let race = page.race();
     let lanes = lanes(page.events);
     let excerpt = page.excerpt();
@@ -100,16 +110,22 @@ impl Page<'_> {
 
         let sentence = self.linked(&race.sentence(self.events), &self.events[race.overwrite]);
         let others = self.finding.races.len() - 1;
-        let others = if others > 0 { format!(" All events show {others} more.") } else { String::new() };
+        let others =
+            if others > 0 { format!(" All events show {others} more.") } else { String::new() };
         let rows: String = calls.into_iter().map(|at| self.row(at, "")).collect();
-        format!("<h2>A possible lost update</h2>\n<p>{sentence}.{others}</p>\n{rows}")
+        format!(
+            "<h2>A possible lost update</h2>\n\
+             <p>{sentence}.{others}</p>\n\
+             {rows}"
+        )
     }
 
     fn excerpt(&self) -> String {
         let mut html = String::new();
         for (at, omitted, _) in self.finding.excerpt() {
             if omitted > 0 {
-                html += &format!("<a class=\"gap\" href=\"#e{}\">{omitted} more</a>\n", at - omitted);
+                html +=
+                    &format!("<a class=\"gap\" href=\"#e{}\">{omitted} more</a>\n", at - omitted);
             }
             html += &self.row(at, "");
             html += &self.race_row(at);
@@ -118,13 +134,22 @@ impl Page<'_> {
     }
 
     fn key_links(&self) -> String {
-        let by_rank: BTreeMap<usize, &[u8]> = self.keys.iter().map(|(key, rank)| (*rank, *key)).collect();
+        let by_rank: BTreeMap<usize, &[u8]> =
+            self.keys.iter().map(|(key, rank)| (*rank, *key)).collect();
         let links: Vec<_> = by_rank.into_iter().map(|(rank, key)| link(key, rank)).collect();
         let (listed, folded) = links.split_at(links.len().min(KEYS_LISTED));
 
-        let mut html = if listed.is_empty() { String::new() } else { format!("<p>Follow a key: {}</p>", listed.join(" ")) };
+        let mut html = if listed.is_empty() {
+            String::new()
+        } else {
+            format!("<p>Follow a key: {}</p>", listed.join(" "))
+        };
         if !folded.is_empty() {
-            html += &format!("<details><summary>{} more keys</summary>{}</details>", folded.len(), folded.join(" "));
+            html += &format!(
+                "<details><summary>{} more keys</summary>{}</details>",
+                folded.len(),
+                folded.join(" ")
+            );
         }
         html
     }
@@ -133,8 +158,10 @@ impl Page<'_> {
         let mut html = String::new();
         for (key, rank) in &self.keys {
             let name = escaped(&describe::name(key));
-            html +=
-                &format!("<p id=\"k{rank}\" class=\"filter\">Only {name} and the faults. <a href=\"#all\">Show all</a></p>\n");
+            html += &format!(
+                "<p id=\"k{rank}\" class=\"filter\">Only {name} and the faults. <a \
+                 href=\"#all\">Show all</a></p>\n"
+            );
         }
         for at in 0..self.events.len() {
             html += &self.row(at, &format!(" id=\"e{at}\""));
@@ -145,10 +172,22 @@ impl Page<'_> {
 
     fn row(&self, at: usize, id: &str) -> String {
         let event = &self.events[at];
-        let cells = [seconds(event.at_ms), event.place(), event.label(), self.linked(&event.sentence(), event)];
-        let frame = if matches!(event.kind, Kind::Fault(..) | Kind::Repair | Kind::Phase) { " frame" } else { "" };
+        let cells = [
+            seconds(event.at_ms),
+            event.place(),
+            event.label(),
+            self.linked(&event.sentence(), event),
+        ];
+        let frame = if matches!(event.kind, Kind::Fault(..) | Kind::Repair | Kind::Phase) {
+            " frame"
+        } else {
+            ""
+        };
         let classes = format!("{}{frame}{}", class(event), self.key_classes(event));
-        format!("<div{id} class=\"event {classes}\"><span>{}</span></div>\n", cells.join("</span><span>"))
+        format!(
+            "<div{id} class=\"event {classes}\"><span>{}</span></div>\n",
+            cells.join("</span><span>")
+        )
     }
 
     fn race_row(&self, at: usize) -> String {
@@ -156,15 +195,24 @@ impl Page<'_> {
         let sentence = self.linked(&race.sentence(self.events), &self.events[at]);
         let classes = self.key_classes(&self.events[at]);
         format!(
-            "<div class=\"event race{classes}\"><span></span><span></span><span>{RACE_LABEL}</span><span>{sentence}</span></div>\n"
+            "<div class=\"event \
+             race{classes}\"><span></span><span></span><span>{RACE_LABEL}</span><span>{sentence}</span></div>\n"
         )
     }
 
     fn key_classes(&self, event: &Event) -> String {
-        let mut ranks: BTreeSet<_> = event.keys.iter().filter_map(|(key, _)| self.keys.get(describe::subject(key))).collect();
+        let mut ranks: BTreeSet<_> = event
+            .keys
+            .iter()
+            .filter_map(|(key, _)| self.keys.get(describe::subject(key)))
+            .collect();
         for range in &event.ranges {
-            let from_start = self.keys.range::<[u8], _>((Bound::Included(describe::subject(&range.start)), Bound::Unbounded));
-            let inside = from_start.take_while(|(key, _)| range.end.is_empty() || key[..] < range.end[..]);
+            let from_start = self.keys.range::<[u8], _>((
+                Bound::Included(describe::subject(&range.start)),
+                Bound::Unbounded,
+            ));
+            let inside =
+                from_start.take_while(|(key, _)| range.end.is_empty() || key[..] < range.end[..]);
             ranks.extend(inside.map(|(_, rank)| rank));
         }
         ranks.into_iter().map(|rank| format!(" k{rank}")).collect()
@@ -172,10 +220,14 @@ impl Page<'_> {
 
     /// Escapes a text, and turns the names of an event's keys into links.
     fn linked(&self, text: &str, event: &Event) -> String {
-        let subjects: BTreeSet<_> = event.keys.iter().map(|(key, _)| describe::subject(key)).collect();
+        let subjects: BTreeSet<_> =
+            event.keys.iter().map(|(key, _)| describe::subject(key)).collect();
         let mut links = BTreeMap::new();
         for (key, rank) in subjects.into_iter().filter_map(|key| self.keys.get_key_value(key)) {
-            links.extend(text.match_indices(&describe::name(key)).map(|(at, name)| (at, (name.len(), link(key, *rank)))));
+            links.extend(
+                text.match_indices(&describe::name(key))
+                    .map(|(at, name)| (at, (name.len(), link(key, *rank)))),
+            );
         }
 
         let mut html = String::new();
@@ -211,7 +263,10 @@ fn lanes(events: &[Event]) -> String {
             let left = percent(event.span_ms.start);
             let width = percent(event.span_ms.end) - left;
             let title = escaped(&format!("{}: {}", seconds(event.at_ms), event.sentence()));
-            let label = event.fault().filter(|_| left >= free_from).map_or_else(String::new, |(_, fault)| fault.to_string());
+            let label = event
+                .fault()
+                .filter(|_| left >= free_from)
+                .map_or_else(String::new, |(_, fault)| fault.to_string());
             if !label.is_empty() {
                 free_from = left + LABEL_PERCENT;
             }

@@ -1,7 +1,8 @@
 //! Draws the faults of a seed, and selects those of one trial.
 //!
-//! Most bugs need a fault between two particular calls, which a random time seldom hits. A fault therefore waits for one of the
-//! kinds of call that the service made during the warm-up. It then hits the same place in the code when other faults are left out.
+//! Most bugs need a fault between two particular calls, which a random time seldom hits. A fault
+//! therefore waits for one of the kinds of call that the service made during the warm-up. It then
+//! hits the same place in the code when other faults are left out.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,9 +17,11 @@ use serde::{Deserialize, Serialize};
 use super::fault::Fault;
 use crate::dice::Dice;
 
-/// The length of a simulation step. A run spends much of its time waiting for leases to expire, which longer steps make cheaper.
+/// The length of a simulation step. A run spends much of its time waiting for leases to expire,
+/// which longer steps make cheaper.
 pub(super) const STEP: Duration = Duration::from_millis(5);
-/// How much longer than a TTL it takes until another node has taken over and done some work. It includes an election.
+/// How much longer than a TTL it takes until another node has taken over and done some work. It
+/// includes an election.
 const TAKEOVER_MS: u64 = 4_000;
 /// How long the workload runs on after a fault.
 const AFTERMATH_MS: u64 = 1_500;
@@ -27,8 +30,10 @@ const VARIATION_MS: u64 = 335;
 /// What the recipes put between the name of a lock and its wait queue.
 pub(super) const LOCK_INFIX: &str = kontiki_types::key::LOCK_MARKER;
 
-/// The faults that take a node out of service. They mostly follow each other, because little happens without a quorum.
-const OUTAGES: [Fault; 5] = [Fault::Pause, Fault::Crash, Fault::PowerCut, Fault::Restart, Fault::Partition];
+/// The faults that take a node out of service. They mostly follow each other, because little
+/// happens without a quorum.
+const OUTAGES: [Fault; 5] =
+    [Fault::Pause, Fault::Crash, Fault::PowerCut, Fault::Restart, Fault::Partition];
 /// The faults that come at any time, with their number in a round.
 const OTHERS: [(Fault, usize); 7] = [
     (Fault::Delay, 1),
@@ -39,8 +44,10 @@ const OTHERS: [(Fault, usize); 7] = [
     (Fault::LateRequest, 1),
     (Fault::Refusal, 2),
 ];
-/// The faults that are drawn and numbered after all others, so that the replay commands of earlier releases stay valid.
-const APPENDED: [(Fault, usize); 3] = [(Fault::LaggingWatch, 2), (Fault::Conflict, 2), (Fault::Cancellation, 3)];
+/// The faults that are drawn and numbered after all others, so that the replay commands of earlier
+/// releases stay valid.
+const APPENDED: [(Fault, usize); 3] =
+    [(Fault::LaggingWatch, 2), (Fault::Conflict, 2), (Fault::Cancellation, 3)];
 
 /// Identifies one run of a test.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +59,8 @@ pub(super) struct Trial {
     pub(super) variation: u8,
     /// The extra time that background work gets before the check.
     pub(super) wait_ms: u64,
-    /// Whether the run only finds out if the service recovers. It has no check, and is never replayed.
+    /// Whether the run only finds out if the service recovers. It has no check, and is never
+    /// replayed.
     pub(super) is_probe: bool,
 }
 
@@ -67,16 +75,29 @@ impl Trial {
         let [seed, kept, variation] = text.split(':').collect::<Vec<_>>()[..] else { return None };
         let kept = match kept {
             "all" => None,
-            numbers => Some(numbers.split_terminator(',').map(|number| number.parse().ok()).collect::<Option<_>>()?),
+            numbers => Some(
+                numbers
+                    .split_terminator(',')
+                    .map(|number| number.parse().ok())
+                    .collect::<Option<_>>()?,
+            ),
         };
         let wait_ms = wait_ms.parse::<u32>().ok()?.into();
-        Some(Self { kept, variation: variation.parse().ok()?, wait_ms, ..Self::whole(seed.parse().ok()?) })
+        Some(Self {
+            kept,
+            variation: variation.parse().ok()?,
+            wait_ms,
+            ..Self::whole(seed.parse().ok()?)
+        })
     }
 }
 
 impl fmt::Display for Trial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kept = self.kept.as_ref().map(|kept| kept.iter().map(usize::to_string).collect::<Vec<_>>().join(","));
+        let kept = self
+            .kept
+            .as_ref()
+            .map(|kept| kept.iter().map(usize::to_string).collect::<Vec<_>>().join(","));
         write!(f, "{}:{}:{}", self.seed, kept.as_deref().unwrap_or("all"), self.variation)?;
         if self.wait_ms > 0 { write!(f, "+{}", self.wait_ms) } else { Ok(()) }
     }
@@ -173,7 +194,8 @@ impl Planned {
         };
         let moment = match (fault, dice.below(6)) {
             (Fault::LostReply | Fault::LaggingWatch, _) => Moment::Reply,
-            (Fault::LostRequest | Fault::LateRequest | Fault::Refusal | Fault::Conflict, _) | (_, 0) => Moment::Request,
+            (Fault::LostRequest | Fault::LateRequest | Fault::Refusal | Fault::Conflict, _)
+            | (_, 0) => Moment::Request,
             (_, 1 | 2) => Moment::Reply,
             (Fault::Cancellation, _) | (_, 3 | 4) => Moment::AfterMs(0),
             _ => Moment::AfterMs(dice.below(300)),
@@ -181,21 +203,30 @@ impl Planned {
 
         let sites = profile.sites_for(fault);
         let site = (!sites.is_empty()).then(|| (*dice.pick(&sites)).clone());
-        let mut planned = Self { number: 0, fault, at_ms, lasts_ms, site, moment, dice: Dice::of(dice.any(), "details") };
+        let mut planned = Self {
+            number: 0,
+            fault,
+            at_ms,
+            lasts_ms,
+            site,
+            moment,
+            dice: Dice::of(dice.any(), "details"),
+        };
         if fault == Fault::Pause && dice.chance(4, 5) {
             planned.aim_at_a_decision(profile, dice);
         }
         planned
     }
 
-    /// Aims at a process that is about to act on what it has just learned: a value, or that it holds a lock. A pause there makes that
-    /// knowledge stale.
+    /// Aims at a process that is about to act on what it has just learned: a value, or that it
+    /// holds a lock. A pause there makes that knowledge stale.
     fn aim_at_a_decision(&mut self, profile: &Profile, dice: &mut Dice) {
         let reads = profile.sites.iter().filter(|site| !site.is_write).cloned();
         let (locks, values): (Vec<Site>, Vec<Site>) = reads.partition(|site| site.is_lock);
         if !values.is_empty() && (locks.is_empty() || dice.chance(3, 4)) {
             self.site = Some(dice.pick(&values).clone());
-            self.moment = *dice.pick(&[Moment::Reply, Moment::Reply, Moment::Reply, Moment::AfterMs(0)]);
+            self.moment =
+                *dice.pick(&[Moment::Reply, Moment::Reply, Moment::Reply, Moment::AfterMs(0)]);
         } else if !locks.is_empty() {
             // The lock itself would notice a pause before it returns.
             self.site = Some(dice.pick(&locks).clone());
@@ -224,7 +255,10 @@ impl Plan {
             plan.add_round(profile, &mut dice);
         }
         plan.faults.sort_by_key(|planned| planned.at_ms);
-        for fault in APPENDED.into_iter().flat_map(|(fault, count)| std::iter::repeat_n(fault, count * rounds as usize)) {
+        for fault in APPENDED
+            .into_iter()
+            .flat_map(|(fault, count)| std::iter::repeat_n(fault, count * rounds as usize))
+        {
             plan.faults.push(Planned::draw(fault, dice.below(plan.length_ms), profile, &mut dice));
         }
         for (number, planned) in plan.faults.iter_mut().enumerate() {
@@ -232,8 +266,13 @@ impl Plan {
         }
         plan.faults.sort_by_key(|planned| planned.at_ms);
 
-        plan.faults.retain(|planned| allowed.contains(&planned.fault) && planned.fault.is_supported());
-        plan.length_ms = plan.faults.iter().map(|planned| planned.settled_at_ms(profile)).fold(plan.length_ms, u64::max);
+        plan.faults
+            .retain(|planned| allowed.contains(&planned.fault) && planned.fault.is_supported());
+        plan.length_ms = plan
+            .faults
+            .iter()
+            .map(|planned| planned.settled_at_ms(profile))
+            .fold(plan.length_ms, u64::max);
         if let Some(kept) = &trial.kept {
             plan.faults.retain(|planned| kept.contains(&planned.number));
             plan.close_gaps(u64::from(trial.variation) * VARIATION_MS, profile);
@@ -246,18 +285,26 @@ impl Plan {
         let mut outages = OUTAGES;
         outages.shuffle(&mut SmallRng::seed_from_u64(dice.any()));
         for fault in outages {
-            let planned = Planned::draw(fault, self.length_ms + dice.between(200, 1_000), profile, dice);
+            let planned =
+                Planned::draw(fault, self.length_ms + dice.between(200, 1_000), profile, dice);
             let overlaps_next = dice.chance(1, 6);
             self.length_ms = planned.at_ms + if overlaps_next { 0 } else { planned.lasts_ms };
             self.faults.push(planned);
         }
 
-        for fault in OTHERS.into_iter().flat_map(|(fault, count)| std::iter::repeat_n(fault, count)) {
-            self.faults.push(Planned::draw(fault, dice.between(from_ms, self.length_ms), profile, dice));
+        for fault in OTHERS.into_iter().flat_map(|(fault, count)| std::iter::repeat_n(fault, count))
+        {
+            self.faults.push(Planned::draw(
+                fault,
+                dice.between(from_ms, self.length_ms),
+                profile,
+                dice,
+            ));
         }
     }
 
-    /// Removes the time in which no fault has an effect. A plan without faults keeps its length, so that a plain race can recur.
+    /// Removes the time in which no fault has an effect. A plan without faults keeps its length, so
+    /// that a plain race can recur.
     fn close_gaps(&mut self, start_ms: u64, profile: &Profile) {
         let mut removed_ms = 0;
         let mut settled_ms = 0;
@@ -292,7 +339,10 @@ mod tests {
         for planned in Plan::draw(&Trial::whole(7), 2, &Fault::DEFAULT, &profile).faults {
             let trial = Trial { kept: Some(vec![planned.number]), ..Trial::whole(7) };
             let alone = Plan::draw(&trial, 2, &Fault::DEFAULT, &profile);
-            assert_eq!(format!("{:?}", alone.faults), format!("{:?}", [Planned { at_ms: 0, ..planned }]));
+            assert_eq!(
+                format!("{:?}", alone.faults),
+                format!("{:?}", [Planned { at_ms: 0, ..planned }])
+            );
         }
     }
 }

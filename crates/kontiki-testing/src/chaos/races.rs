@@ -1,5 +1,6 @@
-//! Finds possible lost updates among the calls of a run: someone reads a key, and then overwrites a write that came in between.
-//! That may be intended, so it only explains a failure and never causes one.
+//! Finds possible lost updates among the calls of a run: someone reads a key, and then overwrites a
+//! write that came in between. That may be intended, so it only explains a failure and never causes
+//! one.
 
 use std::collections::BTreeMap;
 
@@ -22,16 +23,28 @@ impl Race {
     pub(super) fn sentence(&self, events: &[Event]) -> String {
         let who = |at: usize| {
             let Event { actor, node, .. } = &events[at];
-            actor.zip(*node).map_or_else(|| "the check".to_owned(), |(actor, node)| format!("{actor} on {node}"))
+            actor.zip(*node).map_or_else(
+                || "the check".to_owned(),
+                |(actor, node)| format!("{actor} on {node}"),
+            )
         };
         let key = describe::name(&self.key);
-        format!("{} read {key}, and then overwrote the write of {} without having seen it", who(self.overwrite), who(self.lost))
+        format!(
+            "{} read {key}, and then overwrote the write of {} without having seen it",
+            who(self.overwrite),
+            who(self.lost)
+        )
     }
 }
 
 /// Returns the races in the order of their overwrites.
 pub(super) fn find(events: &[Event]) -> Vec<Race> {
-    let accesses = || events.iter().enumerate().flat_map(|(at, event)| event.keys.iter().map(move |access| (at, access)));
+    let accesses = || {
+        events
+            .iter()
+            .enumerate()
+            .flat_map(|(at, event)| event.keys.iter().map(move |access| (at, access)))
+    };
     let mut writes: BTreeMap<(&Bytes, Version), usize> = BTreeMap::new();
     for (at, (key, access)) in accesses() {
         if let Access::Overwrite(version) | Access::Update(version) = access {
@@ -49,8 +62,15 @@ pub(super) fn find(events: &[Event]) -> Vec<Race> {
             Access::Overwrite(version) => {
                 let Some((read, seen)) = last_reads.remove(&reader) else { continue };
                 let previous = writes.range((key, Version::ZERO)..(key, version)).next_back();
-                let unseen = previous.filter(|((_, written), lost)| *written > seen && events[**lost].actor != events[at].actor);
-                races.extend(unseen.map(|(_, lost)| Race { key: key.clone(), read, lost: *lost, overwrite: at }));
+                let unseen = previous.filter(|((_, written), lost)| {
+                    *written > seen && events[**lost].actor != events[at].actor
+                });
+                races.extend(unseen.map(|(_, lost)| Race {
+                    key: key.clone(),
+                    read,
+                    lost: *lost,
+                    overwrite: at,
+                }));
             }
             Access::Other => {}
         }
@@ -74,9 +94,21 @@ mod tests {
     #[test]
     fn only_an_unconditional_write_over_an_unseen_one_is_a_race() {
         let rival = (2, Access::Update(Version(5)));
-        assert_eq!(races([(1, Access::Read(Version(4))), rival, (1, Access::Overwrite(Version(6)))]), [[0, 1, 2]]);
-        assert!(races([(1, Access::Read(Version(4))), rival, (1, Access::Update(Version(6)))]).is_empty());
-        assert!(races([rival, (1, Access::Read(Version(5))), (1, Access::Overwrite(Version(6)))]).is_empty());
-        assert!(races([(3, Access::Read(Version(4))), rival, (1, Access::Overwrite(Version(6)))]).is_empty());
+        assert_eq!(
+            races([(1, Access::Read(Version(4))), rival, (1, Access::Overwrite(Version(6)))]),
+            [[0, 1, 2]]
+        );
+        assert!(
+            races([(1, Access::Read(Version(4))), rival, (1, Access::Update(Version(6)))])
+                .is_empty()
+        );
+        assert!(
+            races([rival, (1, Access::Read(Version(5))), (1, Access::Overwrite(Version(6)))])
+                .is_empty()
+        );
+        assert!(
+            races([(3, Access::Read(Version(4))), rival, (1, Access::Overwrite(Version(6)))])
+                .is_empty()
+        );
     }
 }

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::fault::Fault;
 use super::finding::Finding;
 
-/// Why a chaos test failed. Its text has the reason, the timeline of the shrunk run, and the command that replays it.
+/// Why a chaos test failed. Its text has the reason, the timeline of the shrunk run, and the
+/// command that replays it.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Report {
     text: String,
@@ -22,11 +23,15 @@ impl Report {
     pub(super) fn new(finding: &Finding, page: io::Result<PathBuf>) -> Self {
         let Finding { headline, advice, command, trace, .. } = finding;
         let page = page.map(|path| path.display().to_string());
-        let location = page.as_ref().map_or_else(|error| format!("cannot be saved: {error}"), String::clone);
+        let location =
+            page.as_ref().map_or_else(|error| format!("cannot be saved: {error}"), String::clone);
         let advice: String = advice.iter().map(|paragraph| format!("{paragraph}\n\n")).collect();
         Self {
             text: format!(
-                "{headline}\n{}\n\n{advice}{}\n\nreplay: {command}\npage:   {location}",
+                "{headline}\n\
+                 {}\n\n{advice}{}\n\n\
+                 replay: {command}\n\
+                 page:   {location}",
                 finding.why(),
                 finding.timeline()
             ),
@@ -39,7 +44,13 @@ impl Report {
 
     /// The report of a test that could not run.
     pub(super) fn plain(why: &str) -> Self {
-        Self { text: why.to_owned(), why: why.to_owned(), faults: Vec::new(), command: None, page: None }
+        Self {
+            text: why.to_owned(),
+            why: why.to_owned(),
+            faults: Vec::new(),
+            command: None,
+            page: None,
+        }
     }
 
     /// The reason: an error with its sources, or the text of a panic.

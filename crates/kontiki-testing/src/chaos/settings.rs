@@ -17,14 +17,17 @@ use super::workload::{Closure, Operation, Program, boxed};
 use super::{search, simulation};
 use crate::builder::{Builder, Outcome};
 
-/// The maximum number of rounds, and of callers on a node. More seeds find more than longer runs do.
+/// The maximum number of rounds, and of callers on a node. More seeds find more than longer runs
+/// do.
 const COUNT_MAX: u32 = 100;
-/// The longest simulated time for recovery, and for background work. An hour takes minutes to simulate.
+/// The longest simulated time for recovery, and for background work. An hour takes minutes to
+/// simulate.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The real time that `verify` spends on shrinking by default.
 const SHRINK_FOR: Duration = Duration::from_secs(60);
 
-/// A chaos test of your service: a workload that runs under drawn [faults](Fault), and a check of its results.
+/// A chaos test of your service: a workload that runs under drawn [faults](Fault), and a check of
+/// its results.
 ///
 /// ```no_run
 /// use kontiki_testing::Chaos;
@@ -43,9 +46,10 @@ const SHRINK_FOR: Duration = Duration::from_secs(60);
 /// # }
 /// ```
 ///
-/// **Each run is a new process,** which executes the test function from its start. Statics and captured variables are therefore
-/// fresh in each run. They survive the simulated crashes, so they can stand for an outside system. The code after
-/// [`ChaosTest::verify`] does not see what the runs did to them.
+/// **Each run is a new process,** which executes the test function from its start. Statics and
+/// captured variables are therefore fresh in each run. They survive the simulated crashes, so they
+/// can stand for an outside system. The code after [`ChaosTest::verify`] does not see what the runs
+/// did to them.
 #[must_use = "a chaos test needs a `workload`, and does nothing until `verify`"]
 pub struct Chaos<S = ()> {
     settings: Settings,
@@ -72,7 +76,8 @@ impl Default for Chaos {
 }
 
 impl Chaos {
-    /// Starts building a test with three nodes, 20 seeds and all kinds of fault except [`Fault::Cancellation`].
+    /// Starts building a test with three nodes, 20 seeds and all kinds of fault except
+    /// [`Fault::Cancellation`].
     pub fn new() -> Self {
         let settings = Settings {
             cluster: Builder::default(),
@@ -89,29 +94,34 @@ impl Chaos {
         Self { settings, start: boxed(async |_| Ok(())) }
     }
 
-    /// Starts your service in a node's process, whenever that process starts. `start` may spawn tasks, and returns the value that
-    /// [`Operation::service`] shows. Both die with the process. If `start` fails, it is called again half a second later.
-    pub fn service<S>(self, start: impl AsyncFn(Arc<Node>) -> Outcome<S> + Send + Sync + 'static) -> Chaos<S> {
+    /// Starts your service in a node's process, whenever that process starts. `start` may spawn
+    /// tasks, and returns the value that [`Operation::service`] shows. Both die with the process.
+    /// If `start` fails, it is called again half a second later.
+    pub fn service<S>(
+        self,
+        start: impl AsyncFn(Arc<Node>) -> Outcome<S> + Send + Sync + 'static,
+    ) -> Chaos<S> {
         Chaos { settings: self.settings, start: boxed(start) }
     }
 }
 
 impl<S: 'static> Chaos<S> {
-    /// Sets the nodes, partitions and options of the cluster. Its seed is the first one that is tried, and [`Builder::within`] limits
-    /// the set-up and the check.
+    /// Sets the nodes, partitions and options of the cluster. Its seed is the first one that is
+    /// tried, and [`Builder::within`] limits the set-up and the check.
     pub fn cluster(mut self, cluster: Builder) -> Self {
         self.settings.cluster = cluster;
         self
     }
 
-    /// The number of seeds to try. Default 20. The environment variable `KONTIKI_CHAOS_SEEDS` overrides it, and
-    /// `KONTIKI_TESTING_SEED` selects a single seed.
+    /// The number of seeds to try. Default 20. The environment variable `KONTIKI_CHAOS_SEEDS`
+    /// overrides it, and `KONTIKI_TESTING_SEED` selects a single seed.
     pub fn seeds(mut self, count: u64) -> Self {
         self.settings.seeds = count;
         self
     }
 
-    /// The length of a run, 1 to 100 rounds. A round draws each kind of fault up to three times. Default 1.
+    /// The length of a run, 1 to 100 rounds. A round draws each kind of fault up to three times.
+    /// Default 1.
     pub fn rounds(mut self, count: u32) -> Self {
         self.settings.rounds = count;
         self
@@ -149,29 +159,34 @@ impl<S: 'static> Chaos<S> {
         self
     }
 
-    /// Fails a run unless operations succeed again within this simulated time after the faults, on as many nodes as before them.
-    /// Allow for your longest TTL, up to an hour. Without this setting, the summary only warns of a service that never recovers.
+    /// Fails a run unless operations succeed again within this simulated time after the faults, on
+    /// as many nodes as before them. Allow for your longest TTL, up to an hour. Without this
+    /// setting, the summary only warns of a service that never recovers.
     ///
-    /// A service that ends up with the same error without any fault, such as a shop that sells out, still passes.
+    /// A service that ends up with the same error without any fault, such as a shop that sells out,
+    /// still passes.
     pub fn recovers_within(mut self, simulated: Duration) -> Self {
         self.settings.recovers_within = Some(simulated);
         self
     }
 
-    /// The simulated time that background work may need after the last operation, up to an hour. Default 60 s.
+    /// The simulated time that background work may need after the last operation, up to an hour.
+    /// Default 60 s.
     ///
-    /// The check begins half a second after the last operation. If it fails, the run is repeated with this wait before the check,
-    /// and passes if the check then does. The wait ends before any key expires that the check reads.
-    /// Give zero if the check must hold at once, or if time erases what it looks for in your service's memory.
+    /// The check begins half a second after the last operation. If it fails, the run is repeated
+    /// with this wait before the check, and passes if the check then does. The wait ends before any
+    /// key expires that the check reads. Give zero if the check must hold at once, or if time
+    /// erases what it looks for in your service's memory.
     pub fn catches_up_within(mut self, simulated: Duration) -> Self {
         self.settings.catch_up = simulated;
         self
     }
 
-    /// The real time after which shrinking a failure begins no further trial. It never makes more than 100.
+    /// The real time after which shrinking a failure begins no further trial. It never makes more
+    /// than 100.
     ///
-    /// The default is 60 s for [`ChaosTest::verify`]. [`ChaosTest::try_verify`] has no time limit by default, so that its result
-    /// does not depend on the machine's speed.
+    /// The default is 60 s for [`ChaosTest::verify`]. [`ChaosTest::try_verify`] has no time limit
+    /// by default, so that its result does not depend on the machine's speed.
     pub fn shrink_for(mut self, at_most: Duration) -> Self {
         self.settings.shrink_for = Some(at_most);
         self
@@ -183,15 +198,21 @@ impl<S: 'static> Chaos<S> {
         self
     }
 
-    /// Sets the operation that each node's process performs again and again, such as one request to your service.
+    /// Sets the operation that each node's process performs again and again, such as one request to
+    /// your service.
     ///
-    /// Errors are expected under faults, and are only recorded. A panic fails the test, so an operation may assert.
-    pub fn workload<T>(self, operate: impl AsyncFn(Operation<S>) -> Outcome<T> + Send + Sync + 'static) -> ChaosTest<T, S> {
+    /// Errors are expected under faults, and are only recorded. A panic fails the test, so an
+    /// operation may assert.
+    pub fn workload<T>(
+        self,
+        operate: impl AsyncFn(Operation<S>) -> Outcome<T> + Send + Sync + 'static,
+    ) -> ChaosTest<T, S> {
         ChaosTest { chaos: self, operate: boxed(operate) }
     }
 }
 
-/// A chaos test that lacks only its check. `T` is the result of an operation, and `S` is your service.
+/// A chaos test that lacks only its check. `T` is the result of an operation, and `S` is your
+/// service.
 #[must_use = "a chaos test does nothing until `verify`"]
 pub struct ChaosTest<T, S = ()> {
     chaos: Chaos<S>,
@@ -199,15 +220,18 @@ pub struct ChaosTest<T, S = ()> {
 }
 
 impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
-    /// Runs all seeds, and prints which faults happened. Each run calls `check` after its faults have healed. Call this on the thread of
-    /// a `#[test]` function, or of `main`.
+    /// Runs all seeds, and prints which faults happened. Each run calls `check` after its faults
+    /// have healed. Call this on the thread of a `#[test]` function, or of `main`.
     ///
     /// # Panics
-    /// With the [`Report`] of the first seed that fails: `check` returns an error, any code panics, an operation hangs, no
-    /// operation succeeds, or the service misses [`Chaos::recovers_within`]. The reason and a replay command are printed at once,
-    /// before the failure is shrunk.
+    /// With the [`Report`] of the first seed that fails: `check` returns an error, any code panics,
+    /// an operation hangs, no operation succeeds, or the service misses [`Chaos::recovers_within`].
+    /// The reason and a replay command are printed at once, before the failure is shrunk.
     #[track_caller]
-    pub fn verify(mut self, check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static) -> Summary {
+    pub fn verify(
+        mut self,
+        check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static,
+    ) -> Summary {
         self.chaos.settings.shrink_for.get_or_insert(SHRINK_FOR);
         match self.search(boxed(check), true) {
             Ok(summary) => {
@@ -222,34 +246,63 @@ impl<T: Debug + Send + 'static, S: Send + Sync + 'static> ChaosTest<T, S> {
     ///
     /// # Errors
     /// The report with which `verify` would panic.
-    pub fn try_verify(self, check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static) -> Result<Summary, Report> {
+    pub fn try_verify(
+        self,
+        check: impl AsyncFn(Run<T, S>) -> Outcome + Send + Sync + 'static,
+    ) -> Result<Summary, Report> {
         self.search(boxed(check), false)
     }
 
     fn search(self, check: Closure<Run<T, S>, ()>, prints: bool) -> Result<Summary, Report> {
-        let Settings { cluster, seeds, rounds, faults, callers, think_time, recovers_within, catch_up, shrink_for, setup } =
-            self.chaos.settings;
+        let Settings {
+            cluster,
+            seeds,
+            rounds,
+            faults,
+            callers,
+            think_time,
+            recovers_within,
+            catch_up,
+            shrink_for,
+            setup,
+        } = self.chaos.settings;
         if seeds == 0 {
             return Err(Report::plain("a chaos test with 0 seeds; give at least 1"));
         }
         for (name, count) in [("rounds", rounds), ("callers", callers)] {
             if !(1..=COUNT_MAX).contains(&count) {
-                return Err(Report::plain(&format!("a chaos test with {count} {name}; give 1 to {COUNT_MAX}")));
+                return Err(Report::plain(&format!(
+                    "a chaos test with {count} {name}; give 1 to {COUNT_MAX}"
+                )));
             }
         }
-        if let Some(within) = recovers_within.filter(|within| within.is_zero() || *within > WAIT_MAX) {
+        if let Some(within) =
+            recovers_within.filter(|within| within.is_zero() || *within > WAIT_MAX)
+        {
             return Err(Report::plain(&format!(
-                "a chaos test that recovers within {within:?}; give more than 0s, up to {WAIT_MAX:?}"
+                "a chaos test that recovers within {within:?}; give more than 0s, up to \
+                 {WAIT_MAX:?}"
             )));
         }
         if catch_up > WAIT_MAX {
-            return Err(Report::plain(&format!("a chaos test that catches up within {catch_up:?}; give up to {WAIT_MAX:?}")));
+            return Err(Report::plain(&format!(
+                "a chaos test that catches up within {catch_up:?}; give up to {WAIT_MAX:?}"
+            )));
         }
 
-        let options =
-            Options { first_seed: cluster.seed, seeds, catch_up, shrink_for: shrink_for.unwrap_or(Duration::MAX), prints };
-        let program = Program { start: self.chaos.start, operate: self.operate, callers, think_time };
+        let options = Options {
+            first_seed: cluster.seed,
+            seeds,
+            catch_up,
+            shrink_for: shrink_for.unwrap_or(Duration::MAX),
+            prints,
+        };
+        let program =
+            Program { start: self.chaos.start, operate: self.operate, callers, think_time };
         let script = Script { setup, check, faults, rounds, recovers_within };
-        search::run(options, Box::new(move |trial| simulation::run(cluster, program, script, trial)))
+        search::run(
+            options,
+            Box::new(move |trial| simulation::run(cluster, program, script, trial)),
+        )
     }
 }

@@ -1,6 +1,7 @@
 //! Shrinks a failed run to the fewest faults.
 //!
-//! Most bugs need one fault, and a run with one fault is short. Each fault is therefore tried alone before delta debugging begins.
+//! Most bugs need one fault, and a run with one fault is short. Each fault is therefore tried alone
+//! before delta debugging begins.
 
 use super::fault::Fault;
 use super::plan::Trial;
@@ -10,7 +11,8 @@ use crate::shrink::fewest;
 
 /// How many timings are tried for a failure that seems to need several faults.
 const VARIATIONS: u8 = 3;
-/// How many are tried for a single pause, whose effect depends on which of the overdue timers is served first.
+/// How many are tried for a single pause, whose effect depends on which of the overdue timers is
+/// served first.
 const PAUSE_VARIATIONS: u8 = 5;
 const RUNS_MAX: u64 = 100;
 
@@ -41,9 +43,12 @@ impl Shrunk {
         }
 
         for variation in 0..VARIATIONS {
-            let faults: Vec<usize> = shrunk.verdict.trace.faults().map(|(number, _)| number).collect();
+            let faults: Vec<usize> =
+                shrunk.verdict.trace.faults().map(|(number, _)| number).collect();
             // All variations of a trial without faults are the same.
-            fewest(faults, |kept| (variation == 0 || !kept.is_empty()) && shrunk.adopts(kept, variation, budget));
+            fewest(faults, |kept| {
+                (variation == 0 || !kept.is_empty()) && shrunk.adopts(kept, variation, budget)
+            });
         }
         shrunk
     }
@@ -59,8 +64,11 @@ impl Shrunk {
         }
         self.runs += 1;
 
-        let trial = Trial { kept: Some(kept.to_vec()), variation, ..Trial::whole(self.verdict.trial.seed) };
-        let Some(mut smaller) = (budget.attempt)(&trial).filter(|smaller| fails_alike(smaller, &self.verdict)) else {
+        let trial =
+            Trial { kept: Some(kept.to_vec()), variation, ..Trial::whole(self.verdict.trial.seed) };
+        let Some(mut smaller) =
+            (budget.attempt)(&trial).filter(|smaller| fails_alike(smaller, &self.verdict))
+        else {
             return false;
         };
         smaller.divergence = smaller.divergence.or_else(|| self.verdict.divergence.take());
@@ -70,7 +78,8 @@ impl Shrunk {
 }
 
 fn fails_alike(smaller: &Verdict, original: &Verdict) -> bool {
-    let is_same_kind = smaller.trace.failure.as_deref().map(signature) == original.trace.failure.as_deref().map(signature);
+    let is_same_kind = smaller.trace.failure.as_deref().map(signature)
+        == original.trace.failure.as_deref().map(signature);
     is_same_kind && (original.is_doubtful() || !smaller.is_doubtful())
 }
 
@@ -79,10 +88,13 @@ fn singles(trace: &Trace) -> Vec<(usize, u8)> {
     let mut ranked: Vec<(u8, usize, u8)> = Vec::new();
     for (number, fault) in trace.faults() {
         match fault {
-            Fault::LostReply | Fault::ClockJump | Fault::LaggingWatch | Fault::Conflict | Fault::Cancellation => {
-                ranked.push((0, number, 0))
-            }
-            Fault::Pause => ranked.extend((0..PAUSE_VARIATIONS).map(|variation| (1 + variation, number, variation))),
+            Fault::LostReply
+            | Fault::ClockJump
+            | Fault::LaggingWatch
+            | Fault::Conflict
+            | Fault::Cancellation => ranked.push((0, number, 0)),
+            Fault::Pause => ranked
+                .extend((0..PAUSE_VARIATIONS).map(|variation| (1 + variation, number, variation))),
             Fault::Crash | Fault::LostRequest | Fault::Refusal => ranked.push((3, number, 0)),
             _ => ranked.push((5, number, 0)),
         }
@@ -91,7 +103,8 @@ fn singles(trace: &Trace) -> Vec<(usize, u8)> {
     ranked.into_iter().map(|(_, number, variation)| (number, variation)).collect()
 }
 
-/// Returns what two failures have in common if they are of the same kind: the place of a panic, or the words with which an error begins.
+/// Returns what two failures have in common if they are of the same kind: the place of a panic, or
+/// the words with which an error begins.
 fn signature(why: &str) -> Option<&str> {
     if why.starts_with("panicked at") {
         why.lines().next()

@@ -37,7 +37,8 @@ use crate::dice::mix;
 /// The warm-up lasts until this many operations have succeeded, or until its time is over.
 const WARM_UP_OPERATIONS: usize = 10;
 const WARM_UP_MAX: Duration = Duration::from_secs(10);
-/// The time within which services must start and operations must end without faults, beyond the longest TTL.
+/// The time within which services must start and operations must end without faults, beyond the
+/// longest TTL.
 const SETTLE_WITHIN: Duration = Duration::from_secs(60);
 /// The time that late requests and watches get before the check.
 const QUIET_TIME: Duration = Duration::from_millis(500);
@@ -65,7 +66,12 @@ struct Simulation<T, S> {
     check_from_ms: Mutex<Option<u64>>,
 }
 
-pub(super) fn run<T, S>(mut builder: Builder, program: Program<T, S>, script: Script<T, S>, trial: &Trial) -> Trace
+pub(super) fn run<T, S>(
+    mut builder: Builder,
+    program: Program<T, S>,
+    script: Script<T, S>,
+    trial: &Trial,
+) -> Trace
 where
     T: Debug + Send + 'static,
     S: Send + Sync + 'static,
@@ -75,7 +81,12 @@ where
         script,
         trial: trial.clone(),
         within: builder.within,
-        workload: Arc::new(Workload::new(program, trial.seed, Arc::clone(&observers.timeline), Arc::clone(&observers.traps))),
+        workload: Arc::new(Workload::new(
+            program,
+            trial.seed,
+            Arc::clone(&observers.timeline),
+            Arc::clone(&observers.traps),
+        )),
         observers,
         trace: Mutex::default(),
         check_from_ms: Mutex::default(),
@@ -118,7 +129,11 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
 
     async fn direct(&self, cluster: Cluster) -> Outcome {
         if cfg!(target_os = "linux") && !cluster.shared.is_deterministic {
-            return Err("a chaos test needs the line `kontiki::testing::deterministic!();` once in its test program".into());
+            return Err(
+                "a chaos test needs the line `kontiki::testing::deterministic!();` once in its \
+                 test program"
+                    .into(),
+            );
         }
         tokio::spawn(observe(cluster.clone(), Arc::clone(&self.observers.timeline)));
         self.limited("set-up", (self.script.setup)(connect(&cluster).await?)).await?;
@@ -136,7 +151,9 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
 
         self.settle(&cluster).await?;
         if self.workload.successes() == 0 {
-            return Err("no operation has succeeded, so this run shows nothing; the timeline has their errors".into());
+            return Err("no operation has succeeded, so this run shows nothing; the timeline has \
+                        their errors"
+                .into());
         }
         self.wait_for_background_work(&cluster).await?;
         self.check(cluster).await?;
@@ -161,14 +178,21 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
 
         let mut traps = self.observers.traps.lock();
         traps.disarm_all();
-        let is_relevant = |fault: &Fault| self.trial.kept.is_none() && traps.profile.is_concerned_by(*fault);
-        self.trace.lock().relevant = self.script.faults.iter().copied().filter(is_relevant).collect();
+        let is_relevant =
+            |fault: &Fault| self.trial.kept.is_none() && traps.profile.is_concerned_by(*fault);
+        self.trace.lock().relevant =
+            self.script.faults.iter().copied().filter(is_relevant).collect();
     }
 
-    /// Lets operations go on until they succeed on as many nodes as before the faults. If the test does not ask for that, only
-    /// records a suspicion: more operations would change what its check sees.
+    /// Lets operations go on until they succeed on as many nodes as before the faults. If the test
+    /// does not ask for that, only records a suspicion: more operations would change what its check
+    /// sees.
     async fn await_recovery(&self, cluster: &Cluster, nodes_before: usize) -> Outcome {
-        let Some(within) = self.script.recovers_within.or_else(|| self.trial.is_probe.then(|| self.settle_within())) else {
+        let Some(within) = self
+            .script
+            .recovers_within
+            .or_else(|| self.trial.is_probe.then(|| self.settle_within()))
+        else {
             if cluster.nodes().len() - self.workload.nodes_refusing() < nodes_before {
                 self.trace.lock().refusal = self.workload.last_error();
             }
@@ -182,14 +206,22 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         }
 
         let nodes = self.workload.nodes_serving_since(healed);
-        let has_failed =
-            self.workload.records.lock().iter().any(|record| record.error().is_some() && record.ended() >= Some(healed));
+        let has_failed = self
+            .workload
+            .records
+            .lock()
+            .iter()
+            .any(|record| record.error().is_some() && record.ended() >= Some(healed));
         let error = self.workload.last_error().filter(|_| has_failed);
         self.trace.lock().refusal = error.clone();
         Err(format!(
-            "{NEVER_RECOVERED}: within {within:?} after the faults had healed, operations succeeded on {nodes} of \
-             {nodes_before} nodes\n{}",
-            error.map_or_else(|| "the others have not returned in time".to_owned(), |error| format!("its last error: {error}"))
+            "{NEVER_RECOVERED}: within {within:?} after the faults had healed, operations \
+             succeeded on {nodes} of {nodes_before} nodes\n\
+             {}",
+            error.map_or_else(
+                || "the others have not returned in time".to_owned(),
+                |error| format!("its last error: {error}")
+            )
         )
         .into())
     }
@@ -202,7 +234,10 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         self.workload.phase.send_replace(Phase::Ending);
         let within = self.settle_within();
         if !until(within, || self.workload.is_idle()).await {
-            return Err(format!("an operation hangs: it has not returned {within:?} after the last fault").into());
+            return Err(format!(
+                "an operation hangs: it has not returned {within:?} after the last fault"
+            )
+            .into());
         }
 
         correct_clocks(cluster);
@@ -230,17 +265,26 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
 
     async fn check(&self, cluster: Cluster) -> Outcome {
         let connected = connect(&cluster).await?;
-        let options = ClientOptions { seed: Some(mix(self.trial.seed, "client of the check")), ..ClientOptions::default() };
-        let client = connected.intercepted(Arc::new(Injector::new(None, self.observers.clone())), &options);
+        let options = ClientOptions {
+            seed: Some(mix(self.trial.seed, "client of the check")),
+            ..ClientOptions::default()
+        };
+        let client =
+            connected.intercepted(Arc::new(Injector::new(None, self.observers.clone())), &options);
         client.refresh_map().await?;
 
         let records = std::mem::take(&mut *self.workload.records.lock());
-        self.observers.timeline.add(None, Kind::Phase, "everything has healed, and the check begins");
+        self.observers.timeline.add(
+            None,
+            Kind::Phase,
+            "everything has healed, and the check begins",
+        );
         *self.check_from_ms.lock() = Some(clock::now_ms());
         self.trace.lock().reached = Reached::Check;
 
         let clients = cluster.clients_connected();
-        let run = Run { cluster: cluster.clone(), client, records, services: self.workload.services() };
+        let run =
+            Run { cluster: cluster.clone(), client, records, services: self.workload.services() };
         self.limited("check", (self.script.check)(run)).await?;
         self.observers.expiry.lock().is_check_unobserved = cluster.clients_connected() > clients;
         self.trace.lock().reached = Reached::End;
@@ -251,13 +295,18 @@ impl<T: Debug + 'static, S: 'static> Simulation<T, S> {
         if until(within, || self.workload.services().len() == cluster.nodes().len()).await {
             return Ok(());
         }
-        Err(format!("the service has not started on every node within {within:?}; `service` must spawn its loops and return")
-            .into())
+        Err(format!(
+            "the service has not started on every node within {within:?}; `service` must spawn its \
+             loops and return"
+        )
+        .into())
     }
 
     async fn limited(&self, name: &str, phase: LocalBoxFuture<'static, Outcome>) -> Outcome {
         let within = self.within;
-        timeout(within, phase).await.map_err(|_| format!("the {name} has not ended within {within:?} of simulated time"))?
+        timeout(within, phase)
+            .await
+            .map_err(|_| format!("the {name} has not ended within {within:?} of simulated time"))?
     }
 }
 
@@ -280,7 +329,8 @@ async fn until(within: Duration, holds: impl Fn() -> bool) -> bool {
     timeout(within, waiting).await.is_ok()
 }
 
-/// Records each new leader of a partition with user data, and tells the watchdog that time advances.
+/// Records each new leader of a partition with user data, and tells the watchdog that time
+/// advances.
 async fn observe(cluster: Cluster, timeline: Arc<Timeline>) {
     let mut terms = BTreeMap::new();
     loop {
@@ -288,9 +338,16 @@ async fn observe(cluster: Cluster, timeline: Arc<Timeline>) {
         for host in &cluster.shared.hosts {
             let Some(groups) = host.running().and_then(|node| node.groups()) else { continue };
             for status in groups.all().iter().map(|group| group.status()) {
-                if status.leads && status.partition != PartitionId::SYSTEM && terms.get(&status.partition) < Some(&status.term) {
+                if status.leads
+                    && status.partition != PartitionId::SYSTEM
+                    && terms.get(&status.partition) < Some(&status.term)
+                {
                     terms.insert(status.partition, status.term);
-                    timeline.add(Some(host.node), Kind::Leader, &format!("leads {} in term {}", status.partition, status.term));
+                    timeline.add(
+                        Some(host.node),
+                        Kind::Leader,
+                        &format!("leads {} in term {}", status.partition, status.term),
+                    );
                 }
             }
         }
@@ -298,8 +355,8 @@ async fn observe(cluster: Cluster, timeline: Arc<Timeline>) {
     }
 }
 
-/// A local task that is dropped in its runtime's context, as other tasks are. A destructor that spawns would otherwise panic when
-/// its process dies.
+/// A local task that is dropped in its runtime's context, as other tasks are. A destructor that
+/// spawns would otherwise panic when its process dies.
 struct InRuntime {
     task: LocalBoxFuture<'static, ()>,
     runtime: Handle,

@@ -67,12 +67,14 @@ impl Summary {
         match remark {
             Remark::CaughtUp(why) => drop(self.late.insert(seed, why.replace('\n', " "))),
             Remark::RefusesAnyway(error) => {
-                self.refusal = Some(format!("operations end up failing even without faults, as if sold out: {error}"));
+                self.refusal = Some(format!(
+                    "operations end up failing even without faults, as if sold out: {error}"
+                ));
             }
             Remark::Unrecovered(error) => {
                 self.refusal = Some(format!(
-                    "WARNING: in seed {seed} the service never recovered from its faults; `recovers_within` makes that a failure\n    \
-                     its last error: {error}"
+                    "WARNING: in seed {seed} the service never recovered from its faults; \
+                     `recovers_within` makes that a failure\n    its last error: {error}"
                 ));
             }
             Remark::Persists(_) | Remark::Expired(_) | Remark::Unrepeatable => {}
@@ -99,17 +101,23 @@ impl Summary {
         self.notes.iter().filter(|(text, _)| text.starts_with(prefix)).map(|(_, count)| count).sum()
     }
 
-    /// Lists the notes, the most frequent first. If there are many, those that differ only in their numbers count as one.
+    /// Lists the notes, the most frequent first. If there are many, those that differ only in their
+    /// numbers count as one.
     fn list_notes(&self) -> String {
         let mut counts = BTreeMap::<String, u64>::new();
         for (text, count) in &self.notes {
-            let text = if self.notes.len() > NOTES_MAX { without_numbers(text) } else { text.clone() };
+            let text =
+                if self.notes.len() > NOTES_MAX { without_numbers(text) } else { text.clone() };
             *counts.entry(text).or_default() += count;
         }
 
         let mut counts = Vec::from_iter(counts);
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        let mut items: Vec<_> = counts.iter().take(NOTES_MAX).map(|(text, count)| format!("\"{text}\" {count}")).collect();
+        let mut items: Vec<_> = counts
+            .iter()
+            .take(NOTES_MAX)
+            .map(|(text, count)| format!("\"{text}\" {count}"))
+            .collect();
         if counts.len() > NOTES_MAX {
             items.push(counted((counts.len() - NOTES_MAX) as u64, "other"));
         }
@@ -120,24 +128,44 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { test, seeds, succeeded, failed, faults, notes, late, refusal } = self;
-        write!(f, "{test}: {} passed; {succeeded} of {} operations succeeded", counted(*seeds, "seed"), succeeded + failed)?;
+        write!(
+            f,
+            "{test}: {} passed; {succeeded} of {} operations succeeded",
+            counted(*seeds, "seed"),
+            succeeded + failed
+        )?;
 
         if let Some(refusal) = refusal {
             write!(f, "\n  {refusal}")?;
         }
         if let Some((seed, why)) = late.first_key_value() {
             let seeds = counted(late.len() as u64, "seed");
-            write!(f, "\n  {seeds} passed only after a wait for background work; without it, seed {seed} fails: {why}")?;
+            write!(
+                f,
+                "\n  {seeds} passed only after a wait for background work; without it, seed {seed} \
+                 fails: {why}"
+            )?;
         }
         if !notes.is_empty() {
             write!(f, "\n  notes: {}", self.list_notes())?;
         }
 
-        let happened: Vec<_> =
-            faults.iter().filter(|(_, count)| **count > 0).map(|(fault, count)| format!("{fault} {count}")).collect();
-        write!(f, "\n  faults: {}", if happened.is_empty() { "none".to_owned() } else { happened.join(", ") })?;
+        let happened: Vec<_> = faults
+            .iter()
+            .filter(|(_, count)| **count > 0)
+            .map(|(fault, count)| format!("{fault} {count}"))
+            .collect();
+        write!(
+            f,
+            "\n  faults: {}",
+            if happened.is_empty() { "none".to_owned() } else { happened.join(", ") }
+        )?;
 
-        let missing: Vec<_> = faults.iter().filter(|(_, count)| **count == 0).map(|(fault, _)| fault.to_string()).collect();
+        let missing: Vec<_> = faults
+            .iter()
+            .filter(|(_, count)| **count == 0)
+            .map(|(fault, _)| fault.to_string())
+            .collect();
         if !missing.is_empty() {
             write!(f, "\n  never happened, so not tested: {}", missing.join(", "))?;
         }

@@ -2,7 +2,8 @@
 
 use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
 
-/// Returns the key of a row or an index entry with its tuple as text, or `None` for any other key. The result is not escaped.
+/// Returns the key of a row or an index entry with its tuple as text, or `None` for any other key.
+/// The result is not escaped.
 pub(super) fn decoded(key: &[u8]) -> Option<Vec<u8>> {
     let tuple = TableKey::parse(key).filter(|key| key.part != TablePart::Record)?.tuple;
     let text = if tuple.is_empty() { Vec::new() } else { text_of(tuple)? };

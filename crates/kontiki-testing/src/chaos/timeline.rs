@@ -95,7 +95,16 @@ impl Event {
         text.extend(chars.next().map(|_| '…'));
 
         let at_ms = clock::now_ms();
-        Self { at_ms, span_ms: at_ms..at_ms, node: None, actor: None, kind, text, keys: Vec::new(), ranges: Vec::new() }
+        Self {
+            at_ms,
+            span_ms: at_ms..at_ms,
+            node: None,
+            actor: None,
+            kind,
+            text,
+            keys: Vec::new(),
+            ranges: Vec::new(),
+        }
     }
 
     pub(super) fn by(self, node: Option<NodeId>, actor: Actor) -> Self {
@@ -127,7 +136,9 @@ impl Event {
         match (self.actor, self.kind) {
             (None, _) => self.text.clone(),
             (Some(actor), Kind::Fault(..)) => format!("{} ({actor})", self.text),
-            (Some(actor), Kind::Success | Kind::FailedOperation) => format!("{actor} {}", self.text),
+            (Some(actor), Kind::Success | Kind::FailedOperation) => {
+                format!("{actor} {}", self.text)
+            }
             (Some(actor), _) => format!("{actor}: {}", self.text),
         }
     }
@@ -139,7 +150,14 @@ impl Event {
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>10}  {:<3} {:<13} {}", seconds(self.at_ms), self.place(), self.label(), self.sentence())
+        write!(
+            f,
+            "{:>10}  {:<3} {:<13} {}",
+            seconds(self.at_ms),
+            self.place(),
+            self.label(),
+            self.sentence()
+        )
     }
 }
 

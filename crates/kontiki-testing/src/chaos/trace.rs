@@ -16,11 +16,13 @@ pub(super) struct Trace {
     pub(super) reached: Reached,
     /// The selected kinds of fault that concern this service.
     pub(super) relevant: Vec<Fault>,
-    /// When all operations had ended and all services had started. Runs that differ only in their wait are identical until then.
+    /// When all operations had ended and all services had started. Runs that differ only in their
+    /// wait are identical until then.
     pub(super) settled_ms: u64,
     /// Set if the latest operations had failed when the faults were over. It has the last error.
     pub(super) refusal: Option<String>,
-    /// The first key that expired during the wait for background work, among those that the check looked at.
+    /// The first key that expired during the wait for background work, among those that the check
+    /// looked at.
     pub(super) expired: Option<Expired>,
 }
 
@@ -51,11 +53,15 @@ impl Trace {
     pub(super) fn divergence(&self, other: &Self, before_ms: u64) -> Option<String> {
         let mut own = self.events.iter().take_while(|event| event.at_ms < before_ms);
         let mut others = other.events.iter().take_while(|event| event.at_ms < before_ms);
-        let line = |event: Option<&Event>| event.map_or_else(|| "  (no further event)".to_owned(), Event::to_string);
+        let line = |event: Option<&Event>| {
+            event.map_or_else(|| "  (no further event)".to_owned(), Event::to_string)
+        };
         loop {
             match (own.next(), others.next()) {
                 (None, None) => return None,
-                (one, another) if one != another => return Some(format!("{}\n{}", line(one), line(another))),
+                (one, another) if one != another => {
+                    return Some(format!("{}\n{}", line(one), line(another)));
+                }
                 _ => {}
             }
         }

@@ -1,4 +1,5 @@
-//! The faults that wait for a call of the service. The nemesis arms them, and the endpoints trigger them.
+//! The faults that wait for a call of the service. The nemesis arms them, and the endpoints trigger
+//! them.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use super::fault::Fault;
 use super::plan::{Moment, Planned, Profile, Site};
 use super::timeline::Actor;
 
-/// After this many calls at other sites, a fault takes any call. The service may never return to its site.
+/// After this many calls at other sites, a fault takes any call. The service may never return to
+/// its site.
 const MISSES_MAX: u32 = 40;
 /// Faults do not wait for longer TTLs to pass.
 const TTL_MS_MAX: u64 = 60_000;
@@ -24,7 +26,8 @@ const TTL_MS_MAX: u64 = 60_000;
 pub(super) enum CallKind {
     Read,
     Write,
-    /// The first attempt to commit a transaction. The condition with this index stands for one of its reads.
+    /// The first attempt to commit a transaction. The condition with this index stands for one of
+    /// its reads.
     Commit(u32),
     /// A transaction asks whether its reads still hold.
     Validation,
@@ -79,7 +82,12 @@ impl fmt::Display for Call {
             CallKind::Write | CallKind::Commit(_) => "write",
             CallKind::Delivery => "watch",
         };
-        write!(f, "{noun} of {}{}", if self.site.is_lock { "the " } else { "" }, describe::name(&self.key))
+        write!(
+            f,
+            "{noun} of {}{}",
+            if self.site.is_lock { "the " } else { "" },
+            describe::name(&self.key)
+        )
     }
 }
 
@@ -110,7 +118,8 @@ pub(super) struct Traps {
 impl Traps {
     pub(super) fn note_write(&mut self, txn: &Txn) {
         for op in txn.ops() {
-            // The key of an append lies behind all that it can create, so a split there would fail every later append.
+            // The key of an append lies behind all that it can create, so a split there would fail
+            // every later append.
             if !matches!(op, Op::Append { .. } | Op::DeleteRange { .. }) {
                 self.note_key(op.key());
             }
@@ -130,10 +139,13 @@ impl Traps {
         }
     }
 
-    /// Returns whether a fault may be injected at this reply. For a read of a lock's wait queue, that is so only if the caller is
-    /// first in the queue, so that the fault hits the lock's holder.
+    /// Returns whether a fault may be injected at this reply. For a read of a lock's wait queue,
+    /// that is so only if the caller is first in the queue, so that the fault hits the lock's
+    /// holder.
     pub(super) fn note_reply(&mut self, node: NodeId, call: &Call, reply: &dyn Any) -> bool {
-        let Some(read) = reply.downcast_ref::<ReadReply>().filter(|_| call.site.is_lock) else { return true };
+        let Some(read) = reply.downcast_ref::<ReadReply>().filter(|_| call.site.is_lock) else {
+            return true;
+        };
         let is_holder = matches!(&read.data, ReadData::Page { rows, .. } if rows.len() == 1);
         if is_holder {
             self.holder = Some(node);
@@ -156,7 +168,9 @@ impl Traps {
         }
         if kind.admits(Fault::Refusal) {
             self.profile.sites.insert(site.clone());
-            for armed in self.armed.iter_mut().filter(|armed| armed.planned.site.as_ref() != Some(site)) {
+            for armed in
+                self.armed.iter_mut().filter(|armed| armed.planned.site.as_ref() != Some(site))
+            {
                 armed.misses += 1;
             }
         }
@@ -176,15 +190,21 @@ impl Traps {
         self.armed.clear();
     }
 
-    /// Returns a fault that waits for this request, or for its reply. A cancellation is passed to its operation, and a fault of a
-    /// machine to the nemesis. The caller injects any other.
-    pub(super) fn trigger(&mut self, node: NodeId, call: &Call, is_request: bool) -> Option<Planned> {
+    /// Returns a fault that waits for this request, or for its reply. A cancellation is passed to
+    /// its operation, and a fault of a machine to the nemesis. The caller injects any other.
+    pub(super) fn trigger(
+        &mut self,
+        node: NodeId,
+        call: &Call,
+        is_request: bool,
+    ) -> Option<Planned> {
         let operation = self.operation_behind(node, call);
         let at = self.armed.iter().position(|Armed { planned, misses }| {
             (planned.moment == Moment::Request) == is_request
                 && call.kind.admits(planned.fault)
                 && (planned.fault != Fault::Cancellation || operation.is_some())
-                && (*misses > MISSES_MAX || planned.site.as_ref().is_none_or(|site| *site == call.site))
+                && (*misses > MISSES_MAX
+                    || planned.site.as_ref().is_none_or(|site| *site == call.site))
         })?;
 
         let planned = self.armed.remove(at).planned;
@@ -198,7 +218,8 @@ impl Traps {
         Some(planned)
     }
 
-    /// Returns the operation that makes a call. For a task's call, returns the node's oldest one, which may be waiting for it.
+    /// Returns the operation that makes a call. For a task's call, returns the node's oldest one,
+    /// which may be waiting for it.
     fn operation_behind(&self, node: NodeId, call: &Call) -> Option<u64> {
         match call.actor {
             Actor::Operation(id) => self.operations.contains_key(&id).then_some(id),

@@ -1,19 +1,21 @@
-//! Decides whether a trial has found a bug. One run often cannot tell, so a failure is compared with a second run:
+//! Decides whether a trial has found a bug. One run often cannot tell, so a failure is compared
+//! with a second run:
 //!
 //! ```text
 //!   the check fails                 ── again, with a wait before it ── passes: background work was behind
 //!   the service does not recover    ── again, without faults ───────── refuses alike: it is sold out, not broken
 //! ```
 //!
-//! **Invariant:** a second run acquits only if it repeats the first one exactly until its wait, and nothing that its check looks
-//! at has expired in that wait.
+//! **Invariant:** a second run acquits only if it repeats the first one exactly until its wait, and
+//! nothing that its check looks at has expired in that wait.
 
 use super::plan::Trial;
 use super::report::Report;
 use super::timeline::seconds;
 use super::trace::{Expired, NEVER_RECOVERED, Reached, Trace, without_numbers};
 
-/// A wait that is cut short ends this long before a key expires, so that the check can still read it.
+/// A wait that is cut short ends this long before a key expires, so that the check can still read
+/// it.
 const CHECK_MS: u64 = 1_000;
 
 /// A run, and what further runs have shown about it.
@@ -51,7 +53,8 @@ impl Verdict {
         matches!(self.remark, Some(Remark::Expired(_) | Remark::Unrepeatable))
     }
 
-    /// Whether a passing run has ended with failed operations, and has not waited for them to succeed again.
+    /// Whether a passing run has ended with failed operations, and has not waited for them to
+    /// succeed again.
     pub(super) fn is_recovery_unknown(&self) -> bool {
         self.trace.refusal.is_some() && !matches!(self.remark, Some(Remark::RefusesAnyway(_)))
     }
@@ -61,18 +64,25 @@ impl Verdict {
         let remedy = "If background work was only behind, let the check wait for that work.";
         let remark = match &self.remark {
             Some(Remark::Expired(Expired { key, after_ms })) => Some(format!(
-                "The check looks at {key}, which expires {} later, so a longer wait for background work could hide a bug.\n{remedy}",
+                "The check looks at {key}, which expires {} later, so a longer wait for background \
+                 work could hide a bug.\n\
+                 {remedy}",
                 seconds(*after_ms)
             )),
-            Some(Remark::Unrepeatable) => Some(format!("The check passed after a wait, but that was another run.\n{remedy}")),
+            Some(Remark::Unrepeatable) => {
+                Some(format!("The check passed after a wait, but that was another run.\n{remedy}"))
+            }
             _ => None,
         };
         let divergence = self.divergence.as_ref().map(|difference| {
             format!(
-                "This test is not deterministic, so its replay may be another run, and pass. Two runs first differ here:\n\
+                "This test is not deterministic, so its replay may be another run, and pass. Two \
+                 runs first differ here:\n\
                  {difference}\n\
-                 The seed does not reach threads, `spawn_blocking`, rand 0.8 or other users of getrandom 0.2, ahash, real files or \
-                 ports,\nor values that are made before `verify`. Draw from `op.random` or rand 0.9, and iterate over ordered maps."
+                 The seed does not reach threads, `spawn_blocking`, rand 0.8 or other users of \
+                 getrandom 0.2, ahash, real files or ports,\n\
+                 or values that are made before `verify`. Draw from `op.random` or rand 0.9, and \
+                 iterate over ordered maps."
             )
         });
         divergence.into_iter().chain(remark).collect()
@@ -89,7 +99,10 @@ pub(super) struct Judge<'a> {
 impl Judge<'_> {
     pub(super) fn judge(&self, trial: &Trial) -> Result<Verdict, Report> {
         let mut verdict = Verdict::of(trial.clone(), (self.run)(trial)?);
-        if verdict.trace.failure.is_some() && verdict.trace.reached == Reached::Check && self.catch_up_ms > 0 {
+        if verdict.trace.failure.is_some()
+            && verdict.trace.reached == Reached::Check
+            && self.catch_up_ms > 0
+        {
             verdict = self.allow_catching_up(verdict)?;
         }
         if verdict.trace.failure.as_ref().is_some_and(|why| why.starts_with(NEVER_RECOVERED)) {
@@ -107,11 +120,18 @@ impl Judge<'_> {
         first.divergence = first.trace.divergence(&trace, first.trace.settled_ms);
 
         let mut expired = trace.expired.clone();
-        if let Some(Expired { after_ms, .. }) = expired.as_ref().filter(|expired| expired.after_ms > CHECK_MS) {
+        if let Some(Expired { after_ms, .. }) =
+            expired.as_ref().filter(|expired| expired.after_ms > CHECK_MS)
+        {
             trial.wait_ms = after_ms - CHECK_MS;
             trace = (self.run)(&trial)?;
-            first.divergence = first.divergence.or_else(|| first.trace.divergence(&trace, first.trace.settled_ms));
-            expired = trace.expired.clone().or(expired).filter(|_| trace.expired.is_some() || trace.reached != Reached::End);
+            first.divergence =
+                first.divergence.or_else(|| first.trace.divergence(&trace, first.trace.settled_ms));
+            expired = trace
+                .expired
+                .clone()
+                .or(expired)
+                .filter(|_| trace.expired.is_some() || trace.reached != Reached::End);
         }
 
         let remark = match (expired, trace.reached) {
@@ -119,16 +139,27 @@ impl Judge<'_> {
             (None, Reached::End) if first.divergence.is_some() => Remark::Unrepeatable,
             (None, Reached::End) => {
                 let why = first.trace.failure.unwrap_or_default();
-                return Ok(Verdict { remark: Some(Remark::CaughtUp(why)), ..Verdict::of(trial, trace) });
+                return Ok(Verdict {
+                    remark: Some(Remark::CaughtUp(why)),
+                    ..Verdict::of(trial, trace)
+                });
             }
             (None, _) if trace.failure == first.trace.failure => Remark::Persists(trial.wait_ms),
             // The first failure may have been about work that has caught up since.
-            (None, _) => return Ok(Verdict { remark: Some(Remark::Persists(trial.wait_ms)), trial, trace, ..first }),
+            (None, _) => {
+                return Ok(Verdict {
+                    remark: Some(Remark::Persists(trial.wait_ms)),
+                    trial,
+                    trace,
+                    ..first
+                });
+            }
         };
         Ok(Verdict { remark: Some(remark), ..first })
     }
 
-    /// Finds out whether a service would have recovered, if its passing run has ended with failed operations.
+    /// Finds out whether a service would have recovered, if its passing run has ended with failed
+    /// operations.
     pub(super) fn probe_recovery(&self, trial: &Trial) -> Option<Remark> {
         let trial = Trial { is_probe: true, ..trial.clone() };
         self.explain_refusal(&trial, &(self.run)(&trial).ok()?).ok()?
@@ -136,8 +167,13 @@ impl Judge<'_> {
 
     fn explain_refusal(&self, trial: &Trial, trace: &Trace) -> Result<Option<Remark>, Report> {
         let Some(error) = trace.refusal.clone() else { return Ok(None) };
-        let calm = (self.run)(&Trial { kept: Some(Vec::new()), is_probe: true, ..Trial::whole(trial.seed) })?;
-        let is_alike = calm.refusal.is_some_and(|other| without_numbers(&other) == without_numbers(&error));
+        let calm = (self.run)(&Trial {
+            kept: Some(Vec::new()),
+            is_probe: true,
+            ..Trial::whole(trial.seed)
+        })?;
+        let is_alike =
+            calm.refusal.is_some_and(|other| without_numbers(&other) == without_numbers(&error));
         Ok(Some(if is_alike { Remark::RefusesAnyway(error) } else { Remark::Unrecovered(error) }))
     }
 
@@ -147,8 +183,12 @@ impl Judge<'_> {
             Ok(again) => again,
             Err(report) => return Some(format!("  {}", report.why())),
         };
-        let ending = |trace: &Trace| trace.failure.as_deref().unwrap_or("the run passes").replace('\n', " ");
+        let ending =
+            |trace: &Trace| trace.failure.as_deref().unwrap_or("the run passes").replace('\n', " ");
         let endings = || format!("  {}\n  {}", ending(&verdict.trace), ending(&again));
-        verdict.trace.divergence(&again, u64::MAX).or_else(|| (again.failure != verdict.trace.failure).then(endings))
+        verdict
+            .trace
+            .divergence(&again, u64::MAX)
+            .or_else(|| (again.failure != verdict.trace.failure).then(endings))
     }
 }

@@ -29,7 +29,9 @@ const FAILURES_IN_A_ROW: usize = 3;
 /// An async closure of the user.
 pub(super) type Closure<A, T> = Box<dyn Fn(A) -> LocalBoxFuture<'static, Outcome<T>> + Send + Sync>;
 
-pub(super) fn boxed<A: 'static, T>(closure: impl AsyncFn(A) -> Outcome<T> + Send + Sync + 'static) -> Closure<A, T> {
+pub(super) fn boxed<A: 'static, T>(
+    closure: impl AsyncFn(A) -> Outcome<T> + Send + Sync + 'static,
+) -> Closure<A, T> {
     let closure = Arc::new(closure);
     Box::new(move |argument| {
         let closure = Arc::clone(&closure);
@@ -37,7 +39,8 @@ pub(super) fn boxed<A: 'static, T>(closure: impl AsyncFn(A) -> Outcome<T> + Send
     })
 }
 
-/// The argument of one operation of the workload, which runs in a node's process. `S` is your service.
+/// The argument of one operation of the workload, which runs in a node's process. `S` is your
+/// service.
 pub struct Operation<S = ()> {
     id: u64,
     node: Arc<Node>,
@@ -49,12 +52,16 @@ pub struct Operation<S = ()> {
 
 impl<S> Debug for Operation<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Operation").field("id", &self.id).field("node", &self.node.id()).finish_non_exhaustive()
+        f.debug_struct("Operation")
+            .field("id", &self.id)
+            .field("node", &self.node.id())
+            .finish_non_exhaustive()
     }
 }
 
 impl<S> Operation<S> {
-    /// A number that is unique in the run. Operations count from 1, in the order in which they begin.
+    /// A number that is unique in the run. Operations count from 1, in the order in which they
+    /// begin.
     pub fn id(&self) -> u64 {
         self.id
     }
@@ -79,9 +86,13 @@ impl<S> Operation<S> {
         self.dice.lock().below(bound)
     }
 
-    /// Adds a line to the timeline. The summary counts the notes, and so shows whether a branch was ever reached.
+    /// Adds a line to the timeline. The summary counts the notes, and so shows whether a branch was
+    /// ever reached.
     pub fn note(&self, text: impl Display) {
-        self.timeline.push(Event::new(Kind::Note, &text.to_string()).by(Some(self.node.id()), Actor::Operation(self.id)));
+        self.timeline.push(
+            Event::new(Kind::Note, &text.to_string())
+                .by(Some(self.node.id()), Actor::Operation(self.id)),
+        );
     }
 }
 
@@ -114,7 +125,12 @@ pub(super) struct Workload<T, S> {
 }
 
 impl<T: Debug, S> Workload<T, S> {
-    pub(super) fn new(program: Program<T, S>, seed: u64, timeline: Arc<Timeline>, traps: Arc<Mutex<Traps>>) -> Self {
+    pub(super) fn new(
+        program: Program<T, S>,
+        seed: u64,
+        timeline: Arc<Timeline>,
+        traps: Arc<Mutex<Traps>>,
+    ) -> Self {
         let phase = watch::Sender::new(Phase::Setup);
         Self {
             program,
@@ -144,7 +160,11 @@ impl<T: Debug, S> Workload<T, S> {
     pub(super) fn nodes_serving_since(&self, since: Duration) -> usize {
         let records = self.records.lock();
         let recent = records.iter().rev().take_while(|record| record.began >= since);
-        recent.filter(|record| record.value().is_some()).map(Record::node).collect::<BTreeSet<_>>().len()
+        recent
+            .filter(|record| record.value().is_some())
+            .map(Record::node)
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     /// The number of nodes whose latest operations have all failed.
@@ -169,7 +189,11 @@ impl<T: Debug, S> Workload<T, S> {
         let service = loop {
             match ACTOR.scope(Actor::Start, (self.program.start)(Arc::clone(&node))).await {
                 Ok(service) => break Arc::new(service),
-                Err(error) => self.timeline.add(Some(node.id()), Kind::FailedCall, &format!("the service cannot start: {error}")),
+                Err(error) => self.timeline.add(
+                    Some(node.id()),
+                    Kind::FailedCall,
+                    &format!("the service cannot start: {error}"),
+                ),
             }
             sleep(START_AGAIN_AFTER).await;
         };
@@ -180,11 +204,19 @@ impl<T: Debug, S> Workload<T, S> {
     }
 
     async fn call(&self, node: &Arc<Node>, service: &Arc<S>, caller: u32) {
-        let mut dice = Dice::of(self.seed, &format!("caller {caller} of {} at {}", node.id(), clock::now_ms()));
+        let mut dice = Dice::of(
+            self.seed,
+            &format!("caller {caller} of {} at {}", node.id(), clock::now_ms()),
+        );
         let think_ms = millis(self.program.think_time).max(1);
         loop {
-            // Sometimes the callers of all nodes wake at the same time, so that even short operations race.
-            let wait_ms = if dice.chance(1, 4) { think_ms - clock::now_ms() % think_ms } else { dice.between(1, think_ms) };
+            // Sometimes the callers of all nodes wake at the same time, so that even short
+            // operations race.
+            let wait_ms = if dice.chance(1, 4) {
+                think_ms - clock::now_ms() % think_ms
+            } else {
+                dice.between(1, think_ms)
+            };
             sleep(Duration::from_millis(wait_ms)).await;
             if *self.phase.borrow() != Phase::Operations {
                 return;
@@ -205,7 +237,9 @@ impl<T: Debug, S> Workload<T, S> {
             self.traps.lock().operations.insert(id, (node.id(), cancel));
             tokio::select! {
                 biased;
-                outcome = ACTOR.scope(Actor::Operation(id), (self.program.operate)(operation)) => running.end(outcome),
+                outcome = ACTOR.scope(Actor::Operation(id), (self.program.operate)(operation)) => {
+                    running.end(outcome)
+                }
                 Ok(Triggered { planned, node, call }) = cancelled => {
                     let text = format!("the operation is dropped{}", call.occasion(planned.moment));
                     let event = Event::new(Kind::Fault(planned.number, planned.fault), &text);
@@ -216,7 +250,8 @@ impl<T: Debug, S> Workload<T, S> {
     }
 }
 
-/// An operation in progress. It enters the timeline when it is dropped, which the death of its process also does.
+/// An operation in progress. It enters the timeline when it is dropped, which the death of its
+/// process also does.
 struct Running<'a, T: Debug, S> {
     workload: &'a Workload<T, S>,
     index: usize,
@@ -226,7 +261,12 @@ impl<'a, T: Debug, S> Running<'a, T, S> {
     fn begin(workload: &'a Workload<T, S>, node: NodeId) -> Self {
         let mut records = workload.records.lock();
         let index = records.len();
-        records.push(Record { id: index as u64 + 1, node, began: Duration::from_millis(clock::now_ms()), end: None });
+        records.push(Record {
+            id: index as u64 + 1,
+            node,
+            began: Duration::from_millis(clock::now_ms()),
+            end: None,
+        });
         workload.running.fetch_add(1, Relaxed);
         Self { workload, index }
     }
@@ -234,12 +274,16 @@ impl<'a, T: Debug, S> Running<'a, T, S> {
     fn end(self, outcome: Outcome<T>) {
         let result = outcome.map_err(|error| {
             let mut causes = std::iter::successors(Some(error.as_ref()), |&cause| cause.source());
-            (causes.find_map(|cause| cause.downcast_ref().map(Error::kind)), with_sources(error.as_ref()))
+            (
+                causes.find_map(|cause| cause.downcast_ref().map(Error::kind)),
+                with_sources(error.as_ref()),
+            )
         });
 
         let mut records = self.workload.records.lock();
         let latest_id = records.len() as u64;
-        records[self.index].end = Some(End { at: Duration::from_millis(clock::now_ms()), latest_id, result });
+        records[self.index].end =
+            Some(End { at: Duration::from_millis(clock::now_ms()), latest_id, result });
     }
 }
 
@@ -250,7 +294,10 @@ impl<T: Debug, S> Drop for Running<'_, T, S> {
         let (kind, text) = match end.as_ref().map(|end| &end.result) {
             Some(Ok(value)) => (Kind::Success, format!("returns {value:?}")),
             Some(Err((_, error))) => (Kind::FailedOperation, format!("fails: {error}")),
-            None => (Kind::FailedOperation, format!("does not return; it began at {}", seconds(millis(*began)))),
+            None => (
+                Kind::FailedOperation,
+                format!("does not return; it began at {}", seconds(millis(*began))),
+            ),
         };
         let event = Event::new(kind, &text).by(Some(*node), Actor::Operation(*id));
         self.workload.timeline.push(Event { span_ms: millis(*began)..clock::now_ms(), ..event });

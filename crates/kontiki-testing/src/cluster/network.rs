@@ -1,7 +1,7 @@
 //! Network faults. They accumulate until [`Cluster::heal`].
 //!
-//! The methods accept machines as arguments. A node's machine is identified by the node id. The machine on which the test and its
-//! clients run is [`Machine::Test`].
+//! The methods accept machines as arguments. A node's machine is identified by the node id. The
+//! machine on which the test and its clients run is [`Machine::Test`].
 
 use std::time::Duration;
 
@@ -32,9 +32,9 @@ impl From<u64> for Machine {
 }
 
 impl Cluster {
-    /// Cuts the links between `these` and `those` machines; messages in flight are lost. Other links stay as they are:
-    /// the test's clients still reach a leader that is cut off from the other nodes, unless [`Machine::Test`] is among
-    /// `those`.
+    /// Cuts the links between `these` and `those` machines; messages in flight are lost. Other
+    /// links stay as they are: the test's clients still reach a leader that is cut off from the
+    /// other nodes, unless [`Machine::Test`] is among `those`.
     ///
     /// # Errors
     /// There is no such node.
@@ -46,7 +46,8 @@ impl Cluster {
         self.trouble(these, those, How::Cut, "do not reach each other").await
     }
 
-    /// Cuts the links `from` these machines `to` those; messages in the other direction still arrive.
+    /// Cuts the links `from` these machines `to` those; messages in the other direction still
+    /// arrive.
     ///
     /// # Errors
     /// There is no such node.
@@ -58,8 +59,8 @@ impl Cluster {
         self.trouble(from, to, How::OneWay, "are not heard by").await
     }
 
-    /// Holds back messages between `these` and `those` machines until the network is healed, and then delivers them all at
-    /// once.
+    /// Holds back messages between `these` and `those` machines until the network is healed, and
+    /// then delivers them all at once.
     ///
     /// # Errors
     /// There is no such node.
@@ -71,8 +72,9 @@ impl Cluster {
         self.trouble(these, those, How::Held, "wait for each other's messages").await
     }
 
-    /// Delays each message between `these` and `those` machines by a random time of up to `at_most`, in whole
-    /// milliseconds. The order of messages changes only between connections, not inside one.
+    /// Delays each message between `these` and `those` machines by a random time of up to
+    /// `at_most`, in whole milliseconds. The order of messages changes only between connections,
+    /// not inside one.
     ///
     /// # Errors
     /// There is no such node.
@@ -83,10 +85,17 @@ impl Cluster {
         at_most: Duration,
     ) -> Result<(), Error> {
         let ms_max = u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX);
-        self.trouble(these, those, How::Delayed { ms_max }, &format!("are up to {ms_max} ms further apart")).await
+        self.trouble(
+            these,
+            those,
+            How::Delayed { ms_max },
+            &format!("are up to {ms_max} ms further apart"),
+        )
+        .await
     }
 
-    /// Gives each message between two nodes a latency in this range, for good. Do not use [`Cluster::delay`] on the same link.
+    /// Gives each message between two nodes a latency in this range, for good. Do not use
+    /// [`Cluster::delay`] on the same link.
     ///
     /// # Errors
     /// There is no such node.
@@ -107,8 +116,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Loses one in `one_in` messages between `these` and `those` machines. The simulated network does not retransmit,
-    /// so a loss stalls its connection until keep-alives close it.
+    /// Loses one in `one_in` messages between `these` and `those` machines. The simulated network
+    /// does not retransmit, so a loss stalls its connection until keep-alives close it.
     ///
     /// # Errors
     /// There is no such node.
@@ -118,7 +127,8 @@ impl Cluster {
         those: impl IntoIterator<Item = B>,
         one_in: u64,
     ) -> Result<(), Error> {
-        self.trouble(these, those, How::Lossy { one_in }, &format!("lose one message in {one_in}")).await
+        self.trouble(these, those, How::Lossy { one_in }, &format!("lose one message in {one_in}"))
+            .await
     }
 
     /// Cuts a machine off from all others, including the test's.
@@ -127,10 +137,12 @@ impl Cluster {
     /// There is no such node.
     pub async fn isolate(&self, machine: impl Into<Machine>) -> Result<(), Error> {
         let machine = machine.into();
-        self.partition([machine], self.machines().into_iter().filter(|other| *other != machine)).await
+        self.partition([machine], self.machines().into_iter().filter(|other| *other != machine))
+            .await
     }
 
-    /// Ends all network faults. Nodes that are down stay down, and disks and clocks are not affected.
+    /// Ends all network faults. Nodes that are down stay down, and disks and clocks are not
+    /// affected.
     pub async fn heal(&self) {
         self.order(|stage| {
             stage.tell("the network is healed");
@@ -163,7 +175,10 @@ impl Cluster {
     }
 
     /// Returns the machines as a bit set, and as text for the event log.
-    fn set<A: Into<Machine>>(&self, machines: impl IntoIterator<Item = A>) -> Result<(Set, String), Error> {
+    fn set<A: Into<Machine>>(
+        &self,
+        machines: impl IntoIterator<Item = A>,
+    ) -> Result<(Set, String), Error> {
         let mut set = 0;
         let mut words = Vec::new();
         for machine in machines {

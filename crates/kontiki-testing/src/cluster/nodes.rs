@@ -13,7 +13,8 @@ use crate::{clock, process};
 /// The call that fails after [`Cluster::fail_disk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
-    /// The next fsync of the raft log. The unsynced data may be lost, even if a later fsync succeeds.
+    /// The next fsync of the raft log. The unsynced data may be lost, even if a later fsync
+    /// succeeds.
     Sync,
     /// The next write to the raft log.
     Write,
@@ -25,8 +26,8 @@ pub enum DiskFault {
 
 /// Killing, restarting and freezing node processes.
 impl Cluster {
-    /// Kills a node's process, if it is running. The machine's page cache keeps everything that the process wrote, synced
-    /// or not. Its peers see their connections close.
+    /// Kills a node's process, if it is running. The machine's page cache keeps everything that the
+    /// process wrote, synced or not. Its peers see their connections close.
     ///
     /// # Errors
     /// There is no such node.
@@ -34,8 +35,9 @@ impl Cluster {
         self.end([node.into()], Death::Killed, false, "is killed").await
     }
 
-    /// Cuts the power of a node's machine. Unsynced data is lost or torn. Peers are not notified, not even by a closed
-    /// connection. If the process was already dead, the machine still loses its page cache.
+    /// Cuts the power of a node's machine. Unsynced data is lost or torn. Peers are not notified,
+    /// not even by a closed connection. If the process was already dead, the machine still loses
+    /// its page cache.
     ///
     /// # Errors
     /// There is no such node.
@@ -49,8 +51,9 @@ impl Cluster {
         let _ = self.end(self.nodes(), Death::PowerCut, true, "loses its power").await;
     }
 
-    /// Starts a node's process, killing it first if it is running. Resolves when the node begins to start. Client calls wait for
-    /// the node automatically. To wait explicitly, use [`Cluster::ready`].
+    /// Starts a node's process, killing it first if it is running. Resolves when the node begins to
+    /// start. Client calls wait for the node automatically. To wait explicitly, use
+    /// [`Cluster::ready`].
     ///
     /// # Errors
     /// There is no such node.
@@ -75,15 +78,17 @@ impl Cluster {
         .await;
     }
 
-    /// Freezes a node's machine for `duration`, in whole milliseconds. It neither sends nor receives, and its disk does not
-    /// respond, but its timers keep running. Resolves when the freeze ends. To stop its code too, use [`Cluster::pause`].
+    /// Freezes a node's machine for `duration`, in whole milliseconds. It neither sends nor
+    /// receives, and its disk does not respond, but its timers keep running. Resolves when the
+    /// freeze ends. To stop its code too, use [`Cluster::pause`].
     ///
     /// # Errors
     /// There is no such node.
     pub async fn freeze(&self, node: impl Into<NodeId>, duration: Duration) -> Result<(), Error> {
         let index = self.index(node)?;
         let trouble = Trouble { from: 1 << index, to: !(1 << index), how: How::Held };
-        let until_us = clock::now_us() + u64::try_from(duration.as_micros()).unwrap_or(u64::MAX / 2);
+        let until_us =
+            clock::now_us() + u64::try_from(duration.as_micros()).unwrap_or(u64::MAX / 2);
         self.order(move |stage| {
             let host = &stage.machines.hosts()[index];
             stage.tell(format!("{} stands still for {duration:?}", host.node));
@@ -96,23 +101,29 @@ impl Cluster {
         Ok(())
     }
 
-    /// Pauses a node's process for `duration`, as SIGSTOP or a stalled virtual machine would. No code of the node or of your service
-    /// runs. Afterwards the process finds that its clocks have advanced, its timers are due and messages are waiting. Resolves when
-    /// the pause ends.
+    /// Pauses a node's process for `duration`, as SIGSTOP or a stalled virtual machine would. No
+    /// code of the node or of your service runs. Afterwards the process finds that its clocks have
+    /// advanced, its timers are due and messages are waiting. Resolves when the pause ends.
     ///
     /// # Errors
-    /// There is no such node, or it is not running. The program must call [`deterministic!`](crate::deterministic), on Linux.
+    /// There is no such node, or it is not running. The program must call
+    /// [`deterministic!`](crate::deterministic), on Linux.
     pub async fn pause(&self, node: impl Into<NodeId>, duration: Duration) -> Result<(), Error> {
         let host = self.host(node)?;
         if !self.shared.is_deterministic {
-            let why = "a pause needs Linux, and `kontiki::testing::deterministic!();` in the test's program";
+            let why = "a pause needs Linux, and `kontiki::testing::deterministic!();` in the \
+                       test's program";
             return Err(Error::new(ErrorKind::Config, why));
         }
 
         self.order(move |stage| {
-            let until_us = clock::now_us().saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+            let until_us = clock::now_us()
+                .saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
             if !process::pause(&host, until_us) {
-                return Err(Error::new(ErrorKind::Unavailable, format!("{} does not run; restart it first", host.node)));
+                return Err(Error::new(
+                    ErrorKind::Unavailable,
+                    format!("{} does not run; restart it first", host.node),
+                ));
             }
             stage.tell(format!("{} is paused for {duration:?}", host.node));
             Ok(())
@@ -129,14 +140,16 @@ impl Cluster {
         silent: bool,
         words: &'static str,
     ) -> Result<(), Error> {
-        let indices = nodes.into_iter().map(|node| self.index(node)).collect::<Result<Vec<_>, _>>()?;
+        let indices =
+            nodes.into_iter().map(|node| self.index(node)).collect::<Result<Vec<_>, _>>()?;
         self.order(move |stage| {
             for index in indices {
                 stage.tell(format!("{} {words}", stage.machines.hosts()[index].node));
                 if stage.machines.is_alive(index) {
                     stage.machines.kill(index, death, silent);
                 } else {
-                    // The process is already dead, but its machine still has a page cache that a power cut must affect.
+                    // The process is already dead, but its machine still has a page cache that a
+                    // power cut must affect.
                     stage.machines.hosts()[index].die(death);
                 }
             }
@@ -160,8 +173,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Leaves only `room_bytes` of free space on the disk of a node's raft log. Once that is used up, writes fail as on a
-    /// full disk. The log can still use its few preallocated segments of 256 KiB each.
+    /// Leaves only `room_bytes` of free space on the disk of a node's raft log. Once that is used
+    /// up, writes fail as on a full disk. The log can still use its few preallocated segments of
+    /// 256 KiB each.
     ///
     /// # Errors
     /// There is no such node.
@@ -172,8 +186,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Erases a node's disk, killing its process first if it is running. After [`Cluster::restart`], it rejoins
-    /// automatically as a new node.
+    /// Erases a node's disk, killing its process first if it is running. After
+    /// [`Cluster::restart`], it rejoins automatically as a new node.
     ///
     /// # Errors
     /// There is no such node.
@@ -189,8 +203,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes the next call of this kind on a node's disk fail. The node may stop, and then reports that in its status.
-    /// Restart it with [`Cluster::restart`], as an operator would.
+    /// Makes the next call of this kind on a node's disk fail. The node may stop, and then reports
+    /// that in its status. Restart it with [`Cluster::restart`], as an operator would.
     ///
     /// # Errors
     /// There is no such node.
@@ -206,7 +220,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes the calls of this kind on a node's disk hang until [`Cluster::repair_disk`]. The node keeps running.
+    /// Makes the calls of this kind on a node's disk hang until [`Cluster::repair_disk`]. The node
+    /// keeps running.
     ///
     /// # Errors
     /// There is no such node.
@@ -217,8 +232,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends the faults of a node's disk: it has its normal speed and free space again, hanging calls return, and
-    /// pending errors are cancelled. Lost data stays lost.
+    /// Ends the faults of a node's disk: it has its normal speed and free space again, hanging
+    /// calls return, and pending errors are cancelled. Lost data stays lost.
     ///
     /// # Errors
     /// There is no such node.
@@ -234,9 +249,10 @@ impl Cluster {
     }
 }
 
-/// Wall clock faults. None of Kontiki's guarantees depend on wall clocks, and these methods let you test that your service does
-/// not depend on them either. In a program that calls [`deterministic!`](crate::deterministic), `SystemTime::now` shows the
-/// machine's clock to all code in the node's process. Otherwise only the node sees the fault.
+/// Wall clock faults. None of Kontiki's guarantees depend on wall clocks, and these methods let you
+/// test that your service does not depend on them either. In a program that calls
+/// [`deterministic!`](crate::deterministic), `SystemTime::now` shows the machine's clock to all
+/// code in the node's process. Otherwise only the node sees the fault.
 impl Cluster {
     /// Moves a node's wall clock forward by `by_ms`, or back if `by_ms` is negative.
     ///
@@ -249,8 +265,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes a node's wall clock run too fast by `ppm` parts per million, or too slow if that is negative. 0 ends the drift
-    /// but keeps the accumulated offset.
+    /// Makes a node's wall clock run too fast by `ppm` parts per million, or too slow if that is
+    /// negative. 0 ends the drift but keeps the accumulated offset.
     ///
     /// # Errors
     /// There is no such node.

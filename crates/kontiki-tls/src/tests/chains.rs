@@ -1,5 +1,5 @@
-//! Tests real handshakes with a company's own certificate authorities: each authority's constraints, the grace period after
-//! expiry, and the error messages.
+//! Tests real handshakes with a company's own certificate authorities: each authority's
+//! constraints, the grace period after expiry, and the error messages.
 
 use kontiki_types::access::{Caller, Proof};
 use kontiki_types::limits::CHAIN_SIGNATURES_MAX;
@@ -11,7 +11,8 @@ use crate::certificates::identity;
 use crate::issue::DAY_MS;
 use crate::{Credentials, Guard as _, Issued, Pem, Tls};
 
-/// A company's PKI: a root authority, the other authorities in the trusted list, and the name patterns of nodes.
+/// A company's PKI: a root authority, the other authorities in the trusted list, and the name
+/// patterns of nodes.
 struct Company {
     root: Draft,
     listed: Vec<Vec<u8>>,
@@ -21,11 +22,19 @@ struct Company {
 impl Company {
     fn new(node_names: &[&str]) -> Self {
         let root = Draft::authority("Company");
-        Self { listed: signed(&[&root]), root, node_names: node_names.iter().map(ToString::to_string).collect() }
+        Self {
+            listed: signed(&[&root]),
+            root,
+            node_names: node_names.iter().map(ToString::to_string).collect(),
+        }
     }
 
     fn credentials(&self, Issued { certificate, key }: Issued) -> Credentials {
-        let files = Pem { certificate: Some(certificate), key: Some(key), authorities: Some(pem(&self.listed)) };
+        let files = Pem {
+            certificate: Some(certificate),
+            key: Some(key),
+            authorities: Some(pem(&self.listed)),
+        };
         Credentials { node_names: self.node_names.clone(), ..of_files(&files) }
     }
 
@@ -42,8 +51,8 @@ impl Company {
         meet(&client(self.holder(chain)), &self.node(0)).unwrap()
     }
 
-    /// Asserts that a caller with this chain is identified only by its public key, and returns why its certificate was not
-    /// accepted.
+    /// Asserts that a caller with this chain is identified only by its public key, and returns why
+    /// its certificate was not accepted.
     fn flaw(&self, chain: &[&Draft]) -> String {
         let proof = self.proof(chain);
         assert!(matches!(proof.caller, Caller::Key(_)), "{proof:?}");
@@ -82,9 +91,11 @@ fn tls_1_2_is_spoken_only_where_it_is_allowed_and_proves_the_same_names() {
 #[test]
 fn tls_1_2_refuses_a_certificate_whose_key_the_caller_lacks() {
     let company = Company::new(&["*.kv.example"]);
-    let [ann, bob] = ["ann", "bob"].map(|name| identity(&issued(&[&Draft::leaf(name), &company.root])).unwrap());
+    let [ann, bob] =
+        ["ann", "bob"].map(|name| identity(&issued(&[&Draft::leaf(name), &company.root])).unwrap());
     let mismatched = CertifiedKey::new(ann.cert.clone(), bob.key.clone());
-    let old = client(company.holder(&[&Draft::leaf("bob")])).only_tls12_showing(Some(mismatched.into()));
+    let old =
+        client(company.holder(&[&Draft::leaf("bob")])).only_tls12_showing(Some(mismatched.into()));
     let server = company.node(0);
     server.allow_tls12();
     assert!(meet(&old, &server).is_err());
@@ -95,19 +106,33 @@ fn a_name_outside_the_constraints_makes_no_node_in_whichever_field_it_stands() {
     let company = Company::new(&["*.kv.example", "kv-*", "10.0.0.*", "spiffe://kv.example/*"]);
     let team = Draft::authority("Team").constraints(&["DNS:team.example"], &[]);
     let server = |name: &str, more: &[&str]| {
-        Draft::leaf(name).alt_names(&[&["DNS:web.team.example"], more].concat()).purposes(&[SERVER_AUTH])
+        Draft::leaf(name)
+            .alt_names(&[&["DNS:web.team.example"], more].concat())
+            .purposes(&[SERVER_AUTH])
     };
-    let outside = "names `n7.kv.example`, which is not permitted by the name constraints of the authority `Team`";
-    for leaf in [server("n7.kv.example", &[]), server("web", &["DNS:n7.kv.example"]), server("web", &["URI:n7.kv.example"])] {
+    let outside = "names `n7.kv.example`, which is not permitted by the name constraints of the \
+                   authority `Team`";
+    for leaf in [
+        server("n7.kv.example", &[]),
+        server("web", &["DNS:n7.kv.example"]),
+        server("web", &["URI:n7.kv.example"]),
+    ] {
         assert_says(&company.flaw(&[&leaf, &team]), outside);
     }
     let impostor = node(
-        Credentials { node_names: vec!["web.team.example".into()], ..company.holder(&[&server("n7.kv.example", &[]), &team]) },
+        Credentials {
+            node_names: vec!["web.team.example".into()],
+            ..company.holder(&[&server("n7.kv.example", &[]), &team])
+        },
         0,
     );
-    assert_says(&meet(&client(company.holder(&[&Draft::leaf("ann")])), &impostor).unwrap_err(), outside);
+    assert_says(
+        &meet(&client(company.holder(&[&Draft::leaf("ann")])), &impostor).unwrap_err(),
+        outside,
+    );
 
-    let foreign = "would give it all rights, but the name constraints of the authority `Team` leave out the node `n1.kv.example`";
+    let foreign = "would give it all rights, but the name constraints of the authority `Team` \
+                   leave out the node `n1.kv.example`";
     for leaf in [
         server("kv-7", &[]),
         server("web", &["IP:10.0.0.7"]),
@@ -117,8 +142,14 @@ fn a_name_outside_the_constraints_makes_no_node_in_whichever_field_it_stands() {
         assert_says(&company.flaw(&[&leaf, &team]), foreign);
     }
     let user = Draft::leaf("billing.example").alt_names(&["DNS:web.team.example"]);
-    assert_eq!(company.proof(&[&user, &team]).caller, Caller::Certified(vec!["web.team.example".into()]));
-    assert_eq!(company.proof(&[&Draft::leaf("ann"), &team]).caller, Caller::Certified(vec!["ann".into()]));
+    assert_eq!(
+        company.proof(&[&user, &team]).caller,
+        Caller::Certified(vec!["web.team.example".into()])
+    );
+    assert_eq!(
+        company.proof(&[&Draft::leaf("ann"), &team]).caller,
+        Caller::Certified(vec!["ann".into()])
+    );
 }
 
 #[test]
@@ -127,7 +158,10 @@ fn an_authority_that_is_constrained_to_the_cluster_makes_nodes_and_root() {
     let own = Draft::authority("Store").constraints(&["DNS:kv.example", "dirName:Example"], &[]);
     let peer = Draft::leaf("kv-2").alt_names(&["DNS:n2.kv.example"]);
     assert!(matches!(company.proof(&[&peer, &own]).caller, Caller::Node { .. }));
-    assert_eq!(company.proof(&[&Draft::leaf("root"), &own]).caller, Caller::Certified(vec!["root".into()]));
+    assert_eq!(
+        company.proof(&[&Draft::leaf("root"), &own]).caller,
+        Caller::Certified(vec!["root".into()])
+    );
 }
 
 #[test]
@@ -137,16 +171,36 @@ fn the_limits_of_an_authority_hold_whether_or_not_it_is_listed() {
     for (limited, why) in [
         (sub().valid(-100, -3), "`Sub`, which expired 3 days ago"),
         (sub().valid(3, 100), "`Sub`, which becomes valid in 3 days"),
-        (sub().purposes(&[SERVER_AUTH]), "`Sub`, which may not certify clients, as its extendedKeyUsage lacks clientAuth"),
-        (sub().key_usage(0x80), "`Sub`, which may not sign certificates, as its keyUsage lacks keyCertSign"),
-        (Draft::leaf("Sub"), "`Sub`, which may not sign certificates, as it lacks basicConstraints CA:TRUE"),
-        (sub().may_sign(Some(0)), "`Sub`, which has a path length of 0, but the number of authorities below it is 1"),
-        (sub().with("1.2.3.4", true, der(0x05, b"")), "`Sub`, which has the critical extension 1.2.3.4"),
-        (sub().constraints(&[], &["dirName:Example"]), "is excluded by the name constraints of the authority `Sub`"),
+        (
+            sub().purposes(&[SERVER_AUTH]),
+            "`Sub`, which may not certify clients, as its extendedKeyUsage lacks clientAuth",
+        ),
+        (
+            sub().key_usage(0x80),
+            "`Sub`, which may not sign certificates, as its keyUsage lacks keyCertSign",
+        ),
+        (
+            Draft::leaf("Sub"),
+            "`Sub`, which may not sign certificates, as it lacks basicConstraints CA:TRUE",
+        ),
+        (
+            sub().may_sign(Some(0)),
+            "`Sub`, which has a path length of 0, but the number of authorities below it is 1",
+        ),
+        (
+            sub().with("1.2.3.4", true, der(0x05, b"")),
+            "`Sub`, which has the critical extension 1.2.3.4",
+        ),
+        (
+            sub().constraints(&[], &["dirName:Example"]),
+            "is excluded by the name constraints of the authority `Sub`",
+        ),
     ] {
         let mut company = Company::new(&["*.kv.example"]);
         let lower = Draft::authority("Lower");
-        for also_listed in [None, Some(limited.signed_by(&company.root)), Some(lower.signed_by(&limited))] {
+        for also_listed in
+            [None, Some(limited.signed_by(&company.root)), Some(lower.signed_by(&limited))]
+        {
             company.listed.extend(also_listed);
             assert_says(&company.flaw(&[&root, &lower, &limited]), why);
         }
@@ -162,7 +216,8 @@ fn an_intermediate_authority_may_be_listed_alone_and_a_root_beside_its_expired_c
     company.listed = vec![Draft { digest: "sha1", ..issuing.clone() }.signed_by(&company.root)];
     for also_listed in [Vec::new(), signed(&[&company.root])] {
         company.listed.extend(also_listed);
-        let [one, other] = [(); 2].map(|()| node(company.credentials(issued(&[&node_draft(), &issuing])), 0));
+        let [one, other] =
+            [(); 2].map(|()| node(company.credentials(issued(&[&node_draft(), &issuing])), 0));
         assert!(matches!(meet(&one, &other).unwrap().caller, Caller::Node { .. }));
     }
 }
@@ -183,7 +238,11 @@ fn a_root_without_basic_constraints_signs_no_leaf_but_may_be_listed_above_an_aut
 
 #[test]
 fn the_grace_begins_when_the_first_certificate_of_a_chain_expires() {
-    for (expired, who) in ["certificate expired", "`Issuing`, which expired", "`Old`, which expired"].into_iter().enumerate() {
+    for (expired, who) in
+        ["certificate expired", "`Issuing`, which expired", "`Old`, which expired"]
+            .into_iter()
+            .enumerate()
+    {
         let mut drafts = [node_draft(), Draft::authority("Issuing"), Draft::authority("Old")];
         drafts[expired].days.1 = -3;
         let mut company = Company::new(&["*.kv.example"]);
@@ -193,19 +252,35 @@ fn the_grace_begins_when_the_first_certificate_of_a_chain_expires() {
         assert_eq!(late.own().warning.unwrap(), "the certificate expired 3 days ago; replace it");
 
         let proof = meet(&late, &company.node(3)).unwrap();
-        assert!(matches!(proof.caller, Caller::Node { .. }) && meet(&company.node(3), &late).is_ok(), "{proof:?}");
-        assert!(proof.until_ms.unwrap().abs_diff(day(4)) < DAY_MS / 2, "the connection ends with the grace");
+        assert!(
+            matches!(proof.caller, Caller::Node { .. }) && meet(&company.node(3), &late).is_ok(),
+            "{proof:?}"
+        );
+        assert!(
+            proof.until_ms.unwrap().abs_diff(day(4)) < DAY_MS / 2,
+            "the connection ends with the grace"
+        );
         assert_says(&proof.flaw.unwrap(), who);
 
-        assert_says(&meet(&late, &company.node(5)).unwrap().flaw.unwrap(), &format!("{who} 8 days ago"));
-        assert!(meet(&company.node(5), &late).is_err() && Tls::new(as_node(credentials, || day(5))).is_err());
-        assert_says(&meet(&client(company.holder(&[&Draft::leaf("ann")])), &late).unwrap_err(), "expired 3 days ago");
+        assert_says(
+            &meet(&late, &company.node(5)).unwrap().flaw.unwrap(),
+            &format!("{who} 8 days ago"),
+        );
+        assert!(
+            meet(&company.node(5), &late).is_err()
+                && Tls::new(as_node(credentials, || day(5))).is_err()
+        );
+        assert_says(
+            &meet(&client(company.holder(&[&Draft::leaf("ann")])), &late).unwrap_err(),
+            "expired 3 days ago",
+        );
     }
 }
 
 #[test]
 fn the_connection_of_a_user_ends_when_its_authority_expires() {
-    let proof = Company::new(&["*.kv.example"]).proof(&[&Draft::leaf("ann"), &Draft::authority("Users").valid(-1, 2)]);
+    let proof = Company::new(&["*.kv.example"])
+        .proof(&[&Draft::leaf("ann"), &Draft::authority("Users").valid(-1, 2)]);
     assert!(proof.until_ms.unwrap().abs_diff(day(2)) < DAY_MS / 2, "{proof:?}");
 }
 
@@ -214,29 +289,54 @@ fn a_refusal_names_its_cause_at_the_start_of_a_node_and_to_a_caller() {
     let company = Company::new(&["*.kv.example"]);
     let issuing = Draft::authority("Issuing");
     let below = |leaf: &Draft, issuer: &Draft| issued(&[leaf, issuer, &company.root]);
-    let weak = Draft { key: Key::of_openssl("RSA -pkeyopt rsa_keygen_bits:1024"), ..issuing.clone() };
+    let weak =
+        Draft { key: Key::of_openssl("RSA -pkeyopt rsa_keygen_bits:1024"), ..issuing.clone() };
     let sha1 = |draft: &Draft| Draft { digest: "sha1", ..draft.clone() };
     let leaf = node_draft();
 
-    let twins: Vec<_> = (0..CHAIN_SIGNATURES_MAX).map(|_| Draft::authority("Issuing").signed_by(&company.root)).collect();
-    let crowded = Issued { certificate: below(&leaf, &issuing).certificate + &pem(&twins), ..below(&leaf, &issuing) };
+    let twins: Vec<_> = (0..CHAIN_SIGNATURES_MAX)
+        .map(|_| Draft::authority("Issuing").signed_by(&company.root))
+        .collect();
+    let crowded = Issued {
+        certificate: below(&leaf, &issuing).certificate + &pem(&twins),
+        ..below(&leaf, &issuing)
+    };
     for (files, why) in [
         (
             issued(&[&leaf, &issuing]),
-            "`Issuing`, which is not trusted; if that is an intermediate authority, append its certificate",
+            "`Issuing`, which is not trusted; if that is an intermediate authority, append its \
+             certificate",
         ),
-        (issued(&[&leaf, &Draft::authority("Company")]), "the known authority of that name has another key"),
+        (
+            issued(&[&leaf, &Draft::authority("Company")]),
+            "the known authority of that name has another key",
+        ),
         (below(&sha1(&leaf), &issuing), "is signed with SHA-1, which is too weak"),
-        (below(&leaf, &sha1(&issuing)), "depends on the authority `Issuing`, which is signed with SHA-1"),
+        (
+            below(&leaf, &sha1(&issuing)),
+            "depends on the authority `Issuing`, which is signed with SHA-1",
+        ),
         (below(&leaf, &weak), "is signed by `Issuing`, which has an RSA key of 1024 bits"),
-        (below(&leaf.clone().key_usage(0x04), &issuing), "has a keyUsage that does not allow a TLS server"),
+        (
+            below(&leaf.clone().key_usage(0x04), &issuing),
+            "has a keyUsage that does not allow a TLS server",
+        ),
         (below(&leaf.clone().may_sign(None), &issuing), "is a CA certificate"),
-        (below(&leaf.clone().with("2.5.29.15", true, der(0x05, b"")), &issuing), "malformed or repeated extension keyUsage"),
-        (below(&Draft { subject: issuing.subject.clone(), ..leaf.clone() }, &issuing), "has the same subject as its issuer"),
+        (
+            below(&leaf.clone().with("2.5.29.15", true, der(0x05, b"")), &issuing),
+            "malformed or repeated extension keyUsage",
+        ),
+        (
+            below(&Draft { subject: issuing.subject.clone(), ..leaf.clone() }, &issuing),
+            "has the same subject as its issuer",
+        ),
         (crowded, "needs more than 64 signatures to be checked"),
     ] {
         let credentials = company.credentials(files);
-        assert_says(Tls::new(as_node(credentials.clone(), || day(0))).err().unwrap().message(), why);
+        assert_says(
+            Tls::new(as_node(credentials.clone(), || day(0))).err().unwrap().message(),
+            why,
+        );
         assert_says(&meet(&client(credentials), &company.node(0)).unwrap().flaw.unwrap(), why);
     }
 }
@@ -245,8 +345,12 @@ fn a_refusal_names_its_cause_at_the_start_of_a_node_and_to_a_caller() {
 fn constraints_that_would_take_too_long_to_check_are_refused() {
     let names: Vec<_> = (0..400).map(|at| format!("DNS:n{at}.kv.example")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
-    let chain = [&Draft::leaf("ann").alt_names(&names), &Draft::authority("Many").constraints(&names, &[])];
-    assert_says(&Company::new(&["*.kv.example"]).flaw(&chain), "too many to compare with 400 name constraints");
+    let chain =
+        [&Draft::leaf("ann").alt_names(&names), &Draft::authority("Many").constraints(&names, &[])];
+    assert_says(
+        &Company::new(&["*.kv.example"]).flaw(&chain),
+        "too many to compare with 400 name constraints",
+    );
 }
 
 #[test]
@@ -255,6 +359,8 @@ fn a_listed_authority_that_cannot_be_read_is_refused_if_it_may_limit_another() {
     company.listed.push(der(0x30, der(0x02, [1])));
     company.node(0);
     company.listed.push(Draft::authority("Team").signed_by(&Draft::authority("Unreadable")));
-    let Err(error) = Tls::new(company.holder(&[&node_draft()])) else { panic!("the authorities are accepted") };
+    let Err(error) = Tls::new(company.holder(&[&node_draft()])) else {
+        panic!("the authorities are accepted")
+    };
     assert_says(error.message(), "cannot be read");
 }

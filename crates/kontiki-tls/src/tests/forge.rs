@@ -1,5 +1,9 @@
 //! Writes certificates field by field, including those that no careful tool would issue.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that runs the program openssl on files")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that runs the program openssl on files"
+)]
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -24,7 +28,8 @@ pub(super) const IA5: u8 = 0x16;
 
 /// Runs `openssl` in a folder.
 pub(super) fn openssl(folder: &Path, arguments: &str) -> Output {
-    let output = Command::new("openssl").args(arguments.split_whitespace()).current_dir(folder).output();
+    let output =
+        Command::new("openssl").args(arguments.split_whitespace()).current_dir(folder).output();
     output.expect("this test needs the program openssl, version 3 or later")
 }
 
@@ -47,20 +52,25 @@ pub(super) fn oid(dotted: &str) -> Vec<u8> {
     ObjectIdentifier::new_unwrap(dotted).to_der().unwrap()
 }
 
-/// Encodes a distinguished name. Each attribute is given as its OID, the ASN.1 tag of its string type, and its text.
+/// Encodes a distinguished name. Each attribute is given as its OID, the ASN.1 tag of its string
+/// type, and its text.
 pub(super) fn name(attributes: &[(&str, u8, &str)]) -> Vec<u8> {
-    let part = |(id, tag, text): &(&str, u8, &str)| der(0x31, sequence(&[oid(id), der(*tag, text)]));
+    let part =
+        |(id, tag, text): &(&str, u8, &str)| der(0x31, sequence(&[oid(id), der(*tag, text)]));
     sequence(&attributes.iter().map(part).collect::<Vec<_>>())
 }
 
-/// Encodes an alternative name or the base of a name constraint, from its syntax in OpenSSL's configuration.
+/// Encodes an alternative name or the base of a name constraint, from its syntax in OpenSSL's
+/// configuration.
 pub(super) fn general_name(text: &str) -> Vec<u8> {
     let address = |text: &str| match text.parse().unwrap() {
         std::net::IpAddr::V4(address) => address.octets().to_vec(),
         std::net::IpAddr::V6(address) => address.octets().to_vec(),
     };
     match text.split_once(':').unwrap() {
-        ("otherName", text) => der(0xa0, [oid("1.3.6.1.4.1.311.20.2.3"), der(0xa0, der(UTF8, text))].concat()),
+        ("otherName", text) => {
+            der(0xa0, [oid("1.3.6.1.4.1.311.20.2.3"), der(0xa0, der(UTF8, text))].concat())
+        }
         ("email", text) => der(0x81, text),
         ("DNS", text) => der(0x82, text),
         ("dirName", text) => der(0xa4, name(&[(ORGANIZATION, UTF8, text)])),
@@ -78,7 +88,10 @@ pub(super) fn bits(byte: u8) -> Vec<u8> {
 
 pub(super) fn pem(certificates: &[Vec<u8>]) -> String {
     let one = |der: &Vec<u8>| {
-        let lines: Vec<_> = der.chunks(48).map(|line| base64::engine::general_purpose::STANDARD.encode(line)).collect();
+        let lines: Vec<_> = der
+            .chunks(48)
+            .map(|line| base64::engine::general_purpose::STANDARD.encode(line))
+            .collect();
         format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
     };
     certificates.iter().map(one).collect()
@@ -95,13 +108,23 @@ pub(super) struct Key {
 impl Key {
     pub(super) fn p256() -> Arc<Self> {
         let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        Arc::new(Self { pem: pair.serialize_pem(), public: pair.subject_public_key_info(), is_rsa: false, pair: Some(pair) })
+        Arc::new(Self {
+            pem: pair.serialize_pem(),
+            public: pair.subject_public_key_info(),
+            is_rsa: false,
+            pair: Some(pair),
+        })
     }
 
-    /// Generates a key with `openssl genpkey`. An example of `algorithm` is `RSA -pkeyopt rsa_keygen_bits:1024`.
+    /// Generates a key with `openssl genpkey`. An example of `algorithm` is
+    /// `RSA -pkeyopt rsa_keygen_bits:1024`.
     pub(super) fn of_openssl(algorithm: &str) -> Arc<Self> {
         let folder = tempfile::tempdir().unwrap();
-        assert!(openssl(folder.path(), &format!("genpkey -out key -algorithm {algorithm}")).status.success());
+        assert!(
+            openssl(folder.path(), &format!("genpkey -out key -algorithm {algorithm}"))
+                .status
+                .success()
+        );
         let public = openssl(folder.path(), "pkey -in key -pubout -outform DER").stdout;
         let pem = std::fs::read_to_string(folder.path().join("key")).unwrap();
         Arc::new(Self { pem, public, is_rsa: algorithm.starts_with("RSA"), pair: None })
@@ -112,7 +135,8 @@ impl Key {
     }
 
     fn algorithm(&self, digest: &str) -> Vec<u8> {
-        let rsa = |last: u8| sequence(&[oid(&format!("1.2.840.113549.1.1.{last}")), der(0x05, b"")]);
+        let rsa =
+            |last: u8| sequence(&[oid(&format!("1.2.840.113549.1.1.{last}")), der(0x05, b"")]);
         let ecdsa = |last: &str| sequence(&[oid(&format!("1.2.840.10045.4.{last}"))]);
         match (self.is_rsa, digest) {
             (true, "sha1") => rsa(5),
@@ -148,7 +172,8 @@ pub(super) struct Draft {
     /// The start and end of the validity period, in days from now.
     pub days: (i64, i64),
     pub digest: &'static str,
-    /// The extensions, each with its identifier, critical flag and value. Without extensions, the certificate has version 1.
+    /// The extensions, each with its identifier, critical flag and value. Without extensions, the
+    /// certificate has version 1.
     pub extensions: Vec<(&'static str, bool, Vec<u8>)>,
 }
 
@@ -158,7 +183,13 @@ impl Draft {
 
     pub(super) fn version_1(common_name: &str) -> Self {
         let subject = name(&[(ORGANIZATION, UTF8, "Example"), (COMMON_NAME, UTF8, common_name)]);
-        Self { subject, key: Key::p256(), days: (-100, 100), digest: "sha256", extensions: Vec::new() }
+        Self {
+            subject,
+            key: Key::p256(),
+            days: (-100, 100),
+            digest: "sha256",
+            extensions: Vec::new(),
+        }
     }
 
     pub(super) fn leaf(common_name: &str) -> Self {
@@ -195,15 +226,24 @@ impl Draft {
     }
 
     pub(super) fn alt_names(self, all: &[&str]) -> Self {
-        self.with("2.5.29.17", false, sequence(&all.iter().copied().map(general_name).collect::<Vec<_>>()))
+        self.with(
+            "2.5.29.17",
+            false,
+            sequence(&all.iter().copied().map(general_name).collect::<Vec<_>>()),
+        )
     }
 
     pub(super) fn constraints(self, permitted: &[&str], excluded: &[&str]) -> Self {
         let subtrees = |tag, bases: &[&str]| {
-            let all: Vec<_> = bases.iter().flat_map(|base| sequence(&[general_name(base)])).collect();
+            let all: Vec<_> =
+                bases.iter().flat_map(|base| sequence(&[general_name(base)])).collect();
             if all.is_empty() { all } else { der(tag, all) }
         };
-        self.with("2.5.29.30", true, sequence(&[subtrees(0xa0, permitted), subtrees(0xa1, excluded)]))
+        self.with(
+            "2.5.29.30",
+            true,
+            sequence(&[subtrees(0xa0, permitted), subtrees(0xa1, excluded)]),
+        )
     }
 
     pub(super) fn valid(self, from_day: i64, until_day: i64) -> Self {
@@ -217,7 +257,11 @@ impl Draft {
             UtcTime::from_date_time(time).unwrap().to_der().unwrap()
         };
         let extension = |(id, is_critical, value): &(&str, bool, Vec<u8>)| {
-            sequence(&[oid(id), if *is_critical { der(0x01, [0xff]) } else { Vec::new() }, der(0x04, value)])
+            sequence(&[
+                oid(id),
+                if *is_critical { der(0x01, [0xff]) } else { Vec::new() },
+                der(0x04, value),
+            ])
         };
         let extensions: Vec<_> = self.extensions.iter().map(extension).collect();
         let in_version_3 = |field| if extensions.is_empty() { Vec::new() } else { field };
@@ -239,8 +283,11 @@ impl Draft {
 
 /// Signs each draft with the next, and the last with itself.
 pub(super) fn signed(drafts: &[&Draft]) -> Vec<Vec<u8>> {
-    let chain: Vec<_> =
-        drafts.iter().enumerate().map(|(at, draft)| draft.signed_by(drafts.get(at + 1).unwrap_or(draft))).collect();
+    let chain: Vec<_> = drafts
+        .iter()
+        .enumerate()
+        .map(|(at, draft)| draft.signed_by(drafts.get(at + 1).unwrap_or(draft)))
+        .collect();
     seed_fuzzer(&chain.concat());
     chain
 }
@@ -253,7 +300,8 @@ fn seed_fuzzer(chain: &[u8]) {
     }
 }
 
-/// Returns the PEM files for the first of `drafts`: its key, and its certificate chain without the root.
+/// Returns the PEM files for the first of `drafts`: its key, and its certificate chain without the
+/// root.
 pub(super) fn issued(drafts: &[&Draft]) -> Issued {
     Issued { certificate: pem(&signed(drafts)[..drafts.len() - 1]), key: drafts[0].key.pem.clone() }
 }

@@ -1,11 +1,16 @@
-//! Generates certificate chains from seeds. For both server and client use, it compares this crate's verdict on each chain with
-//! the verdicts of OpenSSL and of earlier Kontiki releases:
+//! Generates certificate chains from seeds. For both server and client use, it compares this
+//! crate's verdict on each chain with the verdicts of OpenSSL and of earlier Kontiki releases:
 //!
-//! - A chain that `openssl verify` rejects must be rejected, with the exceptions that `docs/operate/security.md` lists.
+//! - A chain that `openssl verify` rejects must be rejected, with the exceptions that
+//!   `docs/operate/security.md` lists.
 //! - A chain that both `openssl verify` and the earlier releases accept must be accepted.
 //!
-//! `KONTIKI_CHAINS=20000` compares more chains, and `KONTIKI_CHAINS_FROM=SEED` begins at another seed.
-#![allow(clippy::disallowed_methods, reason = "a test that reads its length from the environment, and gives files to openssl")]
+//! `KONTIKI_CHAINS=20000` compares more chains, and `KONTIKI_CHAINS_FROM=SEED` begins at another
+//! seed.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a test that reads its length from the environment, and gives files to openssl"
+)]
 
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -29,9 +34,10 @@ use crate::x509::Parsed;
 
 const CHAINS: u64 = 400;
 
-/// Whether OpenSSL is version 3. Version 4 matches key identifiers to issuers differently, so they are generated only for
-/// version 3.
-static IS_OPENSSL_3: LazyLock<bool> = LazyLock::new(|| openssl(Path::new("."), "version").stdout.starts_with(b"OpenSSL 3."));
+/// Whether OpenSSL is version 3. Version 4 matches key identifiers to issuers differently, so they
+/// are generated only for version 3.
+static IS_OPENSSL_3: LazyLock<bool> =
+    LazyLock::new(|| openssl(Path::new("."), "version").stdout.starts_with(b"OpenSSL 3."));
 
 const NAMES: [&str; 20] = [
     "DNS:n1.kv.example",
@@ -76,9 +82,17 @@ const BASES: [&str; 19] = [
     "otherName:ann@kv.example",
     "RID:1.2.3.4",
 ];
-const PURPOSES: [&str; 5] = [SERVER_AUTH, CLIENT_AUTH, "2.5.29.37.0", "1.3.6.1.5.5.7.3.3", "2.16.840.1.113730.4.1"];
-const COMMON_NAMES: [&str; 7] =
-    ["root", "n1.kv.example", "web.team.example", "ann.lee", "10.1.2.3", "*.kv.example", "Ann B. Lee"];
+const PURPOSES: [&str; 5] =
+    [SERVER_AUTH, CLIENT_AUTH, "2.5.29.37.0", "1.3.6.1.5.5.7.3.3", "2.16.840.1.113730.4.1"];
+const COMMON_NAMES: [&str; 7] = [
+    "root",
+    "n1.kv.example",
+    "web.team.example",
+    "ann.lee",
+    "10.1.2.3",
+    "*.kv.example",
+    "Ann B. Lee",
+];
 const KEYS: [&str; 5] = [
     "RSA -pkeyopt rsa_keygen_bits:2048",
     "RSA -pkeyopt rsa_keygen_bits:1024",
@@ -93,17 +107,23 @@ struct Case {
     listed: Vec<Vec<u8>>,
     /// Whether the trusted list has no root, which OpenSSL allows only with `-partial_chain`.
     is_partial: bool,
-    /// Whether two authorities with different keys match some certificate's issuer name. OpenSSL tries only one of them.
+    /// Whether two authorities with different keys match some certificate's issuer name. OpenSSL
+    /// tries only one of them.
     is_ambiguous: bool,
 }
 
-fn some<'a>(rng: &mut SmallRng, of: &[&'a str], counts: std::ops::RangeInclusive<usize>) -> Vec<&'a str> {
+fn some<'a>(
+    rng: &mut SmallRng,
+    of: &[&'a str],
+    counts: std::ops::RangeInclusive<usize>,
+) -> Vec<&'a str> {
     let count = rng.random_range(counts);
     of.choose_multiple(rng, count).copied().collect()
 }
 
 fn other_extension(rng: &mut SmallRng, draft: Draft) -> Draft {
-    let lists = sequence(&[sequence(&[der(0xa0, der(0xa0, general_name("URI:http://ca.example/list")))])]);
+    let lists =
+        sequence(&[sequence(&[der(0xa0, der(0xa0, general_name("URI:http://ca.example/list")))])]);
     let all = [
         ("1.3.6.1.4.1.99999.1", der(0x05, b"")),
         ("2.5.29.18", sequence(&[general_name("DNS:ca.example")])),
@@ -127,7 +147,9 @@ fn vary(rng: &mut SmallRng, mut draft: Draft, issuer: &Draft, keys: &[Arc<Key>])
         2 => draft.may_sign(*[None, Some(0), Some(0), Some(1), Some(2)].choose(rng).unwrap()),
         3 if rng.random() => draft.without("2.5.29.19"),
         3 => draft.with("2.5.29.19", true, sequence(&[])),
-        4 | 5 => draft.key_usage(*[0x80, 0x20, 0x08, 0x40, 0x04, 0x06, 0x84, 0x02].choose(rng).unwrap()),
+        4 | 5 => {
+            draft.key_usage(*[0x80, 0x20, 0x08, 0x40, 0x04, 0x06, 0x84, 0x02].choose(rng).unwrap())
+        }
         6 | 7 => draft.purposes(&some(rng, &PURPOSES, 1..=3)),
         8 | 9 => other_extension(rng, draft),
         10 => Draft { digest: ["sha1", "sha224", "sha512"].choose(rng).copied().unwrap(), ..draft },
@@ -135,7 +157,15 @@ fn vary(rng: &mut SmallRng, mut draft: Draft, issuer: &Draft, keys: &[Arc<Key>])
         12 => Draft { extensions: Vec::new(), ..draft },
         13 => Draft { subject: issuer.subject.clone(), ..draft },
         14 => {
-            let ids = ["2.5.29.14", "2.5.29.15", "2.5.29.30", "2.5.29.31", "2.5.29.35", "2.5.29.37", "2.16.840.1.113730.1.1"];
+            let ids = [
+                "2.5.29.14",
+                "2.5.29.15",
+                "2.5.29.30",
+                "2.5.29.31",
+                "2.5.29.35",
+                "2.5.29.37",
+                "2.16.840.1.113730.1.1",
+            ];
             draft.with(ids.choose(rng).copied().unwrap(), false, der(0x05, b""))
         }
         _ => {
@@ -146,13 +176,18 @@ fn vary(rng: &mut SmallRng, mut draft: Draft, issuer: &Draft, keys: &[Arc<Key>])
     }
 }
 
-/// Links a certificate to its issuer by key identifier extensions, which are sometimes deliberately wrong.
+/// Links a certificate to its issuer by key identifier extensions, which are sometimes deliberately
+/// wrong.
 fn identified(rng: &mut SmallRng, draft: Draft, issuer: &Draft, issuers_issuer: &Draft) -> Draft {
     let key = der(0x80, if rng.random_ratio(1, 12) { vec![7; 20] } else { issuer.key.id() });
     let serial = der(0x82, [Draft::SERIAL + u8::from(rng.random_ratio(1, 6))]);
     let all = [key, der(0xa1, der(0xa4, &issuers_issuer.subject)), serial];
     let own = der(0x04, draft.key.id());
-    draft.with("2.5.29.14", false, own).with("2.5.29.35", false, sequence(&all[..if rng.random() { 1 } else { 3 }]))
+    draft.with("2.5.29.14", false, own).with(
+        "2.5.29.35",
+        false,
+        sequence(&all[..if rng.random() { 1 } else { 3 }]),
+    )
 }
 
 /// A leaf and the authorities above it.
@@ -160,11 +195,17 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
     let common_name = *COMMON_NAMES.choose(rng).unwrap();
     let mut leaf = Draft::leaf(common_name);
     if rng.random_ratio(1, 5) {
-        let email = ("1.2.840.113549.1.9.1", IA5, *["ann@kv.example", "bob@team.example"].choose(rng).unwrap());
-        leaf.subject = name(&[(ORGANIZATION, UTF8, "Example"), (COMMON_NAME, UTF8, common_name), email]);
+        let email = (
+            "1.2.840.113549.1.9.1",
+            IA5,
+            *["ann@kv.example", "bob@team.example"].choose(rng).unwrap(),
+        );
+        leaf.subject =
+            name(&[(ORGANIZATION, UTF8, "Example"), (COMMON_NAME, UTF8, common_name), email]);
     }
 
-    let authorities = (0..*[0, 1, 1, 2, 2, 2, 3, 3, 4].choose(rng).unwrap()).map(|at| Draft::authority(&format!("ca{at}")));
+    let authorities = (0..*[0, 1, 1, 2, 2, 2, 3, 3, 4].choose(rng).unwrap())
+        .map(|at| Draft::authority(&format!("ca{at}")));
     let mut all: Vec<_> = [leaf].into_iter().chain(authorities).collect();
     let top = all.len() - 1;
 
@@ -190,9 +231,15 @@ fn drafts(rng: &mut SmallRng, keys: &[Arc<Key>]) -> Vec<Draft> {
     if rng.random_ratio(1, 3) && *IS_OPENSSL_3 {
         let issuers = all.clone();
         for (at, draft) in all.iter_mut().enumerate() {
-            let is_free = |(id, ..): &(&str, bool, Vec<u8>)| !["2.5.29.14", "2.5.29.35"].contains(id);
+            let is_free =
+                |(id, ..): &(&str, bool, Vec<u8>)| !["2.5.29.14", "2.5.29.35"].contains(id);
             if !draft.extensions.is_empty() && draft.extensions.iter().all(is_free) {
-                *draft = identified(rng, draft.clone(), &issuers[top.min(at + 1)], &issuers[top.min(at + 2)]);
+                *draft = identified(
+                    rng,
+                    draft.clone(),
+                    &issuers[top.min(at + 1)],
+                    &issuers[top.min(at + 2)],
+                );
             }
         }
     }
@@ -212,7 +259,8 @@ fn generate(seed: u64, keys: &[Arc<Key>]) -> Case {
     }
 
     let is_partial = first_listed < top && rng.random_ratio(1, 3);
-    let mut listed = if is_partial { vec![all[first_listed].clone()] } else { all[first_listed..].to_vec() };
+    let mut listed =
+        if is_partial { vec![all[first_listed].clone()] } else { all[first_listed..].to_vec() };
     let mut sent = all[..rng.random_range(first_listed.max(1)..=all.len())].to_vec();
     if sent.len() > 1 && rng.random_ratio(1, 20) {
         sent.remove(1);
@@ -228,7 +276,8 @@ fn generate(seed: u64, keys: &[Arc<Key>]) -> Case {
     sent[1..].shuffle(rng);
     listed.shuffle(rng);
     let is_ambiguous = (0..top).any(|at| {
-        let has_namesake = drafts[1..].iter().filter(|other| other.subject == drafts[at + 1].subject).count() > 1;
+        let has_namesake =
+            drafts[1..].iter().filter(|other| other.subject == drafts[at + 1].subject).count() > 1;
         has_namesake && drafts[at].extensions.iter().all(|(id, ..)| *id != "2.5.29.35")
     });
     Case { sent, listed, is_partial, is_ambiguous }
@@ -240,23 +289,33 @@ fn as_der(all: &[Vec<u8>]) -> Vec<CertificateDer<'_>> {
 
 impl Case {
     fn by_kontiki(&self, usage: Usage, now_ms: u64) -> Result<(), String> {
-        let trust = Trust::new(&as_der(&self.listed), &[], false).map_err(|error| error.message().to_owned())?;
+        let trust = Trust::new(&as_der(&self.listed), &[], false)
+            .map_err(|error| error.message().to_owned())?;
         trust.check_chain(&as_der(&self.sent), usage, now_ms)
     }
 
     fn by_openssl(&self, folder: &Path, usage: Usage, is_partial: bool) -> Result<(), String> {
-        for (file, certificates) in [("leaf", &self.sent[..1]), ("sent", &self.sent[1..]), ("listed", &self.listed[..])] {
+        for (file, certificates) in
+            [("leaf", &self.sent[..1]), ("sent", &self.sent[1..]), ("listed", &self.listed[..])]
+        {
             std::fs::write(folder.join(file), pem(certificates)).unwrap();
         }
         let purpose = if usage == Usage::Server { "sslserver" } else { "sslclient" };
         let sent = if self.sent.len() > 1 { "-untrusted sent" } else { "" };
         let partial = if is_partial { "-partial_chain" } else { "" };
-        let output = openssl(folder, &format!("verify -trusted listed -purpose {purpose} {sent} {partial} leaf"));
-        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+        let output = openssl(
+            folder,
+            &format!("verify -trusted listed -purpose {purpose} {sent} {partial} leaf"),
+        );
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&output.stderr).into_owned())
+        }
     }
 
-    /// Models the verdict of earlier Kontiki releases. They delegate to webpki, unless the leaf is in the trusted list or is an
-    /// X.509 version 1 certificate.
+    /// Models the verdict of earlier Kontiki releases. They delegate to webpki, unless the leaf is
+    /// in the trusted list or is an X.509 version 1 certificate.
     fn is_accepted_by_releases(&self, usage: Usage, now_ms: u64) -> bool {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let algorithms = provider.signature_verification_algorithms.all;
@@ -265,11 +324,15 @@ impl Case {
 
         let may_sign = |one: &Parsed| {
             let body = &one.certificate.tbs_certificate;
-            matches!(body.get(), Ok(Some((_, x509_cert::ext::pkix::BasicConstraints { ca: true, .. }))))
-                || body.extensions.is_none() && one.is_issued_by(one)
+            matches!(
+                body.get(),
+                Ok(Some((_, x509_cert::ext::pkix::BasicConstraints { ca: true, .. })))
+            ) || body.extensions.is_none() && one.is_issued_by(one)
         };
 
-        let authorities = as_der(&self.listed).into_iter().filter_map(|der| Some((Parsed::from_der(&der).ok()?, der)));
+        let authorities = as_der(&self.listed)
+            .into_iter()
+            .filter_map(|der| Some((Parsed::from_der(&der).ok()?, der)));
         let authorities: Vec<_> = authorities.filter(|(one, _)| may_sign(one)).collect();
         if !(leaf.begins_ms..leaf.expires_ms).contains(&now_ms) {
             return false;
@@ -281,7 +344,9 @@ impl Case {
 
         if leaf.certificate.tbs_certificate.version == Version::V1 {
             return authorities.iter().any(|(one, _)| {
-                leaf.is_issued_by(one) && one.name_constraints().is_none() && is_signed_by(&leaf, one, algorithms) == Ok(true)
+                leaf.is_issued_by(one)
+                    && one.name_constraints().is_none()
+                    && is_signed_by(&leaf, one, algorithms) == Ok(true)
             });
         }
 
@@ -291,16 +356,28 @@ impl Case {
         match usage {
             Usage::Client => WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
                 .build()
-                .is_ok_and(|verifier| verifier.verify_client_cert(&sent[0], &sent[1..], now).is_ok()),
-            Usage::Server => ParsedCertificate::try_from(&sent[0])
-                .is_ok_and(|leaf| verify_server_cert_signed_by_trust_anchor(&leaf, &roots, &sent[1..], now, algorithms).is_ok()),
+                .is_ok_and(|verifier| {
+                    verifier.verify_client_cert(&sent[0], &sent[1..], now).is_ok()
+                }),
+            Usage::Server => ParsedCertificate::try_from(&sent[0]).is_ok_and(|leaf| {
+                verify_server_cert_signed_by_trust_anchor(
+                    &leaf,
+                    &roots,
+                    &sent[1..],
+                    now,
+                    algorithms,
+                )
+                .is_ok()
+            }),
         }
     }
 }
 
 #[test]
 fn generated_chains_are_judged_as_openssl_judges_them() {
-    let number = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let number = |name: &str, default: u64| {
+        std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
+    };
     let first = number("KONTIKI_CHAINS_FROM", 0);
     let count = number("KONTIKI_CHAINS", CHAINS);
     let folder = tempfile::tempdir().unwrap();
@@ -317,32 +394,45 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
             let theirs = case.by_openssl(folder.path(), usage, case.is_partial);
 
             // No Kontiki release can complete a handshake with a key that rustls cannot use.
-            let is_key_unusable =
-                ours.as_ref().is_err_and(|why| why.starts_with("has a key") || why.starts_with("has an RSA key"));
+            let is_key_unusable = ours.as_ref().is_err_and(|why| {
+                why.starts_with("has a key") || why.starts_with("has an RSA key")
+            });
             let was_accepted = case.is_accepted_by_releases(usage, day(0)) && !is_key_unusable;
             let mistake = match (&ours, &theirs) {
                 (Ok(()), Err(_)) if case.is_ambiguous => None,
-                // A path ends at a trusted certificate whose issuer cannot be found, even if that certificate was meant to be a
-                // root.
-                (Ok(()), Err(why)) if why.contains("unable to get") && case.by_openssl(folder.path(), usage, true).is_ok() => {
+                // A path ends at a trusted certificate whose issuer cannot be found, even if that
+                // certificate was meant to be a root.
+                (Ok(()), Err(why))
+                    if why.contains("unable to get")
+                        && case.by_openssl(folder.path(), usage, true).is_ok() =>
+                {
                     None
                 }
                 (Ok(()), Err(why)) => Some(format!("is accepted, but openssl says: {why}")),
-                (Err(why), Ok(())) if was_accepted => Some(format!("was accepted, but now it {why}")),
+                (Err(why), Ok(())) if was_accepted => {
+                    Some(format!("was accepted, but now it {why}"))
+                }
                 (Err(why), _) if !why.contains("; ") && !why.starts_with("is not valid X.509") => {
                     Some(format!("{why}, without a remedy"))
                 }
                 _ => None,
             };
 
-            wrong.extend(mistake.map(|mistake| (seed, format!("seed {seed}: for {usage:?} the chain {mistake}"))));
+            wrong.extend(
+                mistake.map(|mistake| {
+                    (seed, format!("seed {seed}: for {usage:?} the chain {mistake}"))
+                }),
+            );
             accepted += u64::from(ours.is_ok());
             refused += u64::from(theirs.is_err());
             newly_refused += u64::from(was_accepted && theirs.is_err());
         }
     }
 
-    println!("{count} chains, twice: {accepted} accepted, {refused} refused by openssl, {newly_refused} of them not by webpki");
+    println!(
+        "{count} chains, twice: {accepted} accepted, {refused} refused by openssl, {newly_refused} \
+         of them not by webpki"
+    );
     if let Some((seed, _)) = wrong.first() {
         let Case { sent, listed, .. } = generate(*seed, &keys);
         let all = wrong.iter().map(|(_, text)| text.trim()).collect::<Vec<_>>();
@@ -350,6 +440,9 @@ fn generated_chains_are_judged_as_openssl_judges_them() {
     }
 
     if count >= CHAINS {
-        assert!(accepted > count / 3 && refused > count / 2 && newly_refused > count / 10, "the generator has become one-sided");
+        assert!(
+            accepted > count / 3 && refused > count / 2 && newly_refused > count / 10,
+            "the generator has become one-sided"
+        );
     }
 }

@@ -1,11 +1,15 @@
-//! Runs the default provider against the one that rustls ships, because a service and the program may share a cluster.
+//! Runs the default provider against the one that rustls ships, because a service and the program
+//! may share a cluster.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider as reference;
-use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection, SupportedCipherSuite};
+use rustls::{
+    ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
+    SupportedCipherSuite,
+};
 
 fn provider() -> CryptoProvider {
     CryptoProvider::clone(&crate::provider::provider().unwrap())
@@ -14,7 +18,10 @@ fn provider() -> CryptoProvider {
 #[test]
 fn the_same_signatures_are_accepted_as_with_rustls() {
     let [ours, theirs] = [provider(), reference()].map(|it| it.signature_verification_algorithms);
-    assert_eq!(format!("{:?} {:?}", ours.all, ours.mapping), format!("{:?} {:?}", theirs.all, theirs.mapping));
+    assert_eq!(
+        format!("{:?} {:?}", ours.all, ours.mapping),
+        format!("{:?} {:?}", theirs.all, theirs.mapping)
+    );
 }
 
 fn deliver(from: &mut Connection, to: &mut Connection, received: &mut Vec<u8>) {
@@ -31,15 +38,28 @@ fn deliver(from: &mut Connection, to: &mut Connection, received: &mut Vec<u8>) {
 }
 
 /// Shakes hands, and sends several records in each direction.
-fn talk(client: CryptoProvider, server: CryptoProvider, suite: SupportedCipherSuite, key: &rcgen::KeyPair) {
-    let certificate = rcgen::CertificateParams::new(["node.test".to_owned()]).unwrap().self_signed(key).unwrap();
+fn talk(
+    client: CryptoProvider,
+    server: CryptoProvider,
+    suite: SupportedCipherSuite,
+    key: &rcgen::KeyPair,
+) {
+    let certificate =
+        rcgen::CertificateParams::new(["node.test".to_owned()]).unwrap().self_signed(key).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate.der().clone()).unwrap();
-    let client = ClientConfig::builder_with_provider(client.into()).with_protocol_versions(&[suite.version()]).unwrap();
+    let client = ClientConfig::builder_with_provider(client.into())
+        .with_protocol_versions(&[suite.version()])
+        .unwrap();
     let client = Arc::new(client.with_root_certificates(roots).with_no_client_auth());
-    let server = ServerConfig::builder_with_provider(server.into()).with_protocol_versions(&[suite.version()]).unwrap();
-    let server = server.with_no_client_auth().with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap());
-    let mut client = Connection::from(ClientConnection::new(client, "node.test".try_into().unwrap()).unwrap());
+    let server = ServerConfig::builder_with_provider(server.into())
+        .with_protocol_versions(&[suite.version()])
+        .unwrap();
+    let server = server
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.into()], key.serialize_der().try_into().unwrap());
+    let mut client =
+        Connection::from(ClientConnection::new(client, "node.test".try_into().unwrap()).unwrap());
     let mut server = Connection::from(ServerConnection::new(Arc::new(server.unwrap())).unwrap());
 
     let sent: Vec<u8> = (0..10_000_u32).flat_map(u32::to_le_bytes).collect();
@@ -57,12 +77,20 @@ fn talk(client: CryptoProvider, server: CryptoProvider, suite: SupportedCipherSu
 
 #[test]
 fn every_suite_and_group_works_as_client_and_as_server() {
-    let [ecdsa, rsa] =
-        [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_RSA_SHA256].map(|it| rcgen::KeyPair::generate_for(it).unwrap());
+    let [ecdsa, rsa] = [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_RSA_SHA256]
+        .map(|it| rcgen::KeyPair::generate_for(it).unwrap());
     for suite in reference().cipher_suites {
         let key = if format!("{suite:?}").contains("RSA") { &rsa } else { &ecdsa };
-        for group in reference().kx_groups.into_iter().filter(|group| group.usable_for_version(suite.version().version)) {
-            let only = || CryptoProvider { cipher_suites: vec![suite], kx_groups: vec![group], ..reference() };
+        for group in reference()
+            .kx_groups
+            .into_iter()
+            .filter(|group| group.usable_for_version(suite.version().version))
+        {
+            let only = || CryptoProvider {
+                cipher_suites: vec![suite],
+                kx_groups: vec![group],
+                ..reference()
+            };
             talk(provider(), only(), suite, key);
             talk(only(), provider(), suite, key);
         }

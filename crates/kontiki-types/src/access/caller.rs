@@ -12,7 +12,8 @@ pub const ROOT: &str = "root";
 /// The user name that stands for callers without an identity, for example in call counts.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// The maximum size of an encoded [`OnBehalf`] in bytes. It leaves room for several callers with several names each.
+/// The maximum size of an encoded [`OnBehalf`] in bytes. It leaves room for several callers with
+/// several names each.
 const ON_BEHALF_BYTES_MAX: usize = 2048;
 
 /// Checks that `name` is a valid user name.
@@ -23,11 +24,13 @@ pub fn check_user_name(name: &str) -> Result<(), Reject> {
     }
     let name = key::display(name.as_bytes());
     Err(Reject::invalid(format!(
-        "`{name}` is not a valid user name; give 1 to {USER_NAME_BYTES_MAX} characters of a-z 0-9 . _ -"
+        "`{name}` is not a valid user name; give 1 to {USER_NAME_BYTES_MAX} characters of a-z 0-9 \
+         . _ -"
     )))
 }
 
-/// The SHA-256 of a public key (its `SubjectPublicKeyInfo` in DER). Prints as its first 16 hexadecimal digits.
+/// The SHA-256 of a public key (its `SubjectPublicKeyInfo` in DER). Prints as its first 16
+/// hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fingerprint(pub [u8; 32]);
 
@@ -48,7 +51,8 @@ impl fmt::Debug for Fingerprint {
 pub enum Caller {
     /// The caller presented no public key.
     Anonymous,
-    /// The caller owns this public key, which no certificate authority has signed. Access tokens authenticate this way.
+    /// The caller owns this public key, which no certificate authority has signed. Access tokens
+    /// authenticate this way.
     Key(Fingerprint),
     /// A certificate authority vouches for these names. The first name that matches a user applies.
     Certified(Vec<String>),
@@ -56,11 +60,12 @@ pub enum Caller {
     Node {
         /// The fingerprint of the public key in the node's certificate.
         key: Fingerprint,
-        /// The data directory named in the certificate, if the node generated the certificate itself.
+        /// The data directory named in the certificate, if the node generated the certificate
+        /// itself.
         store: Option<StoreId>,
     },
-    /// A caller with all rights restricts itself to this user's rights. The restriction applies even in a cluster without
-    /// authentication.
+    /// A caller with all rights restricts itself to this user's rights. The restriction applies
+    /// even in a cluster without authentication.
     ActingAs(String),
 }
 
@@ -71,16 +76,19 @@ pub struct Proof {
     pub caller: Caller,
     /// Whether the connection is encrypted.
     pub is_encrypted: bool,
-    /// What is wrong with the peer's certificate, if anything. It is included in the error when a call is denied.
+    /// What is wrong with the peer's certificate, if anything. It is included in the error when a
+    /// call is denied.
     pub flaw: Option<String>,
-    /// When the certificate stops being accepted, in ms since the Unix epoch. The node then closes the connection. It is set for
-    /// every certificate that a trusted authority vouches for, even if the certificate names no user.
+    /// When the certificate stops being accepted, in ms since the Unix epoch. The node then closes
+    /// the connection. It is set for every certificate that a trusted authority vouches for, even
+    /// if the certificate names no user.
     pub until_ms: Option<u64>,
 }
 
 impl Proof {
     /// A connection without TLS.
-    pub const PLAIN: Self = Self { caller: Caller::Anonymous, is_encrypted: false, flaw: None, until_ms: None };
+    pub const PLAIN: Self =
+        Self { caller: Caller::Anonymous, is_encrypted: false, flaw: None, until_ms: None };
 
     /// Creates the proof for an encrypted connection from `caller`.
     pub fn of(caller: Caller) -> Self {
@@ -88,14 +96,15 @@ impl Proof {
     }
 }
 
-/// The chain of callers of a forwarded call, with the original caller last. A node that forwards a call prepends the caller from
-/// which it received the call. The receiver trusts an entry only if the preceding entry has all rights, so adding an entry never
-/// gains a right.
+/// The chain of callers of a forwarded call, with the original caller last. A node that forwards a
+/// call prepends the caller from which it received the call. The receiver trusts an entry only if
+/// the preceding entry has all rights, so adding an entry never gains a right.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnBehalf {
     /// The callers.
     pub callers: Vec<Caller>,
-    /// The version of the access rules on the forwarding node. The receiver never authorizes the call with older rules.
+    /// The version of the access rules on the forwarding node. The receiver never authorizes the
+    /// call with older rules.
     pub rules_version: u64,
 }
 
@@ -107,9 +116,16 @@ impl OnBehalf {
 
     /// Decodes the chain that was sent with a call.
     pub fn decode(bytes: &[u8]) -> Result<Self, Reject> {
-        let wrong = |why: String| Reject::invalid(format!("the caller that the call names cannot be read: {why}; leave it out"));
+        let wrong = |why: String| {
+            Reject::invalid(format!(
+                "the caller that the call names cannot be read: {why}; leave it out"
+            ))
+        };
         if bytes.len() > ON_BEHALF_BYTES_MAX {
-            return Err(wrong(format!("it has {} bytes, the limit is {ON_BEHALF_BYTES_MAX}", bytes.len())));
+            return Err(wrong(format!(
+                "it has {} bytes, the limit is {ON_BEHALF_BYTES_MAX}",
+                bytes.len()
+            )));
         }
         encoding::decode(bytes).map_err(|error| wrong(error.to_string()))
     }

@@ -79,18 +79,25 @@ impl AccessChange {
 
     /// Describes the change for the audit log, using the namespace names in `table`.
     pub fn described(&self, table: &Namespaces) -> String {
-        let listed = self.grants().iter().map(|grant| grant.described(table)).collect::<Vec<_>>().join(", ");
+        let listed =
+            self.grants().iter().map(|grant| grant.described(table)).collect::<Vec<_>>().join(", ");
         match self {
-            Self::AddUser { user, key: Some(key) } => format!("add user {user} with key {}", key.fingerprint),
+            Self::AddUser { user, key: Some(key) } => {
+                format!("add user {user} with key {}", key.fingerprint)
+            }
             Self::AddUser { user, key: None } => format!("add user {user}"),
             Self::RemoveUser { user } => format!("remove user {user}"),
             Self::RemoveKey { user, key } => format!("remove key {key} of {user}"),
             Self::Grant { user, .. } => format!("grant {listed} to {user}"),
             Self::Revoke { user, .. } => format!("revoke {listed} from {user}"),
             Self::SetMode { mode: Mode::Open, .. } => "open the cluster".to_owned(),
-            Self::SetMode { mode: Mode::Rehearsing, .. } => "rehearse closing the cluster".to_owned(),
+            Self::SetMode { mode: Mode::Rehearsing, .. } => {
+                "rehearse closing the cluster".to_owned()
+            }
             Self::SetMode { mode: Mode::Closed, force: false } => "close the cluster".to_owned(),
-            Self::SetMode { mode: Mode::Closed, force: true } => "close the cluster by force".to_owned(),
+            Self::SetMode { mode: Mode::Closed, force: true } => {
+                "close the cluster by force".to_owned()
+            }
         }
     }
 
@@ -99,39 +106,60 @@ impl AccessChange {
         if let Some(name) = self.user() {
             check_user_name(name)?;
             if [ROOT, ANONYMOUS].contains(&name) {
-                return Err(Reject::invalid(format!("the user {name} is built in and cannot be changed; choose another name")));
+                return Err(Reject::invalid(format!(
+                    "the user {name} is built in and cannot be changed; choose another name"
+                )));
             }
         }
-        let (Self::Grant { grants, .. } | Self::Revoke { grants, .. }) = self else { return Ok(()) };
+        let (Self::Grant { grants, .. } | Self::Revoke { grants, .. }) = self else {
+            return Ok(());
+        };
         if !(1..=USER_GRANTS_MAX).contains(&grants.len()) {
-            return Err(Reject::invalid(format!("the change has {} grants; give 1 to {USER_GRANTS_MAX}", grants.len())));
+            return Err(Reject::invalid(format!(
+                "the change has {} grants; give 1 to {USER_GRANTS_MAX}",
+                grants.len()
+            )));
         }
         grants.iter().try_for_each(Grant::check)
     }
 
-    /// Returns the rules after this change, without incrementing their version. `now_ms` determines which users' keys have
-    /// expired.
+    /// Returns the rules after this change, without incrementing their version. `now_ms` determines
+    /// which users' keys have expired.
     pub fn apply(&self, mut rules: Rules, now_ms: u64) -> Result<Rules, Reject> {
         self.check()?;
         match self {
             Self::AddUser { user, key } => add_user(&mut rules, user, *key, now_ms)?,
-            Self::RemoveUser { user } => drop(rules.users.remove(user).ok_or_else(|| unknown(user))?),
+            Self::RemoveUser { user } => {
+                drop(rules.users.remove(user).ok_or_else(|| unknown(user))?)
+            }
             Self::RemoveKey { user, key } => {
                 let keys = &mut existing(&mut rules, user)?.keys;
-                let missing = || Reject::invalid(format!("{user} has no key {key}; `kontiki user list` shows its keys"));
-                keys.remove(keys.iter().position(|known| known.fingerprint == *key).ok_or_else(missing)?);
+                let missing = || {
+                    Reject::invalid(format!(
+                        "{user} has no key {key}; `kontiki user list` shows its keys"
+                    ))
+                };
+                keys.remove(
+                    keys.iter().position(|known| known.fingerprint == *key).ok_or_else(missing)?,
+                );
             }
             Self::Grant { user, grants } => {
                 let held = &mut existing(&mut rules, user)?.grants;
                 held.extend_from_slice(grants);
                 held.sort();
                 held.dedup();
-                within(held.len(), USER_GRANTS_MAX, &format!("grants of {user}"), "grant a common prefix instead")?;
+                within(
+                    held.len(),
+                    USER_GRANTS_MAX,
+                    &format!("grants of {user}"),
+                    "grant a common prefix instead",
+                )?;
             }
             Self::Revoke { user, grants } => {
                 let held = &mut existing(&mut rules, user)?.grants;
-                // Revoking a grant that the user does not hold is an error. Success would mislead the administrator into thinking
-                // that the grant's keys are now excluded from a wider grant.
+                // Revoking a grant that the user does not hold is an error. Success would mislead
+                // the administrator into thinking that the grant's keys are now excluded from a
+                // wider grant.
                 if let Some(grant) = grants.iter().find(|grant| !held.contains(grant)) {
                     let remedy = if held.contains(&grant.right().everywhere()) {
                         "it has that right in all namespaces, which --all-namespaces revokes"
@@ -144,24 +172,38 @@ impl AccessChange {
             }
             Self::SetMode { mode: Mode::Rehearsing, .. } if rules.head.mode == Mode::Closed => {
                 return Err(Reject::invalid(
-                    "the cluster is closed, and a rehearsal would open it; if that is intended, open it first",
+                    "the cluster is closed, and a rehearsal would open it; if that is intended, \
+                     open it first",
                 ));
             }
             Self::SetMode { mode, force: _ } => rules.head.mode = *mode,
         }
 
-        within(encoding::encode(&rules.users).len(), RULES_BYTES_MAX, "bytes of users and grants", "remove some")?;
+        within(
+            encoding::encode(&rules.users).len(),
+            RULES_BYTES_MAX,
+            "bytes of users and grants",
+            "remove some",
+        )?;
         Ok(rules)
     }
 }
 
-fn add_user(rules: &mut Rules, name: &str, key: Option<UserKey>, now_ms: u64) -> Result<(), Reject> {
+fn add_user(
+    rules: &mut Rules,
+    name: &str,
+    key: Option<UserKey>,
+    now_ms: u64,
+) -> Result<(), Reject> {
     rules.users.entry(name.to_owned()).or_default();
     within(rules.users.len(), USERS_MAX, "users", "remove one first")?;
     let Some(key) = key else { return Ok(()) };
     let is_same = |known: &UserKey| known.fingerprint == key.fingerprint;
     if rules.users.iter().any(|(other, user)| other != name && user.keys.iter().any(is_same)) {
-        return Err(Reject::invalid(format!("the key {} belongs to another user; make a new one", key.fingerprint)));
+        return Err(Reject::invalid(format!(
+            "the key {} belongs to another user; make a new one",
+            key.fingerprint
+        )));
     }
     let keys = &mut existing(rules, name)?.keys;
     keys.retain(|known| !is_same(known));
@@ -169,7 +211,12 @@ fn add_user(rules: &mut Rules, name: &str, key: Option<UserKey>, now_ms: u64) ->
         keys.retain(|known| known.expires_ms.is_none_or(|end| end > now_ms));
     }
     keys.push(key);
-    within(keys.len(), USER_KEYS_MAX, &format!("keys of {name}"), "remove one first (kontiki user remove NAME --key KEY)")
+    within(
+        keys.len(),
+        USER_KEYS_MAX,
+        &format!("keys of {name}"),
+        "remove one first (kontiki user remove NAME --key KEY)",
+    )
 }
 
 fn existing<'r>(rules: &'r mut Rules, name: &str) -> Result<&'r mut User, Reject> {
@@ -182,7 +229,9 @@ fn unknown(name: &str) -> Reject {
 
 fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {
     if count > limit {
-        return Err(Reject::invalid(format!("that would make {count} {what}, the limit is {limit}; {remedy}")));
+        return Err(Reject::invalid(format!(
+            "that would make {count} {what}, the limit is {limit}; {remedy}"
+        )));
     }
     Ok(())
 }

@@ -14,12 +14,14 @@ use crate::{KeyRange, NamespaceId, Reject, key};
 pub enum Right {
     /// Allows gets, scans, reading the changes since a version, and all kinds of write condition.
     Read,
-    /// Allows puts, deletes, and conditions on existence and version. This right never reveals a value.
+    /// Allows puts, deletes, and conditions on existence and version. This right never reveals a
+    /// value.
     Write,
-    /// On a namespace or a prefix, allows reading, writing, and granting those two rights. On the whole store, allows
-    /// everything, including managing users and nodes.
+    /// On a namespace or a prefix, allows reading, writing, and granting those two rights. On the
+    /// whole store, allows everything, including managing users and nodes.
     Admin,
-    /// Allows reading the status and metrics of the nodes. This right can be granted only on the whole store.
+    /// Allows reading the status and metrics of the nodes. This right can be granted only on the
+    /// whole store.
     Observe,
 }
 
@@ -34,26 +36,29 @@ impl fmt::Display for Right {
     }
 }
 
-/// A right on the whole store, on a namespace, or on a key prefix within a namespace. Grants are purely additive.
+/// A right on the whole store, on a namespace, or on a key prefix within a namespace. Grants are
+/// purely additive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grant {
-    /// The namespace and the key prefix. An empty prefix means the whole namespace, and `None` means the whole store.
+    /// The namespace and the key prefix. An empty prefix means the whole namespace, and `None`
+    /// means the whole store.
     scope: Option<(NamespaceId, Bytes)>,
     right: Right,
 }
 
 impl Right {
-    /// Returns a grant of this right on the whole store, including namespaces that are created later.
+    /// Returns a grant of this right on the whole store, including namespaces that are created
+    /// later.
     pub fn everywhere(self) -> Grant {
         Grant { scope: None, right: self }
     }
 
-    /// Returns a grant of this right on the keys that start with `prefix` in the namespace `default`. Use [`Grant::within`] to
-    /// select another namespace.
+    /// Returns a grant of this right on the keys that start with `prefix` in the namespace
+    /// `default`. Use [`Grant::within`] to select another namespace.
     pub fn on_prefix(self, prefix: impl AsRef<[u8]>) -> Grant {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
-        // An empty prefix, for example from an unset variable, must not grant a whole namespace. It is therefore mapped to the
-        // system namespace, where every grant is rejected.
+        // An empty prefix, for example from an unset variable, must not grant a whole namespace. It
+        // is therefore mapped to the system namespace, where every grant is rejected.
         let namespace = if prefix.is_empty() { NamespaceId::SYSTEM } else { NamespaceId::DEFAULT };
         Grant { scope: Some((namespace, prefix)), right: self }
     }
@@ -70,7 +75,8 @@ impl Grant {
         self.right
     }
 
-    /// Returns the same grant, scoped to `namespace`. A grant without a prefix covers the whole namespace.
+    /// Returns the same grant, scoped to `namespace`. A grant without a prefix covers the whole
+    /// namespace.
     #[must_use]
     pub fn within(self, namespace: NamespaceId) -> Self {
         let scope = match self.scope {
@@ -90,16 +96,26 @@ impl Grant {
         self.scope.as_ref().map(|(_, prefix)| prefix)
     }
 
-    /// Returns the grant's namespace, unless the grant is on the whole store, or on a prefix in `default`, which is implied.
+    /// Returns the grant's namespace, unless the grant is on the whole store, or on a prefix in
+    /// `default`, which is implied.
     pub fn named_namespace(&self) -> Option<NamespaceId> {
-        self.scope.as_ref().filter(|(id, prefix)| *id != NamespaceId::DEFAULT || prefix.is_empty()).map(|(id, _)| *id)
+        self.scope
+            .as_ref()
+            .filter(|(id, prefix)| *id != NamespaceId::DEFAULT || prefix.is_empty())
+            .map(|(id, _)| *id)
     }
 
-    /// Describes the grant in words. The namespace appears by its name in `table`, or by id if it is not there.
+    /// Describes the grant in words. The namespace appears by its name in `table`, or by id if it
+    /// is not there.
     pub fn described(&self, table: &Namespaces) -> String {
         let Some((id, prefix)) = &self.scope else { return self.right.to_string() };
-        // The prefix is not truncated, because two long prefixes must be distinguishable in the audit log.
-        let keys = if prefix.is_empty() { String::new() } else { format!(" on `{}`", key::escape(prefix)) };
+        // The prefix is not truncated, because two long prefixes must be distinguishable in the
+        // audit log.
+        let keys = if prefix.is_empty() {
+            String::new()
+        } else {
+            format!(" on `{}`", key::escape(prefix))
+        };
         match table.get(*id) {
             _ if self.named_namespace().is_none() => format!("{}{keys}", self.right),
             Some(namespace) => format!("{}{keys} in {}", self.right, namespace.name),
@@ -110,22 +126,24 @@ impl Grant {
     /// Returns the range of internal keys that the grant covers. No valid grant covers system keys.
     pub(super) fn range(&self) -> KeyRange {
         match &self.scope {
-            Some((namespace, prefix)) => KeyRange::in_namespace(*namespace, prefix, &key::prefix_end(prefix)),
+            Some((namespace, prefix)) => {
+                KeyRange::in_namespace(*namespace, prefix, &key::prefix_end(prefix))
+            }
             None => KeyRange::new(KeyRange::namespace(NamespaceId::SYSTEM).end, ""),
         }
     }
 
     pub(super) fn check(&self) -> Result<(), Reject> {
         match self.prefix().map(Bytes::len) {
-            Some(_) if self.right == Right::Observe => {
-                Err(Reject::invalid("observe is not a permission on keys; grant it without a prefix or a namespace"))
-            }
-            Some(_) if self.namespace() == Some(NamespaceId::SYSTEM) => {
-                Err(Reject::invalid("the prefix is empty; give one, or grant the right without a prefix"))
-            }
-            Some(bytes) if bytes > GRANT_PREFIX_BYTES_MAX => {
-                Err(Reject::invalid(format!("the prefix has {bytes} bytes, the limit is {GRANT_PREFIX_BYTES_MAX}; shorten it")))
-            }
+            Some(_) if self.right == Right::Observe => Err(Reject::invalid(
+                "observe is not a permission on keys; grant it without a prefix or a namespace",
+            )),
+            Some(_) if self.namespace() == Some(NamespaceId::SYSTEM) => Err(Reject::invalid(
+                "the prefix is empty; give one, or grant the right without a prefix",
+            )),
+            Some(bytes) if bytes > GRANT_PREFIX_BYTES_MAX => Err(Reject::invalid(format!(
+                "the prefix has {bytes} bytes, the limit is {GRANT_PREFIX_BYTES_MAX}; shorten it"
+            ))),
             _ => Ok(()),
         }
     }
@@ -142,9 +160,11 @@ impl fmt::Display for Grant {
 pub(super) struct Ranges(Vec<KeyRange>);
 
 impl Ranges {
-    /// Combines the grants that confer `right` with `of_roles`, the ranges on which the user's roles confer that right.
+    /// Combines the grants that confer `right` with `of_roles`, the ranges on which the user's
+    /// roles confer that right.
     pub(super) fn of(grants: &[Grant], right: Right, of_roles: Vec<KeyRange>) -> Self {
-        let giving = grants.iter().filter(|grant| grant.right == right || grant.right == Right::Admin);
+        let giving =
+            grants.iter().filter(|grant| grant.right == right || grant.right == Right::Admin);
         let mut ranges: Vec<KeyRange> = giving.map(Grant::range).chain(of_roles).collect();
         ranges.sort_by(|a, b| a.start.cmp(&b.start));
         ranges.dedup_by(|next, last| {

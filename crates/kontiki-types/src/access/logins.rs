@@ -1,13 +1,14 @@
-//! The passwords and roles that etcd's `Auth` service manages. They extend the cluster's access rules: they are stored and sent
-//! with the rules, and a role's permissions are added to the grants of its users.
+//! The passwords and roles that etcd's `Auth` service manages. They extend the cluster's access
+//! rules: they are stored and sent with the rules, and a role's permissions are added to the grants
+//! of its users.
 //!
 //! ```text
 //!   user ── account ─┬─ password
 //!                    └─ roles ── permissions, which apply in every pinned namespace
 //! ```
 //!
-//! An account belongs to the cluster's user of the same name. If the account's name is not valid for a user of the cluster, the
-//! account has no such user, and can be used only on the etcd port.
+//! An account belongs to the cluster's user of the same name. If the account's name is not valid
+//! for a user of the cluster, the account has no such user, and can be used only on the etcd port.
 
 mod change;
 #[cfg(test)]
@@ -45,7 +46,8 @@ struct Head {
     /// The number of changes so far, not counting those that enabled authentication.
     changes: u64,
     token_key: TokenKey,
-    /// The pinned namespaces. They are recorded here because a node's partition map may be older than its rules.
+    /// The pinned namespaces. They are recorded here because a node's partition map may be older
+    /// than its rules.
     pinned: BTreeSet<NamespaceId>,
 }
 
@@ -66,7 +68,8 @@ pub struct Account {
     pub password: Password,
     /// The user's roles. The role `root` need not exist, and grants `admin` on the whole store.
     pub roles: BTreeSet<String>,
-    /// Identifies the change that set the password. Tokens are bound to it, so a new password revokes them.
+    /// Identifies the change that set the password. Tokens are bound to it, so a new password
+    /// revokes them.
     pub stamp: u64,
 }
 
@@ -99,7 +102,8 @@ impl fmt::Debug for Password {
 pub struct Permission {
     /// The first key.
     pub key: Bytes,
-    /// The exclusive end, in etcd's notation: empty for a single key, and one zero byte for a range without an upper bound.
+    /// The exclusive end, in etcd's notation: empty for a single key, and one zero byte for a range
+    /// without an upper bound.
     pub end: Bytes,
     /// Whether the keys may be read.
     pub reads: bool,
@@ -108,14 +112,16 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// Creates a permission. It copies the bounds, so that it does not keep a request's buffer alive.
+    /// Creates a permission. It copies the bounds, so that it does not keep a request's buffer
+    /// alive.
     pub fn new(key: &[u8], end: &[u8], reads: bool, writes: bool) -> Self {
         Self { key: Bytes::copy_from_slice(key), end: Bytes::copy_from_slice(end), reads, writes }
     }
 
     /// Returns the internal keys that the permission covers in a namespace.
     pub(crate) fn range(&self, namespace: NamespaceId) -> KeyRange {
-        // etcd has no empty key, so its lowest key is one zero byte. A range from that key covers the start of the namespace.
+        // etcd has no empty key, so its lowest key is one zero byte. A range from that key covers
+        // the start of the namespace.
         let start: &[u8] = if self.key[..] == [0] { &[] } else { &self.key };
         match &self.end[..] {
             [] => KeyRange::in_namespace(namespace, start, &key::successor(&self.key)),
@@ -151,10 +157,11 @@ impl Logins {
         self.head.pinned = pinned;
     }
 
-    /// Returns a copy with only what a caller may see. The copy never includes the token key, and only an administrator sees
-    /// accounts and roles.
+    /// Returns a copy with only what a caller may see. The copy never includes the token key, and
+    /// only an administrator sees accounts and roles.
     pub fn shown(&self, is_admin: bool) -> Self {
-        let (accounts, roles) = if is_admin { (self.accounts.clone(), self.roles.clone()) } else { Default::default() };
+        let (accounts, roles) =
+            if is_admin { (self.accounts.clone(), self.roles.clone()) } else { Default::default() };
         Self { enabled: self.enabled, accounts, roles, head: Head::default() }
     }
 
@@ -163,27 +170,41 @@ impl Logins {
         self.head.changes += u64::from(self.accounts.remove(user).is_some());
     }
 
-    /// Returns the changes that copy these accounts and roles into another cluster. If authentication is enabled here, the first
-    /// change enables it in that cluster.
+    /// Returns the changes that copy these accounts and roles into another cluster. If
+    /// authentication is enabled here, the first change enables it in that cluster.
     pub fn changes(&self) -> Vec<LoginChange> {
+        let roles = self.roles.iter().map(|(role, permissions)| LoginChange::SetRole {
+            role: role.clone(),
+            permissions: permissions.clone(),
+        });
+        let accounts = self.accounts.iter().map(|(user, Account { password, roles, .. })| {
+            LoginChange::SetAccount {
+                user: user.clone(),
+                password: password.clone(),
+                roles: roles.clone(),
+            }
+        });
+        self.enabled
+            .then_some(LoginChange::Protect)
+            .into_iter()
+            .chain(roles)
+            .chain(accounts)
+            .collect()
+    }
+
+    /// Returns the records to store, by the suffixes of their keys. There is one for each account
+    /// and role, so that a change rewrites only the records that it affects.
+    pub fn records(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        let head =
+            self.is_used().then(|| (Vec::new(), encoding::encode(&(self.enabled, &self.head))));
+        let accounts = self
+            .accounts
+            .iter()
+            .map(|(name, one)| ([ACCOUNT, name.as_bytes()].concat(), encoding::encode(one)));
         let roles = self
             .roles
             .iter()
-            .map(|(role, permissions)| LoginChange::SetRole { role: role.clone(), permissions: permissions.clone() });
-        let accounts = self.accounts.iter().map(|(user, Account { password, roles, .. })| LoginChange::SetAccount {
-            user: user.clone(),
-            password: password.clone(),
-            roles: roles.clone(),
-        });
-        self.enabled.then_some(LoginChange::Protect).into_iter().chain(roles).chain(accounts).collect()
-    }
-
-    /// Returns the records to store, by the suffixes of their keys. There is one for each account and role, so that a change
-    /// rewrites only the records that it affects.
-    pub fn records(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        let head = self.is_used().then(|| (Vec::new(), encoding::encode(&(self.enabled, &self.head))));
-        let accounts = self.accounts.iter().map(|(name, one)| ([ACCOUNT, name.as_bytes()].concat(), encoding::encode(one)));
-        let roles = self.roles.iter().map(|(name, one)| ([ROLE, name.as_bytes()].concat(), encoding::encode(one)));
+            .map(|(name, one)| ([ROLE, name.as_bytes()].concat(), encoding::encode(one)));
         head.into_iter().chain(accounts).chain(roles).collect()
     }
 

@@ -10,7 +10,8 @@ use crate::{KeyRange, PartitionId, Read, Write};
 pub enum Need<'a> {
     /// The caller must be a known user or node.
     Known,
-    /// Permission to read the partition map. A removed node has it too, because that is how it learns of its removal.
+    /// Permission to read the partition map. A removed node has it too, because that is how it
+    /// learns of its removal.
     Map,
     /// The caller must be a node.
     Node,
@@ -20,7 +21,8 @@ pub enum Need<'a> {
     Admin,
     /// Permission to make the given change to the access rules.
     Change(&'a AccessChange),
-    /// Permission to use a partition's sessions or its clock. Read or write access to any key is enough for a user partition.
+    /// Permission to use a partition's sessions or its clock. Read or write access to any key is
+    /// enough for a user partition.
     Partition(PartitionId),
     /// Permission to run the given read on the given partition.
     Read(PartitionId, &'a Read),

@@ -1,4 +1,5 @@
-//! Access control reports for administrators: node status, users, refused calls and audit log entries.
+//! Access control reports for administrators: node status, users, refused calls and audit log
+//! entries.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::caller::Fingerprint;
 use super::rules::{Mode, User};
 
-/// The logs and the command line start to warn this long (30 days) before a certificate or access token expires.
+/// The logs and the command line start to warn this long (30 days) before a certificate or access
+/// token expires.
 pub const EXPIRY_WARNING_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// The TLS configuration and the state of the access rules on one node.
@@ -20,12 +22,14 @@ pub struct AccessStatus {
     pub mode: Mode,
     /// The version of the node's rules, or 0 if it has not received any.
     pub rules_version: u64,
-    /// The time since the node last confirmed that its rules are current, in ms. `None` if it has not done so since it
-    /// started.
+    /// The time since the node last confirmed that its rules are current, in ms. `None` if it has
+    /// not done so since it started.
     pub rules_age_ms: Option<u64>,
-    /// The earliest expiry among the node's certificate and its issuing authorities, in ms since the Unix epoch.
+    /// The earliest expiry among the node's certificate and its issuing authorities, in ms since
+    /// the Unix epoch.
     pub certificate_expires_ms: Option<u64>,
-    /// The fingerprint of the public key in the node's certificate, if the certificate was loaded from a file.
+    /// The fingerprint of the public key in the node's certificate, if the certificate was loaded
+    /// from a file.
     pub certificate_key: Option<Fingerprint>,
     /// Why another member does not accept this node's certificate as a node certificate.
     pub distrusted: Option<String>,
@@ -40,8 +44,8 @@ pub struct Users {
     pub mode: Mode,
     /// The users by name. An administrator sees all users, and any other user sees only itself.
     pub users: BTreeMap<String, User>,
-    /// The public key of the certificate authority that is derived from the cluster secret. New access tokens embed it. Empty if
-    /// there is no such authority.
+    /// The public key of the certificate authority that is derived from the cluster secret. New
+    /// access tokens embed it. Empty if there is no such authority.
     pub authority: Bytes,
     /// The leader's wall clock, in ms since the Unix epoch.
     pub now_ms: u64,
@@ -50,7 +54,8 @@ pub struct Users {
 /// The calls that one node has refused since it started or since the access mode changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusals {
-    /// The refused calls. In `Mode::Rehearsing` (a dry run), the calls that would have been refused.
+    /// The refused calls. In `Mode::Rehearsing` (a dry run), the calls that would have been
+    /// refused.
     pub calls: Vec<Refusal>,
     /// The hosts that have called without a token or certificate. Only a node with TLS lists them.
     pub keyless: Vec<Keyless>,

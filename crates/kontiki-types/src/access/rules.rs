@@ -1,5 +1,5 @@
-//! The access rules of a cluster: whether it is closed (requires authentication), its users, and the public keys of its nodes.
-//! The system partition stores the rules, and every node has a copy.
+//! The access rules of a cluster: whether it is closed (requires authentication), its users, and
+//! the public keys of its nodes. The system partition stores the rules, and every node has a copy.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,8 @@ use super::caller::Fingerprint;
 use super::grant::Grant;
 use crate::NodeId;
 
-/// The maximum number of public keys remembered for one node. Several are kept because replaced certificates may still be valid.
+/// The maximum number of public keys remembered for one node. Several are kept because replaced
+/// certificates may still be valid.
 const NODE_KEYS_MAX: usize = 4;
 
 /// Whether a cluster enforces its rules.
@@ -38,7 +39,8 @@ impl fmt::Display for Mode {
 /// One user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The public keys of the user's access tokens. A user that authenticates by certificate needs none.
+    /// The public keys of the user's access tokens. A user that authenticates by certificate needs
+    /// none.
     pub keys: Vec<UserKey>,
     /// The user's grants, sorted.
     pub grants: Vec<Grant>,
@@ -51,26 +53,33 @@ pub struct UserKey {
     pub fingerprint: Fingerprint,
     /// When the key expires, in ms since the Unix epoch, or `None` if it never expires.
     pub expires_ms: Option<u64>,
-    /// The authority of the secret under which the token was issued. A node accepts the key only while it trusts that authority.
-    /// It is encoded apart from the other fields, because older records lack it.
+    /// The authority of the secret under which the token was issued. A node accepts the key only
+    /// while it trusts that authority. It is encoded apart from the other fields, because older
+    /// records lack it.
     #[serde(skip)]
     pub authority: Option<AuthorityId>,
 }
 
-/// Identifies the certificate authority of a cluster secret: the first 8 bytes of the SHA-256 of its public key.
+/// Identifies the certificate authority of a cluster secret: the first 8 bytes of the SHA-256 of
+/// its public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityId(pub [u8; 8]);
 
 /// Returns the authority of each key, or `None` if no key has one.
 #[doc(hidden)]
-pub fn authorities_of<'k>(keys: impl Iterator<Item = &'k UserKey>) -> Option<Vec<Option<AuthorityId>>> {
+pub fn authorities_of<'k>(
+    keys: impl Iterator<Item = &'k UserKey>,
+) -> Option<Vec<Option<AuthorityId>>> {
     let all: Vec<_> = keys.map(|key| key.authority).collect();
     all.iter().any(Option::is_some).then_some(all)
 }
 
 /// Gives decoded keys the result of [`authorities_of`].
 #[doc(hidden)]
-pub fn set_authorities<'k>(keys: impl Iterator<Item = &'k mut UserKey>, authorities: Vec<Option<AuthorityId>>) {
+pub fn set_authorities<'k>(
+    keys: impl Iterator<Item = &'k mut UserKey>,
+    authorities: Vec<Option<AuthorityId>>,
+) {
     keys.zip(authorities).for_each(|(key, authority)| key.authority = authority);
 }
 
@@ -81,11 +90,13 @@ pub struct RulesHead {
     pub version: u64,
     /// Whether the rules are enforced.
     pub mode: Mode,
-    /// For each node, the fingerprints of the public keys in the certificate files that it has used, newest last.
+    /// For each node, the fingerprints of the public keys in the certificate files that it has
+    /// used, newest last.
     pub node_keys: BTreeMap<NodeId, Vec<Fingerprint>>,
     /// The public keys of removed nodes, each with the node that used it.
     pub revoked: BTreeMap<Fingerprint, NodeId>,
-    /// The most recent changes, as pairs of the resulting rules version and the change's hash. They make retries idempotent.
+    /// The most recent changes, as pairs of the resulting rules version and the change's hash. They
+    /// make retries idempotent.
     pub recent: Vec<(u64, u64)>,
 }
 
@@ -99,11 +110,13 @@ impl RulesHead {
         }
     }
 
-    /// Revokes a node's public keys, except those that it shares with current members. Returns whether the node had any keys.
+    /// Revokes a node's public keys, except those that it shares with current members. Returns
+    /// whether the node had any keys.
     pub fn revoke(&mut self, node: NodeId, is_member: impl Fn(NodeId) -> bool) -> bool {
         let Some(keys) = self.node_keys.remove(&node) else { return false };
-        let own =
-            keys.into_iter().filter(|key| self.node_keys.iter().all(|(other, keys)| !is_member(*other) || !keys.contains(key)));
+        let own = keys.into_iter().filter(|key| {
+            self.node_keys.iter().all(|(other, keys)| !is_member(*other) || !keys.contains(key))
+        });
         self.revoked.extend(own.map(|key| (key, node)));
         true
     }
@@ -121,8 +134,8 @@ pub struct Rules {
 impl Rules {
     /// The version of the placeholder rules that a node uses until it receives its cluster's rules.
     pub const ASSUMED: u64 = 0;
-    /// The rules version of a cluster that has never stored rules, and therefore has no authentication. Stored rules have higher
-    /// versions.
+    /// The rules version of a cluster that has never stored rules, and therefore has no
+    /// authentication. Stored rules have higher versions.
     pub const UNWRITTEN: u64 = 1;
 
     /// Rules without users.

@@ -7,11 +7,14 @@ use std::fmt::Write as _;
 /// Returns whether a character is invisible, or changes how its neighbours are displayed.
 pub fn is_hidden(character: char) -> bool {
     character.is_control()
-        || matches!(character, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
+        || matches!(
+            character,
+            '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+        )
 }
 
-/// Formats a whole key. Visible UTF-8 stays as it is, and a backslash is doubled. All other bytes appear as `\xNN`, as does a space
-/// at either end.
+/// Formats a whole key. Visible UTF-8 stays as it is, and a backslash is doubled. All other bytes
+/// appear as `\xNN`, as does a space at either end.
 pub fn escape(key: &[u8]) -> String {
     let mut text = String::with_capacity(key.len());
     let mut offset = 0;
@@ -21,7 +24,9 @@ pub fn escape(key: &[u8]) -> String {
             let is_outer_space = character.is_whitespace() && (offset == 0 || end == key.len());
             match character {
                 '\\' => text.push_str(r"\\"),
-                _ if is_hidden(character) || is_outer_space => push_hex(&mut text, &key[offset..end]),
+                _ if is_hidden(character) || is_outer_space => {
+                    push_hex(&mut text, &key[offset..end])
+                }
                 _ => text.push(character),
             }
             offset = end;
@@ -47,7 +52,9 @@ pub fn unescape(mut text: &[u8]) -> Vec<u8> {
     while let Some(first) = text.first() {
         let (byte, length) = match text {
             [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', b'x', high, low, ..] => digit(high).zip(digit(low)).map_or((b'\\', 1), |(high, low)| (high * 16 + low, 4)),
+            [b'\\', b'x', high, low, ..] => {
+                digit(high).zip(digit(low)).map_or((b'\\', 1), |(high, low)| (high * 16 + low, 4))
+            }
             _ => (*first, 1),
         };
         key.push(byte);

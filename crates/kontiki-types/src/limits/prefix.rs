@@ -4,19 +4,27 @@ use super::at_most;
 use crate::error::Reject;
 use crate::key;
 
-/// Like [`at_most`], but the error also names the prefix that has the largest share of some internal keys. It looks at `keys` only
-/// if the limit is exceeded.
+/// Like [`at_most`], but the error also names the prefix that has the largest share of some
+/// internal keys. It looks at `keys` only if the limit is exceeded.
 #[inline]
-pub fn at_most_under<'k>(what: &str, actual: usize, limit: usize, keys: impl Iterator<Item = &'k [u8]>) -> Result<(), Reject> {
+pub fn at_most_under<'k>(
+    what: &str,
+    actual: usize,
+    limit: usize,
+    keys: impl Iterator<Item = &'k [u8]>,
+) -> Result<(), Reject> {
     if actual <= limit {
         return Ok(());
     }
 
-    let prefix = largest_share(keys.map(|key| key::split_internal(key).map_or(key, |(_, user)| user)).collect());
+    let prefix = largest_share(
+        keys.map(|key| key::split_internal(key).map_or(key, |(_, user)| user)).collect(),
+    );
     at_most(&format!("{what} (the largest share under `{}`)", key::display(prefix)), actual, limit)
 }
 
-/// Groups the keys by their first path segment, and returns what the keys of the largest group have in common.
+/// Groups the keys by their first path segment, and returns what the keys of the largest group have
+/// in common.
 #[cold]
 fn largest_share(mut keys: Vec<&[u8]>) -> &[u8] {
     keys.sort_unstable_by_key(|key| (first_segment(key), *key));
@@ -48,7 +56,10 @@ mod tests {
             (&[], ""),
         ];
         for (keys, prefix) in cases {
-            assert_eq!(largest_share(keys.iter().map(|key| key.as_bytes()).collect()), prefix.as_bytes());
+            assert_eq!(
+                largest_share(keys.iter().map(|key| key.as_bytes()).collect()),
+                prefix.as_bytes()
+            );
         }
     }
 }

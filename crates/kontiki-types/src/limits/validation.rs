@@ -1,12 +1,12 @@
-//! Validates requests against the limits. Clients and services validate a request before it is proposed, so every replica can
-//! apply a request that has passed.
+//! Validates requests against the limits. Clients and services validate a request before it is
+//! proposed, so every replica can apply a request that has passed.
 
 use bytes::Bytes;
 
 use super::{
-    BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, DELETE_RANGES_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
-    SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX, WRITE_RAISED_CONDITIONS_MAX, WRITE_RAISED_OPS_MAX, at_most,
-    at_most_under, check_ttl,
+    BATCH_GET_BYTES_MAX, BATCH_GET_KEYS_MAX, DELETE_RANGES_MAX, KEY_BYTES_MAX, REQUEST_BYTES_MAX,
+    SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX, SPLIT_KEY_BYTES_MAX, VALUE_BYTES_MAX,
+    WRITE_RAISED_CONDITIONS_MAX, WRITE_RAISED_OPS_MAX, at_most, at_most_under, check_ttl,
 };
 use crate::error::Reject;
 use crate::key::{self, KeyRange};
@@ -16,9 +16,11 @@ use crate::txn::{ReadRange, Txn};
 use crate::write::{Condition, Op, Write};
 
 /// What a rejection for exceeding `DELETE_RANGE_KEYS_MAX` says it has measured.
-pub const DELETED_KEYS: &str = "keys counted so far in a range that one write deletes in one partition";
+pub const DELETED_KEYS: &str =
+    "keys counted so far in a range that one write deletes in one partition";
 
-/// The maximum overhead per key in a batch get's response: framing, plus the response header's entry for the key's partition.
+/// The maximum overhead per key in a batch get's response: framing, plus the response header's
+/// entry for the key's partition.
 const BATCH_GET_FRAME_BYTES: usize = 64;
 /// The maximum size of a batch get's response header, not counting its entries for partitions.
 const BATCH_GET_HEADER_BYTES: usize = 256;
@@ -48,7 +50,10 @@ pub fn check_split_key(internal: &[u8]) -> Result<(), Reject> {
 pub fn check_key(internal: &[u8]) -> Result<(), Reject> {
     match key::split_internal(internal) {
         Some((_, user)) => check_user_key(user),
-        None => Err(Reject::invalid(format!("the internal key has {} bytes; it starts with a namespace of 4", internal.len()))),
+        None => Err(Reject::invalid(format!(
+            "the internal key has {} bytes; it starts with a namespace of 4",
+            internal.len()
+        ))),
     }
 }
 
@@ -59,16 +64,21 @@ pub fn check_value(value: &[u8]) -> Result<(), Reject> {
 
 fn check_op(op: &Op<Bytes>) -> Result<(), Reject> {
     match op {
-        Op::DeleteRange { start, end } => return check_range(&KeyRange::new(start.clone(), end.clone())),
+        Op::DeleteRange { start, end } => {
+            return check_range(&KeyRange::new(start.clone(), end.clone()));
+        }
         Op::Append { slot, .. } if slot.len() <= key::NAMESPACE_PREFIX_BYTES + APPENDED_BYTES => {
-            return Err(Reject::invalid("the prefix of an append is empty; give one of 1 byte or more"));
+            return Err(Reject::invalid(
+                "the prefix of an append is empty; give one of 1 byte or more",
+            ));
         }
         _ => check_key(op.key())?,
     }
     match op {
-        Op::Put { value, .. } | Op::PutFor { value, .. } | Op::Append { value, .. } | Op::PutKeepingTtl { value, .. } => {
-            check_value(value)?
-        }
+        Op::Put { value, .. }
+        | Op::PutFor { value, .. }
+        | Op::Append { value, .. }
+        | Op::PutKeepingTtl { value, .. } => check_value(value)?,
         Op::Add { increment, .. } => increment.check()?,
         Op::Grant { ttl_ms, .. } | Op::Touch { ttl_ms, .. } => check_ttl(*ttl_ms)?,
         Op::Delete { .. } | Op::DeleteRange { .. } | Op::End { .. } => {}
@@ -83,10 +93,15 @@ fn check_op(op: &Op<Bytes>) -> Result<(), Reject> {
 /// Checks the range of a watch, which must not be empty.
 pub fn check_watched(range: &KeyRange) -> Result<(), Reject> {
     check_range(range)?;
-    if range.is_empty() { Err(Reject::invalid("the range of the watch is empty; give an end above its start")) } else { Ok(()) }
+    if range.is_empty() {
+        Err(Reject::invalid("the range of the watch is empty; give an end above its start"))
+    } else {
+        Ok(())
+    }
 }
 
-/// Checks that a range is not reversed, and that neither bound is longer than a key plus the namespace prefix and one byte.
+/// Checks that a range is not reversed, and that neither bound is longer than a key plus the
+/// namespace prefix and one byte.
 pub fn check_range(range: &KeyRange) -> Result<(), Reject> {
     if range.is_reversed() {
         return Err(Reject::invalid(format!(
@@ -104,7 +119,8 @@ pub fn check_write(write: &Write<Bytes>) -> Result<(), Reject> {
     check_branches(write, &[])
 }
 
-/// Like [`check_write`], for a transaction. The limits apply to the sum of its then and else branches.
+/// Like [`check_write`], for a transaction. The limits apply to the sum of its then and else
+/// branches.
 pub fn check_txn(txn: &Txn) -> Result<(), Reject> {
     check_branches(&txn.write, txn.otherwise.as_deref().unwrap_or_default())
 }
@@ -117,15 +133,28 @@ pub fn check_read_ranges(reads: &[ReadRange]) -> Result<(), Reject> {
 
 fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), Reject> {
     if write.ops.is_empty() && write.conditions.is_empty() {
-        return Err(Reject::invalid("the write is empty; give at least one operation or condition"));
+        return Err(Reject::invalid(
+            "the write is empty; give at least one operation or condition",
+        ));
     }
 
     let written = write.ops.iter().chain(otherwise).map(Op::key);
-    at_most_under("operations of one write", write.ops.len() + otherwise.len(), WRITE_RAISED_OPS_MAX, written)?;
+    at_most_under(
+        "operations of one write",
+        write.ops.len() + otherwise.len(),
+        WRITE_RAISED_OPS_MAX,
+        written,
+    )?;
     let read = write.conditions.iter().map(Condition::key);
-    at_most_under("conditions of one write", write.conditions.len(), WRITE_RAISED_CONDITIONS_MAX, read)?;
+    at_most_under(
+        "conditions of one write",
+        write.conditions.len(),
+        WRITE_RAISED_CONDITIONS_MAX,
+        read,
+    )?;
 
-    let ranges = write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
+    let ranges =
+        write.ops.iter().chain(otherwise).filter(|op| matches!(op, Op::DeleteRange { .. })).count();
     at_most("range deletes of one write", ranges, DELETE_RANGES_MAX)?;
     write.ops.iter().chain(otherwise).try_for_each(check_op)?;
 
@@ -144,12 +173,17 @@ fn check_branches(write: &Write<Bytes>, otherwise: &[Op<Bytes>]) -> Result<(), R
         && (request.sequence == 0 || request.acknowledged_below > request.sequence)
     {
         return Err(Reject::invalid(format!(
-            "request number {} with acknowledged_below {}: numbers start at 1, and acknowledged_below is at most the number",
+            "request number {} with acknowledged_below {}: numbers start at 1, and \
+             acknowledged_below is at most the number",
             request.sequence, request.acknowledged_below
         )));
     }
 
-    at_most("request size in bytes", write.size_bytes() + otherwise.iter().map(Op::size_bytes).sum::<usize>(), REQUEST_BYTES_MAX)
+    at_most(
+        "request size in bytes",
+        write.size_bytes() + otherwise.iter().map(Op::size_bytes).sum::<usize>(),
+        REQUEST_BYTES_MAX,
+    )
 }
 
 /// Checks a read.
@@ -189,7 +223,11 @@ pub fn batch_get_bytes(found: Option<&Row>) -> usize {
 
 /// Checks the size of a batch get's response, given the sum of [`batch_get_bytes`] so far.
 pub fn check_batch_get_answer(bytes: usize) -> Result<(), Reject> {
-    at_most("bytes in the response to one batch get", BATCH_GET_HEADER_BYTES + bytes, BATCH_GET_BYTES_MAX)
+    at_most(
+        "bytes in the response to one batch get",
+        BATCH_GET_HEADER_BYTES + bytes,
+        BATCH_GET_BYTES_MAX,
+    )
 }
 
 #[cfg(test)]
@@ -199,7 +237,10 @@ mod tests {
     use crate::partition::Epoch;
 
     fn put(key: &[u8], value: usize) -> Write<Bytes> {
-        let op = Op::Put { key: key::internal(NamespaceId::DEFAULT, key), value: Bytes::from(vec![0; value]) };
+        let op = Op::Put {
+            key: key::internal(NamespaceId::DEFAULT, key),
+            value: Bytes::from(vec![0; value]),
+        };
         Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![op] }
     }
 
@@ -207,12 +248,18 @@ mod tests {
     fn limits_hold_at_the_edge_and_one_beyond() {
         assert_eq!(check_write(&put(&[1; KEY_BYTES_MAX], VALUE_BYTES_MAX)), Ok(()));
         let error = check_write(&put(&[1; KEY_BYTES_MAX + 1], 0)).expect_err("one byte too long");
-        assert_eq!(error.to_string(), "key size in bytes is 16385, the limit is 16384; split it or make it smaller");
+        assert_eq!(
+            error.to_string(),
+            "key size in bytes is 16385, the limit is 16384; split it or make it smaller"
+        );
         assert!(check_write(&put(b"k", VALUE_BYTES_MAX + 1)).is_err());
         assert!(check_write(&put(b"", 1)).is_err());
         let mut large = put(b"k", VALUE_BYTES_MAX);
         large.ops = vec![large.ops[0].clone(); 5];
-        assert!(matches!(check_write(&large), Err(Reject::TooLarge { limit, .. }) if limit == REQUEST_BYTES_MAX as u64));
+        assert!(matches!(
+            check_write(&large),
+            Err(Reject::TooLarge { limit, .. }) if limit == REQUEST_BYTES_MAX as u64
+        ));
         large.ops.clear();
         assert!(matches!(check_write(&large), Err(Reject::Invalid { .. })));
     }
@@ -220,13 +267,19 @@ mod tests {
     #[test]
     fn a_batch_get_without_keys_is_named() {
         let error = check_read(&Read::Get { keys: vec![] }).expect_err("no key");
-        assert_eq!(error.to_string(), "invalid request: the batch get has no keys; give at least one");
+        assert_eq!(
+            error.to_string(),
+            "invalid request: the batch get has no keys; give at least one"
+        );
     }
 
     #[test]
     fn reversed_ranges_are_named() {
         let error = check_range(&KeyRange::new("b", "a")).expect_err("reversed");
-        assert_eq!(error.to_string(), "invalid request: the range is reversed: start `b` lies after end `a`");
+        assert_eq!(
+            error.to_string(),
+            "invalid request: the range is reversed: start `b` lies after end `a`"
+        );
         assert_eq!(check_range(&KeyRange::new("a", "a")), Ok(()));
     }
 }

@@ -1,5 +1,5 @@
-//! Detects versions and sessions that may come from an earlier namespace with the same name. Versions and sessions do not
-//! themselves identify a namespace.
+//! Detects versions and sessions that may come from an earlier namespace with the same name.
+//! Versions and sessions do not themselves identify a namespace.
 
 use crate::{Reject, RequestId, Version};
 
@@ -17,15 +17,17 @@ pub enum Held {
 }
 
 impl Held {
-    /// Rejects a version or session that is older than [`Namespace::named_at`](super::Namespace::named_at).
+    /// Rejects a version or session that is older than
+    /// [`Namespace::named_at`](super::Namespace::named_at).
     pub fn check(self, named_at: Version) -> Result<(), Reject> {
         match self {
             Self::After(Version::ZERO) => Ok(()),
             Self::Snapshot(version) | Self::After(version) if version < named_at => {
                 Err(Reject::VersionTooOld { version, oldest: named_at })
             }
-            // A session's writes have versions above the version at which it was opened. A session opened at or after `named_at`
-            // therefore cannot have written to the earlier namespace of this name.
+            // A session's writes have versions above the version at which it was opened. A session
+            // opened at or after `named_at` therefore cannot have written to the earlier namespace
+            // of this name.
             Self::Request(RequestId { session, sequence, .. }) if session.opened < named_at => {
                 Err(Reject::SessionExpired { session, sequence })
             }

@@ -1,4 +1,5 @@
-//! Tests of namespace changes: rejections, limits, the stored encoding, and that each id and name has only one owner.
+//! Tests of namespace changes: rejections, limits, the stored encoding, and that each id and name
+//! has only one owner.
 
 use proptest::prelude::*;
 
@@ -44,7 +45,8 @@ fn refusals_name_the_mistake_and_the_remedy() {
         (quotas(QuotaChange::default().writes(0)), "a rate of 0"),
         (quotas(QuotaChange::default().weight(1001)), "the weight is 1001; give 1 to 1000"),
     ] {
-        let refused = change.apply(&mut table.clone(), NAMESPACE_KEPT_MS - 1).expect_err(words).to_string();
+        let refused =
+            change.apply(&mut table.clone(), NAMESPACE_KEPT_MS - 1).expect_err(words).to_string();
         assert!(refused.contains(words), "{change}: {refused}");
     }
 
@@ -54,21 +56,42 @@ fn refusals_name_the_mistake_and_the_remedy() {
 
 #[test]
 fn names_and_namespaces_are_bounded() {
-    let mut table = after([create("a"), rename("a", "b", true), rename("a", "c", true), rename("c", "d", true)]);
-    assert!(rename("d", "e", true).apply(&mut table, 0).unwrap_err().to_string().contains("4 former names, the limit is 3"));
+    let mut table = after([
+        create("a"),
+        rename("a", "b", true),
+        rename("a", "c", true),
+        rename("c", "d", true),
+    ]);
+    assert!(
+        rename("d", "e", true)
+            .apply(&mut table, 0)
+            .unwrap_err()
+            .to_string()
+            .contains("4 former names, the limit is 3")
+    );
     rename("a", "d", false).apply(&mut table, 0).unwrap();
     assert_eq!(table.get(NamespaceId(2)), Some(&Namespace::new(NamespaceId(2), "d")));
 
     let all = (2..=NAMESPACES_MAX as u32).map(|id| Namespace::new(NamespaceId(id), id.to_string()));
     let mut full = Namespaces::of(NamespaceId(5000), all);
-    assert!(create("x").apply(&mut full, 0).unwrap_err().to_string().contains("4096 namespaces, which is the limit"));
+    assert!(
+        create("x")
+            .apply(&mut full, 0)
+            .unwrap_err()
+            .to_string()
+            .contains("4096 namespaces, which is the limit")
+    );
 }
 
 #[test]
 fn golden_bytes() {
     let quotas = QuotaChange::default().bytes(9).reads(8).writes(7).weight(6);
-    let table = after([NamespaceChange::Create { name: "a".into(), quotas }, rename("a", "b", true)]);
-    assert_eq!(encoding::encode(table.get(NamespaceId(2)).unwrap()), [1, 2, 1, b'b', 1, 1, b'a', 9, 8, 7, 6, 0]);
+    let table =
+        after([NamespaceChange::Create { name: "a".into(), quotas }, rename("a", "b", true)]);
+    assert_eq!(
+        encoding::encode(table.get(NamespaceId(2)).unwrap()),
+        [1, 2, 1, b'b', 1, 1, b'a', 9, 8, 7, 6, 0]
+    );
 }
 
 fn a_change() -> impl Strategy<Value = NamespaceChange> {
@@ -99,12 +122,17 @@ proptest! {
                 Err(_) => prop_assert_eq!(&table, &before),
             }
             for name in ["a", "b", "c", "d", "e", "default"] {
-                prop_assert!(table.all().filter(|namespace| namespace.is_called(name)).count() <= 1);
+                prop_assert!(
+                    table.all().filter(|namespace| namespace.is_called(name)).count() <= 1
+                );
             }
             for id in (0..45).map(NamespaceId) {
                 let is_gone = given.contains(&id) && table.get(id).is_none();
                 prop_assert_eq!(table.is_gone(id), is_gone);
-                prop_assert_eq!(table.gone().any(|keys| keys.overlaps(&KeyRange::namespace(id))), is_gone);
+                prop_assert_eq!(
+                    table.gone().any(|keys| keys.overlaps(&KeyRange::namespace(id))),
+                    is_gone
+                );
             }
         }
     }
@@ -134,5 +162,9 @@ fn the_quotas_of_total_bytes_follow_the_versions_of_names() {
     let after = Policy::with(Rules::default(), table.clone()).encode();
     assert_eq!(after, [&before[..], &[0, 1, 2, 7]].concat());
     assert_eq!(Policy::decode(&after).expect("decodes").namespaces(), &table);
-    assert_eq!(encoding::encode(&QuotaChange::default().bytes(7)), [1, 1, 7, 0, 0, 0], "an older node hashes these bytes");
+    assert_eq!(
+        encoding::encode(&QuotaChange::default().bytes(7)),
+        [1, 1, 7, 0, 0, 0],
+        "an older node hashes these bytes"
+    );
 }

@@ -1,9 +1,11 @@
 //! Decodes the lists of a request with a limit on their length.
 //!
-//! An operation occupies as little as two bytes in a message but over a hundred in memory, so a request that is within the size
-//! limit of messages could otherwise fill gigabytes before it is checked.
+//! An operation occupies as little as two bytes in a message but over a hundred in memory, so a
+//! request that is within the size limit of messages could otherwise fill gigabytes before it is
+//! checked.
 //!
-//! **Invariant:** these limits are above those that a leader checks before it proposes a change, so every log entry decodes.
+//! **Invariant:** these limits are above those that a leader checks before it proposes a change, so
+//! every log entry decodes.
 
 use std::fmt;
 
@@ -11,10 +13,12 @@ use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
 use crate::limits::{PINNED_CHANGE_BYTES_MAX, PINNED_RAISED_OPS_MAX};
 
-/// Room is reserved in advance for at most this many elements, because the announced length may be false.
+/// Room is reserved in advance for at most this many elements, because the announced length may be
+/// false.
 const RESERVED_MAX: usize = 1024;
 
-/// A list that may hold `items_max` items. `items_of` returns the number of items that one element counts as.
+/// A list that may hold `items_max` items. `items_of` returns the number of items that one element
+/// counts as.
 pub(super) struct List<T> {
     pub(super) items_max: usize,
     pub(super) items_of: fn(&T) -> usize,
@@ -33,7 +37,10 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
         while let Some(element) = elements.next_element()? {
             items += (self.items_of)(&element);
             if items > self.items_max {
-                return Err(Error::custom(format_args!("a list has more than {} items; send smaller requests", self.items_max)));
+                return Err(Error::custom(format_args!(
+                    "a list has more than {} items; send smaller requests",
+                    self.items_max
+                )));
             }
             list.push(element);
         }
@@ -41,15 +48,23 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
     }
 }
 
-/// Decodes the comparisons or a branch of a transaction. The limit leaves a margin, so that a list that is only a little too long
-/// still decodes, and is then refused by the usual check of the limits.
-pub(super) fn operations<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+/// Decodes the comparisons or a branch of a transaction. The limit leaves a margin, so that a list
+/// that is only a little too long still decodes, and is then refused by the usual check of the
+/// limits.
+pub(super) fn operations<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
     from.deserialize_seq(List { items_max: 2 * PINNED_RAISED_OPS_MAX, items_of: |_| 1 })
 }
 
 /// Decodes a list that may take as much memory as the largest change.
-pub(super) fn elements<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
-    from.deserialize_seq(List { items_max: PINNED_CHANGE_BYTES_MAX / size_of::<T>(), items_of: |_| 1 })
+pub(super) fn elements<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    from.deserialize_seq(List {
+        items_max: PINNED_CHANGE_BYTES_MAX / size_of::<T>(),
+        items_of: |_| 1,
+    })
 }
 
 #[cfg(test)]
@@ -71,13 +86,17 @@ mod tests {
     }
 
     fn txn(blocks: usize, ops: usize) -> Change {
-        Change::Txn(Txn { blocks: vec![Block { failure: vec![Op::Block(0); ops], ..Block::default() }; blocks] })
+        Change::Txn(Txn {
+            blocks: vec![Block { failure: vec![Op::Block(0); ops], ..Block::default() }; blocks],
+        })
     }
 
     #[test]
     fn a_transaction_of_too_many_tiny_items_does_not_decode() {
         assert!(decodes(&txn(6, PINNED_RAISED_OPS_MAX)));
-        for (blocks, ops) in [(1, 2 * PINNED_RAISED_OPS_MAX + 1), (14, PINNED_RAISED_OPS_MAX), (1 << 20, 0)] {
+        for (blocks, ops) in
+            [(1, 2 * PINNED_RAISED_OPS_MAX + 1), (14, PINNED_RAISED_OPS_MAX), (1 << 20, 0)]
+        {
             assert!(!decodes(&txn(blocks, ops)), "{blocks} blocks of {ops} operations");
         }
     }
@@ -85,7 +104,10 @@ mod tests {
     #[test]
     fn a_step_of_an_import_decodes_exactly_if_a_leader_accepts_its_length() {
         for more in [0, 1] {
-            let changes = vec![Pair::deleted(Bytes::new(), 1); PINNED_CHANGE_BYTES_MAX / size_of::<Pair>() + more];
+            let changes = vec![
+                Pair::deleted(Bytes::new(), 1);
+                PINNED_CHANGE_BYTES_MAX / size_of::<Pair>() + more
+            ];
             let leases = vec![(1, 1); PINNED_CHANGE_BYTES_MAX / size_of::<(i64, u64)>() + more];
             for change in [Import::Follow { changes }, Import::Leases(leases)].map(Change::Import) {
                 assert_eq!((decodes(&change), change.check_size().is_ok()), (more == 0, more == 0));
@@ -95,6 +117,9 @@ mod tests {
 
     #[test]
     fn a_member_with_millions_of_urls_does_not_decode() {
-        assert!(!decodes(&Change::SetMember(Member { client_urls: vec![String::new(); 1 << 21], ..Member::default() })));
+        assert!(!decodes(&Change::SetMember(Member {
+            client_urls: vec![String::new(); 1 << 21],
+            ..Member::default()
+        })));
     }
 }

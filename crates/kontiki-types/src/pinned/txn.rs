@@ -1,5 +1,5 @@
-//! Transactions in a pinned (etcd-compatible) namespace. Each has comparisons and two branches, which may contain nested
-//! transactions.
+//! Transactions in a pinned (etcd-compatible) namespace. Each has comparisons and two branches,
+//! which may contain nested transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,37 +8,46 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Pair, Refusal, Revision, bounded};
 use crate::limits::{
-    PINNED_CHANGE_BYTES_MAX, PINNED_OPS_MAX, PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX, PINNED_REQUEST_BYTES_MAX,
-    SCAN_PAGE_BYTES_MAX,
+    PINNED_CHANGE_BYTES_MAX, PINNED_OPS_MAX, PINNED_RAISED_BYTES_MAX, PINNED_RAISED_OPS_MAX,
+    PINNED_REQUEST_BYTES_MAX, SCAN_PAGE_BYTES_MAX,
 };
 use crate::{KeyRange, key};
 
-/// The maximum framing overhead of a comparison, operation or block in the log. It exceeds the overhead in etcd's protocol.
+/// The maximum framing overhead of a comparison, operation or block in the log. It exceeds the
+/// overhead in etcd's protocol.
 const ITEM_BYTES: usize = 96;
-/// The minimum and maximum number of pairs per page when copying a namespace. A page with the minimum number of pairs stays below
-/// the response size limit, even if each pair has the maximum size.
+/// The minimum and maximum number of pairs per page when copying a namespace. A page with the
+/// minimum number of pairs stays below the response size limit, even if each pair has the maximum
+/// size.
 const PAGE_PAIRS_MIN: u64 = 4;
 const PAGE_PAIRS_MAX: u64 = 250;
-/// The maximum number of zero bytes in a key. Each zero byte occupies two bytes on disk, and one message of a Raft snapshot must
-/// be able to hold three keys.
+/// The maximum number of zero bytes in a key. Each zero byte occupies two bytes on disk, and one
+/// message of a Raft snapshot must be able to hold three keys.
 const KEY_ZEROS_MAX: usize = 64 * 1024;
 
-/// One atomic request. Nested blocks are stored in a flat list, so that no decoder recurses on a caller's input.
+/// One atomic request. Nested blocks are stored in a flat list, so that no decoder recurses on a
+/// caller's input.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// The blocks, outermost first. Every block except the first is referenced by exactly one [`Op::Block`] in an earlier block.
+    /// The blocks, outermost first. Every block except the first is referenced by exactly one
+    /// [`Op::Block`] in an earlier block.
     #[serde(deserialize_with = "blocks")]
     pub blocks: Vec<Block>,
 }
 
-/// Decodes the blocks of a transaction. The limit on items is doubled, because a nested block counts twice here (as a block and
-/// as an operation) but only once in [`Txn::size_bytes`].
+/// Decodes the blocks of a transaction. The limit on items is doubled, because a nested block
+/// counts twice here (as a block and as an operation) but only once in [`Txn::size_bytes`].
 fn blocks<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Block>, D::Error> {
-    let items_of = |block: &Block| 1 + block.compares.len() + block.success.len() + block.failure.len();
-    from.deserialize_seq(bounded::List { items_max: 2 * (PINNED_CHANGE_BYTES_MAX / ITEM_BYTES) + 1, items_of })
+    let items_of =
+        |block: &Block| 1 + block.compares.len() + block.success.len() + block.failure.len();
+    from.deserialize_seq(bounded::List {
+        items_max: 2 * (PINNED_CHANGE_BYTES_MAX / ITEM_BYTES) + 1,
+        items_of,
+    })
 }
 
-/// One nesting level of a transaction: a list of comparisons, and the operations to run depending on their result.
+/// One nesting level of a transaction: a list of comparisons, and the operations to run depending
+/// on their result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
     /// The comparisons. They see the keys as they were before the whole transaction.
@@ -52,7 +61,8 @@ pub struct Block {
     pub failure: Vec<Op>,
 }
 
-/// A comparison that must hold for every key in a range. A range without keys counts as one absent key.
+/// A comparison that must hold for every key in a range. A range without keys counts as one absent
+/// key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The keys.
@@ -73,8 +83,8 @@ pub enum Relation {
     Greater,
 }
 
-/// A field of [`Pair`], and the value to compare it with. For an absent key, the numeric fields are 0 and every comparison
-/// of the value fails.
+/// A field of [`Pair`], and the value to compare it with. For an absent key, the numeric fields are
+/// 0 and every comparison of the value fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names are those of the fields")]
 pub enum Target {
@@ -113,8 +123,8 @@ pub enum Field {
 /// The direction of a sort.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// No order was requested, which sorts ascending. As in etcd, only the first `limit` + 1 keys are sorted if there is no
-    /// filter.
+    /// No order was requested, which sorts ascending. As in etcd, only the first `limit` + 1 keys
+    /// are sorted if there is no filter.
     #[default]
     Unstated,
     /// The lowest value first.
@@ -138,7 +148,8 @@ pub struct Range {
     pub keys_only: bool,
     /// Whether to omit the pairs and return only their count.
     pub count_only: bool,
-    /// Whether the caller does not need the count, so that the scan may stop at the last pair that it returns.
+    /// Whether the caller does not need the count, so that the scan may stop at the last pair that
+    /// it returns.
     pub skips_count: bool,
     /// The minimum and maximum `modified` revision. 0 means no bound.
     pub modified: (Revision, Revision),
@@ -149,19 +160,32 @@ pub struct Range {
 impl Range {
     /// Returns the request for the first page of a scan that copies all keys as of `revision`.
     pub fn first_page(revision: Revision) -> Self {
-        Self { range: KeyRange::all(), revision, limit: PAGE_PAIRS_MIN, skips_count: true, ..Self::default() }
+        Self {
+            range: KeyRange::all(),
+            revision,
+            limit: PAGE_PAIRS_MIN,
+            skips_count: true,
+            ..Self::default()
+        }
     }
 
-    /// Returns the request for the next page, sized according to the pairs in `found`. Returns `None` after the last page.
+    /// Returns the request for the next page, sized according to the pairs in `found`. Returns
+    /// `None` after the last page.
     pub fn next_page(&self, found: &Page) -> Option<Self> {
         let last = found.pairs.last().filter(|_| found.has_more)?;
         let bytes = found.pairs.iter().map(Pair::size_bytes).sum::<usize>();
-        let limit = (u64::from(SCAN_PAGE_BYTES_MAX) * self.limit / bytes as u64).clamp(PAGE_PAIRS_MIN, PAGE_PAIRS_MAX);
-        Some(Self { range: KeyRange::new(key::successor(&last.key), Bytes::new()), limit, ..self.clone() })
+        let limit = (u64::from(SCAN_PAGE_BYTES_MAX) * self.limit / bytes as u64)
+            .clamp(PAGE_PAIRS_MIN, PAGE_PAIRS_MAX);
+        Some(Self {
+            range: KeyRange::new(key::successor(&last.key), Bytes::new()),
+            limit,
+            ..self.clone()
+        })
     }
 
-    /// Returns a request for the smallest page that starts at the same key. Send it after [`Refusal::AnswerTooLarge`], which
-    /// occurs if many very large pairs follow small ones. Returns `None` if this request already asks for the smallest page.
+    /// Returns a request for the smallest page that starts at the same key. Send it after
+    /// [`Refusal::AnswerTooLarge`], which occurs if many very large pairs follow small ones.
+    /// Returns `None` if this request already asks for the smallest page.
     #[doc(hidden)]
     pub fn smaller_page(&self) -> Option<Self> {
         (self.limit > PAGE_PAIRS_MIN).then(|| Self { limit: PAGE_PAIRS_MIN, ..self.clone() })
@@ -199,8 +223,8 @@ pub struct TxnReply {
     pub replies: Vec<OpReply>,
 }
 
-/// The result of an operation, with the revision after it. Operations before the transaction's first change report the revision
-/// from before the transaction.
+/// The result of an operation, with the revision after it. Operations before the transaction's
+/// first change report the revision from before the transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OpReply {
     /// The result of a range read.
@@ -237,7 +261,8 @@ impl From<Block> for Txn {
 }
 
 impl Block {
-    /// Returns the length of the block's longest list, which is what counts towards the limit on operations.
+    /// Returns the length of the block's longest list, which is what counts towards the limit on
+    /// operations.
     fn longest(&self) -> usize {
         self.compares.len().max(self.success.len()).max(self.failure.len())
     }
@@ -255,7 +280,8 @@ impl Put {
 #[derive(Default)]
 struct Written<'t> {
     puts: BTreeSet<&'t Bytes>,
-    /// The deleted ranges, indexed by their start. No range contains another, so they are also sorted by their end.
+    /// The deleted ranges, indexed by their start. No range contains another, so they are also
+    /// sorted by their end.
     deletes: BTreeMap<&'t Bytes, &'t KeyRange>,
 }
 
@@ -269,23 +295,30 @@ impl<'t> Written<'t> {
         self.deletes.range::<&Bytes, _>(..=key).next_back().map(|(_, range)| *range)
     }
 
-    /// Returns whether one of the two sets puts a key that the other puts or deletes. The time is proportional to the size of
-    /// `other`.
+    /// Returns whether one of the two sets puts a key that the other puts or deletes. The time is
+    /// proportional to the size of `other`.
     fn meets(&self, other: &Self) -> bool {
-        let is_written =
-            |key: &'t Bytes| self.puts.contains(key) || self.delete_upto(key).is_some_and(|range| range.contains(key));
-        other.puts.iter().copied().any(is_written) || other.deletes.values().copied().any(|range| self.has_put_in(range))
+        let is_written = |key: &'t Bytes| {
+            self.puts.contains(key)
+                || self.delete_upto(key).is_some_and(|range| range.contains(key))
+        };
+        other.puts.iter().copied().any(is_written)
+            || other.deletes.values().copied().any(|range| self.has_put_in(range))
     }
 
     fn add(&mut self, other: Self) {
         self.puts.extend(other.puts);
         for range in other.deletes.into_values() {
-            if range.is_empty() || self.delete_upto(&range.start).is_some_and(|known| known.contains_range(range)) {
+            if range.is_empty()
+                || self.delete_upto(&range.start).is_some_and(|known| known.contains_range(range))
+            {
                 continue;
             }
             let later = self.deletes.range::<&Bytes, _>(&range.start..);
-            let inside: Vec<&'t Bytes> =
-                later.take_while(|(_, known)| range.contains_range(known)).map(|(start, _)| *start).collect();
+            let inside: Vec<&'t Bytes> = later
+                .take_while(|(_, known)| range.contains_range(known))
+                .map(|(start, _)| *start)
+                .collect();
             for start in inside {
                 self.deletes.remove(start);
             }
@@ -310,10 +343,11 @@ impl Txn {
         self.ops().any(|op| matches!(op, Op::Put(_) | Op::Delete(_)))
     }
 
-    /// Returns a transaction that only evaluates the comparisons. It takes the same branches, because comparisons never see the
-    /// writes of their own transaction.
+    /// Returns a transaction that only evaluates the comparisons. It takes the same branches,
+    /// because comparisons never see the writes of their own transaction.
     pub fn only_compares(&self) -> Self {
-        let nested = |ops: &[Op]| ops.iter().filter(|op| matches!(op, Op::Block(_))).cloned().collect();
+        let nested =
+            |ops: &[Op]| ops.iter().filter(|op| matches!(op, Op::Block(_))).cloned().collect();
         let strip = |block: &Block| Block {
             compares: block.compares.clone(),
             success: nested(&block.success),
@@ -322,8 +356,8 @@ impl Txn {
         Self { blocks: self.blocks.iter().map(strip).collect() }
     }
 
-    /// Returns the operations that would run, given the reply to [`Txn::only_compares`]. The transaction must have passed
-    /// [`Txn::check`].
+    /// Returns the operations that would run, given the reply to [`Txn::only_compares`]. The
+    /// transaction must have passed [`Txn::check`].
     pub fn chosen_ops(&self, reply: &TxnReply) -> Vec<&Op> {
         self.chosen_in(0, reply)
     }
@@ -358,27 +392,41 @@ impl Txn {
         compares.chain(ops).map(|bytes| bytes + ITEM_BYTES).sum()
     }
 
-    /// Returns whether the transaction returns at most one key-value pair, whichever branches it takes, and each of its ranges
-    /// covers a single key.
+    /// Returns whether the transaction returns at most one key-value pair, whichever branches it
+    /// takes, and each of its ranges covers a single key.
     pub fn is_small(&self) -> bool {
         let pairs = |op: &Op| match op {
-            Op::Range(Range { range, .. }) | Op::Delete(Delete { range, .. }) if !range.is_one_key() => 2,
+            Op::Range(Range { range, .. }) | Op::Delete(Delete { range, .. })
+                if !range.is_one_key() =>
+            {
+                2
+            }
             Op::Range(_) => 1,
-            Op::Put(Put { with_previous, .. }) | Op::Delete(Delete { with_previous, .. }) => usize::from(*with_previous),
+            Op::Put(Put { with_previous, .. }) | Op::Delete(Delete { with_previous, .. }) => {
+                usize::from(*with_previous)
+            }
             Op::Block(_) => 0,
         };
-        let most = |block: &Block| block.success.iter().map(pairs).sum::<usize>().max(block.failure.iter().map(pairs).sum());
-        self.blocks.iter().map(most).sum::<usize>() <= 1 && self.compares().all(|compare| compare.range.is_one_key())
+        let most = |block: &Block| {
+            block
+                .success
+                .iter()
+                .map(pairs)
+                .sum::<usize>()
+                .max(block.failure.iter().map(pairs).sum())
+        };
+        self.blocks.iter().map(most).sum::<usize>() <= 1
+            && self.compares().all(|compare| compare.range.is_one_key())
     }
 
-    /// Runs the checks that do not depend on stored data, with the default limits. A transaction that passes never produces two
-    /// events for one key in one revision.
+    /// Runs the checks that do not depend on stored data, with the default limits. A transaction
+    /// that passes never produces two events for one key in one revision.
     pub fn check(&self) -> Result<(), Refusal> {
         self.check_within(PINNED_OPS_MAX, PINNED_REQUEST_BYTES_MAX)
     }
 
-    /// Like [`Txn::check`], with the highest limits that a node can be given. Replicas enforce these limits, whatever their own
-    /// settings are.
+    /// Like [`Txn::check`], with the highest limits that a node can be given. Replicas enforce
+    /// these limits, whatever their own settings are.
     #[doc(hidden)]
     pub fn check_raised(&self) -> Result<(), Refusal> {
         self.check_within(PINNED_RAISED_OPS_MAX, PINNED_CHANGE_BYTES_MAX)
@@ -387,9 +435,10 @@ impl Txn {
     /// Returns whether the transaction is beyond the default limits.
     #[doc(hidden)]
     pub fn is_raised(&self) -> bool {
-        // The sum over all blocks is an upper bound on the number of operations that count, and computing it needs no allocation.
-        let has_few =
-            self.blocks.iter().map(Block::longest).sum::<usize>() <= PINNED_OPS_MAX || self.check_blocks(PINNED_OPS_MAX).is_ok();
+        // The sum over all blocks is an upper bound on the number of operations that count, and
+        // computing it needs no allocation.
+        let has_few = self.blocks.iter().map(Block::longest).sum::<usize>() <= PINNED_OPS_MAX
+            || self.check_blocks(PINNED_OPS_MAX).is_ok();
         !has_few || self.size_bytes() > PINNED_REQUEST_BYTES_MAX
     }
 
@@ -401,18 +450,26 @@ impl Txn {
         if self.ops().nth(1).is_none() { Ok(()) } else { self.written(0).map(drop) }
     }
 
-    /// Checks that the blocks form a tree within the limits, and checks each put. The depth has a limit of its own, because the
-    /// code that runs a transaction and encodes its reply is recursive.
+    /// Checks that the blocks form a tree within the limits, and checks each put. The depth has a
+    /// limit of its own, because the code that runs a transaction and encodes its reply is
+    /// recursive.
     fn check_blocks(&self, ops_max: usize) -> Result<(), Refusal> {
-        // For each block: how many operations it may still have after its enclosing blocks are counted, and its depth.
+        // For each block: how many operations it may still have after its enclosing blocks are
+        // counted, and its depth.
         let mut rooms: Vec<Option<(usize, usize)>> = vec![None; self.blocks.len()];
         *rooms.first_mut().ok_or(Refusal::TooManyOps)? = Some((ops_max, 0));
         for (at, block) in self.blocks.iter().enumerate() {
-            let (room, depth) = rooms[at].filter(|(_, depth)| *depth <= PINNED_OPS_MAX).ok_or(Refusal::TooManyOps)?;
+            let (room, depth) = rooms[at]
+                .filter(|(_, depth)| *depth <= PINNED_OPS_MAX)
+                .ok_or(Refusal::TooManyOps)?;
             let left = (room.checked_sub(block.longest()).ok_or(Refusal::TooManyOps)?, depth + 1);
             for op in block.success.iter().chain(&block.failure) {
                 match op {
-                    Op::Block(inner) if rooms.get_mut(*inner).is_none_or(|room| room.replace(left).is_some()) => {
+                    Op::Block(inner)
+                        if rooms
+                            .get_mut(*inner)
+                            .is_none_or(|room| room.replace(left).is_some()) =>
+                    {
                         return Err(Refusal::TooManyOps);
                     }
                     Op::Put(put) if put.key.is_empty() => return Err(Refusal::EmptyKey),
@@ -432,9 +489,10 @@ impl Txn {
                 let own = match op {
                     Op::Range(_) => continue,
                     Op::Put(put) => Written { puts: [&put.key].into(), deletes: BTreeMap::new() },
-                    Op::Delete(delete) => {
-                        Written { puts: BTreeSet::new(), deletes: [(&delete.range.start, &delete.range)].into() }
-                    }
+                    Op::Delete(delete) => Written {
+                        puts: BTreeSet::new(),
+                        deletes: [(&delete.range.start, &delete.range)].into(),
+                    },
                     Op::Block(inner) => self.written(*inner)?,
                 };
                 if all.meets(&own) {
@@ -468,16 +526,24 @@ mod tests {
         let delete = || Op::Delete(Delete { range: KeyRange::new("a", "c"), with_previous: false });
         for (first, second) in [(put("b"), delete()), (delete(), put("b"))] {
             let apart = Txn::from(block(vec![first.clone()], vec![second.clone()]));
-            let blocks =
-                vec![block(vec![Op::Block(1), Op::Block(2)], vec![]), block(vec![first], vec![]), block(vec![], vec![second])];
-            assert_eq!((apart.check(), Txn { blocks }.check()), (Ok(()), Err(Refusal::DuplicateKey)));
+            let blocks = vec![
+                block(vec![Op::Block(1), Op::Block(2)], vec![]),
+                block(vec![first], vec![]),
+                block(vec![], vec![second]),
+            ];
+            assert_eq!(
+                (apart.check(), Txn { blocks }.check()),
+                (Ok(()), Err(Refusal::DuplicateKey))
+            );
         }
     }
 
     #[test]
     fn blocks_that_are_no_tree_are_refused() {
-        let naming = |inner: &[usize]| block(inner.iter().copied().map(Op::Block).collect(), vec![]);
-        let shapes: [&[&[usize]]; 6] = [&[], &[&[0]], &[&[1]], &[&[], &[]], &[&[1, 1], &[]], &[&[], &[2], &[1]]];
+        let naming =
+            |inner: &[usize]| block(inner.iter().copied().map(Op::Block).collect(), vec![]);
+        let shapes: [&[&[usize]]; 6] =
+            [&[], &[&[0]], &[&[1]], &[&[], &[]], &[&[1, 1], &[]], &[&[], &[2], &[1]]];
         for shape in shapes {
             assert_eq!(
                 Txn { blocks: shape.iter().copied().map(naming).collect() }.check(),
@@ -485,13 +551,23 @@ mod tests {
                 "{shape:?}"
             );
         }
-        let chain = |depth| Txn { blocks: (1..=depth).map(|next| naming(&[next])).chain([naming(&[])]).collect() };
-        assert_eq!((chain(PINNED_OPS_MAX).check(), chain(PINNED_OPS_MAX + 1).check()), (Ok(()), Err(Refusal::TooManyOps)));
+        let chain = |depth| Txn {
+            blocks: (1..=depth).map(|next| naming(&[next])).chain([naming(&[])]).collect(),
+        };
+        assert_eq!(
+            (chain(PINNED_OPS_MAX).check(), chain(PINNED_OPS_MAX + 1).check()),
+            (Ok(()), Err(Refusal::TooManyOps))
+        );
         assert_eq!(chain(PINNED_OPS_MAX + 1).check_raised(), Err(Refusal::TooManyOps));
     }
 
     fn put_of(key: Vec<u8>, value_bytes: usize) -> Op {
-        Op::Put(Put { key: key.into(), value: Some(vec![0; value_bytes].into()), lease: None, with_previous: false })
+        Op::Put(Put {
+            key: key.into(),
+            value: Some(vec![0; value_bytes].into()),
+            lease: None,
+            with_previous: false,
+        })
     }
 
     fn delete_of(range: KeyRange) -> Op {
@@ -502,30 +578,59 @@ mod tests {
     fn what_the_default_limits_refuse_needs_the_level_of_raised_limits() {
         let ops = |count: usize| -> Vec<Op> {
             let op = |(at, key): (usize, String)| {
-                if at < count / 2 { delete_of(KeyRange::of_key(key.as_bytes())) } else { put_of(key.into(), 0) }
+                if at < count / 2 {
+                    delete_of(KeyRange::of_key(key.as_bytes()))
+                } else {
+                    put_of(key.into(), 0)
+                }
             };
             (0..count).map(|at| (at, at.to_string())).map(op).collect()
         };
         let flat = |count| Txn::from(block(ops(count), vec![]));
         let nested = |count| Txn {
-            blocks: vec![block(vec![Op::Block(1)], vec![Op::Block(2)]), block(ops(count), vec![]), block(ops(count), vec![])],
+            blocks: vec![
+                block(vec![Op::Block(1)], vec![Op::Block(2)]),
+                block(ops(count), vec![]),
+                block(ops(count), vec![]),
+            ],
         };
         let large = |bytes: usize| Txn::from(put_of(vec![1], bytes - 1));
-        for usual in [flat(PINNED_OPS_MAX), nested(PINNED_OPS_MAX - 1), large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES)] {
+        for usual in [
+            flat(PINNED_OPS_MAX),
+            nested(PINNED_OPS_MAX - 1),
+            large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES),
+        ] {
             assert_eq!((usual.check(), usual.is_raised()), (Ok(()), false));
         }
-        let just_above = [flat(PINNED_OPS_MAX + 1), nested(PINNED_OPS_MAX), large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES + 1)];
-        for raised in just_above.into_iter().chain([flat(PINNED_RAISED_OPS_MAX), large(PINNED_RAISED_BYTES_MAX)]) {
-            assert_eq!((raised.check().is_ok(), raised.check_raised(), raised.is_raised()), (false, Ok(()), true));
+        let just_above = [
+            flat(PINNED_OPS_MAX + 1),
+            nested(PINNED_OPS_MAX),
+            large(PINNED_REQUEST_BYTES_MAX - ITEM_BYTES + 1),
+        ];
+        for raised in just_above
+            .into_iter()
+            .chain([flat(PINNED_RAISED_OPS_MAX), large(PINNED_RAISED_BYTES_MAX)])
+        {
+            assert_eq!(
+                (raised.check().is_ok(), raised.check_raised(), raised.is_raised()),
+                (false, Ok(()), true)
+            );
         }
         assert_eq!(flat(PINNED_RAISED_OPS_MAX + 1).check_raised(), Err(Refusal::TooManyOps));
-        for huge in [large(PINNED_RAISED_BYTES_MAX + 1), put_of(vec![1; PINNED_REQUEST_BYTES_MAX + 1], 0).into()] {
+        for huge in [
+            large(PINNED_RAISED_BYTES_MAX + 1),
+            put_of(vec![1; PINNED_REQUEST_BYTES_MAX + 1], 0).into(),
+        ] {
             assert_eq!(huge.check_raised(), Err(Refusal::RequestTooLarge));
         }
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(7), cases: 2000, ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(7),
+            cases: 2000,
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn a_put_conflicts_with_exactly_the_deletes_that_cover_its_key(
@@ -534,11 +639,16 @@ mod tests {
             place in 0..9_usize,
         ) {
             // An `end` of 0 means that the range has no upper bound.
-            let range = |(start, end): (u8, u8)| KeyRange::new(vec![start], if end == 0 { vec![] } else { vec![end] });
+            let range = |(start, end): (u8, u8)| {
+                KeyRange::new(vec![start], if end == 0 { vec![] } else { vec![end] })
+            };
             let is_covered = bounds.iter().any(|bounds| range(*bounds).contains(&[key]));
             let mut ops: Vec<Op> = bounds.into_iter().map(range).map(delete_of).collect();
             ops.insert(place.min(ops.len()), put_of(vec![key], 0));
-            prop_assert_eq!(Txn::from(block(ops, vec![])).check(), if is_covered { Err(Refusal::DuplicateKey) } else { Ok(()) });
+            prop_assert_eq!(
+                Txn::from(block(ops, vec![])).check(),
+                if is_covered { Err(Refusal::DuplicateKey) } else { Ok(()) }
+            );
         }
     }
 }

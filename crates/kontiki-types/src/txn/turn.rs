@@ -1,5 +1,5 @@
-//! Turns, by which the transactions that compete for a key run one after the other. They are hints in the memory of the key's
-//! leader: a commit is checked in the same way with or without them.
+//! Turns, by which the transactions that compete for a key run one after the other. They are hints
+//! in the memory of the key's leader: a commit is checked in the same way with or without them.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ pub struct TurnRequest {
     pub run: u32,
     /// The time since its first run began. The oldest transaction goes first.
     pub age: Duration,
-    /// The positions of the [keys](turn_keys) on which an earlier run has had a conflict. These keys become busy.
+    /// The positions of the [keys](turn_keys) on which an earlier run has had a conflict. These
+    /// keys become busy.
     pub contended: Vec<u32>,
     /// Whether the run may hold other turns while it waits, and so be part of a cycle.
     pub holds_others: bool,

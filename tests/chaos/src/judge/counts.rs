@@ -1,8 +1,9 @@
-//! Counts the calls of a history. Also counts the acknowledged writes that were lost, applied twice, or missed by a read that
-//! should have seen them. The checkers find more kinds of violation, but these numbers are easy to understand.
+//! Counts the calls of a history. Also counts the acknowledged writes that were lost, applied
+//! twice, or missed by a read that should have seen them. The checkers find more kinds of
+//! violation, but these numbers are easy to understand.
 //!
-//! **Invariant:** a nonzero count of lost writes, duplicate writes or stale reads is a bug. These counts are deduced from
-//! versions and final reads, never from an unknown outcome.
+//! **Invariant:** a nonzero count of lost writes, duplicate writes or stale reads is a bug. These
+//! counts are deduced from versions and final reads, never from an unknown outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +33,8 @@ pub struct Counts {
     pub lost_writes: u64,
     /// Writes that were applied more than once.
     pub doubled_writes: u64,
-    /// Linearizable reads that returned a version older than one that was acknowledged before the read began.
+    /// Linearizable reads that returned a version older than one that was acknowledged before the
+    /// read began.
     pub stale_reads: u64,
     #[serde(skip)]
     sentences: Vec<String>,
@@ -68,17 +70,22 @@ impl Counts {
         counts
     }
 
-    /// Returns `wrongs` (the violations that clients detected themselves) and then the counted anomalies, as findings.
+    /// Returns `wrongs` (the violations that clients detected themselves) and then the counted
+    /// anomalies, as findings.
     pub fn findings(&self, wrongs: &[String]) -> Vec<Finding> {
         wrongs.iter().chain(&self.sentences).map(Finding::plain).collect()
     }
 
-    /// Counts linearizable reads that returned a version older than one acknowledged before they began.
+    /// Counts linearizable reads that returned a version older than one acknowledged before they
+    /// began.
     fn count_stale(&mut self, key: &str, calls: &[&Operation]) {
-        let mut ended: Vec<(u64, u64)> = calls.iter().filter_map(|call| Some((call.end_us?, call.version()?))).collect();
+        let mut ended: Vec<(u64, u64)> =
+            calls.iter().filter_map(|call| Some((call.end_us?, call.version()?))).collect();
         ended.sort_unstable();
-        let mut by_start: Vec<&&Operation> =
-            calls.iter().filter(|call| call.is_ok() && call.call == Call::Get && !call.stale).collect();
+        let mut by_start: Vec<&&Operation> = calls
+            .iter()
+            .filter(|call| call.is_ok() && call.call == Call::Get && !call.stale)
+            .collect();
         by_start.sort_by_key(|call| call.start_us);
         let mut next = 0;
         let mut newest = 0;
@@ -87,12 +94,15 @@ impl Counts {
                 newest = newest.max(*version);
                 next += 1;
             }
-            // A read that finds no key is not counted as stale: it has no version to compare, and the key may have been deleted.
+            // A read that finds no key is not counted as stale: it has no version to compare, and
+            // the key may have been deleted.
             if let Some(version) = read.version().filter(|version| *version < newest) {
                 self.stale_reads += 1;
                 let process = read.process;
-                self.sentences
-                    .push(format!("`{key}`: process {process} read version {version} after {newest} had been returned"));
+                self.sentences.push(format!(
+                    "`{key}`: process {process} read version {version} after {newest} had been \
+                     returned"
+                ));
             }
         }
     }
@@ -108,10 +118,18 @@ impl Counts {
                     Call::Add { element } if call.is_ok() => Some(element.clone()),
                     _ => None,
                 };
-                let lost: Vec<String> =
-                    calls.iter().filter(before).filter_map(added).filter(|element| !found.contains(element.as_str())).collect();
+                let lost: Vec<String> = calls
+                    .iter()
+                    .filter(before)
+                    .filter_map(added)
+                    .filter(|element| !found.contains(element.as_str()))
+                    .collect();
                 self.lost_writes += lost.len() as u64;
-                self.sentences.extend(lost.iter().map(|element| format!("`{key}`: the acknowledged element {element} is lost")));
+                self.sentences.extend(
+                    lost.iter().map(|element| {
+                        format!("`{key}`: the acknowledged element {element} is lost")
+                    }),
+                );
             }
             Reply::Number(number) if last.call == Call::Count => {
                 let adds = || calls.iter().filter(|call| call.call == Call::Increment);
@@ -120,25 +138,38 @@ impl Counts {
                 self.lost_writes += acknowledged.saturating_sub(*number);
                 self.doubled_writes += number.saturating_sub(possible);
                 if *number < acknowledged {
-                    self.sentences.push(format!("`{key}`: {acknowledged} additions were acknowledged, the counter has {number}"));
+                    self.sentences.push(format!(
+                        "`{key}`: {acknowledged} additions were acknowledged, the counter has \
+                         {number}"
+                    ));
                 }
 
                 if *number > possible {
-                    self.sentences
-                        .push(format!("`{key}`: at most {possible} additions can have been applied, the counter has {number}"));
+                    self.sentences.push(format!(
+                        "`{key}`: at most {possible} additions can have been applied, the counter \
+                         has {number}"
+                    ));
                 }
             }
             Reply::Value(found) if !last.stale => {
-                let newest =
-                    calls.iter().filter(before).filter(|call| call.call.changes()).filter_map(|call| call.version()).max();
+                let newest = calls
+                    .iter()
+                    .filter(before)
+                    .filter(|call| call.call.changes())
+                    .filter_map(|call| call.version())
+                    .max();
                 let Some(newest) = newest else { return };
                 // A delete explains an absent key, even if the outcome of the delete is unknown.
-                let deletes = || calls.iter().filter(|call| call.call == Call::Delete && call.may_have_applied());
-                let is_deleted =
-                    found.is_none() && deletes().any(|delete| delete.version().is_none_or(|version| version >= newest));
+                let deletes = || {
+                    calls.iter().filter(|call| call.call == Call::Delete && call.may_have_applied())
+                };
+                let is_deleted = found.is_none()
+                    && deletes()
+                        .any(|delete| delete.version().is_none_or(|version| version >= newest));
                 if last.version().map_or(!is_deleted, |version| version < newest) {
                     self.lost_writes += 1;
-                    self.sentences.push(format!("`{key}`: the acknowledged version {newest} is lost"));
+                    self.sentences
+                        .push(format!("`{key}`: the acknowledged version {newest} is lost"));
                 }
             }
             _ => {}
@@ -158,23 +189,38 @@ mod tests {
 
     #[test]
     fn lost_doubled_and_stale_are_told_from_unknown() {
-        let set = counts("p1 [add s 1] [add s 2] [add s 3 ? \np2                                     [members s 1]");
-        assert_eq!((set.lost_writes, set.unknown, set.acknowledged_writes, set.read_at_the_end), (1, 1, 2, 1));
+        let set = counts(
+            "p1 [add s 1] [add s 2] [add s 3 ? \n\
+             p2                                     [members s 1]",
+        );
+        assert_eq!(
+            (set.lost_writes, set.unknown, set.acknowledged_writes, set.read_at_the_end),
+            (1, 1, 2, 1)
+        );
         let twice = counts("p1 [inc c 1] [inc c 2]\np2                       [count c 3]");
         assert_eq!((twice.lost_writes, twice.doubled_writes), (0, 1));
         let open = counts("p1 [inc c 1] [inc c ? \np2                       [count c 2]");
         assert_eq!((open.lost_writes, open.doubled_writes), (0, 0));
         let lost = counts("p1 [inc c 1] [inc c 2]\np2                       [count c 1]");
         assert_eq!((lost.lost_writes, lost.doubled_writes), (1, 0));
-        let stale = counts("p1 [put x 1 @5] [put x 2 @6]\np2                                 [get x 1 @5]");
+        let stale = counts(
+            "p1 [put x 1 @5] [put x 2 @6]\n\
+             p2                                 [get x 1 @5]",
+        );
         assert_eq!((stale.stale_reads, stale.lost_writes), (1, 1));
         let gone = counts("p1 [put x 1 @5]\np2                       [get x -]");
         assert_eq!((gone.lost_writes, gone.sentences.len()), (1, 1));
-        let deleted = counts("p1 [put x 1 @5] [del x ? \np2                                 [get x -]");
+        let deleted = counts(
+            "p1 [put x 1 @5] [del x ? \n\
+             p2                                 [get x -]",
+        );
         assert_eq!(deleted.lost_writes, 0);
         let overlap = counts("p1 [put x 1 @5] [put x 2 @6]\np2                   [get x 1 @5]");
         assert_eq!((overlap.stale_reads, overlap.lost_writes), (0, 0));
-        let session = counts("p1 [put x 1 @5] [put x 2 @6]\np2                                 [get~ x 1 @5]");
+        let session = counts(
+            "p1 [put x 1 @5] [put x 2 @6]\n\
+             p2                                 [get~ x 1 @5]",
+        );
         assert_eq!((session.stale_reads, session.lost_writes), (0, 0));
     }
 }

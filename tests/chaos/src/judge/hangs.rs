@@ -11,9 +11,13 @@ const RESUME_WITHIN_US: u64 = 3_000_000;
 /// Writes must resume within this time after a port is closed.
 const RESUME_BESIDE_CLOSED_PORT_WITHIN_US: u64 = 12_000_000;
 
-/// Checks each hang of a single node's disk that overlaps no other fault. Returns `None` if there was no such hang.
+/// Checks each hang of a single node's disk that overlaps no other fault. Returns `None` if there
+/// was no such hang.
 pub fn check(history: &[Operation], windows: &[Window], end_us: u64) -> Option<Check> {
-    let of = |whom| [Calls::Syncs, Calls::Writes, Calls::Reads].map(|calls| Fault::DiskHang(whom, calls).to_string());
+    let of = |whom| {
+        [Calls::Syncs, Calls::Writes, Calls::Reads]
+            .map(|calls| Fault::DiskHang(whom, calls).to_string())
+    };
     let names = [of(Whom::Leader), of(Whom::One)].concat();
     let promise = "Writes resume within 3 s while the disk of one node hangs";
     check_gaps((history, windows, end_us), &names, RESUME_WITHIN_US, promise)
@@ -32,14 +36,28 @@ fn check_gaps(
     gap_us_max: u64,
     promise: &'static str,
 ) -> Option<Check> {
-    let overlapping =
-        |window: &Window| windows.iter().filter(|it| it.from_us <= window.to_us && window.from_us <= it.to_us).count();
-    let is_judged = |window: &Window| names.contains(&window.name) && overlapping(window) == 1 && window.to_us <= end_us;
-    let judged: Vec<_> = windows.iter().zip(gaps(history, windows, end_us)).filter(|(window, _)| is_judged(window)).collect();
+    let overlapping = |window: &Window| {
+        windows.iter().filter(|it| it.from_us <= window.to_us && window.from_us <= it.to_us).count()
+    };
+    let is_judged = |window: &Window| {
+        names.contains(&window.name) && overlapping(window) == 1 && window.to_us <= end_us
+    };
+    let judged: Vec<_> = windows
+        .iter()
+        .zip(gaps(history, windows, end_us))
+        .filter(|(window, _)| is_judged(window))
+        .collect();
     let late = judged.iter().filter(|(_, gap)| gap.longest_us > gap_us_max).map(|(window, gap)| {
-        Finding::plain(format!("{} ({}): a partition took no write for {} ms", window.name, window.detail, gap.longest_us / 1000))
+        Finding::plain(format!(
+            "{} ({}): a partition took no write for {} ms",
+            window.name,
+            window.detail,
+            gap.longest_us / 1000
+        ))
     });
-    (!judged.is_empty()).then(|| Check::of(promise, format!("{} times without another fault", judged.len()), late.collect()))
+    (!judged.is_empty()).then(|| {
+        Check::of(promise, format!("{} times without another fault", judged.len()), late.collect())
+    })
 }
 
 #[cfg(test)]
@@ -57,7 +75,12 @@ mod tests {
             ..Operation::invoked(1, "key", Call::Put { value: second.to_string() })
         };
         let history: Vec<_> = (0..=2).chain(2 + without_writes_s..12).map(put).collect();
-        let window = Window { name: fault.to_string(), from_us: 2_000_000, to_us: 9_000_000, ..Window::default() };
+        let window = Window {
+            name: fault.to_string(),
+            from_us: 2_000_000,
+            to_us: 9_000_000,
+            ..Window::default()
+        };
         check(&history, &[window], 12_000_000).map(|check| check.verdict)
     }
 

@@ -1,8 +1,10 @@
-//! One direction between two addresses. Decides whether and when each packet, or each chunk of a stream, arrives.
+//! One direction between two addresses. Decides whether and when each packet, or each chunk of a
+//! stream, arrives.
 //!
 //! ```text
 //!   wire   pass      a packet is lost, delivered now, or delivered later
-//!   proxy  carry     a chunk always arrives eventually; TCP retransmits a lost packet, which delays all later data
+//!   proxy  carry     a chunk always arrives eventually; TCP retransmits a lost packet, which
+//!                    delays all later data
 //! ```
 
 use std::net::Ipv4Addr;
@@ -16,7 +18,8 @@ use crate::dice::Dice;
 pub const QUEUE_MAX: Duration = Duration::from_millis(500);
 /// The payload of one TCP segment over Ethernet.
 pub const SEGMENT_BYTES: usize = 1448;
-/// TCP's initial retransmission timeout, which doubles with each further loss (RFC 6298, with Linux's minimum).
+/// TCP's initial retransmission timeout, which doubles with each further loss (RFC 6298, with
+/// Linux's minimum).
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// The initial retransmission timeout for the first packet of a connection.
 const GREETING_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -28,7 +31,8 @@ const DOUBLED_MAX: u32 = 5;
 pub struct Rule {
     /// Whether all traffic is blocked.
     pub cut: bool,
-    /// The port at the receiving end to which all traffic is blocked. Connections that this end has opened still work.
+    /// The port at the receiving end to which all traffic is blocked. Connections that this end has
+    /// opened still work.
     #[serde(default)]
     pub closed_port: Option<u16>,
     /// The number of packets lost per thousand.
@@ -76,7 +80,12 @@ pub struct Link {
 impl Link {
     /// Creates a link without faults.
     pub fn new(seed: u64, from: Ipv4Addr, to: Ipv4Addr) -> Self {
-        Self { rule: Rule::default(), dice: Dice::of(seed, &format!("link {from} {to}")), busy_until: None, last: None }
+        Self {
+            rule: Rule::default(),
+            dice: Dice::of(seed, &format!("link {from} {to}")),
+            busy_until: None,
+            last: None,
+        }
     }
 
     /// Decides whether and when a packet of `bytes` arrives.
@@ -84,7 +93,8 @@ impl Link {
         if self.rule.cut || self.loses() {
             return Fate::Lost;
         }
-        if self.rule.rate_bytes > 0 && self.busy_until.is_some_and(|until| until > now + QUEUE_MAX) {
+        if self.rule.rate_bytes > 0 && self.busy_until.is_some_and(|until| until > now + QUEUE_MAX)
+        {
             return Fate::Lost;
         }
         let at = self.sent(now, bytes) + self.late();
@@ -92,10 +102,11 @@ impl Link {
         if at <= now { Fate::Now } else { Fate::At(at) }
     }
 
-    /// Returns when a stream chunk is sent and when it arrives. The sender must not queue more data than the link can send in
-    /// [`QUEUE_MAX`].
+    /// Returns when a stream chunk is sent and when it arrives. The sender must not queue more data
+    /// than the link can send in [`QUEUE_MAX`].
     pub fn carry(&mut self, now: Instant, bytes: usize) -> Passage {
-        let again: Duration = (0..bytes.div_ceil(SEGMENT_BYTES)).map(|_| self.losses(AGAIN_AFTER)).sum();
+        let again: Duration =
+            (0..bytes.div_ceil(SEGMENT_BYTES)).map(|_| self.losses(AGAIN_AFTER)).sum();
         let leaves = self.sent(now, bytes);
         let at = leaves + self.late() + again;
         Passage { leaves, arrives: self.in_order(now, at) }
@@ -118,14 +129,18 @@ impl Link {
 
     /// Returns when a rate-limited link finishes sending `bytes`.
     fn sent(&mut self, now: Instant, bytes: usize) -> Instant {
-        let Some(takes_us) = (bytes as u64 * 1_000_000).checked_div(self.rule.rate_bytes) else { return now };
-        let at = self.busy_until.map_or(now, |until| until.max(now)) + Duration::from_micros(takes_us);
+        let Some(takes_us) = (bytes as u64 * 1_000_000).checked_div(self.rule.rate_bytes) else {
+            return now;
+        };
+        let at =
+            self.busy_until.map_or(now, |until| until.max(now)) + Duration::from_micros(takes_us);
         self.busy_until = Some(at);
         at
     }
 
     fn late(&mut self) -> Duration {
-        let jitter_us = if self.rule.jitter_ms > 0 { self.dice.below(self.rule.jitter_ms * 1000) } else { 0 };
+        let jitter_us =
+            if self.rule.jitter_ms > 0 { self.dice.below(self.rule.jitter_ms * 1000) } else { 0 };
         Duration::from_millis(self.rule.delay_ms) + Duration::from_micros(jitter_us)
     }
 
@@ -151,7 +166,10 @@ mod tests {
     fn a_whole_link_carries_at_once_and_a_cut_one_nothing() {
         let now = Instant::now();
         assert_eq!(link(Rule::default()).pass(now, 1000), Fate::Now);
-        assert_eq!(link(Rule { cut: true, delay_ms: 5, ..Rule::default() }).pass(now, 1000), Fate::Lost);
+        assert_eq!(
+            link(Rule { cut: true, delay_ms: 5, ..Rule::default() }).pass(now, 1000),
+            Fate::Lost
+        );
     }
 
     #[test]
@@ -186,12 +204,18 @@ mod tests {
         let times: Vec<Duration> = (0..1000).map(|_| lossy.carry(now, 100).arrives - now).collect();
         assert!(times.windows(2).all(|pair| pair[0] <= pair[1]), "it stays in order");
         assert!(times[999] >= AGAIN_AFTER * 7, "some piece was lost three times in a row");
-        let late =
-            (0..1000).map(|at| now + Duration::from_secs(100 + at)).filter(|at| lossy.carry(*at, 100).arrives > *at).count();
+        let late = (0..1000)
+            .map(|at| now + Duration::from_secs(100 + at))
+            .filter(|at| lossy.carry(*at, 100).arrives > *at)
+            .count();
         assert!((200..400).contains(&late), "{late} of 1000 were sent again, not 300");
         let mut slow = link(Rule { rate_bytes: 100_000, ..Rule::default() });
         assert_eq!(slow.carry(now, 1000).arrives, now + Duration::from_millis(10));
-        assert_eq!(slow.carry(now, 100_000).leaves, now + Duration::from_millis(1010), "it is for the sender to wait");
+        assert_eq!(
+            slow.carry(now, 100_000).leaves,
+            now + Duration::from_millis(1010),
+            "it is for the sender to wait"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Injects and heals faults. A fault chooses its targets when it begins, because the leader is not known earlier.
+//! Injects and heals faults. A fault chooses its targets when it begins, because the leader is not
+//! known earlier.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -18,9 +19,11 @@ use crate::preload::Suffering;
 const STORM_EVERY: Duration = Duration::from_millis(150);
 /// The time limit for a node to join or leave.
 const MEMBERS_WITHIN: Duration = Duration::from_secs(90);
-/// The time added to `MEMBERS_WITHIN` for each partition, because replicas move one at a time while other faults continue.
+/// The time added to `MEMBERS_WITHIN` for each partition, because replicas move one at a time while
+/// other faults continue.
 const MOVE_WITHIN: Duration = Duration::from_secs(2);
-/// The number of attempts to find the leader before a fault aimed at it falls back to a random node.
+/// The number of attempts to find the leader before a fault aimed at it falls back to a random
+/// node.
 const LEADER_ATTEMPTS: u32 = 10;
 /// The interval for polling the membership.
 const ASK_EVERY: Duration = Duration::from_millis(100);
@@ -28,7 +31,14 @@ const ASK_EVERY: Duration = Duration::from_millis(100);
 /// The minimum and maximum delay that is added to each fsync shortly before a power cut.
 const SLOW_BEFORE_CUT_MS: (u64, u64) = (50, 250);
 
-const CUT: Rule = Rule { cut: true, closed_port: None, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
+const CUT: Rule = Rule {
+    cut: true,
+    closed_port: None,
+    loss_permille: 0,
+    delay_ms: 0,
+    jitter_ms: 0,
+    rate_bytes: 0,
+};
 
 /// An active fault.
 #[derive(Debug)]
@@ -42,13 +52,14 @@ pub struct Going {
 impl Going {
     /// The nodes whose disks are full, return errors, or have died.
     pub fn broken_disks(&self) -> &[u64] {
-        let breaks = matches!(self.fault, Fault::DiskFull(_) | Fault::DiskError(..) | Fault::DiskGone(_));
+        let breaks =
+            matches!(self.fault, Fault::DiskFull(_) | Fault::DiskError(..) | Fault::DiskGone(_));
         if breaks { &self.victims } else { &[] }
     }
 }
 
-/// Injects a fault. A fault that is a sequence of actions, such as a rolling restart or a node replacement, is complete when this
-/// returns.
+/// Injects a fault. A fault that is a sequence of actions, such as a rolling restart or a node
+/// replacement, is complete when this returns.
 ///
 /// # Errors
 /// If the harness cannot inject the fault.
@@ -81,7 +92,9 @@ pub async fn begin(operator: &Operator, planned: &Planned) -> Result<Going, Stri
             })
             .await?;
         }
-        Fault::DiskHang(_, calls) => suffer(operator, victims, |told| *hang_of(told, calls) = true).await?,
+        Fault::DiskHang(_, calls) => {
+            suffer(operator, victims, |told| *hang_of(told, calls) = true).await?
+        }
         Fault::DiskError(_, writes) => {
             let error = i64::from(libc::EIO);
             suffer(operator, victims, |told| {
@@ -108,13 +121,14 @@ pub async fn begin(operator: &Operator, planned: &Planned) -> Result<Going, Stri
     Ok(going)
 }
 
-/// Returns whether the fault lasts for its planned duration. Otherwise it is over when `begin` returns.
+/// Returns whether the fault lasts for its planned duration. Otherwise it is over when `begin`
+/// returns.
 pub fn lasts(fault: Fault) -> bool {
     !matches!(fault, Fault::Wipe | Fault::RollingRestart | Fault::Churn | Fault::TransferStorm)
 }
 
-/// Heals a fault, and waits until the affected nodes are ready again. Returns a description of the nodes that needed a
-/// restart to recover.
+/// Heals a fault, and waits until the affected nodes are ready again. Returns a description of the
+/// nodes that needed a restart to recover.
 ///
 /// # Errors
 /// If a node does not come back.
@@ -124,7 +138,9 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
     match going.fault {
         Fault::Kill(_) => operator.start(victims).await?,
         Fault::Pause(_) => operator.each(victims, Node::go_on).await?,
-        Fault::Partition(_) | Fault::ClosedPort(_) | Fault::Links(..) => operator.cluster().await.links.mend(),
+        Fault::Partition(_) | Fault::ClosedPort(_) | Fault::Links(..) => {
+            operator.cluster().await.links.mend()
+        }
         Fault::DiskFull(_) => {
             suffer(operator, victims, |told| told.write_errno = 0).await?;
             operator.each(victims, |node| node.disk.empty()).await?;
@@ -137,7 +153,9 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
             })
             .await?
         }
-        Fault::DiskHang(_, calls) => suffer(operator, victims, |told| *hang_of(told, calls) = false).await?,
+        Fault::DiskHang(_, calls) => {
+            suffer(operator, victims, |told| *hang_of(told, calls) = false).await?
+        }
         Fault::DiskError(..) => {
             suffer(operator, victims, |told| {
                 told.sync_errno = 0;
@@ -166,9 +184,13 @@ pub async fn end(operator: &Operator, going: &Going) -> Result<Option<String>, S
 
 async fn mend(operator: &Operator, numbers: &[u64]) -> Result<Option<String>, String> {
     // No node becomes ready without a majority, so none may wait before all have been restarted.
-    let restarted = futures::future::try_join_all(numbers.iter().map(|number| operator.mend(*number))).await?;
-    let again: Vec<_> = numbers.iter().zip(restarted).filter_map(|(number, was)| was.then_some(*number)).collect();
-    Ok((!again.is_empty()).then(|| format!("{} said that it was broken, or had ended, and was started again", named(&again))))
+    let restarted =
+        futures::future::try_join_all(numbers.iter().map(|number| operator.mend(*number))).await?;
+    let again: Vec<_> =
+        numbers.iter().zip(restarted).filter_map(|(number, was)| was.then_some(*number)).collect();
+    Ok((!again.is_empty()).then(|| {
+        format!("{} said that it was broken, or had ended, and was started again", named(&again))
+    }))
 }
 
 fn named(numbers: &[u64]) -> String {
@@ -177,13 +199,16 @@ fn named(numbers: &[u64]) -> String {
 
 fn told(rule: Rule) -> String {
     match rule {
-        Rule { loss_permille: 1.., .. } => format!("{} % of packets", rule.loss_permille as f64 / 10.0),
+        Rule { loss_permille: 1.., .. } => {
+            format!("{} % of packets", rule.loss_permille as f64 / 10.0)
+        }
         Rule { rate_bytes: 1.., .. } => format!("{} kB/s", rule.rate_bytes / 1000),
         _ => format!("{} to {} ms", rule.delay_ms, rule.delay_ms + rule.jitter_ms),
     }
 }
 
-/// Returns all nodes in random order, with the leader first if `leader_first` is set and the leader is known.
+/// Returns all nodes in random order, with the leader first if `leader_first` is set and the leader
+/// is known.
 async fn in_order(operator: &Operator, leader_first: bool, dice: &mut Dice) -> Vec<u64> {
     let mut leader = None;
     for _ in 0..if leader_first { LEADER_ATTEMPTS } else { 0 } {
@@ -192,7 +217,8 @@ async fn in_order(operator: &Operator, leader_first: bool, dice: &mut Dice) -> V
             break;
         }
     }
-    // List the nodes only after the leader is found, because the membership may change during the search for the leader.
+    // List the nodes only after the leader is found, because the membership may change during the
+    // search for the leader.
     let mut all = operator.numbers().await;
     dice.shuffle(&mut all);
     all.sort_by_key(|number| Some(*number) != leader);
@@ -201,8 +227,15 @@ async fn in_order(operator: &Operator, leader_first: bool, dice: &mut Dice) -> V
 
 async fn victims(operator: &Operator, fault: Fault, dice: &mut Dice) -> Vec<u64> {
     let whom = match fault {
-        Fault::Kill(whom) | Fault::Pause(whom) | Fault::Links(whom, _) | Fault::DiskFull(whom) | Fault::DiskSlow(whom, _) => whom,
-        Fault::DiskHang(whom, _) | Fault::DiskError(whom, _) | Fault::DiskGone(whom) | Fault::PowerCut(whom) => whom,
+        Fault::Kill(whom)
+        | Fault::Pause(whom)
+        | Fault::Links(whom, _)
+        | Fault::DiskFull(whom)
+        | Fault::DiskSlow(whom, _) => whom,
+        Fault::DiskHang(whom, _)
+        | Fault::DiskError(whom, _)
+        | Fault::DiskGone(whom)
+        | Fault::PowerCut(whom) => whom,
         Fault::ClockJump(whom, _) | Fault::ClockDrift(whom, _) | Fault::ClosedPort(whom) => whom,
         Fault::Wipe => Whom::One,
         Fault::RollingRestart => Whom::All,
@@ -221,7 +254,11 @@ fn hang_of(told: &mut Suffering, calls: Calls) -> &mut bool {
     }
 }
 
-async fn suffer(operator: &Operator, numbers: &[u64], change: impl Fn(&mut Suffering)) -> Result<(), String> {
+async fn suffer(
+    operator: &Operator,
+    numbers: &[u64],
+    change: impl Fn(&mut Suffering),
+) -> Result<(), String> {
     let tell = |node: &mut Node| {
         let mut told = node.suffering;
         change(&mut told);
@@ -230,10 +267,12 @@ async fn suffer(operator: &Operator, numbers: &[u64], change: impl Fn(&mut Suffe
     operator.each(numbers, tell).await
 }
 
-/// Applies `rule` in both directions between these nodes and all other machines, including the clients'.
+/// Applies `rule` in both directions between these nodes and all other machines, including the
+/// clients'.
 async fn links(operator: &Operator, numbers: &[u64], rule: Rule) {
     let cluster = operator.cluster().await;
-    let mut all: Vec<Ipv4Addr> = cluster.nodes.keys().map(|number| cluster.address_of(*number)).collect();
+    let mut all: Vec<Ipv4Addr> =
+        cluster.nodes.keys().map(|number| cluster.address_of(*number)).collect();
     all.extend(cluster.client_addresses());
     for one in numbers.iter().map(|number| cluster.address_of(*number)) {
         for other in all.iter().filter(|other| **other != one) {
@@ -246,7 +285,8 @@ async fn links(operator: &Operator, numbers: &[u64], rule: Rule) {
 /// Closes the gRPC ports of these nodes to all other nodes and to the clients.
 async fn close_ports(operator: &Operator, numbers: &[u64]) {
     let cluster = operator.cluster().await;
-    let mut all: Vec<Ipv4Addr> = cluster.nodes.keys().map(|number| cluster.address_of(*number)).collect();
+    let mut all: Vec<Ipv4Addr> =
+        cluster.nodes.keys().map(|number| cluster.address_of(*number)).collect();
     all.extend(cluster.client_addresses());
     for (number, node) in cluster.nodes.iter().filter(|(number, _)| numbers.contains(number)) {
         let closed = cluster.address_of(*number);
@@ -284,7 +324,10 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
     Ok(match shape {
         Shape::Halves { .. } => {
             let (few, many) = halves(&order);
-            cut(&few.iter().map(address).collect::<Vec<_>>(), &many.iter().map(address).collect::<Vec<_>>());
+            cut(
+                &few.iter().map(address).collect::<Vec<_>>(),
+                &many.iter().map(address).collect::<Vec<_>>(),
+            );
             format!("{} | {}", named(many), named(few))
         }
         Shape::OneWay { hears } => {
@@ -312,18 +355,24 @@ async fn cut(operator: &Operator, shape: Shape, dice: &mut Dice) -> Result<Strin
     })
 }
 
-/// Fills the disks and restarts the nodes, which may fail to start. The restart is needed because a running node has preallocated
-/// its files and would hardly notice a full disk. On a copy-on-write file system, a running node would notice. Half of the
-/// disk-full faults therefore skip this function, and simulate that case by injecting `ENOSPC`.
+/// Fills the disks and restarts the nodes, which may fail to start. The restart is needed because a
+/// running node has preallocated its files and would hardly notice a full disk. On a copy-on-write
+/// file system, a running node would notice. Half of the disk-full faults therefore skip this
+/// function, and simulate that case by injecting `ENOSPC`.
 async fn fill(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
     operator.each(numbers, |node| node.disk.fill()).await?;
     operator.kill(numbers).await?;
     operator.each(numbers, Node::try_to_start).await
 }
 
-/// Simulates a power cut: pauses the processes, shuts down their disks, and then kills them. Syncs are slowed down
-/// beforehand, because otherwise almost no data would be unsynced at the moment of the cut, and nothing would be lost.
-async fn cut_power(operator: &Operator, numbers: &[u64], dice: &mut Dice) -> Result<String, String> {
+/// Simulates a power cut: pauses the processes, shuts down their disks, and then kills them. Syncs
+/// are slowed down beforehand, because otherwise almost no data would be unsynced at the moment of
+/// the cut, and nothing would be lost.
+async fn cut_power(
+    operator: &Operator,
+    numbers: &[u64],
+    dice: &mut Dice,
+) -> Result<String, String> {
     let ms = dice.between(SLOW_BEFORE_CUT_MS.0, SLOW_BEFORE_CUT_MS.1);
     suffer(operator, numbers, |told| told.sync_delay_ms = ms as i64).await?;
     // Wait for as long as two to four delayed syncs take.
@@ -350,7 +399,11 @@ async fn restart_each(operator: &Operator, numbers: &[u64]) -> Result<(), String
 }
 
 /// Waits until the partition map satisfies `holds`.
-async fn until(operator: &Operator, what: &str, holds: impl Fn(&kontiki_types::PartitionMap) -> bool) -> Result<(), String> {
+async fn until(
+    operator: &Operator,
+    what: &str,
+    holds: impl Fn(&kontiki_types::PartitionMap) -> bool,
+) -> Result<(), String> {
     let began = Instant::now();
     let mut partitions = 0;
     loop {
@@ -369,14 +422,23 @@ async fn until(operator: &Operator, what: &str, holds: impl Fn(&kontiki_types::P
 
 /// Returns the newest active node with this address.
 fn id_at(map: &kontiki_types::PartitionMap, addr: &str) -> Option<NodeId> {
-    map.nodes.iter().filter(|info| info.addr == addr && info.state == NodeState::Active).map(|info| info.id).max()
+    map.nodes
+        .iter()
+        .filter(|info| info.addr == addr && info.state == NodeState::Active)
+        .map(|info| info.id)
+        .max()
 }
 
-/// Returns whether every partition has exactly `replicas` replicas, all of them voters on active nodes.
+/// Returns whether every partition has exactly `replicas` replicas, all of them voters on active
+/// nodes.
 fn is_whole(map: &kontiki_types::PartitionMap, replicas: usize) -> bool {
     let active = |node| map.node(node).is_some_and(|info| info.state == NodeState::Active);
-    let good = |replica: &kontiki_types::Replica| replica.role == kontiki_types::Role::Voter && active(replica.node);
-    map.partitions.iter().all(|partition| partition.replicas.len() == replicas && partition.replicas.iter().all(good))
+    let good = |replica: &kontiki_types::Replica| {
+        replica.role == kontiki_types::Role::Voter && active(replica.node)
+    };
+    map.partitions.iter().all(|partition| {
+        partition.replicas.len() == replicas && partition.replicas.iter().all(good)
+    })
 }
 
 async fn replicas(operator: &Operator) -> Result<usize, String> {
@@ -389,9 +451,10 @@ async fn wipe(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
     operator.kill(numbers).await?;
     let addrs = operator.cluster().await.addrs();
     let wipe = |node: &mut Node| {
-        // Keep the original command line, unless all the peers that it names have left the cluster. The wiped node then needs new
-        // addresses to join through.
-        let others: Vec<String> = addrs.iter().filter(|addr| **addr != node.addr).cloned().collect();
+        // Keep the original command line, unless all the peers that it names have left the cluster.
+        // The wiped node then needs new addresses to join through.
+        let others: Vec<String> =
+            addrs.iter().filter(|addr| **addr != node.addr).cloned().collect();
         if !node.knows(&others) {
             node.join(&others);
         }
@@ -399,7 +462,10 @@ async fn wipe(operator: &Operator, numbers: &[u64]) -> Result<(), String> {
     };
     operator.each(numbers, wipe).await?;
     operator.start(numbers).await?;
-    until(operator, "every partition is whole after a disk was wiped", |map| is_whole(map, replicas)).await
+    until(operator, "every partition is whole after a disk was wiped", |map| {
+        is_whole(map, replicas)
+    })
+    .await
 }
 
 /// Adds a node, and then decommissions one of the old nodes.
@@ -412,9 +478,16 @@ async fn churn(operator: &Operator, dice: &mut Dice) -> Result<String, String> {
     let addr = operator.cluster().await.node(leaves)?.addr.clone();
     let map = operator.client().refresh_map().await.map_err(|error| error.to_string())?;
     let id = id_at(&map, &addr).ok_or_else(|| format!("no node is known at {addr}"))?;
-    operator.client().decommission(id).await.map_err(|error| format!("node {leaves} cannot be decommissioned: {error}"))?;
-    let is_gone = |map: &kontiki_types::PartitionMap| map.node(id).is_none_or(|info| info.state == NodeState::Gone);
-    until(operator, "a decommissioned node is gone", |map| is_gone(map) && is_whole(map, replicas)).await?;
+    operator
+        .client()
+        .decommission(id)
+        .await
+        .map_err(|error| format!("node {leaves} cannot be decommissioned: {error}"))?;
+    let is_gone = |map: &kontiki_types::PartitionMap| {
+        map.node(id).is_none_or(|info| info.state == NodeState::Gone)
+    };
+    until(operator, "a decommissioned node is gone", |map| is_gone(map) && is_whole(map, replicas))
+        .await?;
     operator.each(&[leaves], Node::ask_to_stop).await?;
     operator.ended(&[leaves]).await?;
     operator.cluster().await.forget(leaves);
@@ -430,7 +503,8 @@ async fn storm(operator: &Operator, lasts_ms: u64, dice: &mut Dice) -> String {
         let map = client.map();
         let moves = map.partitions.iter().filter_map(|partition| {
             let replicas = &partition.replicas;
-            (!replicas.is_empty()).then(|| client.transfer_leader(partition.id, dice.pick(replicas).node))
+            (!replicas.is_empty())
+                .then(|| client.transfer_leader(partition.id, dice.pick(replicas).node))
         });
         // A refused transfer is expected: the target may already lead, or be behind.
         let done = futures::future::join_all(moves.collect::<Vec<_>>()).await;

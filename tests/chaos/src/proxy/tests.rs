@@ -7,7 +7,14 @@ use tokio::time::timeout;
 use super::*;
 use crate::links::Rule;
 
-const CUT: Rule = Rule { cut: true, closed_port: None, loss_permille: 0, delay_ms: 0, jitter_ms: 0, rate_bytes: 0 };
+const CUT: Rule = Rule {
+    cut: true,
+    closed_port: None,
+    loss_permille: 0,
+    delay_ms: 0,
+    jitter_ms: 0,
+    rate_bytes: 0,
+};
 /// How long to wait for data that must not arrive.
 const SILENCE: Duration = Duration::from_millis(300);
 /// The time limit for everything else.
@@ -81,7 +88,10 @@ async fn it_carries_and_ends_with_its_ends() {
         write.write_all(&sent).await?;
         write.shutdown().await
     };
-    timeout(WITHIN, async { tokio::try_join!(send, read.read_to_end(&mut received)) }).await.expect("in time").expect("carried");
+    timeout(WITHIN, async { tokio::try_join!(send, read.read_to_end(&mut received)) })
+        .await
+        .expect("in time")
+        .expect("carried");
     assert!(received == sent, "{} bytes of {} came back, or others", received.len(), sent.len());
 
     // Once the server is gone, a new connection is reset rather than left waiting.
@@ -92,7 +102,10 @@ async fn it_carries_and_ends_with_its_ends() {
         }
         let refused = echo(&mut scene.dial(scene.one).await).await.expect_err("nobody listens");
         assert!(
-            matches!(refused.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe),
+            matches!(
+                refused.kind(),
+                ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof | ErrorKind::BrokenPipe
+            ),
             "{refused}"
         );
     })
@@ -117,7 +130,10 @@ async fn a_cut_is_silence_of_one_direction_between_two_and_ends_without_a_reset(
         assert!(is_silent(&mut new).await, "nor is a new connection carried");
         scene.links.mend();
         for stream in [&mut streams[0], &mut new] {
-            timeout(WITHIN, stream.read_exact(&mut [0])).await.expect("in time").expect("it was late, not lost");
+            timeout(WITHIN, stream.read_exact(&mut [0]))
+                .await
+                .expect("in time")
+                .expect("it was late, not lost");
         }
     }
 }
@@ -150,7 +166,10 @@ async fn links_are_late_lossy_and_slow() {
     for _ in 0..5 {
         worst = worst.max(echo(&mut stream).await.expect("late"));
     }
-    assert!(worst >= Duration::from_millis(200), "with half of the packets lost nothing took longer than {worst:?}");
+    assert!(
+        worst >= Duration::from_millis(200),
+        "with half of the packets lost nothing took longer than {worst:?}"
+    );
 
     scene.links.mend();
     scene.links.set(scene.one, scene.node, Rule { rate_bytes: 200_000, ..Rule::default() });
@@ -163,5 +182,9 @@ async fn links_are_late_lossy_and_slow() {
         .await
         .expect("in time")
         .expect("carried");
-    assert!(begun.elapsed() >= Duration::from_millis(450), "100 kB at 200 kB/s took {:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() >= Duration::from_millis(450),
+        "100 kB at 200 kB/s took {:?}",
+        begun.elapsed()
+    );
 }

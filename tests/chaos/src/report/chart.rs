@@ -1,6 +1,7 @@
 //! Time series charts in SVG: lines or bars, with the faults shaded behind them.
 //!
-//! **Invariant:** all charts have the same time scale, so that simultaneous events line up vertically.
+//! **Invariant:** all charts have the same time scale, so that simultaneous events line up
+//! vertically.
 
 use maud::{Markup, html};
 
@@ -14,8 +15,8 @@ const LEFT: f64 = 62.0;
 const RIGHT: f64 = 20.0;
 const TOP: f64 = 24.0;
 const BOTTOM: f64 = 26.0;
-/// The width of a digit in a fault's label, and the space between labels. A label that would touch the previous one is
-/// omitted.
+/// The width of a digit in a fault's label, and the space between labels. A label that would touch
+/// the previous one is omitted.
 const DIGIT: f64 = 6.0;
 const NUMBERS_APART: f64 = 8.0;
 /// The bottom of the logarithmic latency axis.
@@ -36,8 +37,8 @@ impl Time<'_> {
         LEFT + (WIDTH - LEFT - RIGHT) * us as f64 / self.end_us.max(1) as f64
     }
 
-    /// Shades the time span of each fault. Environment faults (links, clocks and leader transfers) are styled differently from
-    /// node faults, so that overlapping faults can be told apart.
+    /// Shades the time span of each fault. Environment faults (links, clocks and leader transfers)
+    /// are styled differently from node faults, so that overlapping faults can be told apart.
     fn shades(&self) -> Markup {
         let height = HEIGHT - TOP - BOTTOM;
         let mut last = f64::MIN;
@@ -52,11 +53,21 @@ impl Time<'_> {
                 @let width = (to - from).max(1.5);
                 @let class = if window.is_around { "around" } else { "fault" };
                 rect class=(class) x=(px(from)) y=(px(TOP)) width=(px(width)) height=(px(height)) {
-                    title { "#" (at + 1) " " (window.name) " (" (window.detail) "), " (format!("{:.1} s to {:.1} s", window.from_us as f64 / 1e6, window.to_us as f64 / 1e6)) }
+                    title {
+                        "#" (at + 1) " " (window.name) " (" (window.detail) "), " (format!(
+                            "{:.1} s to {:.1} s",
+                            window.from_us as f64 / 1e6,
+                            window.to_us as f64 / 1e6
+                        ))
+                    }
                 }
-                @if numbered(from + width / 2.0, at + 1) { text class="number" x=(px(from + width / 2.0)) y=(px(TOP - 5.0)) { (at + 1) } }
+                @if numbered(from + width / 2.0, at + 1) {
+                    text class="number" x=(px(from + width / 2.0)) y=(px(TOP - 5.0)) { (at + 1) }
+                }
             }
-            line class="healed" x1=(px(self.x(self.healed_us))) x2=(px(self.x(self.healed_us))) y1=(px(TOP)) y2=(px(HEIGHT - BOTTOM)) {
+            line class="healed" x1=(px(self.x(self.healed_us))) x2=(px(self.x(self.healed_us)))
+                y1=(px(TOP)) y2=(px(HEIGHT - BOTTOM))
+            {
                 title { "everything was repaired" }
             }
         }
@@ -64,20 +75,28 @@ impl Time<'_> {
 
     fn axis(&self) -> Markup {
         let step = nice(self.end_us as f64 / 1e6 / 12.0).max(1.0);
-        let ticks = (0..).map(|at| f64::from(at) * step).take_while(|second| *second * 1e6 <= self.end_us as f64);
+        let ticks = (0..)
+            .map(|at| f64::from(at) * step)
+            .take_while(|second| *second * 1e6 <= self.end_us as f64);
         html! {
             @for second in ticks {
-                text class="tick" x=(px(self.x((second * 1e6) as u64))) y=(px(HEIGHT - 8.0)) { (second) " s" }
+                text class="tick" x=(px(self.x((second * 1e6) as u64))) y=(px(HEIGHT - 8.0)) {
+                    (second) " s"
+                }
             }
         }
     }
 
     fn frame(&self, name: &str, levels: &[(f64, String)], inside: &Markup) -> Markup {
         html! {
-            svg class="chart" viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) role="img" aria-label=(name) {
+            svg class="chart" viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) role="img"
+                aria-label=(name)
+            {
                 (self.shades())
                 @for (y, label) in levels {
-                    line class="grid" x1=(px(LEFT)) x2=(px(WIDTH - RIGHT)) y1=(px(*y)) y2=(px(*y)) {}
+                    line class="grid" x1=(px(LEFT)) x2=(
+                        px(WIDTH - RIGHT)
+                    ) y1=(px(*y)) y2=(px(*y)) {}
                     text class="level" x=(px(LEFT - 6.0)) y=(px(*y + 3.5)) { (label) }
                 }
                 (inside)
@@ -94,30 +113,40 @@ fn px(number: f64) -> String {
 /// Rounds up to 1, 2 or 5 times a power of ten.
 fn nice(least: f64) -> f64 {
     let power = 10_f64.powf(least.max(1e-9).log10().floor());
-    [1.0, 2.0, 5.0, 10.0].into_iter().map(|factor| factor * power).find(|step| *step >= least * 0.999).unwrap_or(10.0 * power)
+    [1.0, 2.0, 5.0, 10.0]
+        .into_iter()
+        .map(|factor| factor * power)
+        .find(|step| *step >= least * 0.999)
+        .unwrap_or(10.0 * power)
 }
 
 /// Draws calls per second as stacked bars: answered, failed and unknown.
 pub(super) fn throughput(time: &Time<'_>, series: &Series) -> Markup {
     let per_second = 1e6 / series.length_us as f64;
-    let total = |bucket: &Bucket| (bucket.answered + bucket.failed + bucket.unknown) as f64 * per_second;
+    let total =
+        |bucket: &Bucket| (bucket.answered + bucket.failed + bucket.unknown) as f64 * per_second;
     let most = series.buckets.iter().map(total).fold(1.0, f64::max);
     let step = nice(most / 4.0);
     let top = (most / step).ceil() * step;
     let y = |rate: f64| HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * rate / top;
-    let levels: Vec<(f64, String)> =
-        (0..).map(|at| f64::from(at) * step).take_while(|rate| *rate <= top).map(|rate| (y(rate), format!("{rate}/s"))).collect();
+    let levels: Vec<(f64, String)> = (0..)
+        .map(|at| f64::from(at) * step)
+        .take_while(|rate| *rate <= top)
+        .map(|rate| (y(rate), format!("{rate}/s")))
+        .collect();
 
     let bars = series.buckets.iter().enumerate().map(|(at, bucket)| {
         let from = time.x(at as u64 * series.length_us);
         let width = (time.x(((at as u64 + 1) * series.length_us).min(time.end_us)) - from).max(0.5);
         let mut base = 0.0;
-        let parts = [("answered", bucket.answered), ("failed", bucket.failed), ("unknown", bucket.unknown)];
+        let parts =
+            [("answered", bucket.answered), ("failed", bucket.failed), ("unknown", bucket.unknown)];
         html! {
             @for (class, count) in parts {
                 @if count > 0 {
                     @let (low, high) = (y(base), y({ base += count as f64 * per_second; base }));
-                    rect class=(class) x=(px(from)) y=(px(high)) width=(px(width)) height=(px(low - high)) {}
+                    rect class=(class) x=(px(from)) y=(px(high)) width=(px(width))
+                        height=(px(low - high)) {}
                 }
             }
         }
@@ -127,7 +156,9 @@ pub(super) fn throughput(time: &Time<'_>, series: &Series) -> Markup {
 
 /// Draws the median, 99th percentile and maximum latency on a logarithmic scale.
 pub(super) fn latency(time: &Time<'_>, series: &Series, of: fn(&Bucket) -> &[u64]) -> Markup {
-    let worst = series.buckets.iter().filter_map(|bucket| of(bucket).last().copied()).max().unwrap_or(1) as f64;
+    let worst =
+        series.buckets.iter().filter_map(|bucket| of(bucket).last().copied()).max().unwrap_or(1)
+            as f64;
     let decades = (worst / LATENCY_MIN_US).log10().ceil().max(1.0);
     let y = |us: f64| {
         let part = (us.max(LATENCY_MIN_US) / LATENCY_MIN_US).log10() / decades;
@@ -136,7 +167,9 @@ pub(super) fn latency(time: &Time<'_>, series: &Series, of: fn(&Bucket) -> &[u64
 
     let names = ["0.1 ms", "1 ms", "10 ms", "100 ms", "1 s", "10 s", "100 s"];
     let levels: Vec<(f64, String)> = (0..=decades as usize)
-        .filter_map(|at| Some((y(LATENCY_MIN_US * 10_f64.powi(at as i32)), (*names.get(at)?).to_owned())))
+        .filter_map(|at| {
+            Some((y(LATENCY_MIN_US * 10_f64.powi(at as i32)), (*names.get(at)?).to_owned()))
+        })
         .collect();
 
     let line = |permille: usize| {
@@ -149,7 +182,12 @@ pub(super) fn latency(time: &Time<'_>, series: &Series, of: fn(&Bucket) -> &[u64
                 continue;
             };
             let x = time.x((at as u64 * series.length_us + series.length_us / 2).min(time.end_us));
-            path.push_str(&format!("{}{:.1} {:.1}", if drawn { " L" } else { " M" }, x, y(us as f64)));
+            path.push_str(&format!(
+                "{}{:.1} {:.1}",
+                if drawn { " L" } else { " M" },
+                x,
+                y(us as f64)
+            ));
             drawn = true;
         }
         path
@@ -168,14 +206,19 @@ mod tests {
 
     #[test]
     fn steps_are_nice() {
-        assert_eq!([nice(0.9), nice(1.0), nice(1.2), nice(3.0), nice(70.0)], [1.0, 1.0, 2.0, 5.0, 100.0]);
+        assert_eq!(
+            [nice(0.9), nice(1.0), nice(1.2), nice(3.0), nice(70.0)],
+            [1.0, 1.0, 2.0, 5.0, 100.0]
+        );
     }
 
     #[test]
     fn numbers_of_faults_do_not_touch() {
-        let window = |at: u64| Window { from_us: 1000 * at, to_us: 1000 * at + 1, ..Window::default() };
+        let window =
+            |at: u64| Window { from_us: 1000 * at, to_us: 1000 * at + 1, ..Window::default() };
         let windows: Vec<Window> = (0..500).map(window).collect();
-        let drawn = Time { end_us: 500_000, windows: &windows, healed_us: 500_000 }.shades().into_string();
+        let drawn =
+            Time { end_us: 500_000, windows: &windows, healed_us: 500_000 }.shades().into_string();
         let numbers = drawn.split("class=\"number\" x=\"").skip(1).map(|rest| {
             let (x, rest) = rest.split_once('"').expect("a place");
             let number = rest.split(['>', '<']).nth(1).expect("a number");
@@ -183,16 +226,26 @@ mod tests {
         });
         let numbers: Vec<_> = numbers.collect();
         assert!(numbers.len() > 30, "{numbers:?}");
-        assert!(numbers.windows(2).all(|pair| pair[1].0 - pair[0].0 > pair[0].1 + pair[1].1), "{numbers:?}");
+        assert!(
+            numbers.windows(2).all(|pair| pair[1].0 - pair[0].0 > pair[0].1 + pair[1].1),
+            "{numbers:?}"
+        );
     }
 
     #[test]
     fn a_line_breaks_where_nobody_was_answered() {
         let bucket = |us: &[u64]| Bucket { writes_us: us.to_vec(), ..Bucket::default() };
-        let series = Series { length_us: 100, buckets: vec![bucket(&[200]), bucket(&[]), bucket(&[300]), bucket(&[400])] };
+        let series = Series {
+            length_us: 100,
+            buckets: vec![bucket(&[200]), bucket(&[]), bucket(&[300]), bucket(&[400])],
+        };
         let time = Time { end_us: 400, windows: &[], healed_us: 400 };
         let drawn = latency(&time, &series, |bucket| &bucket.writes_us).into_string();
-        let path = drawn.split("class=\"p50\" d=\"").nth(1).and_then(|rest| rest.split('"').next()).expect("a path");
+        let path = drawn
+            .split("class=\"p50\" d=\"")
+            .nth(1)
+            .and_then(|rest| rest.split('"').next())
+            .expect("a path");
         assert_eq!((path.matches('M').count(), path.matches('L').count()), (2, 1), "{path}");
     }
 }

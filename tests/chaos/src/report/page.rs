@@ -62,7 +62,11 @@ fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
         (counts.doubled_writes.to_string(), "writes applied twice", counts.doubled_writes > 0),
         (counts.stale_reads.to_string(), "stale reads", counts.stale_reads > 0),
         (grouped(counts.calls), "calls", false),
-        (grouped((counts.calls as f64 / minutes.max(1e-9)) as u64), "calls judged per minute", false),
+        (
+            grouped((counts.calls as f64 / minutes.max(1e-9)) as u64),
+            "calls judged per minute",
+            false,
+        ),
         (outcome.windows.len().to_string(), "faults", false),
     ];
 
@@ -72,15 +76,26 @@ fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
             p { (sentence) }
         }
         p class="order" {
-            "Seed " b { (outcome.order.seed) } ", " (outcome.order.nodes) " nodes, " (outcome.order.load.partitions) " partitions at the start, "
-            (outcome.order.load.callers) " callers for " (format!("{:.0} s", outcome.stopped_us as f64 / 1e6)) ". " (outcome.faults_in_words())
+            "Seed " b { (outcome.order.seed) }
+            ", " (outcome.order.nodes) " nodes, " (
+                outcome.order.load.partitions
+            ) " partitions at the start, "
+            (outcome.order.load.callers) " callers for " (
+                format!("{:.0} s", outcome.stopped_us as f64 / 1e6)
+            ) ". " (outcome.faults_in_words())
         }
         ul class="figures" {
-            @for (number, what, is_bad) in &figures { li class=(if *is_bad { "bad" } else { "" }) { b { (number) } " " (what) } }
+            @for (number, what, is_bad) in &figures {
+                li class=(if *is_bad { "bad" } else { "" }) { b { (number) } " " (what) }
+            }
         }
         p class="small" {
-            (grouped(counts.ok)) " calls acknowledged (" (grouped(counts.acknowledged_writes)) " of them writes), " (grouped(counts.refused))
-            " conditions that did not hold, " (grouped(counts.failed)) " calls certainly without effect, " (grouped(counts.unknown))
+            (grouped(counts.ok)) " calls acknowledged (" (
+                grouped(counts.acknowledged_writes)
+            ) " of them writes), " (grouped(counts.refused))
+            " conditions that did not hold, " (
+                grouped(counts.failed)
+            ) " calls certainly without effect, " (grouped(counts.unknown))
             " of which nobody knows whether they took effect."
         }
     }
@@ -100,13 +115,20 @@ fn grouped(number: u64) -> String {
 }
 
 fn anomalies(judgement: &Judgement) -> Markup {
-    let failed: Vec<&Check> = judgement.checks.iter().filter(|check| check.verdict != Verdict::Pass).collect();
+    let failed: Vec<&Check> =
+        judgement.checks.iter().filter(|check| check.verdict != Verdict::Pass).collect();
     html! {
         @if !failed.is_empty() {
-            h2 { @if judgement.verdict() == Verdict::Fail { "What is wrong" } @else { "What is undecided" } }
+            h2 {
+                @if judgement.verdict() == Verdict::Fail { "What is wrong" } @else {
+                    "What is undecided"
+                }
+            }
             @for check in failed {
                 section class="anomaly" {
-                    h3 { (check.promise) ": " span class=(class(check.verdict)) { (check.verdict) } }
+                    h3 {
+                        (check.promise) ": " span class=(class(check.verdict)) { (check.verdict) }
+                    }
                     @for finding in &check.findings { (anomaly(finding)) }
                     @if check.more > 0 { p { "And " (check.more) " more." } }
                 }
@@ -123,8 +145,12 @@ fn anomaly(finding: &Finding) -> Markup {
             @if let Some(drawing) = &drawing {
                 div class="scroll" { (drawing) }
                 p class="legend calls" {
-                    span class="key write" {} "a write that was acknowledged " span class="key read" {} "what a read returned "
-                    span class="key refused" {} "a condition that did not hold " span class="key open" {} "nobody knows: it may take effect at any time"
+                    span class="key write" {}
+                    "a write that was acknowledged " span class="key read" {}
+                    "what a read returned "
+                    span class="key refused" {}
+                    "a condition that did not hold " span class="key open" {}
+                    "nobody knows: it may take effect at any time"
                 }
             }
             p class="small" {
@@ -134,7 +160,10 @@ fn anomaly(finding: &Finding) -> Markup {
                     returns what was written last: that is what is wrong."
                 }
             }
-            details { summary { @if drawing.is_some() { "the same as text" } @else { "all of it" } } pre { (finding.lanes) } }
+            details {
+                summary { @if drawing.is_some() { "the same as text" } @else { "all of it" } }
+                pre { (finding.lanes) }
+            }
         }
     }
 }
@@ -146,7 +175,11 @@ fn checks(judgement: &Judgement) -> Markup {
             thead { tr { th { "promise" } th { "verdict" } th { "judged" } } }
             tbody {
                 @for check in &judgement.checks {
-                    tr { td { (check.promise) } td { span class=(class(check.verdict)) { (check.verdict) } } td { (check.judged) } }
+                    tr {
+                        td { (check.promise) }
+                        td { span class=(class(check.verdict)) { (check.verdict) } }
+                        td { (check.judged) }
+                    }
                 }
             }
         }
@@ -154,18 +187,34 @@ fn checks(judgement: &Judgement) -> Markup {
 }
 
 fn charts(outcome: &Outcome, history: &[Operation]) -> Markup {
-    let time = Time { end_us: outcome.stopped_us, windows: &outcome.windows, healed_us: outcome.healed_us };
+    let time = Time {
+        end_us: outcome.stopped_us,
+        windows: &outcome.windows,
+        healed_us: outcome.healed_us,
+    };
     let series = Series::of(history, outcome.stopped_us);
     let legend = html! {
-        span class="key p50" {} "median " span class="key p99" {} "99 of 100 " span class="key worst" {} "worst "
-        span class="key fault" {} "fault of nodes " span class="key around" {} "fault around them (network, clocks, leaderships) "
+        span class="key p50" {}
+        "median " span class="key p99" {} "99 of 100 " span class="key worst" {} "worst "
+        span class="key fault" {}
+        "fault of nodes " span class="key around" {}
+        "fault around them (network, clocks, leaderships) "
     };
     html! {
         h2 { "Over time" }
-        p class="small" { "Each point is " (duration(series.length_us)) ". Numbers above are those of the faults in the list below; the dashed line is where everything was repaired." }
+        p class="small" {
+            "Each point is " (
+                duration(series.length_us)
+            ) ". Numbers above are those of the faults in the list below; the dashed line is where \
+               everything was repaired."
+        }
         h3 { "Calls per second" }
         (throughput(&time, &series))
-        p class="legend" { span class="key answered" {} "answered " span class="key failed" {} "without effect " span class="key unknown" {} "nobody knows " }
+        p class="legend" {
+            span class="key answered" {}
+            "answered " span class="key failed" {}
+            "without effect " span class="key unknown" {} "nobody knows "
+        }
         h3 { "Latency of writes" }
         (latency(&time, &series, |bucket| &bucket.writes_us))
         p class="legend" { (legend) }
@@ -190,12 +239,21 @@ fn availability(outcome: &Outcome, gaps: &[Gap]) -> Markup {
         }
         table class="numbers" {
             thead {
-                tr { th { "fault" } th { "times" } th { "gap, median" } th { "gap, worst" } th { "recovery, median" } th { "recovery, worst" } th { "after, median" } th { "after, worst" } }
+                tr {
+                    th { "fault" }
+                    th { "times" }
+                    th { "gap, median" }
+                    th { "gap, worst" }
+                    th { "recovery, median" }
+                    th { "recovery, worst" } th { "after, median" } th { "after, worst" }
+                }
             }
             tbody {
                 @for row in summaries(&outcome.windows, gaps) {
                     tr {
-                        td { (row.name) } td { (row.count) } td { (duration(row.gap_us.0)) } td { (duration(row.gap_us.1)) }
+                        td { (row.name) }
+                        td { (row.count) }
+                        td { (duration(row.gap_us.0)) } td { (duration(row.gap_us.1)) }
                         td { (or_never(row.recovery_us.0)) } td { (or_never(row.recovery_us.1)) }
                         td { (duration(row.after_us.0)) } td { (duration(row.after_us.1)) }
                     }
@@ -205,12 +263,22 @@ fn availability(outcome: &Outcome, gaps: &[Gap]) -> Markup {
         details {
             summary { "each of the " (outcome.windows.len()) " faults" }
             table class="numbers" {
-                thead { tr { th { "#" } th { "fault" } th { "on" } th { "begin" } th { "took" } th { "gap" } th { "recovery" } } }
+                thead {
+                    tr {
+                        th { "#" }
+                        th { "fault" }
+                        th { "on" } th { "begin" } th { "took" } th { "gap" } th { "recovery" }
+                    }
+                }
                 tbody {
                     @for (at, (window, gap)) in outcome.windows.iter().zip(gaps).enumerate() {
                         tr {
-                            td { (at + 1) } td { (window.name) } td { (window.detail) } td { (format!("{:.1} s", window.from_us as f64 / 1e6)) }
-                            td { (duration(window.to_us - window.from_us)) } td { (duration(gap.longest_us)) } td { (or_never(gap.recovery_us)) }
+                            td { (at + 1) }
+                            td { (window.name) }
+                            td { (window.detail) }
+                            td { (format!("{:.1} s", window.from_us as f64 / 1e6)) }
+                            td { (duration(window.to_us - window.from_us)) }
+                            td { (duration(gap.longest_us)) } td { (or_never(gap.recovery_us)) }
                         }
                     }
                 }
@@ -222,23 +290,31 @@ fn availability(outcome: &Outcome, gaps: &[Gap]) -> Markup {
 fn again(outcome: &Outcome) -> Markup {
     html! {
         h2 { "Again" }
-        p class="small" { "The same faults at the same times on the same roles, and the same calls. What becomes of them is the kernel's and the machine's: a run is repeated, not replayed." }
+        p class="small" {
+            "The same faults at the same times on the same roles, and the same calls. What becomes \
+             of them is the kernel's and the machine's: a run is repeated, not replayed."
+        }
         pre { (command(outcome)) }
-        p class="small" { "The record of this run, judged again, and this page rewritten (in the folder that holds it):" }
+        p class="small" {
+            "The record of this run, judged again, and this page rewritten (in the folder that \
+             holds it):"
+        }
         pre { (harness()) " judge ." }
     }
 }
 
 /// Returns the path by which a shell can run this program.
 fn harness() -> String {
-    std::env::current_exe().map_or_else(|_| "kontiki-chaos".to_owned(), |path| path.display().to_string())
+    std::env::current_exe()
+        .map_or_else(|_| "kontiki-chaos".to_owned(), |path| path.display().to_string())
 }
 
 /// Returns the command that repeats this run.
 fn command(outcome: &Outcome) -> String {
     let order = &outcome.order;
     let load = &order.load;
-    let names = |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(",") };
+    let names =
+        |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(",") };
     let nemeses = names(order.nemeses.iter().map(|kind| kind.name()).collect());
     let workloads = names(load.kinds.iter().map(|kind| kind.name()).collect());
     let seed = order.seed;
@@ -253,12 +329,14 @@ fn command(outcome: &Outcome) -> String {
     let keys = load.keys;
     let no_room = if outcome.means.wire { "" } else { " --no-room" };
 
-    let what = order.measure.map_or(format!("run --time {time}s --nemesis {nemeses}"), |times| format!("gaps --times {times}"));
+    let what = order.measure.map_or(format!("run --time {time}s --nemesis {nemeses}"), |times| {
+        format!("gaps --times {times}")
+    });
     let program = order.program.display();
     format!(
-        "{} {what} --seed {seed} \\\n    --program {program} \\\n    --workload {workloads} \\\n    \
-         --nodes {nodes} --partitions {partitions} \
-         --callers {callers} --client-machines {machines} --rate {rate} --keys {keys} --disk-mib {disk}{no_room}",
+        "{} {what} --seed {seed} \\\n    --program {program} \\\n    --workload {workloads} \
+         \\\n    --nodes {nodes} --partitions {partitions} --callers {callers} --client-machines \
+         {machines} --rate {rate} --keys {keys} --disk-mib {disk}{no_room}",
         harness()
     )
 }
@@ -270,18 +348,34 @@ fn around(outcome: &Outcome) -> Markup {
         ul {
             li { "Nodes: real processes of " code { (outcome.order.program.display()) } "." }
             li {
-                @if means.wire { "Network: each node in a network namespace of its own; packets pass through the harness, which cuts, delays, loses." }
-                @else { "Network: loopback; every connection passes through a proxy of the harness, which cuts, delays, slows; what a packet loses is time." }
+                @if means.wire {
+                    "Network: each node in a network namespace of its own; packets pass through \
+                     the harness, which cuts, delays, loses."
+                }
+                @else {
+                    "Network: loopback; every connection passes through a proxy of the harness, \
+                     which cuts, delays, slows; what a packet loses is time."
+                }
             }
             li {
-                @if means.disks { "Disks: an ext4 file system of " (outcome.order.disk_mib) " MiB for each node, in a file. A power cut shuts it down at once: what was not synced is lost." }
+                @if means.disks {
+                    "Disks: an ext4 file system of " (
+                        outcome.order.disk_mib
+                    ) " MiB for each node, in a file. A power cut shuts it down at once: what was \
+                       not synced is lost."
+                }
                 @else { "Disks: folders of this machine's disk." }
             }
-            li { "Clocks, slow disks and I/O errors: a library that is preloaded into each server." }
+            li {
+                "Clocks, slow disks and I/O errors: a library that is preloaded into each server."
+            }
             @for why in &means.missing { li { "Not possible on this machine: " (why) } }
             @for note in &outcome.notes { li { (note) } }
         }
-        p class="small" { "Beside this file: history.jsonl (the calls), history.edn (without the reads that may be stale), run.json (the order and the faults), logs/ (what the nodes said)." }
+        p class="small" {
+            "Beside this file: history.jsonl (the calls), history.edn (without the reads that may \
+             be stale), run.json (the order and the faults), logs/ (what the nodes said)."
+        }
     }
 }
 
@@ -291,6 +385,9 @@ mod tests {
 
     #[test]
     fn numbers_are_grouped() {
-        assert_eq!([grouped(7), grouped(1234), grouped(1_234_567)], ["7", "1\u{202f}234", "1\u{202f}234\u{202f}567"]);
+        assert_eq!(
+            [grouped(7), grouped(1234), grouped(1_234_567)],
+            ["7", "1\u{202f}234", "1\u{202f}234\u{202f}567"]
+        );
     }
 }

@@ -1,11 +1,13 @@
-//! Throughput and latency over time. Calls are grouped by their end time into buckets of equal length.
+//! Throughput and latency over time. Calls are grouped by their end time into buckets of equal
+//! length.
 
 use kontiki_checker::history::{Operation, Outcome};
 
 /// The maximum number of buckets. More would be too narrow to see.
 const BUCKETS_MAX: u64 = 260;
 /// The possible bucket lengths.
-const LENGTHS_US: [u64; 8] = [100_000, 250_000, 500_000, 1_000_000, 2_000_000, 5_000_000, 10_000_000, 30_000_000];
+const LENGTHS_US: [u64; 8] =
+    [100_000, 250_000, 500_000, 1_000_000, 2_000_000, 5_000_000, 10_000_000, 30_000_000];
 
 /// The calls that ended in one interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +50,11 @@ impl Series {
             }
             if operation.is_ok() {
                 let took = end - operation.start_us;
-                if operation.call.changes() { bucket.writes_us.push(took) } else { bucket.reads_us.push(took) }
+                if operation.call.changes() {
+                    bucket.writes_us.push(took)
+                } else {
+                    bucket.reads_us.push(took)
+                }
             }
         }
         for bucket in &mut buckets {
@@ -59,7 +65,8 @@ impl Series {
     }
 }
 
-/// Returns the latency at the quantile `permille / 1000` of a sorted slice, or `None` if it is empty.
+/// Returns the latency at the quantile `permille / 1000` of a sorted slice, or `None` if it is
+/// empty.
 pub(super) fn quantile(rising: &[u64], permille: usize) -> Option<u64> {
     let at = (rising.len() * permille).div_ceil(1000).saturating_sub(1);
     rising.get(at).copied()
@@ -74,7 +81,10 @@ mod tests {
     #[test]
     fn quantiles_are_values_that_were_seen() {
         let hundred: Vec<u64> = (1..=100).collect();
-        assert_eq!([quantile(&hundred, 500), quantile(&hundred, 990), quantile(&hundred, 1000)], [Some(50), Some(99), Some(100)]);
+        assert_eq!(
+            [quantile(&hundred, 500), quantile(&hundred, 990), quantile(&hundred, 1000)],
+            [Some(50), Some(99), Some(100)]
+        );
         assert_eq!(quantile(&[], 500), None);
         assert_eq!(quantile(&[7], 0), Some(7));
     }

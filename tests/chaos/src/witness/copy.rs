@@ -1,15 +1,17 @@
-//! A watcher's copy of all keys, with every version that the watch delivered. It detects violations of the watch
-//! guarantees.
+//! A watcher's copy of all keys, with every version that the watch delivered. It detects violations
+//! of the watch guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_types::watch::{Event, Mark};
 use kontiki_types::{Bytes, Row, Version, key};
 
-/// The copy that a watcher builds from its events. The checking methods return the violations that they find.
+/// The copy that a watcher builds from its events. The checking methods return the violations that
+/// they find.
 #[derive(Debug, Default)]
 pub(super) struct Mirror {
-    /// Whether the watch delivers events in version order across keys, and whether its events include the previous row.
+    /// Whether the watch delivers events in version order across keys, and whether its events
+    /// include the previous row.
     in_order: bool,
     with_previous: bool,
     rows: BTreeMap<Bytes, BTreeMap<Version, Option<Bytes>>>,
@@ -27,7 +29,8 @@ impl Mirror {
         self.mark.as_ref()
     }
 
-    /// Returns the version of the initial snapshot, and the version up to which the copy is complete.
+    /// Returns the version of the initial snapshot, and the version up to which the copy is
+    /// complete.
     pub(super) fn span(&self) -> Option<(Version, Version)> {
         self.base.zip(self.mark.as_ref().map(Mark::version))
     }
@@ -40,24 +43,34 @@ impl Mirror {
         let mut wrongs = Vec::new();
         let before = self.mark.take().filter(|_| self.base.is_some());
         if let Some(before) = before.as_ref().filter(|before| mark.version() < before.version()) {
-            wrongs.push(format!("the mark goes back from {} to {}", before.version(), mark.version()));
+            wrongs.push(format!(
+                "the mark goes back from {} to {}",
+                before.version(),
+                mark.version()
+            ));
         }
         if self.in_order && before.is_some() && !events.is_sorted_by_key(|event| event.version) {
             wrongs.push(format!("the versions up to {} do not rise", mark.version()));
         }
         for event in events {
             let why = self.contradiction(&event, before.as_ref(), &mark);
-            wrongs.extend(why.map(|why| format!("`{}` at version {} {why}", key::display(&event.key), event.version)));
+            wrongs.extend(why.map(|why| {
+                format!("`{}` at version {} {why}", key::display(&event.key), event.version)
+            }));
             // Copy the bytes, because an event shares its buffer with the whole update.
             let value = event.value.as_deref().map(Bytes::copy_from_slice);
-            self.rows.entry(Bytes::copy_from_slice(&event.key)).or_default().insert(event.version, value);
+            self.rows
+                .entry(Bytes::copy_from_slice(&event.key))
+                .or_default()
+                .insert(event.version, value);
         }
         self.base = self.base.or(Some(mark.version()).filter(|version| *version > Version::ZERO));
         self.mark = Some(mark);
         wrongs
     }
 
-    /// Checks one event. `before` is the previous resume token, or `None` during the initial snapshot.
+    /// Checks one event. `before` is the previous resume token, or `None` during the initial
+    /// snapshot.
     fn contradiction(&self, event: &Event, before: Option<&Mark>, mark: &Mark) -> Option<String> {
         let last = self.rows.get(&event.key).and_then(BTreeMap::last_key_value);
         if let Some((last, _)) = last.filter(|(last, _)| **last >= event.version) {
@@ -72,33 +85,52 @@ impl Mirror {
             return Some(format!("lies above its own mark {}", mark.version_of(&event.key)));
         }
         let told = last.and_then(|(version, value)| Some((*version, value.as_ref()?)));
-        (self.with_previous && previous != told)
-            .then(|| format!("follows {}, but {} was told last: a gap", shown(previous), shown(told)))
+        (self.with_previous && previous != told).then(|| {
+            format!("follows {}, but {} was told last: a gap", shown(previous), shown(told))
+        })
     }
 
     /// Compares the copy with a scan of all keys at a version within `span`.
     pub(super) fn compare(&self, scanned: &[Row], at: Version) -> Vec<String> {
-        let scanned: BTreeMap<_, _> = scanned.iter().map(|row| (&row.key, (row.version, &row.value))).collect();
+        let scanned: BTreeMap<_, _> =
+            scanned.iter().map(|row| (&row.key, (row.version, &row.value))).collect();
         let differs = |key: &Bytes| {
             let newest = self.rows.get(key).and_then(|versions| versions.range(..=at).next_back());
             let copied = newest.and_then(|(version, value)| Some((*version, value.as_ref()?)));
             let scanned = scanned.get(key).copied();
-            let says =
-                || format!("`{}` is {} in the copy, and {} in a scan at {at}", key::display(key), shown(copied), shown(scanned));
+            let says = || {
+                format!(
+                    "`{}` is {} in the copy, and {} in a scan at {at}",
+                    key::display(key),
+                    shown(copied),
+                    shown(scanned)
+                )
+            };
             (copied != scanned).then(says)
         };
-        self.rows.keys().chain(scanned.keys().copied()).collect::<BTreeSet<_>>().into_iter().filter_map(differs).collect()
+        self.rows
+            .keys()
+            .chain(scanned.keys().copied())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .filter_map(differs)
+            .collect()
     }
 
-    /// Returns a violation if the copy lacks an acknowledged put. The caller must pass a version within `span`.
+    /// Returns a violation if the copy lacks an acknowledged put. The caller must pass a version
+    /// within `span`.
     pub(super) fn lacks(&self, key: &str, version: Version) -> Option<String> {
-        let is_told = self.rows.get(key.as_bytes()).is_some_and(|versions| versions.contains_key(&version));
+        let is_told =
+            self.rows.get(key.as_bytes()).is_some_and(|versions| versions.contains_key(&version));
         (!is_told).then(|| format!("the put of `{key}` at version {version} was never told: a gap"))
     }
 }
 
 fn shown(row: Option<(Version, &Bytes)>) -> String {
-    row.map_or_else(|| "no row".to_owned(), |(version, value)| format!("`{}`@{version}", key::display(value)))
+    row.map_or_else(
+        || "no row".to_owned(),
+        |(version, value)| format!("`{}`@{version}", key::display(value)),
+    )
 }
 
 #[cfg(test)]
@@ -113,11 +145,19 @@ mod tests {
     }
 
     fn take(copy: &mut Mirror, puts: &[(&'static str, u64)], mark: u64) -> String {
-        let events = puts.iter().map(|(key, version)| Event::new((*key).into(), Some("v".into()), Version(*version)));
-        copy.take(events.collect(), Mark::new(ClusterId([0; 16]), Frontier::even(Version(mark)), None), false).join("; ")
+        let events = puts
+            .iter()
+            .map(|(key, version)| Event::new((*key).into(), Some("v".into()), Version(*version)));
+        copy.take(
+            events.collect(),
+            Mark::new(ClusterId([0; 16]), Frontier::even(Version(mark)), None),
+            false,
+        )
+        .join("; ")
     }
 
-    /// Returns a copy whose initial snapshot holds key `a` at version 3, with a resume token at version 5.
+    /// Returns a copy whose initial snapshot holds key `a` at version 3, with a resume token at
+    /// version 5.
     fn begun(in_order: bool, with_previous: bool) -> Mirror {
         let mut copy = Mirror::new(in_order, with_previous);
         assert_eq!(take(&mut copy, &[("a", 3)], 5), "");

@@ -1,5 +1,5 @@
-//! Clients of the etcd API. Each connects to a random node, and switches nodes after an error or at random. Two clients
-//! increment a counter by compare-and-swap, and the third watches it.
+//! Clients of the etcd API. Each connects to a random node, and switches nodes after an error or at
+//! random. Two clients increment a counter by compare-and-swap, and the third watches it.
 //!
 //! Each put adds one, so the counter's value must always equal the etcd `version` of its key.
 
@@ -24,7 +24,8 @@ use super::{AFTER_ERROR, Case};
 use crate::dice::Dice;
 use crate::operator::Operator;
 
-pub(super) const PROMISE: &str = "Clients of etcd lose no update, read the newest, and get each event once";
+pub(super) const PROMISE: &str =
+    "Clients of etcd lose no update, read the newest, and get each event once";
 pub(super) const COUNTED: &[&str] = &[SWAPS, READS, EVENTS];
 const SWAPS: &str = "swaps through etcd's API";
 const READS: &str = "reads of its counter";
@@ -87,19 +88,32 @@ impl Caller {
     /// Records a violation if no fault explains the error.
     fn failed(&self, what: &str, status: &Status) {
         let is_of_transport = std::error::Error::source(status).is_some();
-        if !is_of_transport && !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded) {
+        if !is_of_transport
+            && !matches!(
+                status.code(),
+                Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded
+            )
+        {
             self.case.wrong(format!("{what} fails in a way that no fault explains: {status}"));
         }
     }
 
-    async fn unary<Q, A>(&self, grpc: &mut Grpc<Channel>, method: &'static str, request: Q) -> Option<A>
+    async fn unary<Q, A>(
+        &self,
+        grpc: &mut Grpc<Channel>,
+        method: &'static str,
+        request: Q,
+    ) -> Option<A>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
         let called = async {
             grpc.ready().await.ok()?;
-            Some(grpc.unary(Request::new(request), method.parse().ok()?, ProstCodec::default()).await)
+            Some(
+                grpc.unary(Request::new(request), method.parse().ok()?, ProstCodec::default())
+                    .await,
+            )
         };
         let answer = timeout(PATIENCE, called).await.ok()??;
         Some(answer.inspect_err(|status| self.failed(method, status)).ok()?.into_inner())
@@ -113,20 +127,26 @@ impl Caller {
         pair.version
     }
 
-    /// Keeps incrementing the counter until a compare-and-swap succeeds after the faults are healed.
+    /// Keeps incrementing the counter until a compare-and-swap succeeds after the faults are
+    /// healed.
     async fn count(&mut self, mut grpc: Grpc<Channel>) -> Option<()> {
         while !self.dice.chance(1, 50) {
             let is_last = self.case.stops();
             let least = self.newest();
             let range = pb::RangeRequest { key: KEY, ..Default::default() };
-            let read: pb::RangeResponse = self.unary(&mut grpc, "/etcdserverpb.KV/Range", range).await?;
-            let (value, modified) = read.kvs.first().map_or((0, 0), |pair| (self.value_of(pair), pair.mod_revision));
+            let read: pb::RangeResponse =
+                self.unary(&mut grpc, "/etcdserverpb.KV/Range", range).await?;
+            let (value, modified) =
+                read.kvs.first().map_or((0, 0), |pair| (self.value_of(pair), pair.mod_revision));
             self.case.count(READS, 1);
             if value < least {
-                self.case.wrong(format!("the counter is read as {value} after {least} was acknowledged"));
+                self.case.wrong(format!(
+                    "the counter is read as {value} after {least} was acknowledged"
+                ));
             }
 
-            let swapped: pb::TxnResponse = self.unary(&mut grpc, "/etcdserverpb.KV/Txn", swap(modified, value + 1)).await?;
+            let swapped: pb::TxnResponse =
+                self.unary(&mut grpc, "/etcdserverpb.KV/Txn", swap(modified, value + 1)).await?;
             if swapped.succeeded {
                 self.case.count(SWAPS, 1);
                 if !self.acknowledged.lock().insert(value + 1) {
@@ -142,24 +162,45 @@ impl Caller {
         None
     }
 
-    /// Watches from `position` until the faults are healed and all acknowledged values have arrived.
+    /// Watches from `position` until the faults are healed and all acknowledged values have
+    /// arrived.
     async fn watch(&self, mut grpc: Grpc<Channel>, position: &mut Position) -> Option<()> {
-        let create = pb::WatchCreateRequest { key: KEY, start_revision: position.revision + 1, ..Default::default() };
-        let create = pb::WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(create)) };
+        let create = pb::WatchCreateRequest {
+            key: KEY,
+            start_revision: position.revision + 1,
+            ..Default::default()
+        };
+        let create = pb::WatchRequest {
+            request_union: Some(watch_request::RequestUnion::CreateRequest(create)),
+        };
         let opened = async {
             grpc.ready().await.ok()?;
             let requests = stream::iter([create]).chain(stream::pending());
             let path = "/etcdserverpb.Watch/Watch".parse().ok()?;
-            Some(grpc.streaming(Request::new(requests), path, ProstCodec::<_, pb::WatchResponse>::default()).await)
+            Some(
+                grpc.streaming(
+                    Request::new(requests),
+                    path,
+                    ProstCodec::<_, pb::WatchResponse>::default(),
+                )
+                .await,
+            )
         };
-        let mut responses =
-            timeout(PATIENCE, opened).await.ok()??.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
+        let mut responses = timeout(PATIENCE, opened)
+            .await
+            .ok()??
+            .inspect_err(|status| self.failed("a watch", status))
+            .ok()?
+            .into_inner();
 
         while !(self.case.stops() && position.value >= self.newest().max(1)) {
             let response = timeout(PATIENCE, responses.message()).await.ok()?;
             let response = response.inspect_err(|status| self.failed("a watch", status)).ok()??;
             if response.compact_revision > 0 {
-                self.case.wrong(format!("a watch ends as compacted at {}, and no client compacts", response.compact_revision));
+                self.case.wrong(format!(
+                    "a watch ends as compacted at {}, and no client compacts",
+                    response.compact_revision
+                ));
                 return Some(());
             }
 
@@ -167,7 +208,10 @@ impl Caller {
                 let value = self.value_of(pair);
                 if value != position.value + 1 || pair.mod_revision <= position.revision {
                     let Position { value: before, revision } = position;
-                    self.case.wrong(format!("a watch delivers {value} at {} after {before} at {revision}", pair.mod_revision));
+                    self.case.wrong(format!(
+                        "a watch delivers {value} at {} after {before} at {revision}",
+                        pair.mod_revision
+                    ));
                 }
                 *position = Position { value, revision: pair.mod_revision };
                 self.case.count(EVENTS, 1);

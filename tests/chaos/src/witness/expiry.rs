@@ -1,9 +1,9 @@
-//! Checks the expiry of keys. Each iteration writes three keys: a leased key in the lease's own partition (its home key), a key
-//! with the same lease in a random partition, and a key with a TTL. It renews the lease for a while or not at all, and reads the
-//! keys until all have expired.
+//! Checks the expiry of keys. Each iteration writes three keys: a leased key in the lease's own
+//! partition (its home key), a key with the same lease in a random partition, and a key with a TTL.
+//! It renews the lease for a while or not at all, and reads the keys until all have expired.
 //!
-//! A read that *returns* before a key's earliest allowed expiry must find the key. A slow machine can therefore hide a violation,
-//! but cannot cause a false one.
+//! A read that *returns* before a key's earliest allowed expiry must find the key. A slow machine
+//! can therefore hide a violation, but cannot cause a false one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +29,16 @@ pub(super) async fn hold(case: Arc<Case>, client: Client, number: u64, mut dice:
         if has_finished_one && case.stops() {
             return;
         }
-        let keys = ["own", "other", "timed"].map(|name| format!("{}w/{number}-{turn}-{name}", dice.pick(&case.letters)));
+        let keys = ["own", "other", "timed"]
+            .map(|name| format!("{}w/{number}-{turn}-{name}", dice.pick(&case.letters)));
         let ttl = Duration::from_millis(dice.between(TTL_MS.0, TTL_MS.1));
         let lease = client.new_lease(keys[0].clone(), ttl);
         let sent = Instant::now();
-        let leased = WriteBatch::new().put_with(&lease, keys[0].clone(), "x").put_with(&lease, keys[1].clone(), "x");
+        let leased = WriteBatch::new().put_with(&lease, keys[0].clone(), "x").put_with(
+            &lease,
+            keys[1].clone(),
+            "x",
+        );
         if client.write(leased.put_for(ttl, keys[2].clone(), "x")).await.is_err() {
             sleep(AFTER_ERROR).await;
             continue;
@@ -74,10 +79,13 @@ impl Turn<'_> {
 
                 match row {
                     Some(_) => left.push((key, is_leased)),
-                    None if is_young => {
-                        case.wrong(format!("`{key}` is gone {:.2?} after it was sent with a TTL of {ttl:?}", sent.elapsed()))
-                    }
-                    None if is_held => case.wrong(format!("`{key}` is gone, while its holder relies on a renewal for {ttl:?}")),
+                    None if is_young => case.wrong(format!(
+                        "`{key}` is gone {:.2?} after it was sent with a TTL of {ttl:?}",
+                        sent.elapsed()
+                    )),
+                    None if is_held => case.wrong(format!(
+                        "`{key}` is gone, while its holder relies on a renewal for {ttl:?}"
+                    )),
                     None => case.count(ENDED, 1),
                 }
             }

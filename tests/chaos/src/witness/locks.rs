@@ -1,6 +1,7 @@
-//! Candidates that compete for one lock. The holder appends its fencing token to lists of keys (logs) in random partitions, with
-//! writes that are conditional on holding the lock. Sometimes the holder is paused for longer than the lock's TTL, together with
-//! its renewals and connections, and then writes as if nothing had happened. This is Jepsen's paused holder scenario. In version
+//! Candidates that compete for one lock. The holder appends its fencing token to lists of keys
+//! (logs) in random partitions, with writes that are conditional on holding the lock. Sometimes the
+//! holder is paused for longer than the lock's TTL, together with its renewals and connections, and
+//! then writes as if nothing had happened. This is Jepsen's paused holder scenario. In version
 //! order, the tokens in the logs must never decrease.
 
 use std::sync::Arc;
@@ -28,8 +29,9 @@ const TTL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_secs(2);
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 
-/// Starts a candidate on its own thread and runtime, so that it can be paused as a whole. Once it has connected, returns a
-/// future that completes when the candidate does. Dropping the future stops the candidate.
+/// Starts a candidate on its own thread and runtime, so that it can be paused as a whole. Once it
+/// has connected, returns a future that completes when the candidate does. Dropping the future
+/// stops the candidate.
 pub(super) async fn contend(
     case: Arc<Case>,
     connect: impl Future<Output = Result<Client, String>> + Send + 'static,
@@ -55,7 +57,9 @@ pub(super) async fn contend(
     });
 
     has_connected.await.map_err(|error| error.to_string())??;
-    Ok(async move { has_ended.await.unwrap_or_else(|_| case.wrong("a candidate has ended with a panic")) })
+    Ok(async move {
+        has_ended.await.unwrap_or_else(|_| case.wrong("a candidate has ended with a panic"))
+    })
 }
 
 async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
@@ -76,9 +80,11 @@ async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
 
         if std::mem::replace(&mut pauses, dice.chance(1, 5)) && !case.stops() {
             std::thread::sleep(PAUSE);
-            // The write may still succeed, because a lease's TTL does not count down while its partition has no leader.
-            let is_refused =
-                write(case, client, &held, &mut dice).await.is_err_and(|error| error.kind() == ErrorKind::ConditionFailed);
+            // The write may still succeed, because a lease's TTL does not count down while its
+            // partition has no leader.
+            let is_refused = write(case, client, &held, &mut dice)
+                .await
+                .is_err_and(|error| error.kind() == ErrorKind::ConditionFailed);
             case.count(PAUSES, 1);
             case.count(REFUSED, is_refused.into());
         }
@@ -87,7 +93,8 @@ async fn take_turns(case: &Case, client: &Client, number: u64, mut dice: Dice) {
         let _ = held.release().await;
     }
 
-    // Each candidate reads the logs after its own last write, so the last candidate sees all writes.
+    // Each candidate reads the logs after its own last write, so the last candidate sees all
+    // writes.
     loop {
         match logs(case, client).await {
             Ok(rows) => return steps_back(rows).into_iter().for_each(|wrong| case.wrong(wrong)),
@@ -101,12 +108,19 @@ fn log(letter: char) -> String {
 }
 
 async fn write(case: &Case, client: &Client, held: &Held, dice: &mut Dice) -> Result<(), Error> {
-    client.write(WriteBatch::new().guard(held).append(log(*dice.pick(&case.letters)), held.number().to_string())).await?;
+    client
+        .write(
+            WriteBatch::new()
+                .guard(held)
+                .append(log(*dice.pick(&case.letters)), held.number().to_string()),
+        )
+        .await?;
     case.count(WRITES, 1);
     Ok(())
 }
 
-/// Reads the fencing tokens that all holders have appended, including those from writes whose outcome the writer never learned.
+/// Reads the fencing tokens that all holders have appended, including those from writes whose
+/// outcome the writer never learned.
 async fn logs(case: &Case, client: &Client) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::new();
     for letter in &case.letters {
@@ -119,7 +133,10 @@ fn steps_back(rows: Vec<Row>) -> Vec<String> {
     let number = |row: &Row| String::from_utf8_lossy(&row.value).parse().unwrap_or(0_u64);
     let mut writes: Vec<_> = rows.iter().map(|row| (row.version, number(row))).collect();
     writes.sort_unstable();
-    let back = writes.iter().zip(writes.iter().skip(1)).filter(|((_, later), (_, earlier))| earlier < later);
+    let back = writes
+        .iter()
+        .zip(writes.iter().skip(1))
+        .filter(|((_, later), (_, earlier))| earlier < later);
     back.map(|((first, later), (then, earlier))| {
         format!("holder {earlier} has written at version {then}, after holder {later} at {first}")
     })
@@ -137,7 +154,11 @@ mod tests {
         let rows = |writes: &[(u64, u64)]| {
             writes
                 .iter()
-                .map(|(version, holder)| Row { key: "k".into(), value: holder.to_string().into(), version: Version(*version) })
+                .map(|(version, holder)| Row {
+                    key: "k".into(),
+                    value: holder.to_string().into(),
+                    version: Version(*version),
+                })
                 .collect()
         };
         assert_eq!(steps_back(rows(&[(30, 10), (11, 9), (12, 9)])), [""; 0]);

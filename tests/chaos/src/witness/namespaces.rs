@@ -1,5 +1,6 @@
-//! The namespace workload. Each tenant creates a Kontiki namespace, writes pairs of keys to it, and renames, splits, deletes and
-//! undeletes it. Finally the tenant deletes the namespace permanently, and creates the next one under the same name.
+//! The namespace workload. Each tenant creates a Kontiki namespace, writes pairs of keys to it, and
+//! renames, splits, deletes and undeletes it. Finally the tenant deletes the namespace permanently,
+//! and creates the next one under the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,8 +26,8 @@ const ABANDONED: &str = "abandoned after a failed change";
 const STEPS: (u64, u64) = (10, 40);
 /// The maximum pause between steps.
 const REST_MS_MAX: u64 = 300;
-/// The timeout for a namespace change. It is longer than most faults, because a failed change leaves the namespace in an
-/// unknown state.
+/// The timeout for a namespace change. It is longer than most faults, because a failed change
+/// leaves the namespace in an unknown state.
 const CHANGE_WITHIN: Duration = Duration::from_secs(30);
 
 struct Tenant {
@@ -39,7 +40,8 @@ struct Tenant {
     newest: NamespaceId,
 }
 
-/// The writes to one namespace. Write `n` puts `a/n` and `z/n`, with the namespace's id as their value.
+/// The writes to one namespace. Write `n` puts `a/n` and `z/n`, with the namespace's id as their
+/// value.
 #[derive(Default)]
 struct Writes {
     sent: u64,
@@ -57,8 +59,14 @@ pub(super) async fn rent(case: Arc<Case>, root: Client, number: u64, dice: Dice)
             tenant.case.count(LIVES, 1);
             continue;
         };
-        if !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous) {
-            tenant.case.wrong(format!("a change of {} fails in a way that no fault explains: {error}", tenant.home));
+        if !matches!(
+            error.kind(),
+            ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Ambiguous
+        ) {
+            tenant.case.wrong(format!(
+                "a change of {} fails in a way that no fault explains: {error}",
+                tenant.home
+            ));
         }
         abandoned += 1;
         tenant.case.count(ABANDONED, 1);
@@ -67,11 +75,13 @@ pub(super) async fn rent(case: Arc<Case>, root: Client, number: u64, dice: Dice)
 }
 
 impl Tenant {
-    /// Runs the life cycle of one namespace, from creation to deletion. Returns the error of the first change that fails.
+    /// Runs the life cycle of one namespace, from creation to deletion. Returns the error of the
+    /// first change that fails.
     async fn live(&mut self) -> Result<(), Error> {
         let mut name = self.home.clone();
         let mut writes = Writes::default();
-        self.change(NamespaceChange::Create { name: name.clone(), quotas: QuotaChange::default() }).await?;
+        self.change(NamespaceChange::Create { name: name.clone(), quotas: QuotaChange::default() })
+            .await?;
 
         let own = loop {
             match self.root.namespace(&name).await {
@@ -80,14 +90,18 @@ impl Tenant {
             }
         };
         if std::mem::replace(&mut self.newest, own.namespace_id()) >= own.namespace_id() {
-            self.case.wrong(format!("the new namespace {name} has the id {}, which is not a new one", self.newest));
+            self.case.wrong(format!(
+                "the new namespace {name} has the id {}, which is not a new one",
+                self.newest
+            ));
         }
 
         for step in 0..self.dice.between(STEPS.0, STEPS.1) {
             match self.dice.below(30) {
                 0 => {
                     let to = format!("{}-at-{step}", self.home);
-                    self.change(NamespaceChange::Rename { name, to: to.clone(), keep: false }).await?;
+                    self.change(NamespaceChange::Rename { name, to: to.clone(), keep: false })
+                        .await?;
                     name = to;
                 }
                 1 => {
@@ -116,18 +130,27 @@ impl Tenant {
         Ok(())
     }
 
-    /// Scans the namespace and checks its rows. The scan is retried, because a node that has missed a namespace change may refuse
-    /// the scan for a while.
+    /// Scans the namespace and checks its rows. The scan is retried, because a node that has missed
+    /// a namespace change may refuse the scan for a while.
     async fn check(&self, own: &Client, writes: &Writes) {
         let rows = loop {
-            match own.scan(ScanOptions::all()).map_ok(|row| (row.key, row.value)).try_collect().await {
+            match own
+                .scan(ScanOptions::all())
+                .map_ok(|row| (row.key, row.value))
+                .try_collect()
+                .await
+            {
                 Ok(rows) => break rows,
                 Err(_) => sleep(AFTER_ERROR).await,
             }
         };
         self.case.count(SCANS, 1);
         if let Some(why) = writes.contradicted_by(rows, &own.namespace_id().to_string()) {
-            self.case.wrong(format!("in the namespace {} of {}, {why}", own.namespace_id(), self.home));
+            self.case.wrong(format!(
+                "in the namespace {} of {}, {why}",
+                own.namespace_id(),
+                self.home
+            ));
         }
     }
 }
@@ -152,7 +175,9 @@ impl Writes {
         }
         for number in 0..self.sent {
             match keys(number).map(|key| rows.remove(&key).is_some()) {
-                [true, false] | [false, true] => return Some(format!("write {number} is there in part")),
+                [true, false] | [false, true] => {
+                    return Some(format!("write {number} is there in part"));
+                }
                 [false, false] if self.acknowledged.contains(&number) => {
                     return Some(format!("the acknowledged write {number} is missing"));
                 }
@@ -172,10 +197,16 @@ mod tests {
         let writes = Writes { sent: 2, acknowledged: [0].into() };
         let judge = |keys: &[&'static str], value: &'static str| {
             writes
-                .contradicted_by(keys.iter().map(|key| (Bytes::from(*key), Bytes::from(value))).collect(), "own")
+                .contradicted_by(
+                    keys.iter().map(|key| (Bytes::from(*key), Bytes::from(value))).collect(),
+                    "own",
+                )
                 .unwrap_or_default()
         };
-        assert_eq!(judge(&["a/0", "z/0"], "own") + &judge(&["a/0", "a/1", "z/0", "z/1"], "own"), "");
+        assert_eq!(
+            judge(&["a/0", "z/0"], "own") + &judge(&["a/0", "a/1", "z/0", "z/1"], "own"),
+            ""
+        );
         assert!(judge(&["a/1", "z/1"], "own").contains("is missing"));
         assert!(judge(&["a/0", "a/1", "z/0"], "own").contains("in part"));
         assert!(judge(&["a/0", "z/0"], "other").contains("another namespace"));

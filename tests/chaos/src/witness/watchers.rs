@@ -1,6 +1,6 @@
-//! Three watchers of all keys, which therefore see everything that the workload writes. The first requests the previous row with
-//! each event, and the second requests events in version order. The third sometimes pauses and then resumes from its serialized
-//! resume token.
+//! Three watchers of all keys, which therefore see everything that the workload writes. The first
+//! requests the previous row with each event, and the second requests events in version order. The
+//! third sometimes pauses and then resumes from its serialized resume token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,9 +46,11 @@ pub(super) async fn follow(case: Arc<Case>, client: Client, number: u64, mut dic
         1 => (all, Mirror::new(true, false)),
         _ => (all.unordered(), Mirror::new(false, false)),
     };
-    let mut watcher = Watcher { case, watch: client.watch(options.clone()), client, number, options, copy };
+    let mut watcher =
+        Watcher { case, watch: client.watch(options.clone()), client, number, options, copy };
     loop {
-        let until = Instant::now() + Duration::from_millis(dice.between(SCAN_AFTER_MS.0, SCAN_AFTER_MS.1));
+        let until =
+            Instant::now() + Duration::from_millis(dice.between(SCAN_AFTER_MS.0, SCAN_AFTER_MS.1));
         while watcher.copy.span().is_none() || (Instant::now() < until && !watcher.case.stops()) {
             watcher.next().await;
         }
@@ -69,7 +71,9 @@ pub(super) async fn follow(case: Arc<Case>, client: Client, number: u64, mut dic
 
 impl Watcher {
     fn wrong(&self, wrongs: impl IntoIterator<Item = String>) {
-        wrongs.into_iter().for_each(|wrong| self.case.wrong(format!("watcher {}: {wrong}", self.number + 1)));
+        wrongs
+            .into_iter()
+            .for_each(|wrong| self.case.wrong(format!("watcher {}: {wrong}", self.number + 1)));
     }
 
     /// Receives and checks one update.
@@ -77,7 +81,8 @@ impl Watcher {
         match self.watch.next().await {
             Some(Ok(update)) => {
                 self.case.count(EVENTS, update.events.len());
-                self.case.count(RESTARTS, usize::from(update.restarts && self.copy.mark().is_some()));
+                self.case
+                    .count(RESTARTS, usize::from(update.restarts && self.copy.mark().is_some()));
                 let wrongs = self.copy.take(update.events, update.mark, update.restarts);
                 return self.wrong(wrongs);
             }
@@ -99,11 +104,14 @@ impl Watcher {
         self.watch = self.client.watch(options);
     }
 
-    /// Scans all keys, follows the watch up to the scan's version, and compares the watcher's copy with the scan. Returns whether
-    /// the comparison was possible.
+    /// Scans all keys, follows the watch up to the scan's version, and compares the watcher's copy
+    /// with the scan. Returns whether the comparison was possible.
     async fn compare(&mut self) -> bool {
         let mut scan = self.client.scan(ScanOptions::all());
-        let (Ok(rows), Some(at)) = ((&mut scan).try_collect::<Vec<Row>>().await, scan.version()) else { return false };
+        let (Ok(rows), Some(at)) = ((&mut scan).try_collect::<Vec<Row>>().await, scan.version())
+        else {
+            return false;
+        };
         while self.copy.span().is_none_or(|(_, reached)| reached < at) {
             self.next().await;
         }
@@ -115,11 +123,13 @@ impl Watcher {
         is_known
     }
 
-    /// Checks that every acknowledged put was delivered. Comparing with scans would miss overwritten puts.
+    /// Checks that every acknowledged put was delivered. Comparing with scans would miss
+    /// overwritten puts.
     fn look_for_puts(&self) {
         let Some((base, reached)) = self.copy.span() else { return };
         for operation in self.case.record.operations() {
-            if let (Call::Put { .. }, Outcome::Ok { version: Some(version), .. }) = (&operation.call, &operation.outcome)
+            if let (Call::Put { .. }, Outcome::Ok { version: Some(version), .. }) =
+                (&operation.call, &operation.outcome)
                 && base < Version(*version)
                 && Version(*version) <= reached
             {

@@ -1,8 +1,9 @@
-//! Register readers that send a linearizable `Kv.Get` over plain gRPC to a random node. That node serves the get from its own
-//! replica even if it is a follower. The readers bypass `Client`, because a remote client hardly ever picks a follower. The gets
-//! are part of the history.
+//! Register readers that send a linearizable `Kv.Get` over plain gRPC to a random node. That node
+//! serves the get from its own replica even if it is a follower. The readers bypass `Client`,
+//! because a remote client hardly ever picks a follower. The gets are part of the history.
 //!
-//! A response does not prove that a follower served it, so follower reads are counted by sampling the nodes' metrics.
+//! A response does not prove that a follower served it, so follower reads are counted by sampling
+//! the nodes' metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ const GETS_PER_NODE: u64 = 10;
 const RECENT_CALLS: usize = 200;
 /// The pause between two samples of the metrics, and the time limit for each.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
-/// In a run with at least this many gets, followers must have served some reads. Fewer gets may all miss the followers by chance.
+/// In a run with at least this many gets, followers must have served some reads. Fewer gets may all
+/// miss the followers by chance.
 const GETS_MIN: u64 = 200;
 
 /// The fields of `kontiki.v1.GetRequest` that are needed. The default read level is linearizable.
@@ -62,32 +64,47 @@ struct Row {
 pub(super) struct Tally {
     sent: AtomicU64,
     answered: AtomicU64,
-    /// The number of reads that followers served to any client. The count omits the reads that a killed process served after its
-    /// last metrics sample.
+    /// The number of reads that followers served to any client. The count omits the reads that a
+    /// killed process served after its last metrics sample.
     by_followers: AtomicU64,
 }
 
 impl Tally {
-    /// Reports the counts, or `None` if no get was sent or the cluster has no followers that could serve one.
+    /// Reports the counts, or `None` if no get was sent or the cluster has no followers that could
+    /// serve one.
     pub(super) async fn testimony(&self, operator: &Operator) -> Option<Testimony> {
-        let [sent, answered, by_followers] = [&self.sent, &self.answered, &self.by_followers].map(|count| count.load(Relaxed));
-        let judged = format!("{answered} of {sent} plain gets answered, at least {by_followers} reads served by followers");
+        let [sent, answered, by_followers] =
+            [&self.sent, &self.answered, &self.by_followers].map(|count| count.load(Relaxed));
+        let judged = format!(
+            "{answered} of {sent} plain gets answered, at least {by_followers} reads served by \
+             followers"
+        );
         let mut wrongs = Vec::new();
         if sent >= GETS_MIN && answered == 0 {
             wrongs.push("no plain get was answered: the history has their errors".to_owned());
         } else if by_followers == 0 && !followers_may_serve(operator).await {
             return None;
         } else if sent >= GETS_MIN && by_followers == 0 {
-            wrongs.push("no node's metrics show a read served by a follower: this run shows nothing about them".to_owned());
+            wrongs.push(
+                "no node's metrics show a read served by a follower: this run shows nothing about \
+                 them"
+                    .to_owned(),
+            );
         }
         let is_vacuous = answered == 0 || by_followers == 0;
-        (sent > 0).then(|| Testimony { promise: "Followers serve linearizable reads".to_owned(), judged, is_vacuous, wrongs })
+        (sent > 0).then(|| Testimony {
+            promise: "Followers serve linearizable reads".to_owned(),
+            judged,
+            is_vacuous,
+            wrongs,
+        })
     }
 }
 
 /// Returns whether the cluster has followers.
 async fn followers_may_serve(operator: &Operator) -> bool {
-    let statuses = progress::statuses(&operator.client().with_timeout(PATIENCE)).await.unwrap_or_default();
+    let statuses =
+        progress::statuses(&operator.client().with_timeout(PATIENCE)).await.unwrap_or_default();
     statuses.len() > 1
 }
 
@@ -103,14 +120,24 @@ pub(super) async fn read(mut caller: Caller, operator: Operator, machine: u64) {
             },
         };
 
-        // Prefer the register that was written last, because a follower is most likely to lack that write.
-        let key = written_last(&caller).filter(|_| caller.chance(3, 4)).unwrap_or_else(|| caller.key('r'));
+        // Prefer the register that was written last, because a follower is most likely to lack that
+        // write.
+        let key = written_last(&caller)
+            .filter(|_| caller.chance(3, 4))
+            .unwrap_or_else(|| caller.key('r'));
         let ticket = caller.invoke(&key, Call::Get, |_| {});
         caller.scene.tally.sent.fetch_add(1, Relaxed);
-        match timeout(GET_WITHIN, get(channel.clone(), key)).await.unwrap_or_else(|late| Err(late.to_string())) {
+        match timeout(GET_WITHIN, get(channel.clone(), key))
+            .await
+            .unwrap_or_else(|late| Err(late.to_string()))
+        {
             Ok(row) => {
-                let value = row.as_ref().map(|row| String::from_utf8_lossy(&row.value).into_owned());
-                caller.end(ticket, Outcome::Ok { reply: Reply::Value(value), version: row.map(|row| row.version) });
+                let value =
+                    row.as_ref().map(|row| String::from_utf8_lossy(&row.value).into_owned());
+                caller.end(
+                    ticket,
+                    Outcome::Ok { reply: Reply::Value(value), version: row.map(|row| row.version) },
+                );
                 caller.scene.tally.answered.fetch_add(1, Relaxed);
                 kept = Some(channel);
             }
@@ -124,8 +151,17 @@ pub(super) async fn read(mut caller: Caller, operator: Operator, machine: u64) {
 
 /// Returns the register with the latest acknowledged write, if that is recent.
 fn written_last(caller: &Caller) -> Option<String> {
-    let is_write = |call: &&Operation| call.is_ok() && call.call.changes() && call.key.get(1..3) == Some("r/");
-    caller.record(|recorder, _| recorder.operations().iter().rev().take(RECENT_CALLS).find(is_write).map(|call| call.key.clone()))
+    let is_write =
+        |call: &&Operation| call.is_ok() && call.call.changes() && call.key.get(1..3) == Some("r/");
+    caller.record(|recorder, _| {
+        recorder
+            .operations()
+            .iter()
+            .rev()
+            .take(RECENT_CALLS)
+            .find(is_write)
+            .map(|call| call.key.clone())
+    })
 }
 
 async fn get(channel: Channel, key: String) -> Result<Option<Row>, String> {
@@ -133,15 +169,21 @@ async fn get(channel: Channel, key: String) -> Result<Option<Row>, String> {
     let method = PathAndQuery::from_static("/kontiki.v1.Kv/Get");
     grpc.ready().await.map_err(|error| error.to_string())?;
     let answer = grpc.unary(Request::new(GetRequest { key }), method, ProstCodec::default()).await;
-    answer.map(|answer: Response<GetResponse>| answer.into_inner().row).map_err(|status| status.to_string())
+    answer
+        .map(|answer: Response<GetResponse>| answer.into_inner().row)
+        .map_err(|status| status.to_string())
 }
 
 /// Adds up the nodes' counters of follower reads until the workload ends.
 pub(super) async fn sample(scene: Arc<Scene>, operator: Operator) {
     let mut last = BTreeMap::new();
     while !scene.stopping.load(Relaxed) {
-        let addrs: Vec<String> = operator.cluster().await.nodes.values().map(|node| node.http.clone()).collect();
-        let answers = join_all(addrs.iter().map(|addr| timeout(SAMPLE_EVERY, processes::get(addr, "/metrics")))).await;
+        let addrs: Vec<String> =
+            operator.cluster().await.nodes.values().map(|node| node.http.clone()).collect();
+        let answers = join_all(
+            addrs.iter().map(|addr| timeout(SAMPLE_EVERY, processes::get(addr, "/metrics"))),
+        )
+        .await;
         for (addr, answer) in addrs.into_iter().zip(answers) {
             let Ok(Ok((200, metrics))) = answer else { continue };
             let count = processes::figure(&metrics, "kontiki_follower_reads_total");

@@ -1,5 +1,5 @@
-//! The final reads, after all faults are healed: every object in the history, and then all registers in one scan. A lost
-//! acknowledged write shows up here at the latest.
+//! The final reads, after all faults are healed: every object in the history, and then all
+//! registers in one scan. A lost acknowledged write shows up here at the latest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -20,7 +20,12 @@ const READERS: usize = 8;
 ///
 /// # Errors
 /// If an object cannot be read in time.
-pub async fn read_everything(client: &Client, load: &Load, record: &Record, within: Duration) -> Result<(), String> {
+pub async fn read_everything(
+    client: &Client,
+    load: &Load,
+    record: &Record,
+    within: Duration,
+) -> Result<(), String> {
     let operations = record.operations();
     let from_process = operations.iter().map(|operation| operation.process).max().unwrap_or(0) + 1;
     let objects = object::all(&operations);
@@ -40,7 +45,10 @@ pub async fn read_everything(client: &Client, load: &Load, record: &Record, with
             for (key, kind) in &part {
                 while !object::read(&caller, key, *kind).await {
                     if Instant::now() > until {
-                        return Err(format!("`{key}` cannot be read, although everything was repaired {within:?} ago"));
+                        return Err(format!(
+                            "`{key}` cannot be read, although everything was repaired {within:?} \
+                             ago"
+                        ));
                     }
                     caller.breathe().await;
                 }
@@ -55,7 +63,9 @@ pub async fn read_everything(client: &Client, load: &Load, record: &Record, with
     let caller = Caller::new(&scene, client.clone());
     while !scan::snapshot(&caller, "", ScanOptions::all(), loops::is_register).await {
         if Instant::now() > until {
-            return Err(format!("the whole store cannot be scanned, although everything was repaired {within:?} ago"));
+            return Err(format!(
+                "the whole store cannot be scanned, although everything was repaired {within:?} ago"
+            ));
         }
         caller.breathe().await;
     }

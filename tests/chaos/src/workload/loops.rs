@@ -1,4 +1,5 @@
-//! The workload loops that are specific to chaos runs. They choose the sets, counters and scans that callers use.
+//! The workload loops that are specific to chaos runs. They choose the sets, counters and scans
+//! that callers use.
 
 use std::time::Duration;
 
@@ -7,15 +8,21 @@ use kontiki_workload::{Caller as _, counter, register, scan, set};
 
 use super::{Caller, SCANNED};
 
-/// The call timeout for a counter's only writer. It is long, because the counter is abandoned after an unknown outcome.
+/// The call timeout for a counter's only writer. It is long, because the counter is abandoned after
+/// an unknown outcome.
 const PATIENCE: Duration = Duration::from_secs(40);
-/// The number of increments before moving on to a new counter. Other callers read a counter only at the end of the run.
+/// The number of increments before moving on to a new counter. Other callers read a counter only at
+/// the end of the run.
 const INCREMENTS_EACH: u64 = 200;
 
 pub(super) async fn sets(mut caller: Caller) {
     while caller.turn().await {
         let key = caller.key('s');
-        let fine = if caller.chance(1, 6) { set::members(&caller, &key).await } else { set::add(&mut caller, &key).await };
+        let fine = if caller.chance(1, 6) {
+            set::members(&caller, &key).await
+        } else {
+            set::add(&mut caller, &key).await
+        };
         if !fine {
             caller.breathe().await;
         }
@@ -43,7 +50,8 @@ pub(super) async fn scans(mut caller: Caller) {
             register::put(&mut caller, &key, None).await
         } else {
             let prefix = format!("{letter}/");
-            let options = ScanOptions::prefix(prefix.clone()).page(*caller.dice.pick(&[2, 7, 100]), 64 * 1024);
+            let options = ScanOptions::prefix(prefix.clone())
+                .page(*caller.dice.pick(&[2, 7, 100]), 64 * 1024);
             let options = if caller.chance(1, 3) { options.reverse() } else { options };
             scan::snapshot(&caller, &prefix, options, is_register).await
         };
@@ -53,7 +61,8 @@ pub(super) async fn scans(mut caller: Caller) {
     }
 }
 
-/// Returns whether a key is a register. Register keys are a letter followed by `r` or `/`, such as `br/..` and `b/..`.
+/// Returns whether a key is a register. Register keys are a letter followed by `r` or `/`, such as
+/// `br/..` and `b/..`.
 pub(super) fn is_register(key: &str) -> bool {
     matches!(key.as_bytes(), [_, b'r' | b'/', ..])
 }

@@ -1,5 +1,5 @@
-//! Tests servers whose disk calls hang. Each server has one async runtime thread, so a single disk call on that thread would make
-//! the server unresponsive.
+//! Tests servers whose disk calls hang. Each server has one async runtime thread, so a single disk
+//! call on that thread would make the server unresponsive.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,20 +27,30 @@ fn preloaded(server: &mut Server, folder: &Path) -> Told {
 async fn reports_the_hang(server: &Server, probe: &str) {
     let reported = || async {
         let answer = server.http_get(probe).await;
-        ensure(matches!(&answer, Ok((503, body)) if body.contains("the disk hangs")), format!("{probe} says {answer:?}"))
+        ensure(
+            matches!(&answer, Ok((503, body)) if body.contains("the disk hangs")),
+            format!("{probe} says {answer:?}"),
+        )
     };
-    until(WITHIN, ASK_EVERY, reported).await.unwrap_or_else(|why| panic!("{why}\n{}", server.log_tail(20)));
+    until(WITHIN, ASK_EVERY, reported)
+        .await
+        .unwrap_or_else(|why| panic!("{why}\n{}", server.log_tail(20)));
 }
 
 /// Returns how many partitions a node claims to lead.
 async fn led_by(client: &Client, node: NodeId) -> usize {
-    let mut statuses = client.status().await.expect("statuses").into_iter().filter_map(|(_, status)| status.ok());
+    let mut statuses =
+        client.status().await.expect("statuses").into_iter().filter_map(|(_, status)| status.ok());
     let own = statuses.find(|status| status.node.id == node);
-    own.map_or(usize::MAX, |own| own.partitions.iter().filter(|partition| partition.leader == Some(node)).count())
+    own.map_or(usize::MAX, |own| {
+        own.partitions.iter().filter(|partition| partition.leader == Some(node)).count()
+    })
 }
 
 async fn until_it_leads(client: &Client, node: NodeId, holds: impl Fn(usize) -> bool) {
-    let leads = || led_by(client, node).map(|led| ensure(holds(led), format!("{node} leads {led} partitions")));
+    let leads = || {
+        led_by(client, node).map(|led| ensure(holds(led), format!("{node} leads {led} partitions")))
+    };
     eventually("the leaderships have moved", leads).await;
 }
 
@@ -77,7 +87,8 @@ async fn cold_server(folder: &Path) -> (Server, Told, Client) {
     server.start();
     server.ready().await.unwrap_or_else(|why| panic!("{why}"));
     let client = Client::connect([server.addr()]).await.expect("it answers").with_timeout(WITHIN);
-    let rows = (0..200).fold(WriteBatch::new(), |batch, at| batch.put(format!("row/{at:03}"), vec![7; 4096]));
+    let rows = (0..200)
+        .fold(WriteBatch::new(), |batch, at| batch.put(format!("row/{at:03}"), vec![7; 4096]));
     client.write(rows).await.expect("written");
     // The second restart flushes anything that the first shutdown had no time to flush.
     for _ in 0..2 {

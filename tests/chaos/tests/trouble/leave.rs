@@ -1,4 +1,5 @@
-//! When a node leaves the cluster while faults target it, the harness still heals the faults of the other nodes.
+//! When a node leaves the cluster while faults target it, the harness still heals the faults of the
+//! other nodes.
 
 use std::sync::Arc;
 
@@ -22,7 +23,9 @@ async fn a_fault_ends_also_if_one_of_its_nodes_has_left() {
     let jump = Fault::ClockJump(Whom::All, 60_000);
     let drift = Fault::ClockDrift(Whom::All, 10_000);
     for fault in [jump, drift, Fault::DiskSlow(Whom::All, 20), Fault::Pause(Whom::All)] {
-        let begun = act::begin(&operator, &Planned { rests_ms: 0, fault, lasts_ms: 0, salt: 1 }).await.expect("begins");
+        let begun = act::begin(&operator, &Planned { rests_ms: 0, fault, lasts_ms: 0, salt: 1 })
+            .await
+            .expect("begins");
         assert!(begun.detail.contains(&format!("node {leaves}")), "{}", begun.detail);
         going.push(begun);
     }
@@ -38,7 +41,8 @@ async fn a_fault_ends_also_if_one_of_its_nodes_has_left() {
 
     let mut run = 0;
     let there = |node: &mut Node| {
-        run += usize::from(node.is_running() && !node.paused && node.suffering == Default::default());
+        run +=
+            usize::from(node.is_running() && !node.paused && node.suffering == Default::default());
         Ok(())
     };
     operator.each(&[1, 2, 3, leaves], there).await.expect("asked");

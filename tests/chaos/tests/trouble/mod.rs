@@ -1,6 +1,10 @@
-//! Tests one kind of fault at a time under load: real disks that lose power or are slow, links that break or add delay, and
-//! wrong clocks. The checkers verify what the clients observed.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that plays operator")]
+//! Tests one kind of fault at a time under load: real disks that lose power or are slow, links that
+//! break or add delay, and wrong clocks. The checkers verify what the clients observed.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test that plays operator"
+)]
 
 mod clock;
 mod hang;
@@ -37,7 +41,12 @@ fn shape(folder: &Path) -> Shape {
 
 fn start(shape: Shape) -> Result<Cluster, String> {
     let library = preload::install(&shape.folder).expect("written");
-    let common = Common { program: kontiki_tests::program::kontiki(), library, logs: shape.folder.clone(), secret: None };
+    let common = Common {
+        program: kontiki_tests::program::kontiki(),
+        library,
+        logs: shape.folder.clone(),
+        secret: None,
+    };
     Cluster::start(shape, common)
 }
 

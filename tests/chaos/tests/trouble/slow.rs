@@ -1,5 +1,6 @@
-//! A node with a slow disk or network keeps running but transfers its leaderships away, and regains some once it recovers.
-//! The preloaded library slows the disk, and the virtual network delays packets.
+//! A node with a slow disk or network keeps running but transfers its leaderships away, and regains
+//! some once it recovers. The preloaded library slows the disk, and the virtual network delays
+//! packets.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use super::{WITHIN, client, shape, start};
 
 /// The delay of a sync or response. It is twice the minimum latency at which a node counts as slow.
 const SLOW_MS: u64 = 40;
-/// The node whose disk or network becomes slow. Every node leads a partition before the slowdown begins.
+/// The node whose disk or network becomes slow. Every node leads a partition before the slowdown
+/// begins.
 const SLOW: u64 = 2;
 
 type Leaders = BTreeMap<u64, u64>;
@@ -28,9 +30,17 @@ async fn until(what: &str, cluster: &Cluster, client: &Client, holds: impl Fn(&L
         ensure(leaders.len() == 4 && holds(&leaders), format!("{leaders:?}"))
     };
     if let Err(why) = kontiki_launcher::until(WITHIN, ASK_EVERY, led).await {
-        // Report the latencies, because an overloaded test machine makes all nodes equally slow, so that none stands out.
-        let statuses = client.status().await.unwrap_or_default().into_iter().filter_map(|(_, status)| status.ok());
-        let latencies: Vec<_> = statuses.map(|status| (status.node.id, status.fsync_us, status.round_trips_us)).collect();
+        // Report the latencies, because an overloaded test machine makes all nodes equally slow, so
+        // that none stands out.
+        let statuses = client
+            .status()
+            .await
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(|(_, status)| status.ok());
+        let latencies: Vec<_> = statuses
+            .map(|status| (status.node.id, status.fsync_us, status.round_trips_us))
+            .collect();
         panic!("{what}: {why}; fsyncs and round trips in us: {latencies:?}");
     }
 }
@@ -45,16 +55,23 @@ fn spreading(folder: &std::path::Path) -> Shape {
 /// Checks that leaderships leave the node that is made slow, and return when it recovers.
 async fn leaders_go_and_come_back(cluster: &mut Cluster, make: impl Fn(&mut Cluster, bool)) {
     let load = Load::of(client(cluster, WITHIN / 6).await, client(cluster, 2 * WITHIN).await).await;
-    let all_lead = |leaders: &Leaders| (1..=3).all(|node| leaders.values().any(|leader| *leader == node));
+    let all_lead =
+        |leaders: &Leaders| (1..=3).all(|node| leaders.values().any(|leader| *leader == node));
     until("every node leads", cluster, &load.client, all_lead).await;
     let from_us = load.history().now_us();
     make(cluster, true);
-    until("the slow node leads nothing", cluster, &load.client, |leaders| leaders.values().all(|leader| *leader != SLOW)).await;
+    until("the slow node leads nothing", cluster, &load.client, |leaders| {
+        leaders.values().all(|leader| *leader != SLOW)
+    })
+    .await;
     load.tell("leaders have left the slow node", from_us);
     load.serves().await;
     let from_us = load.history().now_us();
     make(cluster, false);
-    until("it leads again", cluster, &load.client, |leaders| leaders.values().any(|leader| *leader == SLOW)).await;
+    until("it leads again", cluster, &load.client, |leaders| {
+        leaders.values().any(|leader| *leader == SLOW)
+    })
+    .await;
     load.tell("it is well, and leads again", from_us);
     load.end().await;
 }
@@ -65,7 +82,11 @@ async fn leaders_leave_a_node_whose_disk_is_slow_and_come_back() {
     let mut cluster = start(spreading(folder.path())).expect("starts");
     leaders_go_and_come_back(&mut cluster, |cluster, slow| {
         let sync_delay_ms = if slow { SLOW_MS as i64 } else { 0 };
-        cluster.node(SLOW).expect("there").suffer(Suffering { sync_delay_ms, ..Suffering::default() }).expect("told");
+        cluster
+            .node(SLOW)
+            .expect("there")
+            .suffer(Suffering { sync_delay_ms, ..Suffering::default() })
+            .expect("told");
     })
     .await;
 }
@@ -80,10 +101,15 @@ fn leaders_leave_a_node_behind_a_slow_line_and_come_back() {
         .and_then(|()| start(Shape { on_wire: true, ..spreading(folder.path()) }));
     let mut cluster = match started {
         Ok(cluster) => cluster,
-        Err(why) => return kontiki_tests::skip::skip(format!("it needs a wire between network namespaces: {why}")),
+        Err(why) => {
+            return kontiki_tests::skip::skip(format!(
+                "it needs a wire between network namespaces: {why}"
+            ));
+        }
     };
     // Use only this thread, because another thread would be in a different network namespace.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(leaders_go_and_come_back(&mut cluster, |cluster, slow| {
         let rule = Rule { delay_ms: if slow { SLOW_MS } else { 0 }, ..Rule::default() };
         let links = &cluster.links;

@@ -1,11 +1,14 @@
-//! Writes a history in Jepsen's format: one EDN map per event, in time order, as its checkers (Knossos, Elle,
-//! jepsen.checker) expect. See `jepsen.history` at <https://github.com/jepsen-io/jepsen>. This crate never reads the
-//! format.
+//! Writes a history in Jepsen's format: one EDN map per event, in time order, as its checkers
+//! (Knossos, Elle, jepsen.checker) expect. See `jepsen.history`
+//! at <https://github.com/jepsen-io/jepsen>. This crate never reads the format.
 //!
-//! - `:value` is `[key value]`, as in `jepsen.independent`. List operations are Elle's `:txn` of `:append` and `:r`.
-//! - Reads that were allowed to be stale are left out, because those checkers take every read for a linearizable one.
+//! - `:value` is `[key value]`, as in `jepsen.independent`. List operations are Elle's `:txn` of
+//!   `:append` and `:r`.
+//! - Reads that were allowed to be stale are left out, because those checkers take every read for a
+//!   linearizable one.
 //! - Times are in nanoseconds, and a delete is a `:write` of `nil`.
-//! - Jepsen considers a process dead after a call ends as `:info`, so its later calls get a new process number.
+//! - Jepsen considers a process dead after a call ends as `:info`, so its later calls get a new
+//!   process number.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -28,7 +31,12 @@ pub fn write_edn(mut to: impl Write, operations: &[Operation]) -> io::Result<()>
     for (index, event) in events(operations).iter().enumerate() {
         let Event { at_us, process, kind, operation } = event;
         let (f, value) = call(operation, *kind == "ok");
-        write!(to, "{{:index {index}, :time {}, :type :{kind}, :process {process}, :f :{f}, :value {value}", at_us * 1000)?;
+        write!(
+            to,
+            "{{:index {index}, :time {}, :type :{kind}, :process {process}, :f :{f}, :value \
+             {value}",
+            at_us * 1000
+        )?;
         if let (Some(version), "ok") = (operation.version(), *kind) {
             write!(to, ", :version {version}")?;
         }
@@ -45,7 +53,8 @@ pub fn write_edn(mut to: impl Write, operations: &[Operation]) -> io::Result<()>
 }
 
 fn events(operations: &[Operation]) -> Vec<Event<'_>> {
-    let mut ordered: Vec<&Operation> = operations.iter().filter(|operation| !operation.stale).collect();
+    let mut ordered: Vec<&Operation> =
+        operations.iter().filter(|operation| !operation.stale).collect();
     ordered.sort_by_key(|operation| operation.start_us);
 
     let mut fresh = ordered.iter().map(|operation| operation.process + 1).max().unwrap_or(0);
@@ -71,12 +80,14 @@ fn events(operations: &[Operation]) -> Vec<Event<'_>> {
         }
     }
 
-    // The sort is stable, so within a process each call stays before its return, and each return before the next call.
+    // The sort is stable, so within a process each call stays before its return, and each return
+    // before the next call.
     events.sort_by_key(|event| event.at_us);
     events
 }
 
-/// Returns the `:f` and `:value` of an event. The result of the call is included only if `answered` is set.
+/// Returns the `:f` and `:value` of an event. The result of the call is included only if `answered`
+/// is set.
 fn call(operation: &Operation, answered: bool) -> (&'static str, String) {
     let key = &operation.key;
     let pair = |value: &str| format!("[{} {value}]", string(key));
@@ -96,8 +107,12 @@ fn call(operation: &Operation, answered: bool) -> (&'static str, String) {
         },
         Call::Put { value } => ("write", pair(&string(value))),
         Call::Delete => ("write", pair("nil")),
-        Call::Cas { expected, value } => ("cas", pair(&format!("[{} {}]", optional(expected.as_deref()), string(value)))),
-        Call::CasVersion { expected, value } => ("cas-version", pair(&format!("[{expected} {}]", string(value)))),
+        Call::Cas { expected, value } => {
+            ("cas", pair(&format!("[{} {}]", optional(expected.as_deref()), string(value))))
+        }
+        Call::CasVersion { expected, value } => {
+            ("cas-version", pair(&format!("[{expected} {}]", string(value))))
+        }
         Call::Increment => ("add", pair("1")),
         Call::Count => ("read", pair(&number(reply))),
         Call::Add { element } => ("add", pair(&string(element))),
@@ -105,17 +120,23 @@ fn call(operation: &Operation, answered: bool) -> (&'static str, String) {
             Some(Reply::Members(members)) => ("read", pair(&format!("#{{{}}}", strings(members)))),
             _ => ("read", pair("nil")),
         },
-        Call::Append { list, element } => ("txn", format!("[[:append {} {}]]", string(list), string(element))),
+        Call::Append { list, element } => {
+            ("txn", format!("[[:append {} {}]]", string(list), string(element)))
+        }
         Call::Lists => match reply {
             Some(Reply::Lists(lists)) => {
-                let reads = lists.iter().map(|(list, elements)| format!("[:r {} [{}]]", string(list), strings(elements)));
+                let reads = lists.iter().map(|(list, elements)| {
+                    format!("[:r {} [{}]]", string(list), strings(elements))
+                });
                 ("txn", format!("[{}]", reads.collect::<Vec<_>>().join(" ")))
             }
             _ => ("txn", "[]".to_owned()),
         },
         Call::Snapshot => match reply {
             Some(Reply::Rows(rows)) => {
-                let rows = rows.iter().map(|(key, (value, version))| format!("{} [{} {version}]", string(key), string(value)));
+                let rows = rows.iter().map(|(key, (value, version))| {
+                    format!("{} [{} {version}]", string(key), string(value))
+                });
                 ("snapshot", pair(&format!("{{{}}}", rows.collect::<Vec<_>>().join(", "))))
             }
             _ => ("snapshot", pair("nil")),

@@ -1,5 +1,5 @@
-//! Reads and writes histories as JSON lines, one operation per line. Other programs may use the format, so any change must
-//! be documented in `docs/internals/formats/history.md`.
+//! Reads and writes histories as JSON lines, one operation per line. Other programs may use the
+//! format, so any change must be documented in `docs/internals/formats/history.md`.
 
 use std::fmt;
 use std::io::{self, BufRead, Write};
@@ -108,7 +108,8 @@ pub fn read_json(from: impl BufRead) -> Result<Vec<Operation>, ReadError> {
         if text.trim().is_empty() {
             continue;
         }
-        let line: JsonOperation = serde_json::from_str(&text).map_err(|why| error(why.to_string()))?;
+        let line: JsonOperation =
+            serde_json::from_str(&text).map_err(|why| error(why.to_string()))?;
         let operation = operation(line).map_err(error)?;
         operation.validate().map_err(error)?;
         operations.push(operation);
@@ -179,20 +180,41 @@ fn parse<T: serde::de::DeserializeOwned>(f: Function, value: Value) -> Result<T,
 }
 
 fn operation(line: JsonOperation) -> Result<Operation, String> {
-    let JsonOperation { process, kind, f, key, value, version, refused, stale, age, error, group, session, start, end } = line;
+    let JsonOperation {
+        process,
+        kind,
+        f,
+        key,
+        value,
+        version,
+        refused,
+        stale,
+        age,
+        error,
+        group,
+        session,
+        start,
+        end,
+    } = line;
     let ok = kind == Kind::Ok;
     let mut reply = Reply::Done;
     let call = match f {
         Function::Get => Call::Get,
         Function::Put => Call::Put { value: parse(f, value.clone())? },
         Function::Delete => Call::Delete,
-        Function::Cas => parse(f, value.clone()).map(|(expected, value)| Call::Cas { expected, value })?,
-        Function::CasVersion => parse(f, value.clone()).map(|(expected, value)| Call::CasVersion { expected, value })?,
+        Function::Cas => {
+            parse(f, value.clone()).map(|(expected, value)| Call::Cas { expected, value })?
+        }
+        Function::CasVersion => {
+            parse(f, value.clone()).map(|(expected, value)| Call::CasVersion { expected, value })?
+        }
         Function::Increment => Call::Increment,
         Function::Count => Call::Count,
         Function::Add => Call::Add { element: parse(f, value.clone())? },
         Function::Members => Call::Members,
-        Function::Append => parse(f, value.clone()).map(|(list, element)| Call::Append { list, element })?,
+        Function::Append => {
+            parse(f, value.clone()).map(|(list, element)| Call::Append { list, element })?
+        }
         Function::Lists => Call::Lists,
         Function::Snapshot => Call::Snapshot,
     };
@@ -200,7 +222,9 @@ fn operation(line: JsonOperation) -> Result<Operation, String> {
     if ok {
         reply = match f {
             Function::Get => Reply::Value(parse(f, value)?),
-            Function::Increment => parse::<Option<u64>>(f, value)?.map_or(Reply::Done, Reply::Number),
+            Function::Increment => {
+                parse::<Option<u64>>(f, value)?.map_or(Reply::Done, Reply::Number)
+            }
             Function::Count => Reply::Number(parse(f, value)?),
             Function::Members => Reply::Members(parse(f, value)?),
             Function::Lists => Reply::Lists(parse(f, value)?),
@@ -222,7 +246,22 @@ fn operation(line: JsonOperation) -> Result<Operation, String> {
     };
 
     if kind == Kind::Invoke && end.is_some() {
-        return Err("an operation that only was invoked has no end; one that ended without a known outcome is `info`".to_owned());
+        return Err(
+            "an operation that only was invoked has no end; one that ended without a known outcome \
+             is `info`"
+                .to_owned(),
+        );
     }
-    Ok(Operation { process, key, call, outcome, start_us: start, end_us: end, group, session, stale, age_us: age })
+    Ok(Operation {
+        process,
+        key,
+        call,
+        outcome,
+        start_us: start,
+        end_us: end,
+        group,
+        session,
+        stale,
+        age_us: age,
+    })
 }

@@ -1,7 +1,8 @@
-//! Collects the calls of many processes as they are made. The caller supplies the times, and events stay in order even if
-//! its clock does not advance.
+//! Collects the calls of many processes as they are made. The caller supplies the times, and events
+//! stay in order even if its clock does not advance.
 //!
-//! **Invariant:** no timestamp is used twice, so calls overlap in the history only if they really did.
+//! **Invariant:** no timestamp is used twice, so calls overlap in the history only if they really
+//! did.
 
 use super::{Fate, ListOp, Operation, Outcome, Transaction};
 
@@ -51,7 +52,12 @@ impl Recorder {
     /// Records the start of a transaction, and returns its index.
     pub fn begin_transaction(&mut self, ops: Vec<ListOp>, now_us: u64) -> usize {
         let start_us = self.moment(now_us);
-        self.transactions.push(Transaction { ops, fate: Fate::Unknown, start_us, end_us: start_us });
+        self.transactions.push(Transaction {
+            ops,
+            fate: Fate::Unknown,
+            start_us,
+            end_us: start_us,
+        });
         self.transactions.len() - 1
     }
 

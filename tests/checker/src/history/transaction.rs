@@ -43,16 +43,20 @@ impl Transaction {
     /// Formats its operations in EDN. Read results are included only if `answered` is set.
     pub(crate) fn edn(&self, answered: bool) -> String {
         let ops = self.ops.iter().map(|op| match op {
-            ListOp::Append(key, element) => format!("[:append {} {}]", string(key), string(element)),
-            ListOp::Read(key, elements) if answered => format!("[:r {} [{}]]", string(key), strings(elements)),
+            ListOp::Append(key, element) => {
+                format!("[:append {} {}]", string(key), string(element))
+            }
+            ListOp::Read(key, elements) if answered => {
+                format!("[:r {} [{}]]", string(key), strings(elements))
+            }
             ListOp::Read(key, _) => format!("[:r {} nil]", string(key)),
         });
         format!("[{}]", ops.collect::<Vec<_>>().join(" "))
     }
 }
 
-/// Writes a history for Elle, one event per line. Each transaction is a separate process, because real time already orders
-/// the transactions of one caller.
+/// Writes a history for Elle, one event per line. Each transaction is a separate process, because
+/// real time already orders the transactions of one caller.
 ///
 /// # Errors
 /// If writing fails.
@@ -69,7 +73,12 @@ pub fn write_elle(mut to: impl Write, history: &[Transaction]) -> io::Result<()>
     events.sort_by_key(|(at_us, ..)| *at_us);
     for (index, (at_us, process, kind)) in events.into_iter().enumerate() {
         let value = history[process].edn(kind == "ok");
-        writeln!(to, "{{:index {index}, :time {}, :type :{kind}, :process {process}, :f :txn, :value {value}}}", at_us * 1000)?;
+        writeln!(
+            to,
+            "{{:index {index}, :time {}, :type :{kind}, :process {process}, :f :txn, :value \
+             {value}}}",
+            at_us * 1000
+        )?;
     }
     to.flush()
 }

@@ -1,8 +1,9 @@
 //! The search for a linearization of one object's calls.
 //!
-//! Wing and Gong ("Testing and verifying concurrent objects", 1993) try every order that real time allows. Lowe ("Testing for
-//! linearizability", 2017) memoizes configurations, so that none is explored twice. He also linearizes (here: places) calls "just
-//! in time", only when a call that is not yet placed returns. The search therefore walks through the events once, keeping all
+//! Wing and Gong ("Testing and verifying concurrent objects", 1993) try every order that real time
+//! allows. Lowe ("Testing for linearizability", 2017) memoizes configurations, so that none is
+//! explored twice. He also linearizes (here: places) calls "just in time", only when a call that is
+//! not yet placed returns. The search therefore walks through the events once, keeping all
 //! configurations that are possible at each point:
 //!
 //! ```text
@@ -13,16 +14,19 @@
 //!   return put 1     (1, {})
 //! ```
 //!
-//! This search adds the following rules to Lowe's, so that calls that never return (open calls) cost little:
+//! This search adds the following rules to Lowe's, so that calls that never return (open calls)
+//! cost little:
 //!
-//! - A pending read that matches the state is placed immediately. It changes nothing, so placing it later cannot help.
+//! - A pending read that matches the state is placed immediately. It changes nothing, so placing it
+//!   later cannot help.
 //! - Among identical calls, the one that returns first is placed first, and open ones last.
-//! - If two configurations differ only in their placed open calls, and the first has placed no more copies of any call than the
-//!   second, only the first is kept.
-//! - A call that no other pending call needs is postponed or omitted, if the model can prove this safe ([`Model::useful`]).
+//! - If two configurations differ only in their placed open calls, and the first has placed no more
+//!   copies of any call than the second, only the first is kept.
+//! - A call that no other pending call needs is postponed or omitted, if the model can prove this
+//!   safe ([`Model::useful`]).
 //!
-//! **Invariant:** calls with equal timestamps overlap. Two calls are ordered only if one ends strictly before the other
-//! starts.
+//! **Invariant:** calls with equal timestamps overlap. Two calls are ordered only if one ends
+//! strictly before the other starts.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher, Hash};
@@ -53,10 +57,11 @@ pub(super) enum End {
 #[derive(Clone, Debug)]
 struct Configuration<S> {
     state: S,
-    /// The pending calls that are already linearized and will return, as sorted indexes into the object's entries.
+    /// The pending calls that are already linearized and will return, as sorted indexes into the
+    /// object's entries.
     placed: Vec<usize>,
-    /// For each class of identical calls that never return, the number of calls that are already linearized. Sorted by class,
-    /// without zero counts.
+    /// For each class of identical calls that never return, the number of calls that are already
+    /// linearized. Sorted by class, without zero counts.
     used: Vec<(usize, usize)>,
 }
 
@@ -82,21 +87,23 @@ impl<S> Configuration<S> {
         }
     }
 
-    /// Returns whether every continuation of `other` is also possible from `self`. Both must have the same state and placed
-    /// calls.
+    /// Returns whether every continuation of `other` is also possible from `self`. Both must have
+    /// the same state and placed calls.
     fn covers(&self, other: &Self) -> bool {
         self.used.iter().all(|(class, count)| *count <= other.used_of(*class))
     }
 }
 
-/// Up to this many configurations are searched linearly instead of by hash. Usually there are only one or two.
+/// Up to this many configurations are searched linearly instead of by hash. Usually there are only
+/// one or two.
 const SCANNED_MAX: usize = 8;
 
 /// A set of configurations in which none subsumes another (see `covers`).
 struct Front<S> {
     /// The configurations, with `None` where one was removed because another subsumes it.
     all: Vec<Option<Configuration<S>>>,
-    /// The positions in `all`, by state and linearized calls. It is built once `all` is longer than `SCANNED_MAX`.
+    /// The positions in `all`, by state and linearized calls. It is built once `all` is longer than
+    /// `SCANNED_MAX`.
     by: Map<(S, Vec<usize>), Vec<usize>>,
 }
 
@@ -112,7 +119,12 @@ impl<S: Clone + Eq + Hash> Front<S> {
             (0..self.all.len()).filter(|at| self.all[*at].as_ref().is_some_and(same)).collect()
         } else {
             if self.by.is_empty() {
-                for (at, old) in self.all.iter().enumerate().filter_map(|(at, old)| old.as_ref().map(|old| (at, old))) {
+                for (at, old) in self
+                    .all
+                    .iter()
+                    .enumerate()
+                    .filter_map(|(at, old)| old.as_ref().map(|old| (at, old)))
+                {
                     self.by.entry((old.state.clone(), old.placed.clone())).or_default().push(at);
                 }
             }
@@ -129,7 +141,10 @@ impl<S: Clone + Eq + Hash> Front<S> {
         }
 
         if !self.by.is_empty() {
-            self.by.entry((new.state.clone(), new.placed.clone())).or_default().push(self.all.len());
+            self.by
+                .entry((new.state.clone(), new.placed.clone()))
+                .or_default()
+                .push(self.all.len());
         }
         self.all.push(Some(new));
         true
@@ -149,8 +164,8 @@ struct Search<'a, M: Model> {
     classes: Vec<usize>,
     /// The pending calls that will return, in order of return.
     pending: Vec<usize>,
-    /// The pending calls that never return, grouped into identical ones: the class number, the index of one such call, and their
-    /// count.
+    /// The pending calls that never return, grouped into identical ones: the class number, the
+    /// index of one such call, and their count.
     open: Vec<(usize, usize, usize)>,
     explored: u64,
     budget: u64,
@@ -168,9 +183,16 @@ pub(super) fn search<M: Model>(object: &Object<M>, budget: Budget) -> (End, u64)
         events.extend(entry.end_us.map(|end| (end, true, at)));
     }
     events.sort_unstable();
-    let mut search =
-        Search { object, classes, pending: Vec::new(), open: Vec::new(), explored: 0, budget: budget.configurations };
-    let initial = Configuration { state: object.model.initial(), placed: Vec::new(), used: Vec::new() };
+    let mut search = Search {
+        object,
+        classes,
+        pending: Vec::new(),
+        open: Vec::new(),
+        explored: 0,
+        budget: budget.configurations,
+    };
+    let initial =
+        Configuration { state: object.model.initial(), placed: Vec::new(), used: Vec::new() };
     let end = search.walk(&events, initial);
     (end, search.explored)
 }
@@ -185,7 +207,8 @@ impl<M: Model> Search<'_, M> {
             }
             let Some((next, seen)) = self.returned(front, *at) else { return End::Budget };
             if next.is_empty() {
-                let mut possible: Vec<_> = seen.iter().map(|seen| self.object.model.describe(&seen.state)).collect();
+                let mut possible: Vec<_> =
+                    seen.iter().map(|seen| self.object.model.describe(&seen.state)).collect();
                 possible.sort();
                 possible.dedup();
                 possible.truncate(5);
@@ -208,14 +231,17 @@ impl<M: Model> Search<'_, M> {
             }
             return;
         };
-        let place = self.pending.partition_point(|other| (entries[*other].end_us, *other) < (Some(end), at));
+        let place = self
+            .pending
+            .partition_point(|other| (entries[*other].end_us, *other) < (Some(end), at));
         self.pending.insert(place, at);
     }
 
     /// Stops tracking the never-returning calls that every configuration has already linearized.
     fn forget(&mut self, front: &mut [Configuration<M::State>]) {
         self.open.retain_mut(|(class, _, count)| {
-            let everywhere = front.iter().map(|configuration| configuration.used_of(*class)).min().unwrap_or(0);
+            let everywhere =
+                front.iter().map(|configuration| configuration.used_of(*class)).min().unwrap_or(0);
             if everywhere > 0 {
                 *count -= everywhere;
                 for configuration in front.iter_mut() {
@@ -229,9 +255,14 @@ impl<M: Model> Search<'_, M> {
         });
     }
 
-    /// Returns the configurations that are possible once the call `target` has returned, and the explored configurations in which
-    /// `target` was not yet linearized. Returns `None` if the budget is exhausted.
-    fn returned(&mut self, front: Vec<Configuration<M::State>>, target: usize) -> Option<AfterAndBefore<M::State>> {
+    /// Returns the configurations that are possible once the call `target` has returned, and the
+    /// explored configurations in which `target` was not yet linearized. Returns `None` if the
+    /// budget is exhausted.
+    fn returned(
+        &mut self,
+        front: Vec<Configuration<M::State>>,
+        target: usize,
+    ) -> Option<AfterAndBefore<M::State>> {
         let mut next = Front::new();
         let mut seen = Front::new();
         let mut stack = Vec::new();
@@ -249,7 +280,8 @@ impl<M: Model> Search<'_, M> {
         Some((next.into_configurations(), seen.into_configurations()))
     }
 
-    /// Adds a configuration to `next` if it has linearized the call `target`, and otherwise to `stack` unless it was seen before.
+    /// Adds a configuration to `next` if it has linearized the call `target`, and otherwise to
+    /// `stack` unless it was seen before.
     fn sort_in(
         &mut self,
         mut configuration: Configuration<M::State>,
@@ -286,19 +318,28 @@ impl<M: Model> Search<'_, M> {
     }
 
     /// Returns every configuration that results from linearizing one more call.
-    fn following(&self, configuration: &Configuration<M::State>, target: usize) -> Vec<Configuration<M::State>> {
+    fn following(
+        &self,
+        configuration: &Configuration<M::State>,
+        target: usize,
+    ) -> Vec<Configuration<M::State>> {
         let model = &self.object.model;
         let entries = &self.object.entries;
-        let waiting: Vec<usize> = self.pending.iter().copied().filter(|at| !configuration.has_placed(*at)).collect();
+        let waiting: Vec<usize> =
+            self.pending.iter().copied().filter(|at| !configuration.has_placed(*at)).collect();
         let waiting_calls: Vec<&M::Call> = waiting.iter().map(|at| &entries[*at].call).collect();
-        let open_calls: Vec<&M::Call> = self.open.iter().map(|(_, example, _)| &entries[*example].call).collect();
+        let open_calls: Vec<&M::Call> =
+            self.open.iter().map(|(_, example, _)| &entries[*example].call).collect();
         let needs = model.needs(&configuration.state, &waiting_calls, &open_calls);
 
         let mut tried: Vec<usize> = Vec::with_capacity(waiting.len());
         let mut following = Vec::new();
         let mut attempt = |at: usize, class: usize, open: bool| {
             let call = &entries[at].call;
-            if at != target && !model.observes(call) && !model.useful(&configuration.state, call, open, &needs) {
+            if at != target
+                && !model.observes(call)
+                && !model.useful(&configuration.state, call, open, &needs)
+            {
                 return;
             }
             let Some(state) = model.step(&configuration.state, call) else { return };

@@ -31,15 +31,21 @@ impl Counter {
     /// Never fails. The signature matches the other models.
     pub fn read(key: &str, operations: &[Placed<'_>]) -> Result<Object<Self>, Conflict> {
         let call = |placed: &Placed<'_>| match (&placed.1.call, &placed.1.outcome) {
-            (_, Outcome::Ok { reply: Reply::Number(made), .. }) if placed.1.call == Call::Increment => {
+            (_, Outcome::Ok { reply: Reply::Number(made), .. })
+                if placed.1.call == Call::Increment =>
+            {
                 Some(CounterCall::Increment { made: Some(*made) })
             }
-            (_, Outcome::Ok { reply: Reply::Number(number), .. }) => Some(CounterCall::Count { number: *number }),
+            (_, Outcome::Ok { reply: Reply::Number(number), .. }) => {
+                Some(CounterCall::Count { number: *number })
+            }
             (Call::Increment, _) => Some(CounterCall::Increment { made: None }),
             _ => None,
         };
         let of_interest = operations.iter().filter(|(_, operation)| matters(operation));
-        let entries = of_interest.filter_map(|placed| call(placed).map(|call| entry(*placed, call))).collect();
+        let entries = of_interest
+            .filter_map(|placed| call(placed).map(|call| entry(*placed, call)))
+            .collect();
         Ok(Object { model: Self { key: key.to_owned() }, entries })
     }
 }
@@ -56,7 +62,9 @@ impl Model for Counter {
 
     fn step(&self, state: &u64, call: &CounterCall) -> Option<u64> {
         match call {
-            CounterCall::Increment { made } => made.is_none_or(|made| made == state + 1).then_some(state + 1),
+            CounterCall::Increment { made } => {
+                made.is_none_or(|made| made == state + 1).then_some(state + 1)
+            }
             CounterCall::Count { number } => (number == state).then_some(*state),
         }
     }
@@ -72,9 +80,10 @@ impl Model for Counter {
         })
     }
 
-    /// An increment without a returned value can be postponed unless a waiting call needs a higher value. In the absence of such
-    /// a call, only other increments without a value can be linearized, and they commute with this one. A waiting call that needs
-    /// the current value or a lower one has either been linearized already or never can be.
+    /// An increment without a returned value can be postponed unless a waiting call needs a higher
+    /// value. In the absence of such a call, only other increments without a value can be
+    /// linearized, and they commute with this one. A waiting call that needs the current value or a
+    /// lower one has either been linearized already or never can be.
     fn useful(&self, _: &u64, call: &CounterCall, _: bool, needs_more: &bool) -> bool {
         *call != CounterCall::Increment { made: None } || *needs_more
     }

@@ -1,8 +1,9 @@
-//! The model of a family of append-only lists, all initially empty. An append goes to one list, and a read returns all
-//! lists as one consistent cut. This is Elle's list-append with single appends (Kingsbury and Alvaro, "Elle", VLDB 2020).
+//! The model of a family of append-only lists, all initially empty. An append goes to one list, and
+//! a read returns all lists as one consistent cut. This is Elle's list-append with single appends
+//! (Kingsbury and Alvaro, "Elle", VLDB 2020).
 //!
-//! Reads determine the order of the appends, because one of any two reads of a list must be a prefix of the other. The state is
-//! therefore just a length for each list.
+//! Reads determine the order of the appends, because one of any two reads of a list must be a
+//! prefix of the other. The state is therefore just a length for each list.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -16,7 +17,8 @@ pub enum ListsCall {
     Append {
         /// The list.
         list: usize,
-        /// The element's position. An element that no call has read comes after the last one that was read.
+        /// The element's position. An element that no call has read comes after the last one that
+        /// was read.
         place: usize,
     },
     /// All lists were read.
@@ -38,7 +40,8 @@ impl Lists {
     /// Builds the model from the operations on one family.
     ///
     /// # Errors
-    /// If neither of two reads of a list is a prefix of the other, or an element is appended or returned twice.
+    /// If neither of two reads of a list is a prefix of the other, or an element is appended or
+    /// returned twice.
     pub fn read(key: &str, operations: &[Placed<'_>]) -> Result<Object<Self>, Conflict> {
         let matter = || operations.iter().filter(|(_, operation)| matters(operation));
         let mut appended: HashSet<(&str, &str)> = HashSet::new();
@@ -47,7 +50,10 @@ impl Lists {
             if let Call::Append { list, element } = &operation.call {
                 longest.entry(list).or_insert((*at, &[]));
                 if !appended.insert((list, element)) {
-                    let why = format!("`{element}` is appended to `{list}` of `{key}` by two calls: use new elements");
+                    let why = format!(
+                        "`{element}` is appended to `{list}` of `{key}` by two calls: use new \
+                         elements"
+                    );
                     return Err(Conflict::Unusable { why });
                 }
             }
@@ -56,8 +62,10 @@ impl Lists {
                 let known = longest.entry(list).or_insert((*at, &[]));
                 let common = known.1.len().min(elements.len());
                 if known.1[..common] != elements[..common] {
-                    let why =
-                        format!("two reads of `{list}` of `{key}` do not begin alike: they saw its elements in different orders");
+                    let why = format!(
+                        "two reads of `{list}` of `{key}` do not begin alike: they saw its \
+                         elements in different orders"
+                    );
                     return Err(Conflict::Contradiction { operations: vec![known.0, *at], why });
                 }
                 if elements.len() > known.1.len() {
@@ -76,14 +84,23 @@ impl Lists {
             }
         }
 
-        let numbers: HashMap<&str, usize> = longest.keys().enumerate().map(|(number, list)| (*list, number)).collect();
+        let numbers: HashMap<&str, usize> =
+            longest.keys().enumerate().map(|(number, list)| (*list, number)).collect();
         let call = |operation: &Operation| match &operation.call {
-            Call::Append { list, element } => match places.get(&(list.as_str(), element.as_str())) {
-                Some(place) => Some(ListsCall::Append { list: numbers[list.as_str()], place: *place }),
-                // The append was not acknowledged and no call has read its element, so it can be treated as never applied.
-                None if !operation.is_ok() => None,
-                None => Some(ListsCall::Append { list: numbers[list.as_str()], place: longest[list.as_str()].1.len() }),
-            },
+            Call::Append { list, element } => {
+                match places.get(&(list.as_str(), element.as_str())) {
+                    Some(place) => {
+                        Some(ListsCall::Append { list: numbers[list.as_str()], place: *place })
+                    }
+                    // The append was not acknowledged and no call has read its element, so it can
+                    // be treated as never applied.
+                    None if !operation.is_ok() => None,
+                    None => Some(ListsCall::Append {
+                        list: numbers[list.as_str()],
+                        place: longest[list.as_str()].1.len(),
+                    }),
+                }
+            }
             _ => {
                 let mut lengths = vec![0; numbers.len()];
                 for (list, elements) in read_lists(operation) {
@@ -92,8 +109,10 @@ impl Lists {
                 Some(ListsCall::Lists { lengths: lengths.into() })
             }
         };
-        let entries: Vec<Entry<ListsCall>> = matter().filter_map(|at| call(at.1).map(|call| entry(*at, call))).collect();
-        let lists = longest.iter().map(|(list, (_, all))| ((*list).to_owned(), all.to_vec())).collect();
+        let entries: Vec<Entry<ListsCall>> =
+            matter().filter_map(|at| call(at.1).map(|call| entry(*at, call))).collect();
+        let lists =
+            longest.iter().map(|(list, (_, all))| ((*list).to_owned(), all.to_vec())).collect();
         Ok(Object { model: Self { key: key.to_owned(), lists }, entries })
     }
 }
@@ -108,8 +127,8 @@ fn read_lists(operation: &Operation) -> impl Iterator<Item = (&String, &Vec<Stri
 
 impl Model for Lists {
     type Call = ListsCall;
-    /// The length of each list. Elements that no call has read are not counted individually. However many of them a list has, its
-    /// length here is that of its longest read plus one.
+    /// The length of each list. Elements that no call has read are not counted individually.
+    /// However many of them a list has, its length here is that of its longest read plus one.
     type State = Box<[usize]>;
     /// The length that the pending calls need each list to reach.
     type Needs = Box<[usize]>;
@@ -122,7 +141,8 @@ impl Model for Lists {
         match call {
             ListsCall::Append { list, place } => {
                 let unread = self.lists[*list].1.len();
-                let fits = if *place == unread { state[*list] >= unread } else { state[*list] == *place };
+                let fits =
+                    if *place == unread { state[*list] >= unread } else { state[*list] == *place };
                 fits.then(|| {
                     let mut next = state.clone();
                     next[*list] = place + 1;
@@ -137,21 +157,27 @@ impl Model for Lists {
         matches!(call, ListsCall::Lists { .. })
     }
 
-    fn needs(&self, state: &Box<[usize]>, waiting: &[&ListsCall], _: &[&ListsCall]) -> Box<[usize]> {
+    fn needs(
+        &self,
+        state: &Box<[usize]>,
+        waiting: &[&ListsCall],
+        _: &[&ListsCall],
+    ) -> Box<[usize]> {
         let mut needs = vec![0; state.len()];
         for call in waiting {
             match call {
                 ListsCall::Append { list, place } => needs[*list] = needs[*list].max(*place),
-                ListsCall::Lists { lengths } => {
-                    needs.iter_mut().zip(lengths).for_each(|(need, length)| *need = (*length).max(*need))
-                }
+                ListsCall::Lists { lengths } => needs
+                    .iter_mut()
+                    .zip(lengths)
+                    .for_each(|(need, length)| *need = (*length).max(*need)),
             }
         }
         needs.into()
     }
 
-    /// An append commutes with all calls except reads that contain it and later appends to the same list. If no such call is
-    /// waiting, the append can be postponed until after all waiting calls.
+    /// An append commutes with all calls except reads that contain it and later appends to the same
+    /// list. If no such call is waiting, the append can be postponed until after all waiting calls.
     fn useful(&self, _: &Box<[usize]>, call: &ListsCall, _: bool, needs: &Box<[usize]>) -> bool {
         let ListsCall::Append { list, place } = call else { return true };
         needs[*list] > *place

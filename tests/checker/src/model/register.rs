@@ -1,15 +1,16 @@
-//! The model of an initially absent register, with get, put, delete, and compare-and-swap by value or by version.
+//! The model of an initially absent register, with get, put, delete, and compare-and-swap by value
+//! or by version.
 //!
-//! Kontiki's versions are additional evidence: a key's versions increase with each write, and each version identifies one
-//! value. Where versions are missing, only the values are checked.
+//! Kontiki's versions are additional evidence: a key's versions increase with each write, and each
+//! version identifies one value. Where versions are missing, only the values are checked.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::{Conflict, Entry, Model, Object, Placed, entry, matters};
 use crate::history::{Call, Operation, Outcome, Reply};
 
-/// In a history with at most this many calls, even values that no call has read get their own ids, so that error messages can
-/// name them.
+/// In a history with at most this many calls, even values that no call has read get their own ids,
+/// so that error messages can name them.
 const NAMED_MAX: usize = 12;
 
 /// An interned value.
@@ -64,7 +65,8 @@ pub enum Condition {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RegisterState {
     value: Value,
-    /// The value's version if `exact` is set, and otherwise an exclusive lower bound on that version.
+    /// The value's version if `exact` is set, and otherwise an exclusive lower bound on that
+    /// version.
     version: u64,
     exact: bool,
 }
@@ -90,7 +92,8 @@ impl RegisterNeeds {
 
     /// Returns whether some call needs this value at this version, which may be unknown.
     fn include(&self, value: Value, version: Option<u64>) -> bool {
-        let at_version = version.map_or(!self.versions.is_empty(), |version| self.versions.contains(&version));
+        let at_version =
+            version.map_or(!self.versions.is_empty(), |version| self.versions.contains(&version));
         self.change || self.values.contains(&value) || (value != Value::Absent && at_version)
     }
 }
@@ -110,8 +113,9 @@ impl Register {
     pub fn read(key: &str, operations: &[Placed<'_>]) -> Result<Object<Self>, Conflict> {
         let facts = Facts::gather(key, operations)?;
         let entries = operations.iter().filter(|(_, operation)| matters(operation));
-        let entries: Vec<Entry<RegisterCall>> =
-            entries.filter_map(|placed| facts.call(placed.1).map(|call| entry(*placed, call))).collect();
+        let entries: Vec<Entry<RegisterCall>> = entries
+            .filter_map(|placed| facts.call(placed.1).map(|call| entry(*placed, call)))
+            .collect();
         let mut names = vec![String::new(); facts.numbers.len()];
         for (name, number) in &facts.numbers {
             names[*number as usize] = (*name).to_owned();
@@ -122,9 +126,11 @@ impl Register {
 
 /// What is known of a register without a search.
 struct Facts<'a> {
-    /// The interned id of each value that a call returned or expected. In a short history, every value gets one.
+    /// The interned id of each value that a call returned or expected. In a short history, every
+    /// value gets one.
     numbers: HashMap<&'a str, u32>,
-    /// The version of each value that was written by one operation only, and seen with one version only.
+    /// The version of each value that was written by one operation only, and seen with one version
+    /// only.
     versions: HashMap<&'a str, u64>,
 }
 
@@ -136,7 +142,10 @@ impl<'a> Facts<'a> {
         let name_all = operations.len() <= NAMED_MAX;
 
         for (place, operation) in operations {
-            for value in asked(operation).into_iter().chain(operation.written().flatten().filter(|_| name_all)) {
+            for value in asked(operation)
+                .into_iter()
+                .chain(operation.written().flatten().filter(|_| name_all))
+            {
                 let number = numbers.len() as u32;
                 numbers.entry(value).or_insert(number);
             }
@@ -150,15 +159,24 @@ impl<'a> Facts<'a> {
             let Some((version, value)) = named(operation) else { continue };
             let (other, first) = *by_version.entry(version).or_insert((value, *place));
             if other != value {
-                let name = |value: Option<&str>| value.map_or_else(|| "absent".to_owned(), |value| format!("`{value}`"));
-                let why = format!("version {version} of `{key}` was seen as {} and as {}", name(other), name(value));
+                let name = |value: Option<&str>| {
+                    value.map_or_else(|| "absent".to_owned(), |value| format!("`{value}`"))
+                };
+                let why = format!(
+                    "version {version} of `{key}` was seen as {} and as {}",
+                    name(other),
+                    name(value)
+                );
                 return Err(Conflict::Contradiction { operations: vec![first, *place], why });
             }
         }
 
         let mut versions = HashMap::new();
         let mut ambiguous = HashSet::new();
-        for (version, value) in by_version.iter().filter_map(|(version, (value, _))| value.map(|value| (*version, value))) {
+        for (version, value) in by_version
+            .iter()
+            .filter_map(|(version, (value, _))| value.map(|value| (*version, value)))
+        {
             if writers.get(value) != Some(&1) || versions.insert(value, version).is_some() {
                 ambiguous.insert(value);
             }
@@ -171,7 +189,9 @@ impl<'a> Facts<'a> {
     fn value(&self, value: Option<&str>) -> Value {
         match value {
             None => Value::Absent,
-            Some(value) => self.numbers.get(value).map_or(Value::Unseen, |number| Value::Seen(*number)),
+            Some(value) => {
+                self.numbers.get(value).map_or(Value::Unseen, |number| Value::Seen(*number))
+            }
         }
     }
 
@@ -185,11 +205,17 @@ impl<'a> Facts<'a> {
             return Some(RegisterCall::Refused { condition });
         }
         if let Outcome::Ok { reply: Reply::Value(value), version } = &operation.outcome {
-            return Some(RegisterCall::Get { value: self.value(value.as_deref()), version: *version });
+            return Some(RegisterCall::Get {
+                value: self.value(value.as_deref()),
+                version: *version,
+            });
         }
         let written = operation.written()?;
-        // If a write's response was lost and no other call wrote the same value, take the version from a read of that value.
-        let version = operation.version().or_else(|| written.and_then(|value| self.versions.get(value).copied()));
+        // If a write's response was lost and no other call wrote the same value, take the version
+        // from a read of that value.
+        let version = operation
+            .version()
+            .or_else(|| written.and_then(|value| self.versions.get(value).copied()));
         Some(RegisterCall::Set { condition, value: self.value(written), version })
     }
 }
@@ -198,12 +224,16 @@ impl<'a> Facts<'a> {
 fn asked(operation: &Operation) -> Option<&str> {
     match (&operation.call, &operation.outcome) {
         (_, Outcome::Ok { reply: Reply::Value(value), .. }) => value.as_deref(),
-        (Call::Cas { expected, .. }, Outcome::Ok { .. } | Outcome::Refused | Outcome::Unknown { .. }) => expected.as_deref(),
+        (
+            Call::Cas { expected, .. },
+            Outcome::Ok { .. } | Outcome::Refused | Outcome::Unknown { .. },
+        ) => expected.as_deref(),
         _ => None,
     }
 }
 
-/// Returns the version that an operation reports, with its value. A read of an absent register has no version.
+/// Returns the version that an operation reports, with its value. A read of an absent register has
+/// no version.
 fn named(operation: &Operation) -> Option<(u64, Option<&str>)> {
     let version = operation.version()?;
     match &operation.outcome {
@@ -214,7 +244,8 @@ fn named(operation: &Operation) -> Option<(u64, Option<&str>)> {
 }
 
 impl RegisterState {
-    /// Returns the state refined by the fact that its value has `version`, or `None` if that is impossible.
+    /// Returns the state refined by the fact that its value has `version`, or `None` if that is
+    /// impossible.
     fn at(&self, version: u64) -> Option<Self> {
         let fits = if self.exact { self.version == version } else { version > self.version };
         fits.then_some(Self { version, exact: true, ..*self })
@@ -224,9 +255,13 @@ impl RegisterState {
     fn under(&self, condition: Condition) -> Option<Self> {
         match condition {
             Condition::None => Some(self.clone()),
-            Condition::Value(value) => (self.value == value && value != Value::Unseen).then(|| self.clone()),
+            Condition::Value(value) => {
+                (self.value == value && value != Value::Unseen).then(|| self.clone())
+            }
             Condition::Version(0) => (self.value == Value::Absent).then(|| self.clone()),
-            Condition::Version(version) => (self.value != Value::Absent).then(|| self.at(version)).flatten(),
+            Condition::Version(version) => {
+                (self.value != Value::Absent).then(|| self.at(version)).flatten()
+            }
         }
     }
 }
@@ -252,17 +287,25 @@ impl Model for Register {
             RegisterCall::Set { condition, value, version } => {
                 let before = state.under(*condition)?;
                 match version {
-                    Some(version) => {
-                        (*version > before.version).then_some(RegisterState { value: *value, version: *version, exact: true })
+                    Some(version) => (*version > before.version).then_some(RegisterState {
+                        value: *value,
+                        version: *version,
+                        exact: true,
+                    }),
+                    None => {
+                        Some(RegisterState { value: *value, version: before.version, exact: false })
                     }
-                    None => Some(RegisterState { value: *value, version: before.version, exact: false }),
                 }
             }
             // A version that is not known exactly may differ from the expected one.
-            RegisterCall::Refused { condition: Condition::Version(version) } if *version > 0 && !state.exact => {
+            RegisterCall::Refused { condition: Condition::Version(version) }
+                if *version > 0 && !state.exact =>
+            {
                 Some(state.clone())
             }
-            RegisterCall::Refused { condition } => state.under(*condition).is_none().then(|| state.clone()),
+            RegisterCall::Refused { condition } => {
+                state.under(*condition).is_none().then(|| state.clone())
+            }
         }
     }
 
@@ -270,18 +313,24 @@ impl Model for Register {
         !matches!(call, RegisterCall::Set { .. })
     }
 
-    fn needs(&self, _: &RegisterState, waiting: &[&RegisterCall], open: &[&RegisterCall]) -> RegisterNeeds {
+    fn needs(
+        &self,
+        _: &RegisterState,
+        waiting: &[&RegisterCall],
+        open: &[&RegisterCall],
+    ) -> RegisterNeeds {
         let mut needs = RegisterNeeds::default();
         for call in waiting {
             match call {
                 RegisterCall::Get { value, .. } => drop(needs.values.insert(*value)),
                 RegisterCall::Set { condition, .. } => drop(needs.condition(*condition)),
-                // If this call's condition failed in the current state, the call would already be linearized. The call therefore
-                // needs the state to change.
+                // If this call's condition failed in the current state, the call would already be
+                // linearized. The call therefore needs the state to change.
                 RegisterCall::Refused { .. } => needs.change = true,
             }
         }
-        // If a never-returning compare-and-swap writes a needed value, the state that its condition expects is needed too.
+        // If a never-returning compare-and-swap writes a needed value, the state that its condition
+        // expects is needed too.
         let mut grown = true;
         while std::mem::take(&mut grown) {
             for call in open {
@@ -295,9 +344,16 @@ impl Model for Register {
         needs
     }
 
-    /// A never-returning write can be omitted if no pending call needs its value, because only a write that ignores and replaces
-    /// that value could follow it. A write that returns must be linearized somewhere, and this may be its only possible position.
-    fn useful(&self, _: &RegisterState, call: &RegisterCall, open: bool, needs: &RegisterNeeds) -> bool {
+    /// A never-returning write can be omitted if no pending call needs its value, because only a
+    /// write that ignores and replaces that value could follow it. A write that returns must be
+    /// linearized somewhere, and this may be its only possible position.
+    fn useful(
+        &self,
+        _: &RegisterState,
+        call: &RegisterCall,
+        open: bool,
+        needs: &RegisterNeeds,
+    ) -> bool {
         match call {
             RegisterCall::Set { value, version, .. } if open => needs.include(*value, *version),
             _ => true,
@@ -311,7 +367,11 @@ impl Model for Register {
             Value::Unseen => "a value that nobody has read".to_owned(),
             Value::Seen(number) => format!("`{}`", names[number as usize]),
         };
-        let version = if state.exact && state.version > 0 { format!(" (version {})", state.version) } else { String::new() };
+        let version = if state.exact && state.version > 0 {
+            format!(" (version {})", state.version)
+        } else {
+            String::new()
+        };
         format!("`{key}` was {value}{version}")
     }
 }

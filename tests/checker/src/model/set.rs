@@ -1,8 +1,10 @@
-//! The model of an initially empty, grow-only set. Each element is added by one call, and a read returns all elements.
+//! The model of an initially empty, grow-only set. Each element is added by one call, and a read
+//! returns all elements.
 //!
-//! The results of any two reads of a grow-only set are nested, so the reads divide the set into layers: the elements of the
-//! smallest read, the additional elements of the next one, and so on. Every read must be linearized, so no element of a layer can
-//! be added before the layer below is complete. The state is therefore two numbers, however large the set is.
+//! The results of any two reads of a grow-only set are nested, so the reads divide the set into
+//! layers: the elements of the smallest read, the additional elements of the next one, and so on.
+//! Every read must be linearized, so no element of a layer can be added before the layer below is
+//! complete. The state is therefore two numbers, however large the set is.
 //!
 //! ```text
 //!   reads   {a}      {a b c}          layer 1: a     layer 2: b c     layer 3: unread elements
@@ -57,28 +59,34 @@ impl Set {
             match (&operation.call, &operation.outcome) {
                 (Call::Add { element }, _) if adders.insert(element, *place).is_some() => {
                     return Err(Conflict::Unusable {
-                        why: format!("`{element}` is added to `{key}` by two calls: use new elements"),
+                        why: format!(
+                            "`{element}` is added to `{key}` by two calls: use new elements"
+                        ),
                     });
                 }
-                (_, Outcome::Ok { reply: Reply::Members(members), .. }) => reads.push((*place, members)),
+                (_, Outcome::Ok { reply: Reply::Members(members), .. }) => {
+                    reads.push((*place, members))
+                }
                 _ => {}
             }
         }
 
         let (layer_of, sizes, layer_of_read) = layers(key, &mut reads)?;
-        let entries = operations.iter().filter(|(_, operation)| matters(operation)).filter_map(|placed| {
-            let (place, operation) = placed;
-            let call = match &operation.call {
-                Call::Add { element } => match layer_of.get(element.as_str()) {
-                    Some(layer) => SetCall::Add { layer: *layer },
-                    // The add was not acknowledged and no call has read its element, so it can be treated as never applied.
-                    None if !operation.is_ok() => return None,
-                    None => SetCall::Add { layer: sizes.len() + 1 },
-                },
-                _ => SetCall::Members { layer: *layer_of_read.get(place)? },
-            };
-            Some(entry(*placed, call))
-        });
+        let entries =
+            operations.iter().filter(|(_, operation)| matters(operation)).filter_map(|placed| {
+                let (place, operation) = placed;
+                let call = match &operation.call {
+                    Call::Add { element } => match layer_of.get(element.as_str()) {
+                        Some(layer) => SetCall::Add { layer: *layer },
+                        // The add was not acknowledged and no call has read its element, so it can
+                        // be treated as never applied.
+                        None if !operation.is_ok() => return None,
+                        None => SetCall::Add { layer: sizes.len() + 1 },
+                    },
+                    _ => SetCall::Members { layer: *layer_of_read.get(place)? },
+                };
+                Some(entry(*placed, call))
+            });
         let entries: Vec<Entry<SetCall>> = entries.collect();
         Ok(Object { model: Self { key: key.to_owned(), sizes }, entries })
     }
@@ -108,8 +116,14 @@ fn layers<'a>(key: &str, reads: &mut [(usize, &'a Vec<String>)]) -> Result<Layer
         }
 
         if old < known {
-            let why = format!("neither of two reads of `{key}` contains the other: they saw elements come in different orders");
-            return Err(Conflict::Contradiction { operations: below.into_iter().chain([*place]).collect(), why });
+            let why = format!(
+                "neither of two reads of `{key}` contains the other: they saw elements come in \
+                 different orders"
+            );
+            return Err(Conflict::Contradiction {
+                operations: below.into_iter().chain([*place]).collect(),
+                why,
+            });
         }
 
         let grown = layer_of.len() - known;
@@ -144,7 +158,9 @@ impl Model for Set {
                 }
             }
             SetCall::Add { .. } => None,
-            SetCall::Members { layer } => (*layer == state.layers && state.added == 0).then(|| state.clone()),
+            SetCall::Members { layer } => {
+                (*layer == state.layers && state.added == 0).then(|| state.clone())
+            }
         }
     }
 
@@ -160,8 +176,9 @@ impl Model for Set {
         waiting.iter().filter_map(layer).max()
     }
 
-    /// Adds within a layer commute, so an add that no waiting read needs can be postponed until after all waiting calls. An add
-    /// in a later layer also depends on this one, but in that case the read between the two layers is waiting too.
+    /// Adds within a layer commute, so an add that no waiting read needs can be postponed until
+    /// after all waiting calls. An add in a later layer also depends on this one, but in that case
+    /// the read between the two layers is waiting too.
     fn useful(&self, _: &SetState, call: &SetCall, _: bool, needs: &Option<usize>) -> bool {
         let SetCall::Add { layer } = call else { return true };
         needs.is_some_and(|needed| needed >= *layer)
@@ -179,7 +196,8 @@ mod tests {
 
     #[test]
     fn a_repeated_element_does_not_hide_a_lost_one() {
-        let [first, second] = [vec!["a", "b"], vec!["a", "a", "c"]].map(|read| read.into_iter().map(str::to_owned).collect());
+        let [first, second] = [vec!["a", "b"], vec!["a", "a", "c"]]
+            .map(|read| read.into_iter().map(str::to_owned).collect());
         let found = layers("set", &mut [(0, &first), (1, &second)]);
         assert!(matches!(found, Err(Conflict::Contradiction { why, .. }) if why.contains("twice")));
     }

@@ -1,5 +1,5 @@
-//! Parses timeline text into operations. Anything unrecognized is an error, because a partly parsed golden history proves
-//! nothing.
+//! Parses timeline text into operations. Anything unrecognized is an error, because a partly parsed
+//! golden history proves nothing.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use crate::history::{self, Call, Operation, Outcome, Reply};
 /// The duration of one column.
 const COLUMN_US: u64 = 10;
 
-/// Parses timeline text with one lane (a process's calls) per line, ignoring empty lines and lines that begin with `#`. Several
-/// lanes may have the same name.
+/// Parses timeline text with one lane (a process's calls) per line, ignoring empty lines and lines
+/// that begin with `#`. Several lanes may have the same name.
 ///
 /// # Errors
 /// The invalid line, and what is wrong with it.
@@ -29,7 +29,8 @@ pub fn parse(text: &str) -> Result<Vec<Operation>, String> {
 fn lane(line: &str, operations: &mut Vec<Operation>) -> Result<(), String> {
     let name = line.split_whitespace().next().unwrap_or_default();
     let number = name.strip_prefix('p').and_then(|number| number.parse().ok());
-    let process = number.ok_or_else(|| format!("a lane begins with `p1` or the like, not with `{name}`"))?;
+    let process =
+        number.ok_or_else(|| format!("a lane begins with `p1` or the like, not with `{name}`"))?;
     let chars: Vec<char> = line.chars().collect();
     let mut at = line.find('p').unwrap_or(0) + name.len();
     while at < chars.len() {
@@ -39,7 +40,8 @@ fn lane(line: &str, operations: &mut Vec<Operation>) -> Result<(), String> {
                 let length = chars[at..].iter().position(|c| "])?".contains(*c));
                 let end = at + length.ok_or("a call has no end: `]`, `)` or `?`")?;
                 let text: String = chars[at + 1..end].iter().collect();
-                let parsed = operation(&text, chars[end]).map_err(|why| format!("`{}`: {why}", text.trim()))?;
+                let parsed = operation(&text, chars[end])
+                    .map_err(|why| format!("`{}`: {why}", text.trim()))?;
                 let start_us = at as u64 * COLUMN_US;
                 let end_us = Some(end as u64 * COLUMN_US);
                 operations.push(Operation { process, start_us, end_us, ..parsed });
@@ -83,7 +85,9 @@ impl Marks {
 fn operation(text: &str, closing: char) -> Result<Operation, String> {
     let mut words: Vec<&str> = text.split_whitespace().collect();
     let marks = Marks::take(&mut words)?;
-    let [name, key, rest @ ..] = words.as_slice() else { return Err("a call has a name and a key".to_owned()) };
+    let [name, key, rest @ ..] = words.as_slice() else {
+        return Err("a call has a name and a key".to_owned());
+    };
     let (name, stale) = name.strip_suffix('~').map_or((*name, false), |name| (name, true));
     let ok = closing == ']' && !marks.refused;
     let (call, reply) = call(name, rest, ok)?;
@@ -95,7 +99,18 @@ fn operation(text: &str, closing: char) -> Result<Operation, String> {
     };
     let key = (*key).to_owned();
     let Marks { group, session, age_us, .. } = marks;
-    Ok(Operation { process: 0, key, call, outcome, start_us: 0, end_us: None, group, session, stale, age_us })
+    Ok(Operation {
+        process: 0,
+        key,
+        call,
+        outcome,
+        start_us: 0,
+        end_us: None,
+        group,
+        session,
+        stale,
+        age_us,
+    })
 }
 
 fn optional(word: &str) -> Option<String> {
@@ -131,14 +146,18 @@ fn call(name: &str, words: &[&str], ok: bool) -> Result<(Call, Reply), String> {
         ("count", [made]) if ok => Ok((Call::Count, Reply::Number(number(made)?))),
         ("members", [members]) if ok => Ok((Call::Members, Reply::Members(list(members)))),
         ("lists", lists) if ok => {
-            let pairs = lists.iter().map(|word| word.split_once(':').ok_or("lists are given as list:element,element"));
-            let all: Result<BTreeMap<_, _>, _> = pairs.map(|pair| pair.map(|(name, all)| (name.to_owned(), list(all)))).collect();
+            let pairs = lists
+                .iter()
+                .map(|word| word.split_once(':').ok_or("lists are given as list:element,element"));
+            let all: Result<BTreeMap<_, _>, _> =
+                pairs.map(|pair| pair.map(|(name, all)| (name.to_owned(), list(all)))).collect();
             Ok((Call::Lists, Reply::Lists(all?)))
         }
         ("snapshot", rows) if ok => {
             let mut all = BTreeMap::new();
             for row in rows {
-                let parts = row.split_once('=').and_then(|(key, rest)| Some((key, rest.split_once('@')?)));
+                let parts =
+                    row.split_once('=').and_then(|(key, rest)| Some((key, rest.split_once('@')?)));
                 let (key, (value, version)) = parts.ok_or("rows are given as key=value@version")?;
                 all.insert(key.to_owned(), (value.to_owned(), number(version)?));
             }

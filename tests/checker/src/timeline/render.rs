@@ -1,5 +1,5 @@
-//! Renders operations as timeline text. Columns are as wide as the texts need, so only the order of events is preserved,
-//! not the time between them.
+//! Renders operations as timeline text. Columns are as wide as the texts need, so only the order of
+//! events is preserved, not the time between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,8 @@ fn optional(text: Option<&str>) -> String {
     text.map_or_else(|| "-".to_owned(), word)
 }
 
-/// Returns the text between an operation's brackets. If a value contains characters that are special in the notation, they are
-/// shown as `_`.
+/// Returns the text between an operation's brackets. If a value contains characters that are
+/// special in the notation, they are shown as `_`.
 pub fn notation(operation: &Operation) -> String {
     let reply = match &operation.outcome {
         Outcome::Ok { reply, .. } => Some(reply),
@@ -35,17 +35,22 @@ pub fn notation(operation: &Operation) -> String {
         Some(Reply::Value(value)) => format!(" {}", optional(value.as_deref())),
         Some(Reply::Number(number)) => format!(" {number}"),
         Some(Reply::Members(members)) => format!(" {}", words(members)),
-        Some(Reply::Lists(lists)) => lists.iter().map(|(list, all)| format!(" {}:{}", word(list), words(all))).collect(),
-        Some(Reply::Rows(rows)) => {
-            rows.iter().map(|(key, (value, version))| format!(" {}={}@{version}", word(key), word(value))).collect()
+        Some(Reply::Lists(lists)) => {
+            lists.iter().map(|(list, all)| format!(" {}:{}", word(list), words(all))).collect()
         }
+        Some(Reply::Rows(rows)) => rows
+            .iter()
+            .map(|(key, (value, version))| format!(" {}={}@{version}", word(key), word(value)))
+            .collect(),
     };
 
     let (name, given) = match &operation.call {
         Call::Get => ("get", String::new()),
         Call::Put { value } => ("put", format!(" {}", word(value))),
         Call::Delete => ("del", String::new()),
-        Call::Cas { expected, value } => ("cas", format!(" {} {}", optional(expected.as_deref()), word(value))),
+        Call::Cas { expected, value } => {
+            ("cas", format!(" {} {}", optional(expected.as_deref()), word(value)))
+        }
         Call::CasVersion { expected, value } => ("cas", format!(" ={expected} {}", word(value))),
         Call::Increment => ("inc", String::new()),
         Call::Count => ("count", String::new()),
@@ -62,7 +67,12 @@ pub fn notation(operation: &Operation) -> String {
         text.push_str(" no");
     }
 
-    let marks = [('@', operation.version()), ('#', operation.session), ('%', operation.group), ('<', operation.age_us)];
+    let marks = [
+        ('@', operation.version()),
+        ('#', operation.session),
+        ('%', operation.group),
+        ('<', operation.age_us),
+    ];
     for (sign, number) in marks {
         if let Some(number) = number {
             text.push_str(&format!(" {sign}{number}"));
@@ -79,8 +89,8 @@ fn closing(operation: &Operation) -> char {
     }
 }
 
-/// Renders all operations in lanes. Parsing the result yields the same calls with the same order and overlaps, but different
-/// times.
+/// Renders all operations in lanes. Parsing the result yields the same calls with the same order
+/// and overlaps, but different times.
 pub fn render(operations: &[Operation]) -> String {
     let mut ordered: Vec<&Operation> = operations.iter().collect();
     ordered.sort_by_key(|operation| (operation.start_us, operation.process));
@@ -89,7 +99,8 @@ pub fn render(operations: &[Operation]) -> String {
         return lines(&ordered);
     }
     let mut lanes: BTreeMap<u64, String> = BTreeMap::new();
-    let name_width = ordered.iter().map(|operation| operation.process.to_string().len()).max().unwrap_or(1) + 2;
+    let name_width =
+        ordered.iter().map(|operation| operation.process.to_string().len()).max().unwrap_or(1) + 2;
     for operation in ordered {
         let lane = lanes.entry(operation.process).or_default();
         let from = columns[&operation.start_us];
@@ -101,7 +112,9 @@ pub fn render(operations: &[Operation]) -> String {
         }
         lane.push(closing(operation));
     }
-    let lane = |(process, lane): (&u64, &String)| format!("{:<name_width$} {lane}\n", format!("p{process}"));
+    let lane = |(process, lane): (&u64, &String)| {
+        format!("{:<name_width$} {lane}\n", format!("p{process}"))
+    };
     lanes.iter().map(lane).collect()
 }
 
@@ -110,7 +123,8 @@ fn pad(lane: &mut String, to: usize) {
     lane.extend(std::iter::repeat_n(' ', to.saturating_sub(wide)));
 }
 
-/// Assigns a column to each timestamp, in order, so that every call's text fits between its brackets.
+/// Assigns a column to each timestamp, in order, so that every call's text fits between its
+/// brackets.
 fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
     let mut moments: BTreeSet<u64> = ordered.iter().map(|operation| operation.start_us).collect();
     moments.extend(ordered.iter().filter_map(|operation| operation.end_us));
@@ -134,10 +148,14 @@ fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
         for operation in ends {
             // A call that begins where the one before it ended is drawn one column later.
             let beside = usize::from(ending.get(&operation.start_us).is_some_and(|ends| {
-                ends.iter().any(|other| other.process == operation.process && other.start_us < operation.start_us)
+                ends.iter().any(|other| {
+                    other.process == operation.process && other.start_us < operation.start_us
+                })
             }));
             let from = columns.get(&operation.start_us);
-            column = column.max(from.map_or(0, |from| from + 1 + beside + notation(operation).chars().count()));
+            column = column.max(
+                from.map_or(0, |from| from + 1 + beside + notation(operation).chars().count()),
+            );
         }
 
         let starts = starting.get(&moment).map_or(&[][..], Vec::as_slice);
@@ -147,7 +165,8 @@ fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
 
         columns.insert(moment, column);
 
-        // Reserve the full width of calls that begin and end at this timestamp, so that later events appear to their right.
+        // Reserve the full width of calls that begin and end at this timestamp, so that later
+        // events appear to their right.
         let instant = ends.iter().filter(|operation| operation.start_us == moment);
         let room = instant.map(|operation| notation(operation).chars().count() + 2).sum::<usize>();
         next = column + 2 + room;
@@ -162,10 +181,17 @@ fn columns(ordered: &[&Operation]) -> BTreeMap<u64, usize> {
 
 /// Renders one line per call, with its actual times.
 fn lines(ordered: &[&Operation]) -> String {
-    let end = |operation: &Operation| operation.end_us.map_or_else(|| "open".to_owned(), |end| end.to_string());
+    let end = |operation: &Operation| {
+        operation.end_us.map_or_else(|| "open".to_owned(), |end| end.to_string())
+    };
     let line = |operation: &&Operation| {
         let lane = format!("p{}", operation.process);
-        format!("{:>12} .. {:<12} {lane:<5} [{operation}{}\n", operation.start_us, end(operation), closing(operation))
+        format!(
+            "{:>12} .. {:<12} {lane:<5} [{operation}{}\n",
+            operation.start_us,
+            end(operation),
+            closing(operation)
+        )
     };
     ordered.iter().map(line).collect()
 }

@@ -1,6 +1,9 @@
-//! Tests the history formats: the output is stable, invalid lines are rejected, and histories survive a round trip.
+//! Tests the history formats: the output is stable, invalid lines are rejected, and histories
+//! survive a round trip.
 
-use kontiki_checker::history::{Call, Operation, Outcome, Recorder, Reply, read_json, validate, write_edn, write_json};
+use kontiki_checker::history::{
+    Call, Operation, Outcome, Recorder, Reply, read_json, validate, write_edn, write_json,
+};
 use kontiki_checker::timeline;
 
 use crate::simulate::{Dice, KINDS, Plan, execution};
@@ -12,7 +15,18 @@ fn one_of_each() -> Vec<Operation> {
         start_us += 100;
         let key = key.to_owned();
         let end_us = Some(start_us + 50);
-        Operation { process, key, call, outcome, start_us, end_us, group: None, session: None, stale: false, age_us: None }
+        Operation {
+            process,
+            key,
+            call,
+            outcome,
+            start_us,
+            end_us,
+            group: None,
+            session: None,
+            stale: false,
+            age_us: None,
+        }
     };
 
     let ok = |reply, version| Outcome::Ok { reply, version };
@@ -25,8 +39,18 @@ fn one_of_each() -> Vec<Operation> {
         make(2, "x", Call::Delete, Outcome::Unknown { error: text("timed out") }),
         make(2, "x", Call::Get, ok(Reply::Value(None), None)),
         make(1, "x", Call::Cas { expected: None, value: text("2") }, Outcome::Refused),
-        make(1, "x", Call::Cas { expected: Some(text("1")), value: text("2") }, ok(Reply::Done, Some(9))),
-        make(1, "x", Call::CasVersion { expected: 9, value: text("3") }, Outcome::Failed { error: text("no leader") }),
+        make(
+            1,
+            "x",
+            Call::Cas { expected: Some(text("1")), value: text("2") },
+            ok(Reply::Done, Some(9)),
+        ),
+        make(
+            1,
+            "x",
+            Call::CasVersion { expected: 9, value: text("3") },
+            Outcome::Failed { error: text("no leader") },
+        ),
         make(1, "n", Call::Increment, ok(Reply::Done, None)),
         make(1, "n", Call::Increment, ok(Reply::Number(2), None)),
         make(1, "n", Call::Count, ok(Reply::Number(2), None)),
@@ -38,7 +62,13 @@ fn one_of_each() -> Vec<Operation> {
         make(1, "x", Call::Put { value: text("last") }, Outcome::Unknown { error: String::new() }),
     ];
 
-    let marked = Operation { group: Some(4), session: Some(7), stale: true, age_us: Some(9), ..all[1].clone() };
+    let marked = Operation {
+        group: Some(4),
+        session: Some(7),
+        stale: true,
+        age_us: Some(9),
+        ..all[1].clone()
+    };
     all[1] = marked;
     let last = all.len() - 1;
     all[last].end_us = None;
@@ -80,7 +110,15 @@ fn json_lines_come_back_as_they_were() {
     for seed in 0..200 {
         let mut dice = Dice::new(seed);
         let kind = KINDS[(seed % 4) as usize];
-        let plan = Plan { kind, keys: 2, processes: 3, calls: 50, lost: 10, versions: seed % 3 == 0, long: 5 };
+        let plan = Plan {
+            kind,
+            keys: 2,
+            processes: 3,
+            calls: 50,
+            lost: 10,
+            versions: seed % 3 == 0,
+            long: 5,
+        };
         let history = execution(plan, &mut dice);
         assert_eq!(read_json(json(&history).as_bytes()).expect("reads"), history, "seed {seed}");
     }
@@ -92,13 +130,34 @@ fn a_line_that_is_no_operation_is_named() {
     for (bad, word) in [
         ("{", "EOF"),
         (r#"{"process":1,"type":"ok","f":"jump","key":"x","value":"1","start":1,"end":2}"#, "jump"),
-        (r#"{"process":1,"type":"ok","f":"put","key":"x","value":1,"start":1,"end":2}"#, "does not fit Put"),
-        (r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","start":3,"end":2}"#, "before it starts"),
-        (r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","start":1,"end":null}"#, "no end"),
-        (r#"{"process":1,"type":"invoke","f":"put","key":"x","value":"1","start":1,"end":2}"#, "only was invoked"),
-        (r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","refused":true,"start":1,"end":2}"#, "refused"),
-        (r#"{"process":1,"type":"fail","f":"put","key":"x","value":"1","refused":true,"start":1,"end":2}"#, "cannot end"),
-        (r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","start":1,"end":2,"node":3}"#, "unknown field"),
+        (
+            r#"{"process":1,"type":"ok","f":"put","key":"x","value":1,"start":1,"end":2}"#,
+            "does not fit Put",
+        ),
+        (
+            r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","start":3,"end":2}"#,
+            "before it starts",
+        ),
+        (
+            r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","start":1,"end":null}"#,
+            "no end",
+        ),
+        (
+            r#"{"process":1,"type":"invoke","f":"put","key":"x","value":"1","start":1,"end":2}"#,
+            "only was invoked",
+        ),
+        (
+            r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","refused":true,"start":1,"end":2}"#,
+            "refused",
+        ),
+        (
+            r#"{"process":1,"type":"fail","f":"put","key":"x","value":"1","refused":true,"start":1,"end":2}"#,
+            "cannot end",
+        ),
+        (
+            r#"{"process":1,"type":"ok","f":"put","key":"x","value":"1","start":1,"end":2,"node":3}"#,
+            "unknown field",
+        ),
     ] {
         let error = read_json(format!("{good}\n\n{bad}\n").as_bytes()).expect_err(bad).to_string();
         assert!(error.starts_with("line 3") && error.contains(word), "{bad}: {error}");
@@ -125,7 +184,9 @@ fn lanes_that_say_nothing_clear_are_refused() {
 #[test]
 fn a_recorder_keeps_the_order_where_the_clock_stands_still() {
     let mut recorder = Recorder::default();
-    let put = |process, value: &str| Operation::invoked(process, "x", Call::Put { value: value.to_owned() });
+    let put = |process, value: &str| {
+        Operation::invoked(process, "x", Call::Put { value: value.to_owned() })
+    };
     let done = || Outcome::Ok { reply: Reply::Done, version: None };
     let first = recorder.begin(put(1, "1"), 10);
     recorder.end(first, done(), 10);
@@ -133,7 +194,8 @@ fn a_recorder_keeps_the_order_where_the_clock_stands_still() {
     let open = recorder.begin(put(3, "3"), 9);
     recorder.end(second, done(), 500);
     let history = recorder.operations();
-    let times: Vec<_> = history.iter().map(|operation| (operation.start_us, operation.end_us)).collect();
+    let times: Vec<_> =
+        history.iter().map(|operation| (operation.start_us, operation.end_us)).collect();
     assert_eq!(times, [(10, Some(11)), (12, Some(500)), (13, None)]);
     assert_eq!(history[2].outcome, Outcome::Unknown { error: String::new() });
     validate(history).expect("well-formed");
@@ -149,8 +211,8 @@ fn edn_stands_still_and_omits_reads_that_may_be_stale() {
     let mut bytes = Vec::new();
     write_edn(&mut bytes, &history).expect("memory takes it");
     let edn = String::from_utf8(bytes).expect("EDN is text");
-    // The outcome of process 2's delete is unknown, so Jepsen's format treats the process as crashed, and its next call belongs
-    // to process 3.
+    // The outcome of process 2's delete is unknown, so Jepsen's format treats the process as
+    // crashed, and its next call belongs to process 3.
     let expected = r#"{:index 0, :time 100000, :type :invoke, :process 1, :f :write, :value ["x" "say \"hi\"\n"]}
 {:index 1, :time 150000, :type :ok, :process 1, :f :write, :value ["x" "say \"hi\"\n"], :version 3}
 {:index 2, :time 200000, :type :invoke, :process 1, :f :read, :value ["x" nil]}

@@ -1,4 +1,5 @@
-//! Golden histories, each with its expected verdict and the deliberately wrong checkers that it fools.
+//! Golden histories, each with its expected verdict and the deliberately wrong checkers that it
+//! fools.
 //!
 //! ```text
 //!   == name                     what the history shows
@@ -27,16 +28,24 @@ struct Case {
 
 fn cases(file: &str) -> Vec<Case> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/histories").join(file);
-    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let text = std::fs::read_to_string(&path)
+        .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let case = |part: &str| {
         let (name, body) = part.split_once('\n').expect("a case has a name and a body");
-        let (lanes, verdict) = body.split_once("=>").unwrap_or_else(|| panic!("`{name}` of {file} has no `=>`"));
+        let (lanes, verdict) =
+            body.split_once("=>").unwrap_or_else(|| panic!("`{name}` of {file} has no `=>`"));
         let is_fools = |line: &&str| line.starts_with("fools: ");
-        let fools = verdict.lines().filter(is_fools).flat_map(|line| line["fools: ".len()..].split(", "));
+        let fools =
+            verdict.lines().filter(is_fools).flat_map(|line| line["fools: ".len()..].split(", "));
         let expected: Vec<_> = verdict.lines().filter(|line| !is_fools(line)).collect();
         let lines = |text: &str| text.trim_end().to_owned();
         let expected = lines(expected.join("\n").trim_start_matches(' '));
-        Case { name: name.trim().to_owned(), lanes: lanes.to_owned(), expected, fools: fools.map(str::to_owned).collect() }
+        Case {
+            name: name.trim().to_owned(),
+            lanes: lanes.to_owned(),
+            expected,
+            fools: fools.map(str::to_owned).collect(),
+        }
     };
     let cases: Vec<_> = text.split("\n== ").skip(1).map(case).collect();
     assert!(cases.len() > 2, "{file} has {} cases: it is not read rightly", cases.len());
@@ -46,7 +55,8 @@ fn cases(file: &str) -> Vec<Case> {
 fn judge(file: &str, verdict: impl Fn(&[Operation]) -> String) {
     let mut wrong = Vec::new();
     for case in cases(file) {
-        let history = timeline::parse(&case.lanes).unwrap_or_else(|why| panic!("`{}` of {file}: {why}", case.name));
+        let history = timeline::parse(&case.lanes)
+            .unwrap_or_else(|why| panic!("`{}` of {file}: {why}", case.name));
         let found = verdict(&history);
         if found.trim_end() != case.expected {
             wrong.push(format!("== {}\nexpected:\n{}\nfound:\n{found}", case.name, case.expected));
@@ -104,7 +114,10 @@ fn ages() {
 
 fn told(report: Report) -> String {
     let checked = format!("{} checked", report.checked);
-    std::iter::once(checked).chain(report.violations.iter().map(ToString::to_string)).collect::<Vec<_>>().join("\n")
+    std::iter::once(checked)
+        .chain(report.violations.iter().map(ToString::to_string))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 #[test]
@@ -112,12 +125,16 @@ fn cuts() {
     judge("cuts.txt", |history| {
         let report = cut::check(history);
         let checked = format!("{} snapshots, {} rows", report.snapshots, report.rows);
-        std::iter::once(checked).chain(report.violations.iter().map(ToString::to_string)).collect::<Vec<_>>().join("\n")
+        std::iter::once(checked)
+            .chain(report.violations.iter().map(ToString::to_string))
+            .collect::<Vec<_>>()
+            .join("\n")
     });
 }
 
-/// The brute-force reference checker agrees with each golden verdict, and each history fools exactly the deliberately wrong
-/// checkers that it lists. Every wrong checker wrongly accepts or rejects at least one history.
+/// The brute-force reference checker agrees with each golden verdict, and each history fools
+/// exactly the deliberately wrong checkers that it lists. Every wrong checker wrongly accepts or
+/// rejects at least one history.
 #[test]
 fn wrong_judges_are_caught() {
     let mut caught = BTreeSet::new();
@@ -126,9 +143,17 @@ fn wrong_judges_are_caught() {
         for case in cases(file).into_iter().filter(|case| !case.expected.starts_with("undecided")) {
             let history = timeline::parse(&case.lanes).expect("judged above");
             let right = case.expected.starts_with("linearizable");
-            assert_eq!(Judge::Right.accepts(&history), right, "the reference on `{}` of {file}", case.name);
-            let fooled: Vec<String> =
-                WRONG.iter().filter(|judge| judge.accepts(&history) != right).map(|judge| judge.name()).collect();
+            assert_eq!(
+                Judge::Right.accepts(&history),
+                right,
+                "the reference on `{}` of {file}",
+                case.name
+            );
+            let fooled: Vec<String> = WRONG
+                .iter()
+                .filter(|judge| judge.accepts(&history) != right)
+                .map(|judge| judge.name())
+                .collect();
             if fooled != case.fools {
                 wrong.push(format!("`{}` of {file} fools: {}", case.name, fooled.join(", ")));
             }

@@ -1,5 +1,6 @@
-//! A brute-force reference checker that shares only the history types with the real one. It keeps complete values and tries
-//! every order of the calls. Its wrong variants each have a bug that real checkers have had.
+//! A brute-force reference checker that shares only the history types with the real one. It keeps
+//! complete values and tries every order of the calls. Its wrong variants each have a bug that real
+//! checkers have had.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,8 @@ use kontiki_checker::history::{Call, Operation, Outcome, Reply};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct State {
     pub(crate) value: Option<String>,
-    /// The value's version if `exact` is set, and otherwise an exclusive lower bound on that version.
+    /// The value's version if `exact` is set, and otherwise an exclusive lower bound on that
+    /// version.
     version: u64,
     exact: bool,
     pub(crate) number: u64,
@@ -57,7 +59,8 @@ impl State {
         };
 
         if operation.outcome == Outcome::Refused {
-            let unsure = matches!(operation.call, Call::CasVersion { expected, .. } if expected > 0) && !self.exact;
+            let unsure = matches!(operation.call, Call::CasVersion { expected, .. } if expected > 0)
+                && !self.exact;
             return unsure || !self.condition(&operation.call);
         }
 
@@ -127,12 +130,16 @@ impl Judge {
         })
     }
 
-    /// Returns whether this checker considers a history linearizable. It tries every order, so the history must be short.
+    /// Returns whether this checker considers a history linearizable. It tries every order, so the
+    /// history must be short.
     pub(crate) fn accepts(self, history: &[Operation]) -> bool {
         let keys: BTreeSet<&String> = history.iter().map(|operation| &operation.key).collect();
         keys.into_iter().all(|key| {
-            let of_key = history.iter().filter(|operation| operation.key == *key && !operation.stale);
-            self.accepts_object(of_key.cloned().filter_map(|operation| self.sees(operation)).collect())
+            let of_key =
+                history.iter().filter(|operation| operation.key == *key && !operation.stale);
+            self.accepts_object(
+                of_key.cloned().filter_map(|operation| self.sees(operation)).collect(),
+            )
         })
     }
 
@@ -148,7 +155,9 @@ impl Judge {
             Outcome::Refused => (self != Self::IgnoresRefusals).then_some(operation),
             Outcome::Failed { error } => (self == Self::DoubtsFailures && operation.call.changes())
                 .then_some(Operation { outcome: Outcome::Unknown { error }, ..operation }),
-            Outcome::Unknown { .. } => (operation.call.changes() && self != Self::ForgetsOpenCalls).then_some(operation),
+            Outcome::Unknown { .. } => {
+                (operation.call.changes() && self != Self::ForgetsOpenCalls).then_some(operation)
+            }
         }
     }
 
@@ -170,7 +179,8 @@ impl Judge {
     }
 
     fn place(self, history: &[Operation], placed: &mut [bool], state: &State) -> bool {
-        let left = |placed: &[bool]| (0..history.len()).filter(|at| !placed[*at]).collect::<Vec<_>>();
+        let left =
+            |placed: &[bool]| (0..history.len()).filter(|at| !placed[*at]).collect::<Vec<_>>();
         let open = left(placed);
         if open.iter().all(|at| self.optional(&history[*at])) {
             return true;

@@ -1,5 +1,5 @@
-//! Tests the shrinking of violations. Dropping the calls that `may_drop` allows must keep a linearizable history linearizable,
-//! and a shrunk violation must still be a violation.
+//! Tests the shrinking of violations. Dropping the calls that `may_drop` allows must keep a
+//! linearizable history linearizable, and a shrunk violation must still be a violation.
 
 use kontiki_checker::explain::{explain, may_drop};
 use kontiki_checker::history::Operation;
@@ -18,7 +18,8 @@ fn what_may_be_dropped_does_not_make_a_good_history_bad() {
         let versions = dice.percent(50);
         let plan = Plan { kind, keys: 1, processes: 3, calls: 8, lost: 15, versions, long: 8 };
         let history = execution(plan, &mut dice);
-        let (kept, dropped): (Vec<&Operation>, Vec<&Operation>) = history.iter().partition(|_| dice.percent(60));
+        let (kept, dropped): (Vec<&Operation>, Vec<&Operation>) =
+            history.iter().partition(|_| dice.percent(60));
         if !may_drop(&dropped, &kept) {
             continue;
         }
@@ -26,7 +27,12 @@ fn what_may_be_dropped_does_not_make_a_good_history_bad() {
         let kept: Vec<Operation> = kept.into_iter().cloned().collect();
         let report = check(&kept, Budget::default());
         let whole = timeline::render(&history);
-        assert_eq!(report.verdict(), Verdict::Linearizable, "seed {seed}: {report}\n{whole}\n{}", timeline::render(&kept));
+        assert_eq!(
+            report.verdict(),
+            Verdict::Linearizable,
+            "seed {seed}: {report}\n{whole}\n{}",
+            timeline::render(&kept)
+        );
     }
     assert!(dropped_writes > 2000, "only {dropped_writes} writes were dropped: this tests nothing");
 }
@@ -38,7 +44,15 @@ fn explanations_are_bad_by_themselves_and_small() {
     for seed in 0..400 {
         let mut dice = Dice::new(seed);
         let kind = KINDS[(seed % 4) as usize];
-        let plan = Plan { kind, keys: 2, processes: 4, calls: 60, lost: 5, versions: dice.percent(50), long: 6 };
+        let plan = Plan {
+            kind,
+            keys: 2,
+            processes: 4,
+            calls: 60,
+            lost: 5,
+            versions: dice.percent(50),
+            long: 6,
+        };
         let mut history = execution(plan, &mut dice);
         spoil(&mut history, &mut dice);
 
@@ -46,7 +60,10 @@ fn explanations_are_bad_by_themselves_and_small() {
         let Some(violation) = report.violations.first() else { continue };
         let explanation = explain(&history, violation, Budget::default());
         let text = explanation.to_string();
-        assert!(explanation.operations.iter().all(|operation| history.contains(operation)), "seed {seed}:\n{text}");
+        assert!(
+            explanation.operations.iter().all(|operation| history.contains(operation)),
+            "seed {seed}:\n{text}"
+        );
         assert!(explanation.smallest, "seed {seed}:\n{text}");
 
         if explanation.operations.len() <= 8 {

@@ -1,5 +1,5 @@
-//! Generates executions that are linearizable by construction, and corrupts them. Every call takes effect on the reference
-//! checker's state at one moment between its invocation and its return.
+//! Generates executions that are linearizable by construction, and corrupts them. Every call takes
+//! effect on the reference checker's state at one moment between its invocation and its return.
 
 use kontiki_checker::history::{Call, Operation, Outcome, Reply};
 
@@ -77,7 +77,10 @@ pub(crate) fn execution(plan: Plan, dice: &mut Dice) -> Vec<Operation> {
         } else if fate < plan.lost + 3 {
             (Outcome::Failed { error: String::new() }, None)
         } else {
-            (Outcome::Ok { reply: Reply::Done, version: None }, Some(start + dice.below(end - start + 1)))
+            (
+                Outcome::Ok { reply: Reply::Done, version: None },
+                Some(start + dice.below(end - start + 1)),
+            )
         };
 
         let key = format!("k{}", dice.below(plan.keys));
@@ -85,8 +88,18 @@ pub(crate) fn execution(plan: Plan, dice: &mut Dice) -> Vec<Operation> {
         let group = None;
         let session = None;
         let end_us = Some(end);
-        let operation =
-            Operation { process, key, call, outcome, start_us: start, end_us, group, session, stale: false, age_us: None };
+        let operation = Operation {
+            process,
+            key,
+            call,
+            outcome,
+            start_us: start,
+            end_us,
+            group,
+            session,
+            stale: false,
+            age_us: None,
+        };
         made.push(Made { operation, at, tie: dice.below(1000) });
     }
     answer(plan, made)
@@ -99,7 +112,10 @@ fn call(kind: Kind, number: u64, dice: &mut Dice) -> Call {
         Kind::Register if reads => Call::Get,
         Kind::Register => match dice.below(8) {
             0 => Call::Delete,
-            1 | 2 => Call::Cas { expected: dice.percent(80).then(|| format!("v{}", dice.below(number + 1))), value },
+            1 | 2 => Call::Cas {
+                expected: dice.percent(80).then(|| format!("v{}", dice.below(number + 1))),
+                value,
+            },
             3 => Call::CasVersion { expected: dice.below(number + 1), value },
             // A value may be written twice.
             4 => Call::Put { value: format!("v{}", dice.below(number + 1)) },
@@ -130,7 +146,13 @@ fn answer(plan: Plan, mut made: Vec<Made>) -> Vec<Operation> {
     operations
 }
 
-fn take_effect(operation: &mut Operation, (state, version): &mut (State, u64), now: u64, versions: bool, numbered: bool) {
+fn take_effect(
+    operation: &mut Operation,
+    (state, version): &mut (State, u64),
+    now: u64,
+    versions: bool,
+    numbered: bool,
+) {
     let holds = match &operation.call {
         Call::Cas { expected, .. } => state.value == *expected,
         Call::CasVersion { expected: 0, .. } => state.value.is_none(),
@@ -185,7 +207,8 @@ pub(crate) fn spoil(history: &mut [Operation], dice: &mut Dice) {
         // Replace a response.
         0 | 1 => {
             let outcome = history[other].outcome.clone();
-            let alike = std::mem::discriminant(&history[at].call) == std::mem::discriminant(&history[other].call);
+            let alike = std::mem::discriminant(&history[at].call)
+                == std::mem::discriminant(&history[other].call);
             if alike && history[at].call == history[other].call {
                 history[at].outcome = outcome;
             } else if let Outcome::Ok { reply, .. } = &mut history[at].outcome {

@@ -1,5 +1,5 @@
-//! Checking a million operations must be fast enough to wait for. The time is printed but not asserted, because machines
-//! differ.
+//! Checking a million operations must be fast enough to wait for. The time is printed but not
+//! asserted, because machines differ.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,8 @@ use kontiki_checker::linear::{Budget, Verdict, check};
 
 use crate::simulate::Dice;
 
-/// Generates a history in which ten clients read, put and compare-and-swap registers, and one response in 500 is lost.
+/// Generates a history in which ten clients read, put and compare-and-swap registers, and one
+/// response in 500 is lost.
 fn million(calls: u64, keys: u64, versions: bool) -> Vec<Operation> {
     let mut dice = Dice::new(7);
     let mut store = vec![(None::<String>, 0_u64); keys as usize];
@@ -33,17 +34,33 @@ fn million(calls: u64, keys: u64, versions: bool) -> Vec<Operation> {
 
             let reply = if changes { Reply::Done } else { Reply::Value(value.clone()) };
             let version = (versions && *version > 0).then_some(*version);
-            let outcome = if lost { Outcome::Unknown { error: "lost".into() } } else { Outcome::Ok { reply, version } };
+            let outcome = if lost {
+                Outcome::Unknown { error: "lost".into() }
+            } else {
+                Outcome::Ok { reply, version }
+            };
             let start_us = step + dice.below(10);
             let end_us = Some(step + 90 + dice.below(10));
             let process = number % 10;
             let key = format!("key-{slot:04}");
-            Operation { process, key, call, outcome, start_us, end_us, group: None, session: None, stale: false, age_us: None }
+            Operation {
+                process,
+                key,
+                call,
+                outcome,
+                start_us,
+                end_us,
+                group: None,
+                session: None,
+                stale: false,
+                age_us: None,
+            }
         })
         .collect()
 }
 
-/// Returns this thread's CPU time, which excludes other load on the machine. Returns 0 on systems other than Linux.
+/// Returns this thread's CPU time, which excludes other load on the machine. Returns 0 on systems
+/// other than Linux.
 fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
@@ -54,7 +71,11 @@ fn judge(name: &str, calls: u64, keys: u64, versions: bool) {
     let began = Instant::now();
     let cpu_before = cpu();
     let report = check(&history, Budget::default());
-    println!("{name}: {report}, {:?}, on the CPU {:?}", began.elapsed(), cpu().saturating_sub(cpu_before));
+    println!(
+        "{name}: {report}, {:?}, on the CPU {:?}",
+        began.elapsed(),
+        cpu().saturating_sub(cpu_before)
+    );
     assert_eq!(report.verdict(), Verdict::Linearizable, "{report}");
 }
 

@@ -4,9 +4,19 @@ use kontiki_checker::availability::{Row, Window, report};
 use kontiki_checker::history::{Call, Operation, Outcome, Reply};
 
 fn put(group: u64, start_us: u64, end_us: u64, ok: bool) -> Operation {
-    let outcome = if ok { Outcome::Ok { reply: Reply::Done, version: None } } else { Outcome::Unknown { error: "?".into() } };
+    let outcome = if ok {
+        Outcome::Ok { reply: Reply::Done, version: None }
+    } else {
+        Outcome::Unknown { error: "?".into() }
+    };
     let call = Call::Put { value: "v".into() };
-    Operation { outcome, start_us, end_us: Some(end_us), group: Some(group), ..Operation::invoked(1, "k", call) }
+    Operation {
+        outcome,
+        start_us,
+        end_us: Some(end_us),
+        group: Some(group),
+        ..Operation::invoked(1, "k", call)
+    }
 }
 
 fn window(from_us: u64, to_us: u64) -> Window {
@@ -33,7 +43,10 @@ fn the_longest_gap_reaches_from_the_fault_to_the_recovery() {
     assert_eq!((row.group, row.successes), (Some(4), 4));
     assert_eq!((row.longest_gap_us, row.gap_from_us), (830, 620));
     assert_eq!((row.first_success_us, row.recovery_us), (Some(250), Some(950)));
-    assert_eq!(row.to_string(), "leader alone, partition 4: longest gap 0.8 ms, recovered after 0.9 ms");
+    assert_eq!(
+        row.to_string(),
+        "leader alone, partition 4: longest gap 0.8 ms, recovered after 0.9 ms"
+    );
 }
 
 #[test]
@@ -49,11 +62,25 @@ fn what_never_comes_back_is_told_and_counted_to_the_end() {
 
 #[test]
 fn partitions_and_windows_are_told_apart_and_calls_can_be_picked() {
-    let mut history = vec![put(1, 110, 120, true), put(2, 350, 400, true), put(1, 500, 510, true), put(2, 500, 510, true)];
+    let mut history = vec![
+        put(1, 110, 120, true),
+        put(2, 350, 400, true),
+        put(1, 500, 510, true),
+        put(2, 500, 510, true),
+    ];
     let windows = [window(100, 100), window(450, 460)];
     let rows = report(&history, &windows, 600, |_| true);
-    let gaps: Vec<_> = rows.iter().map(|row| (row.group, row.longest_gap_us, row.recovery_us)).collect();
-    assert_eq!(gaps, [(Some(1), 20, Some(20)), (Some(1), 60, Some(50)), (Some(2), 300, Some(300)), (Some(2), 60, Some(50))]);
+    let gaps: Vec<_> =
+        rows.iter().map(|row| (row.group, row.longest_gap_us, row.recovery_us)).collect();
+    assert_eq!(
+        gaps,
+        [
+            (Some(1), 20, Some(20)),
+            (Some(1), 60, Some(50)),
+            (Some(2), 300, Some(300)),
+            (Some(2), 60, Some(50))
+        ]
+    );
     history.push(Operation { call: Call::Get, ..put(2, 101, 102, true) });
     let writes = report(&history, &windows[..1], 600, |operation| operation.call.changes());
     assert_eq!(writes[1].recovery_us, Some(300));

@@ -45,13 +45,19 @@ fn constants() -> BTreeMap<&'static str, u64> {
     ])
 }
 
-/// Parses a document's table rows that have three cells: a description, a value, and the name of a constant.
+/// Parses a document's table rows that have three cells: a description, a value, and the name of a
+/// constant.
 fn stated_limits(text: &str) -> Vec<(String, u64)> {
     let rows = text.lines().filter_map(|line| {
-        let cells: Vec<&str> = line.strip_prefix('|')?.strip_suffix('|')?.split('|').map(str::trim).collect();
+        let cells: Vec<&str> =
+            line.strip_prefix('|')?.strip_suffix('|')?.split('|').map(str::trim).collect();
         let [_, value, constant] = cells[..] else { return None };
         let constant = constant.strip_prefix('`')?.strip_suffix('`')?;
-        Some((constant.to_owned(), number(value).unwrap_or_else(|| panic!("`{value}` of {constant} is no number that is known"))))
+        Some((
+            constant.to_owned(),
+            number(value)
+                .unwrap_or_else(|| panic!("`{value}` of {constant} is no number that is known")),
+        ))
     });
     rows.collect()
 }
@@ -84,8 +90,12 @@ fn the_limits_table_says_what_the_code_does() {
 
 #[test]
 fn the_table_reader_reads_units_and_leaves_other_tables_alone() {
-    let text =
-        "| limit | value | constant |\n|---|---|---|\n| key | 16 KiB | `K` |\n| age | 5 ms | `A` |\n| a | b |\n| n | 7 | `N` |";
-    let expected = [("K", 16 * 1024), ("A", 5), ("N", 7)].map(|(name, value)| (name.to_owned(), value));
+    let text = "| limit | value | constant |\n\
+                |---|---|---|\n\
+                | key | 16 KiB | `K` |\n\
+                | age | 5 ms | `A` |\n\
+                | a | b |\n| n | 7 | `N` |";
+    let expected =
+        [("K", 16 * 1024), ("A", 5), ("N", 7)].map(|(name, value)| (name.to_owned(), value));
     assert_eq!(stated_limits(text), expected);
 }

@@ -36,7 +36,8 @@ pub(super) fn prose(text: &str) -> impl Iterator<Item = &str> {
 
 /// The targets of a document's links, without those to other hosts.
 fn links(text: &str) -> Vec<&str> {
-    let linked = prose(text).flat_map(|line| line.split("](").skip(1).filter_map(|rest| rest.split(')').next()));
+    let linked = prose(text)
+        .flat_map(|line| line.split("](").skip(1).filter_map(|rest| rest.split(')').next()));
     linked.filter(|target| !target.contains("://")).collect()
 }
 
@@ -60,7 +61,8 @@ fn anchors(text: &str) -> BTreeSet<String> {
     for anchor in prose(text).filter_map(anchor_of) {
         // Duplicate headings get numbered anchors.
         let numbered = (1..).map(|number| format!("{anchor}-{number}"));
-        let free = std::iter::once(anchor.clone()).chain(numbered).find(|anchor| !found.contains(anchor));
+        let free =
+            std::iter::once(anchor.clone()).chain(numbered).find(|anchor| !found.contains(anchor));
         found.extend(free);
     }
     found
@@ -80,9 +82,12 @@ fn resolved(from: &str, target: &str) -> PathBuf {
 
 /// Returns why a link is dead, if it is.
 pub(super) fn dead(from: &str, text: &str, link: &str) -> Option<String> {
-    let (target, anchor) = link.split_once('#').map_or((link, None), |(target, anchor)| (target, Some(anchor)));
+    let (target, anchor) =
+        link.split_once('#').map_or((link, None), |(target, anchor)| (target, Some(anchor)));
     if target.is_empty() {
-        return anchor.filter(|anchor| !anchors(text).contains(*anchor)).map(|anchor| format!("{from}: no heading #{anchor}"));
+        return anchor
+            .filter(|anchor| !anchors(text).contains(*anchor))
+            .map(|anchor| format!("{from}: no heading #{anchor}"));
     }
     let path = resolved(from, target);
     if !root().join(&path).exists() {
@@ -90,7 +95,8 @@ pub(super) fn dead(from: &str, text: &str, link: &str) -> Option<String> {
     }
     let anchor = anchor?;
     let there = read(&path.to_string_lossy());
-    (!anchors(&there).contains(anchor)).then(|| format!("{from}: {} has no heading #{anchor}", path.display()))
+    (!anchors(&there).contains(anchor))
+        .then(|| format!("{from}: {} has no heading #{anchor}", path.display()))
 }
 
 #[test]
@@ -134,7 +140,10 @@ fn files_that_the_documents_name_are_there() {
     let mut found = Vec::new();
     for (path, text) in documents().into_iter().filter(|(path, _)| path != OF_READERS) {
         found.extend(
-            paths(&text).into_iter().filter(|named| !root().join(named).exists()).map(|named| format!("{path}: {named}")),
+            paths(&text)
+                .into_iter()
+                .filter(|named| !root().join(named).exists())
+                .map(|named| format!("{path}: {named}")),
         );
     }
     assert!(found.is_empty(), "there is no such file:\n{}", found.join("\n"));
@@ -142,8 +151,12 @@ fn files_that_the_documents_name_are_there() {
 
 #[test]
 fn links_paths_and_headings_are_told_from_other_words() {
-    let text = "# A `b`: c's\n\nsee `crates/x/src`, `a/b`, `make test`, [it](docs/x.md#y) and [that](https://docs/y); `crates/*`\n\n\
-                ```sh\n# no heading\n[no](link)\n```\n## A b c s\n## a B c, s";
+    let text = "# A `b`: c's\n\n\
+                see `crates/x/src`, `a/b`, `make test`, [it](docs/x.md#y) and \
+                [that](https://docs/y); `crates/*`\n\n\
+                ```sh\n# no heading\n\
+                [no](link)\n```\n\
+                ## A b c s\n## a B c, s";
     assert_eq!(links(text), ["docs/x.md#y"]);
     assert_eq!(paths(text), ["crates/x/src"]);
     assert_eq!(anchors(text), ["a-b-c-s", "a-b-c-s-1", "a-b-cs"].map(str::to_owned).into());
@@ -155,7 +168,10 @@ fn dead_links_are_found() {
     assert_eq!(dead("docs/x.md", text, "#here"), None);
     assert_eq!(dead("docs/x.md", text, "../README.md"), None);
     assert_eq!(dead("docs/x.md", text, "#there").as_deref(), Some("docs/x.md: no heading #there"));
-    assert_eq!(dead("docs/x.md", text, "Makefile").as_deref(), Some("docs/x.md: there is no docs/Makefile"));
+    assert_eq!(
+        dead("docs/x.md", text, "Makefile").as_deref(),
+        Some("docs/x.md: there is no docs/Makefile")
+    );
     assert_eq!(
         dead("README.md", text, "docs/reference/limits.md#nothing").as_deref(),
         Some("README.md: docs/reference/limits.md has no heading #nothing")

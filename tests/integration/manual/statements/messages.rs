@@ -6,14 +6,22 @@ use super::texts;
 /// The folders whose files reach users.
 const SHIPPED: [&str; 4] = ["clients/", "crates/", "deploy/", "proto/"];
 
-/// Returns the places in the manual that a text names, as `docs/PAGE.md#anchor` or as `"Heading" in docs/PAGE.md`.
+/// Returns the places in the manual that a text names, as `docs/PAGE.md#anchor` or as
+/// `"Heading" in docs/PAGE.md`.
 fn places(text: &str) -> Vec<String> {
     let place = |(at, _): (usize, &str)| {
         let (before, rest) = text.split_at(at);
-        let path = rest.split(|c: char| !c.is_ascii_alphanumeric() && !"/.#-_".contains(c)).next()?.trim_end_matches(['.', '#']);
+        let path = rest
+            .split(|c: char| !c.is_ascii_alphanumeric() && !"/.#-_".contains(c))
+            .next()?
+            .trim_end_matches(['.', '#']);
         let is_in_a_url = before.rsplit(char::is_whitespace).next()?.contains("://");
-        let heading = before.strip_suffix("\" in ").and_then(|quoted| quoted.trim_end_matches('\\').rsplit('"').next());
-        let anchor = heading.map(|heading| format!("#{}", heading.to_lowercase().replace(' ', "-"))).unwrap_or_default();
+        let heading = before
+            .strip_suffix("\" in ")
+            .and_then(|quoted| quoted.trim_end_matches('\\').rsplit('"').next());
+        let anchor = heading
+            .map(|heading| format!("#{}", heading.to_lowercase().replace(' ', "-")))
+            .unwrap_or_default();
         (path.contains(".md") && !is_in_a_url).then(|| format!("{path}{anchor}"))
     };
     text.match_indices("docs/").filter_map(place).collect()
@@ -21,7 +29,8 @@ fn places(text: &str) -> Vec<String> {
 
 #[test]
 fn the_places_that_messages_name_exist() {
-    let is_shipped = |path: &str| SHIPPED.iter().any(|&folder| path.starts_with(folder)) && !path.contains("/.");
+    let is_shipped =
+        |path: &str| SHIPPED.iter().any(|&folder| path.starts_with(folder)) && !path.contains("/.");
     let files = texts().into_iter().filter(|(path, _)| is_shipped(path));
     let mut looked_at = 0;
     let mut found = Vec::new();

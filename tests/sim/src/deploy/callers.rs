@@ -1,4 +1,5 @@
-//! A remote client that writes throughout the deployments, and the final check of the data and of the list of problems.
+//! A remote client that writes throughout the deployments, and the final check of the data and of
+//! the list of problems.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,7 +30,9 @@ impl Callers {
     pub(super) async fn run(self: Rc<Self>, plan: Plan, names: Names) -> Ended {
         let connect = async |seed| {
             let options = ClientOptions { seed: Some(seed), ..ClientOptions::default() };
-            let client = Client::connect_by(Arc::new(names.clone()), vec![SERVICE.to_owned()], options).await?;
+            let client =
+                Client::connect_by(Arc::new(names.clone()), vec![SERVICE.to_owned()], options)
+                    .await?;
             Ok::<_, Error>(client.with_timeout(CALL_TIMEOUT))
         };
 
@@ -54,7 +57,11 @@ impl Callers {
 
     /// Describes why the final check has not passed yet.
     pub(super) fn missing(&self) -> Option<String> {
-        self.verdict.borrow().clone().unwrap_or_else(|| Err("the data is not verified".to_owned())).err()
+        self.verdict
+            .borrow()
+            .clone()
+            .unwrap_or_else(|| Err("the data is not verified".to_owned()))
+            .err()
     }
 }
 
@@ -66,6 +73,8 @@ async fn verify(client: &Client, acknowledged: &[String]) -> Result<(), String> 
 
     // Past elections are listed for a minute, which is too long to simulate for each seed.
     let problems = client.problems().await.map_err(|error| error.to_string())?;
-    let lasting = problems.iter().find(|problem| problem.severity > Severity::Note && problem.code != code::ELECTIONS_REPEATED);
+    let lasting = problems.iter().find(|problem| {
+        problem.severity > Severity::Note && problem.code != code::ELECTIONS_REPEATED
+    });
     lasting.map_or(Ok(()), |problem| Err(problem.to_string()))
 }

@@ -1,4 +1,5 @@
-//! The platform's name service. Addresses are names for machines, so a run can use many addresses on a few machines.
+//! The platform's name service. Addresses are names for machines, so a run can use many addresses
+//! on a few machines.
 
 use std::collections::BTreeMap;
 use std::io;

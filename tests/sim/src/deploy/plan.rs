@@ -77,7 +77,12 @@ pub(super) struct Plan {
 impl Plan {
     pub(super) fn draw(seed: u64) -> Self {
         let mut dice = Dice::of(seed, "deployments");
-        let strategy = *dice.pick(&[Strategy::Rolling, Strategy::Surge(1), Strategy::Surge(2), Strategy::BlueGreen]);
+        let strategy = *dice.pick(&[
+            Strategy::Rolling,
+            Strategy::Surge(1),
+            Strategy::Surge(2),
+            Strategy::BlueGreen,
+        ]);
         let is_rolling = strategy == Strategy::Rolling;
         let keeps_directories = is_rolling && dice.chance(2, 3);
         let keeps_addresses = is_rolling && dice.chance(1, 2);
@@ -86,7 +91,9 @@ impl Plan {
         // Without a surge, only a cluster with a spare node lets an instance leave.
         let instances = if is_rolling && leaves { 4 } else { *dice.pick(&[3, 3, 3, 3, 4, 5]) };
         let dead_after_ms = *dice.pick(&[8_000, 15_000]);
-        let deployments = (1..=dice.between(1, 2)).map(|index| Deployment::draw(&mut dice, index, strategy)).collect();
+        let deployments = (1..=dice.between(1, 2))
+            .map(|index| Deployment::draw(&mut dice, index, strategy))
+            .collect();
 
         Self {
             seed,
@@ -113,7 +120,12 @@ impl Plan {
 
 impl Deployment {
     fn draw(dice: &mut Dice, index: u64, strategy: Strategy) -> Self {
-        let defect = *dice.pick(&[Defect::CrashesEarly, Defect::CrashesLate, Defect::Hangs, Defect::Unreachable]);
+        let defect = *dice.pick(&[
+            Defect::CrashesEarly,
+            Defect::CrashesLate,
+            Defect::Hangs,
+            Defect::Unreachable,
+        ]);
         Self {
             // The odd numbers are left for the corrections.
             release: Release { number: 2 * index, defect: dice.chance(4, 5).then_some(defect) },

@@ -1,5 +1,5 @@
-//! A scheduler such as Kubernetes. It keeps a number of instances of one release running, and knows only their readiness, their
-//! liveness, SIGTERM and a grace period.
+//! A scheduler such as Kubernetes. It keeps a number of instances of one release running, and knows
+//! only their readiness, their liveness, SIGTERM and a grace period.
 
 mod instance;
 
@@ -53,7 +53,10 @@ impl Scheduler {
         let mut machines = Machines::with_step(plan.seed, 1, STEP);
         for machine in 0..plan.instances + surge(plan) + usize::from(plan.loses_machine) {
             let names = names.clone();
-            machines.add_host_with(host(plan, machine, &story), move |env| Env { dial: Arc::new(names.clone()), ..env });
+            machines.add_host_with(host(plan, machine, &story), move |env| Env {
+                dial: Arc::new(names.clone()),
+                ..env
+            });
             machines.kill(machine, Death::Killed, false);
         }
 
@@ -72,7 +75,11 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn add_program(&mut self, name: &str, program: impl Future<Output = Ended> + 'static) {
+    pub(super) fn add_program(
+        &mut self,
+        name: &str,
+        program: impl Future<Output = Ended> + 'static,
+    ) {
         self.machines.add_once(name, program);
     }
 
@@ -123,17 +130,28 @@ impl Scheduler {
         self.update_network();
     }
 
-    /// Deletes the instances of other releases: at once if they are not ready, and otherwise when enough others are.
+    /// Deletes the instances of other releases: at once if they are not ready, and otherwise when
+    /// enough others are.
     fn delete_outdated(&mut self) {
-        let available = || self.instances.iter().filter(|instance| instance.is_ready_for(self.plan.min_ready_ms));
+        let available = || {
+            self.instances.iter().filter(|instance| instance.is_ready_for(self.plan.min_ready_ms))
+        };
         let mut spare = match self.plan.strategy {
             Strategy::Rolling => (available().count() + 1).saturating_sub(self.wanted),
             Strategy::Surge(_) => available().count().saturating_sub(self.wanted),
-            Strategy::BlueGreen if available().filter(|one| one.release == self.release).count() == self.wanted => usize::MAX,
+            Strategy::BlueGreen
+                if available().filter(|one| one.release == self.release).count() == self.wanted =>
+            {
+                usize::MAX
+            }
             Strategy::BlueGreen => 0,
         };
 
-        for instance in self.instances.iter_mut().filter(|instance| instance.release != self.release && !instance.is_deleted) {
+        for instance in self
+            .instances
+            .iter_mut()
+            .filter(|instance| instance.release != self.release && !instance.is_deleted)
+        {
             if instance.is_ready_for(0) {
                 let Some(left) = spare.checked_sub(1) else { continue };
                 spare = left;
@@ -144,7 +162,8 @@ impl Scheduler {
         }
     }
 
-    /// Starts, restarts or ends the process of an instance. Keeps the instance unless it is deleted and has ended.
+    /// Starts, restarts or ends the process of an instance. Keeps the instance unless it is deleted
+    /// and has ended.
     fn supervise(&mut self, mut instance: Instance) {
         if instance.fails_liveness() {
             self.story.tell(format!("{} fails its liveness probe", instance.name));
@@ -153,7 +172,11 @@ impl Scheduler {
 
         let has_crashed = instance.has_crashed();
         if has_crashed || instance.has_terminated() {
-            self.story.tell(format!("{} has {}", instance.name, if has_crashed { "crashed" } else { "ended" }));
+            self.story.tell(format!(
+                "{} has {}",
+                instance.name,
+                if has_crashed { "crashed" } else { "ended" }
+            ));
             self.machines.kill(instance.machine, Death::Killed, false);
             instance.process = Err(clock::now_ms() + START_AFTER_MS);
             instance.is_deleted |= has_crashed && self.plan.replaces_crashed;
@@ -168,7 +191,10 @@ impl Scheduler {
     }
 
     fn start(&mut self, instance: &mut Instance) {
-        self.story.tell(format!("{} starts release {} on {}", instance.name, instance.release.number, instance.host.name));
+        self.story.tell(format!(
+            "{} starts release {} on {}",
+            instance.name, instance.release.number, instance.host.name
+        ));
         let is_very_first = self.machines.hosts().iter().all(|host| host.start() == 0);
         if !is_very_first {
             instance.host.join_through(vec![SERVICE.to_owned()]);
@@ -188,21 +214,32 @@ impl Scheduler {
 
     fn create_missing(&mut self) {
         // The other instances wait for the very first one, which creates the cluster.
-        let is_founding = self.created <= 1 && !self.instances.iter().any(|instance| instance.is_ready_for(0));
+        let is_founding =
+            self.created <= 1 && !self.instances.iter().any(|instance| instance.is_ready_for(0));
         let wanted = if is_founding { 1 } else { self.wanted };
-        let current = self.instances.iter().filter(|instance| instance.release == self.release && !instance.is_deleted).count();
+        let current = self
+            .instances
+            .iter()
+            .filter(|instance| instance.release == self.release && !instance.is_deleted)
+            .count();
         let room = (self.wanted + surge(&self.plan)).saturating_sub(self.instances.len());
         (0..wanted.saturating_sub(current).min(room)).for_each(|_| self.create());
     }
 
     fn create(&mut self) {
         let predecessor = self.predecessors.pop();
-        let is_free = |machine: &usize| self.instances.iter().chain(&self.lost).all(|instance| instance.machine != *machine);
+        let is_free = |machine: &usize| {
+            self.instances.iter().chain(&self.lost).all(|instance| instance.machine != *machine)
+        };
         let inherited = predecessor.as_ref().map(|predecessor| predecessor.machine);
-        let Some(machine) = inherited.or_else(|| (0..self.machines.hosts().len()).find(is_free)) else { return };
+        let Some(machine) = inherited.or_else(|| (0..self.machines.hosts().len()).find(is_free))
+        else {
+            return;
+        };
 
         self.created += 1;
-        let inherited = predecessor.filter(|_| self.plan.keeps_addresses).map(|predecessor| predecessor.name);
+        let inherited =
+            predecessor.filter(|_| self.plan.keeps_addresses).map(|predecessor| predecessor.name);
         self.instances.push(Instance {
             release: self.release,
             machine,
@@ -215,16 +252,24 @@ impl Scheduler {
 
     fn update_network(&mut self) {
         let machines = |is_meant: fn(&Instance) -> bool| -> Vec<usize> {
-            self.instances.iter().filter(|instance| is_meant(instance)).map(|instance| instance.machine).collect()
+            self.instances
+                .iter()
+                .filter(|instance| is_meant(instance))
+                .map(|instance| instance.machine)
+                .collect()
         };
 
         // Like many load balancers, the service falls back to all instances if none is ready.
         let ready = machines(|instance| instance.is_ready_for(0));
-        let behind_service = if ready.is_empty() { machines(|instance| instance.process.is_ok()) } else { ready };
-        self.names
-            .publish(self.instances.iter().map(|instance| (instance.address(), instance.machine)).collect(), behind_service);
+        let behind_service =
+            if ready.is_empty() { machines(|instance| instance.process.is_ok()) } else { ready };
+        self.names.publish(
+            self.instances.iter().map(|instance| (instance.address(), instance.machine)).collect(),
+            behind_service,
+        );
 
-        let silence = |machine: usize| Trouble { from: 1 << machine, to: !(1 << machine), how: How::Held };
+        let silence =
+            |machine: usize| Trouble { from: 1 << machine, to: !(1 << machine), how: How::Held };
         let hanging: Vec<_> = machines(Instance::hangs).into_iter().map(silence).collect();
         self.machines.settle_links(&hanging);
     }
@@ -246,32 +291,46 @@ impl Scheduler {
 
     /// Returns the nodes whose processes run, and have not been told to end.
     pub(super) fn serving(&self) -> BTreeSet<NodeId> {
-        self.instances.iter().filter(|instance| instance.is_serving()).filter_map(|one| Some(one.host.running()?.id())).collect()
+        self.instances
+            .iter()
+            .filter(|instance| instance.is_serving())
+            .filter_map(|one| Some(one.host.running()?.id()))
+            .collect()
     }
 
     /// Returns the nodes whose directories are in use, or will be.
     pub(super) fn stored(&self) -> BTreeSet<NodeId> {
-        let identities = self.instances.iter().chain(&self.predecessors).map(|instance| instance.host.who());
+        let identities =
+            self.instances.iter().chain(&self.predecessors).map(|instance| instance.host.who());
         identities.filter(|who| who.store.is_some()).map(|who| who.node).collect()
     }
 
     pub(super) fn ready_though_unreachable(&self) -> Option<String> {
-        let mut unreachable = self.instances.iter().filter(|instance| instance.release.defect == Some(Defect::Unreachable));
+        let mut unreachable = self
+            .instances
+            .iter()
+            .filter(|instance| instance.release.defect == Some(Defect::Unreachable));
         unreachable.find(|instance| instance.is_ready_for(0)).map(Instance::address)
     }
 
     /// Describes why the rollout is not complete.
     pub(super) fn missing(&self) -> Option<String> {
-        let ready = self.instances.iter().filter(|instance| instance.release == self.release && instance.is_ready_for(0)).count();
+        let ready = self
+            .instances
+            .iter()
+            .filter(|instance| instance.release == self.release && instance.is_ready_for(0))
+            .count();
         let all = self.instances.len();
-        (ready < all.max(self.wanted)).then(|| format!("{ready} of {all} instances run the release and are ready"))
+        (ready < all.max(self.wanted))
+            .then(|| format!("{ready} of {all} instances run the release and are ready"))
     }
 
     /// Describes each instance, and what it waits for.
     pub(super) fn situation(&self) -> String {
         let describe = |instance: &Instance| {
             let status = instance.host.running().map(|node| node.status());
-            let status = status.map(|status| (status.node.id, status.node.state, status.ready, status.fault));
+            let status = status
+                .map(|status| (status.node.id, status.node.state, status.ready, status.fault));
             format!("  {} with release {}: {status:?}\n", instance.name, instance.release.number)
         };
         self.instances.iter().map(describe).collect()

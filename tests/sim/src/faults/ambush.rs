@@ -1,5 +1,5 @@
-//! Ambushes are faults triggered by a step of a split, a merge, a membership change or a two-phase commit. These steps take
-//! only milliseconds, so a fault at a random time rarely hits one.
+//! Ambushes are faults triggered by a step of a split, a merge, a membership change or a two-phase
+//! commit. These steps take only milliseconds, so a fault at a random time rarely hits one.
 //!
 //! ```text
 //!   [a request] ── a leader appends the entry ── [it applies the entry] ── after_ms ── an ordinary fault begins
@@ -20,7 +20,8 @@ use crate::host::Death;
 use crate::invariants::entries;
 use crate::workload::Order;
 
-/// A triggered fault (ambush) is abandoned if the log entry that it waits for has not appeared within this time.
+/// A triggered fault (ambush) is abandoned if the log entry that it waits for has not appeared
+/// within this time.
 const WAITS_US: u64 = 3_000_000;
 
 /// The kind of log entry that triggers the fault.
@@ -68,8 +69,9 @@ pub enum Harm {
     Stall,
     /// Like `Stall`, and the replica on the first of these nodes is also moved to another node.
     Evict,
-    /// For a step of a transaction: its partition is split below the step's key. Meanwhile, the transaction's other partition
-    /// applies nothing on any node, so that the transaction stays open.
+    /// For a step of a transaction: its partition is split below the step's key. Meanwhile, the
+    /// transaction's other partition applies nothing on any node, so that the transaction stays
+    /// open.
     Split,
 }
 
@@ -80,7 +82,8 @@ pub struct Ambush {
     pub order: Option<Order>,
     /// The log entry that triggers the fault.
     pub entry: Entry,
-    /// Whether the fault waits until the leader has applied the entry, rather than only appended it.
+    /// Whether the fault waits until the leader has applied the entry, rather than only appended
+    /// it.
     pub once_applied: bool,
     /// The additional delay before the fault starts.
     pub after_ms: u64,
@@ -117,7 +120,13 @@ struct TxnKeys {
 
 impl Waiting {
     pub(super) fn new(ambush: Ambush) -> Self {
-        Self { ambush, until_us: clock::now_us() + WAITS_US, next: BTreeMap::new(), found: None, due_us: None }
+        Self {
+            ambush,
+            until_us: clock::now_us() + WAITS_US,
+            next: BTreeMap::new(),
+            found: None,
+            due_us: None,
+        }
     }
 
     pub(super) fn has_given_up(&self) -> bool {
@@ -127,7 +136,8 @@ impl Waiting {
     /// Returns the faults once they are due.
     pub(super) fn look(&mut self, cluster: &Cluster) -> Option<Vec<What>> {
         if self.found.is_none() {
-            self.found = (0..cluster.hosts().len()).find_map(|machine| self.find_on(cluster, machine));
+            self.found =
+                (0..cluster.hosts().len()).find_map(|machine| self.find_on(cluster, machine));
         }
         let found = self.found.as_ref()?;
         if self.due_us.is_none() && self.ambush.once_applied {
@@ -178,8 +188,13 @@ impl Found {
     fn new(cluster: &Cluster, leader: usize, group: &Group, index: u64) -> Self {
         let node = |at: &usize| cluster.hosts()[*at].who().node;
         let others = (0..cluster.hosts().len()).filter(|at| *at != leader);
-        let followers: Vec<_> = others.filter(|at| group.descriptor().replica_on(node(at)).is_some()).collect();
-        let learners = followers.iter().filter(|at| learners(group).contains(&node(at))).map(|at| 1 << at).sum();
+        let followers: Vec<_> =
+            others.filter(|at| group.descriptor().replica_on(node(at)).is_some()).collect();
+        let learners = followers
+            .iter()
+            .filter(|at| learners(group).contains(&node(at)))
+            .map(|at| 1 << at)
+            .sum();
         Self { leader, partition: group.partition(), index, followers, learners, keys: None }
     }
 
@@ -192,17 +207,24 @@ impl Found {
         let followers: Set = self.followers.iter().map(|at| 1 << at).sum();
         let nodes = match ambush.victims {
             Victims::Leader => 1 << self.leader,
-            Victims::Follower(number) => 1 << self.followers.iter().cycle().nth(number).unwrap_or(&self.leader),
+            Victims::Follower(number) => {
+                1 << self.followers.iter().cycle().nth(number).unwrap_or(&self.leader)
+            }
             Victims::Followers => followers,
             Victims::LeaderWithLearners => self.learners | 1 << self.leader,
             Victims::All => followers | 1 << self.leader,
         };
         match ambush.harm {
-            Harm::Crash(death) => vec![What::Crash { nodes, death, silent: ambush.after_ms.is_multiple_of(2) }],
+            Harm::Crash(death) => {
+                vec![What::Crash { nodes, death, silent: ambush.after_ms.is_multiple_of(2) }]
+            }
             Harm::Cut => vec![What::Apart { nodes }],
             Harm::Stall => vec![What::Stall { nodes, partition: Some(self.partition) }],
             Harm::Evict => {
-                vec![What::Evict { node: nodes.trailing_zeros() as usize % cluster.hosts().len(), partition: self.partition }]
+                vec![What::Evict {
+                    node: nodes.trailing_zeros() as usize % cluster.hosts().len(),
+                    partition: self.partition,
+                }]
             }
             Harm::Split => self.split(cluster).unwrap_or_default(),
         }
@@ -212,7 +234,9 @@ impl Found {
         let keys = self.keys.as_ref()?;
         let plan = cluster.plan();
         let cuts = plan.letters().into_iter().flat_map(|letter| plan.cuts_of(letter));
-        let at = cuts.filter(|at| key::internal(NamespaceId::DEFAULT, at.as_bytes()) <= keys.here).max()?;
+        let at = cuts
+            .filter(|at| key::internal(NamespaceId::DEFAULT, at.as_bytes()) <= keys.here)
+            .max()?;
 
         let other = cluster.hosts()[self.leader].running()?.held_map().lookup(&keys.elsewhere)?.id;
         let stall = What::Stall { nodes: (1 << plan.machines()) - 1, partition: Some(other) };
@@ -222,7 +246,10 @@ impl Found {
 
 fn learners(group: &Group) -> Vec<NodeId> {
     let membership = group.membership();
-    let learners = membership.nodes.iter().filter(|(replica, _)| !membership.voters.iter().any(|set| set.contains(replica)));
+    let learners = membership
+        .nodes
+        .iter()
+        .filter(|(replica, _)| !membership.voters.iter().any(|set| set.contains(replica)));
     learners.map(|(_, node)| *node).collect()
 }
 
@@ -245,10 +272,19 @@ fn txn_keys(command: &Command<&[u8]>, entry: Entry) -> Option<TxnKeys> {
                 TxnStep::Prepare { anchor, part, .. }
                 | TxnStep::PrepareBranches { anchor, part, .. }
                 | TxnStep::PreparePage { anchor, part, .. },
-            ) => Some(TxnKeys { here: part.ops().map(|op| op.span().start).max()?, elsewhere: anchor.clone() }),
-            (Entry::Commit, TxnStep::Commit(commit) | TxnStep::CommitBranches { commit, .. } | TxnStep::CommitPage(commit)) => {
-                Some(TxnKeys { here: commit.anchor.clone(), elsewhere: commit.others.first()?.start.clone() })
-            }
+            ) => Some(TxnKeys {
+                here: part.ops().map(|op| op.span().start).max()?,
+                elsewhere: anchor.clone(),
+            }),
+            (
+                Entry::Commit,
+                TxnStep::Commit(commit)
+                | TxnStep::CommitBranches { commit, .. }
+                | TxnStep::CommitPage(commit),
+            ) => Some(TxnKeys {
+                here: commit.anchor.clone(),
+                elsewhere: commit.others.first()?.start.clone(),
+            }),
             _ => None,
         }
     })

@@ -64,10 +64,18 @@ impl Kind {
         (Self::Hold, "hold", "messages of one link wait, and come all at once"),
         (Self::Delay, "delay", "messages of some links take long, and overtake each other"),
         (Self::Loss, "loss", "links lose messages"),
-        (Self::Crash, "crash", "the power of some nodes fails: what was not synced is lost or torn"),
+        (
+            Self::Crash,
+            "crash",
+            "the power of some nodes fails: what was not synced is lost or torn",
+        ),
         (Self::Kill, "kill", "the processes of some nodes are killed"),
         (Self::Blackout, "blackout", "the power of all nodes fails at once"),
-        (Self::Freeze, "freeze", "a machine neither sends, receives nor gets anything from its disk"),
+        (
+            Self::Freeze,
+            "freeze",
+            "a machine neither sends, receives nor gets anything from its disk",
+        ),
         (Self::SlowDisk, "slow-disk", "a disk takes very long"),
         (Self::FullDisk, "full-disk", "a disk is full"),
         (Self::SyncError, "sync-error", "an fsync fails"),
@@ -76,7 +84,11 @@ impl Kind {
         (Self::EngineError, "engine-error", "a write or flush of the engine fails"),
         (Self::ClockJump, "clock-jump", "a wall clock jumps"),
         (Self::ClockDrift, "clock-drift", "a wall clock runs too fast or too slow"),
-        (Self::ClientCrash, "client-crash", "a machine with clients vanishes, and another takes its place"),
+        (
+            Self::ClientCrash,
+            "client-crash",
+            "a machine with clients vanishes, and another takes its place",
+        ),
         (Self::SlowClient, "slow-client", "a machine with clients is hard to reach"),
         (Self::Transfer, "transfer", "leaderships are handed to another node"),
         (Self::Pause, "pause", "a process is paused, and finds all its timers expired"),
@@ -87,24 +99,68 @@ impl Kind {
         (Self::Leave, "leave", "a node is decommissioned"),
         (Self::Dead, "dead", "a node is dead for so long that it is replaced"),
         (Self::Remove, "remove", "a dead node is removed"),
-        (Self::InterruptedStart, "interrupted-start", "a process is killed, and the power fails while it starts again"),
+        (
+            Self::InterruptedStart,
+            "interrupted-start",
+            "a process is killed, and the power fails while it starts again",
+        ),
         (Self::Stall, "stall", "replicas apply nothing, while their logs and votes go on"),
         (Self::Split, "split", "a partition is split between keys that clients use"),
         (Self::Merge, "merge", "two partitions are merged"),
-        (Self::Ambush, "ambush", "a split or a merge, and a fault that waits for one of its log entries"),
-        (Self::Automatic, "automatic", "partitions split and merge by themselves, at low limits or on small machines"),
-        (Self::LeaderKills, "leader-kills", "the leader of a partition with leases is killed every third of a TTL"),
-        (Self::Standstill, "standstill", "some nodes or all of them stand still for longer than a TTL"),
+        (
+            Self::Ambush,
+            "ambush",
+            "a split or a merge, and a fault that waits for one of its log entries",
+        ),
+        (
+            Self::Automatic,
+            "automatic",
+            "partitions split and merge by themselves, at low limits or on small machines",
+        ),
+        (
+            Self::LeaderKills,
+            "leader-kills",
+            "the leader of a partition with leases is killed every third of a TTL",
+        ),
+        (
+            Self::Standstill,
+            "standstill",
+            "some nodes or all of them stand still for longer than a TTL",
+        ),
         (Self::SyncHang, "sync-hang", "no fsync of a node returns, while its process goes on"),
-        (Self::WriteHang, "write-hang", "no write of a node's engine returns, while its log goes on"),
+        (
+            Self::WriteHang,
+            "write-hang",
+            "no write of a node's engine returns, while its log goes on",
+        ),
         (Self::ReadHang, "read-hang", "no read of a node's engine returns"),
-        (Self::Replicas, "replicas", "the replication factor of the cluster or of a namespace changes"),
-        (Self::MoveAmbush, "move-ambush", "a replica is moved, and a fault waits for the learner or the joint membership"),
-        (Self::CommitAmbush, "commit-ambush", "a fault or a split waits for a step of a two-phase commit"),
-        (Self::ClosedPort, "closed-port", "a node's port is closed to incoming connections, while its own work"),
+        (
+            Self::Replicas,
+            "replicas",
+            "the replication factor of the cluster or of a namespace changes",
+        ),
+        (
+            Self::MoveAmbush,
+            "move-ambush",
+            "a replica is moved, and a fault waits for the learner or the joint membership",
+        ),
+        (
+            Self::CommitAmbush,
+            "commit-ambush",
+            "a fault or a split waits for a step of a two-phase commit",
+        ),
+        (
+            Self::ClosedPort,
+            "closed-port",
+            "a node's port is closed to incoming connections, while its own work",
+        ),
         (Self::WrongMtu, "wrong-mtu", "large packets between a node and the others are lost"),
         (Self::FailedLookups, "failed-lookups", "no name resolves"),
-        (Self::ExtraAddress, "extra-address", "the names of some nodes gain an address at which nothing answers"),
+        (
+            Self::ExtraAddress,
+            "extra-address",
+            "the names of some nodes gain an address at which nothing answers",
+        ),
     ];
 
     /// All kinds.
@@ -144,7 +200,15 @@ impl Kind {
 
     /// Returns whether this kind of fault has an effect only if there are spare machines.
     pub(crate) fn needs_spares(self) -> bool {
-        matches!(self, Self::Join | Self::Leave | Self::Dead | Self::Remove | Self::Replicas | Self::MoveAmbush)
+        matches!(
+            self,
+            Self::Join
+                | Self::Leave
+                | Self::Dead
+                | Self::Remove
+                | Self::Replicas
+                | Self::MoveAmbush
+        )
     }
 
     /// Returns the name used on the command line and in the event log.

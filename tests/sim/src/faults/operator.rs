@@ -1,6 +1,7 @@
-//! The simulated operator. It restarts nodes that report being broken, and wipes nodes that report that they cannot continue with
-//! their data directory. In half of the runs it readmits former members instead of wiping them. In those runs it checks that each
-//! readmission lets the machine at that address rejoin at most once.
+//! The simulated operator. It restarts nodes that report being broken, and wipes nodes that report
+//! that they cannot continue with their data directory. In half of the runs it readmits former
+//! members instead of wiping them. In those runs it checks that each readmission lets the machine
+//! at that address rejoin at most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,13 +55,19 @@ impl Operator {
         self.damaged[node] = false;
     }
 
-    /// Checks all nodes, and repairs those that have been broken for long enough. Once all faults are healed, no node is
-    /// readmitted, because the operator's machine accepts no more orders.
+    /// Checks all nodes, and repairs those that have been broken for long enough. Once all faults
+    /// are healed, no node is readmitted, because the operator's machine accepts no more orders.
     pub(super) fn look(&mut self, cluster: &mut Cluster, is_healed: bool) {
         let now = clock::now_us();
         for node in 0..self.broken_since_us.len() {
-            if self.damaged[node] && cluster.is_alive(node) && cluster.hosts()[node].running().is_some() {
-                cluster.violated(format!("node-{} has started on a log in the middle of which a bit has flipped", node + 1));
+            if self.damaged[node]
+                && cluster.is_alive(node)
+                && cluster.hosts()[node].running().is_some()
+            {
+                cluster.violated(format!(
+                    "node-{} has started on a log in the middle of which a bit has flipped",
+                    node + 1
+                ));
             }
             let Some(why) = cluster.broken(node) else {
                 self.broken_since_us[node] = None;
@@ -91,13 +98,16 @@ impl Operator {
             let is_new = self.returned[node].insert(id);
             simulation::probe("readmission", is_new);
             if self.returned[node].len() > cluster.readmits(&addr) || !cluster.lost.may_go(id) {
-                cluster.violated(format!("{name} gives up its data without a readmission of its own: {why}"));
+                cluster.violated(format!(
+                    "{name} gives up its data without a readmission of its own: {why}"
+                ));
             }
         }
 
         if (may_not_go_on || is_damaged || has_returned) && cluster.lost.is_removed(id) {
-            // Record the loss of the node's disk again with the current log indexes, because the removed node may have restarted
-            // and acknowledged more entries before the cluster refused it.
+            // Record the loss of the node's disk again with the current log indexes, because the
+            // removed node may have restarted and acknowledged more entries before the cluster
+            // refused it.
             let ends = ends(cluster);
             lose(cluster, node, ends);
         }

@@ -5,7 +5,8 @@ use kontiki_testing::links::{How, Trouble};
 use super::What;
 use crate::network::Defects;
 
-/// Returns a fault's effect on the links of a cluster with `nodes` nodes, or `None` if it does not affect the network.
+/// Returns a fault's effect on the links of a cluster with `nodes` nodes, or `None` if it does not
+/// affect the network.
 pub(super) fn of(what: &What, nodes: usize) -> Option<Trouble> {
     let (from, to, how) = match *what {
         What::Cut { side } => (side, !side, How::Cut),
@@ -30,7 +31,9 @@ pub(super) fn defects<'a>(faults: impl Iterator<Item = &'a What>) -> Defects {
     for what in faults {
         match *what {
             What::ClosedPort { node, spares_established: false } => defects.closed |= 1 << node,
-            What::ClosedPort { node, spares_established: true } => defects.closed_to_new |= 1 << node,
+            What::ClosedPort { node, spares_established: true } => {
+                defects.closed_to_new |= 1 << node
+            }
             What::WrongMtu { node } => defects.wrong_mtu |= 1 << node,
             What::FailedLookups => defects.fails_lookups = true,
             What::ExtraAddress { nodes } => defects.extra_address |= nodes,

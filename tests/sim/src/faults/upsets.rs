@@ -12,9 +12,16 @@ pub(super) fn note(cluster: &Cluster, what: &What, until_us: u64) {
     cluster.note_upset(|upsets| match what {
         What::KillLeader { .. } | What::Transfer { .. } => upsets.handovers_us.push(now_us),
         What::Reshape(Order::Replicas(_) | Order::NamespaceReplicas(_))
-        | What::Ambush(Ambush { order: Some(Order::Move(_)), .. }) => upsets.faults_us.push(now_us..until_us),
-        // Expiry does not depend on wall clocks. Splits and merges are recorded when they are applied.
-        What::Jump { .. } | What::Drift { .. } | What::ClientCrash { .. } | What::Reshape(_) | What::Ambush(_) => {}
+        | What::Ambush(Ambush { order: Some(Order::Move(_)), .. }) => {
+            upsets.faults_us.push(now_us..until_us)
+        }
+        // Expiry does not depend on wall clocks. Splits and merges are recorded when they are
+        // applied.
+        What::Jump { .. }
+        | What::Drift { .. }
+        | What::ClientCrash { .. }
+        | What::Reshape(_)
+        | What::Ambush(_) => {}
         _ => upsets.faults_us.push(now_us..until_us),
     });
 }
@@ -22,9 +29,11 @@ pub(super) fn note(cluster: &Cluster, what: &What, until_us: u64) {
 /// Records the start or the end of a period in which all nodes are frozen.
 pub(super) fn note_outage(cluster: &Cluster, is_out: bool) {
     let now_us = clock::now_us();
-    cluster.note_upset(|upsets| match upsets.outages_us.last_mut().filter(|outage| outage.end == u64::MAX) {
-        Some(outage) if !is_out => outage.end = now_us,
-        None if is_out => upsets.outages_us.push(now_us..u64::MAX),
-        _ => {}
+    cluster.note_upset(|upsets| {
+        match upsets.outages_us.last_mut().filter(|outage| outage.end == u64::MAX) {
+            Some(outage) if !is_out => outage.end = now_us,
+            None if is_out => upsets.outages_us.push(now_us..u64::MAX),
+            _ => {}
+        }
     });
 }

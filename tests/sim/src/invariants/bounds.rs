@@ -1,7 +1,9 @@
-//! On each replica, the log indexes satisfy purged <= snapshot <= applied <= committed. The log drops only entries that a
-//! snapshot covers, a snapshot covers only applied entries, and only committed entries are applied.
+//! On each replica, the log indexes satisfy purged <= snapshot <= applied <= committed. The log
+//! drops only entries that a snapshot covers, a snapshot covers only applied entries, and only
+//! committed entries are applied.
 //!
-//! Source: Raft sections 5.3 and 7, and the log compaction of `kontiki-raft` (`purged <= durable <= applied`).
+//! Source: Raft sections 5.3 and 7, and the log compaction of `kontiki-raft`
+//! (`purged <= durable <= applied`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,8 +13,8 @@ use super::Invariant;
 use crate::clock;
 use crate::watch::Seen;
 
-/// How long Raft's reported commit index may lag behind the applied index, as it does while Raft's core waits for a stalled
-/// disk.
+/// How long Raft's reported commit index may lag behind the applied index, as it does while Raft's
+/// core waits for a stalled disk.
 const TOLD_WITHIN_US: u64 = 10_000_000;
 
 /// Identifies a replica during one run of its node's process.
@@ -36,7 +38,10 @@ impl Invariant for Bounds {
             let snapshot = group.snapshot_next;
             let applied = group.applied_next;
             let committed = group.committed_next;
-            let history = self.applied.entry((node.node, node.start, group.partition, group.replica)).or_default();
+            let history = self
+                .applied
+                .entry((node.node, node.start, group.partition, group.replica))
+                .or_default();
             if history.back().is_none_or(|(_, last)| *last != applied) {
                 history.push_back((now, applied));
             }
@@ -51,10 +56,14 @@ impl Invariant for Bounds {
 
             // A restarted replica reports its purged index before it reports its snapshot index.
             let snapshot_known = snapshot > 0;
-            if (snapshot_known && purged > snapshot) || purged > applied || snapshot > applied || was_applied > committed {
+            if (snapshot_known && purged > snapshot)
+                || purged > applied
+                || snapshot > applied
+                || was_applied > committed
+            {
                 return Err(format!(
-                    "{} of {}: purged before {purged}, snapshot before {snapshot}, applied before {applied} and 10 s ago {was_applied}, committed \
-                     before {committed}",
+                    "{} of {}: purged before {purged}, snapshot before {snapshot}, applied before \
+                     {applied} and 10 s ago {was_applied}, committed before {committed}",
                     group.partition, node.node
                 ));
             }

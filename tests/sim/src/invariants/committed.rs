@@ -1,4 +1,5 @@
-//! An entry that one replica has applied is identical, forever, in the log of every replica that has applied that far.
+//! An entry that one replica has applied is identical, forever, in the log of every replica that
+//! has applied that far.
 //!
 //! Source: Raft's Leader Completeness and State Machine Safety (section 5.4 and figure 3).
 
@@ -41,15 +42,19 @@ impl Invariant for Committed {
             let floor = LazyCell::new(|| entries::snapshot_floor(&node.engine, partition));
             for (index, mark) in entries::read(log, partition, *next, group.applied_next) {
                 let known = self.known.get(&(partition, index)).copied();
-                if known.is_none_or(|(known, _)| known != mark) && floor.is_some_and(|floor| index <= floor) {
+                if known.is_none_or(|(known, _)| known != mark)
+                    && floor.is_some_and(|floor| index <= floor)
+                {
                     *next = index + 1;
                     continue;
                 }
 
-                let (known, first) = *self.known.entry((partition, index)).or_insert((mark, node.node));
+                let (known, first) =
+                    *self.known.entry((partition, index)).or_insert((mark, node.node));
                 if known != mark {
                     return Err(format!(
-                        "entry {index} of {partition}: {first} has applied one of leader {:?}; {} has applied as far, and its log holds one of leader {:?}",
+                        "entry {index} of {partition}: {first} has applied one of leader {:?}; {} \
+                         has applied as far, and its log holds one of leader {:?}",
                         known.leader, node.node, mark.leader
                     ));
                 }

@@ -8,8 +8,8 @@ use kontiki_storage::log::LogReader;
 use kontiki_storage::machine::Machine;
 use kontiki_types::{Command, PartitionId, encoding};
 
-/// The positions of the term and the leader in a stored entry, after the format and kind bytes (see `kontiki-raft`'s
-/// codec).
+/// The positions of the term and the leader in a stored entry, after the format and kind bytes (see
+/// `kontiki-raft`'s codec).
 const TERM: std::ops::Range<usize> = 2..10;
 const LEADER: std::ops::Range<usize> = 10..18;
 /// The kind byte of an entry whose header is followed by a command.
@@ -28,7 +28,12 @@ pub(crate) struct Mark {
 
 impl Mark {
     fn of(bytes: &[u8]) -> Self {
-        let number = |range| bytes.get(range).and_then(|number: &[u8]| number.try_into().ok()).map_or(0, u64::from_be_bytes);
+        let number = |range| {
+            bytes
+                .get(range)
+                .and_then(|number: &[u8]| number.try_into().ok())
+                .map_or(0, u64::from_be_bytes)
+        };
         let mut hash = DefaultHasher::new();
         bytes.hash(&mut hash);
         Self { leader: (number(TERM), number(LEADER)), hash: hash.finish() }
@@ -41,15 +46,15 @@ pub(crate) fn command(bytes: &[u8]) -> Option<Command<&[u8]>> {
     if head[1] == COMMAND { encoding::decode(body).ok() } else { None }
 }
 
-/// Returns the entries of `[from, to)` that are in the log. Returns no entries on a disk error, since other invariants detect
-/// such errors.
+/// Returns the entries of `[from, to)` that are in the log. Returns no entries on a disk error,
+/// since other invariants detect such errors.
 pub(crate) fn read(log: &LogReader, group: PartitionId, from: u64, to: u64) -> Vec<(u64, Mark)> {
     let found = log.read(group, from..to, usize::MAX).unwrap_or_default();
     found.iter().map(|(index, bytes)| (*index, Mark::of(bytes))).collect()
 }
 
-/// Returns whether a replica reached `index` by installing a snapshot. If so, its log may briefly hold a different entry at that
-/// index, until the log is purged.
+/// Returns whether a replica reached `index` by installing a snapshot. If so, its log may briefly
+/// hold a different entry at that index, until the log is purged.
 pub(crate) fn came_by_snapshot(engine: &Arc<MemoryEngine>, group: PartitionId, index: u64) -> bool {
     snapshot_floor(engine, group).is_some_and(|floor| index <= floor)
 }

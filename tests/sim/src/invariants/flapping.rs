@@ -1,5 +1,5 @@
-//! Splits and merges do not flap. A new partition boundary lasts for at least the period over which peak load is measured, unless
-//! the operator requests a merge.
+//! Splits and merges do not flap. A new partition boundary lasts for at least the period over which
+//! peak load is measured, unless the operator requests a merge.
 //!
 //! Source: `docs/internals/design/partitions.md`.
 
@@ -38,7 +38,8 @@ impl Flapping {
         stays_ms: u64,
     ) -> Result<(), String> {
         let mut has_changed = false;
-        descriptors.for_each(|descriptor| has_changed |= self.map.learn(std::slice::from_ref(descriptor)));
+        descriptors
+            .for_each(|descriptor| has_changed |= self.map.learn(std::slice::from_ref(descriptor)));
         if !has_changed || !self.map.tiles() {
             return Ok(());
         }
@@ -58,10 +59,15 @@ impl Flapping {
         }
 
         self.merges += before.len();
-        simulation::probe("automatic-merge", before.keys().any(|bound| is_planned(bound, &asked.merges)));
+        simulation::probe(
+            "automatic-merge",
+            before.keys().any(|bound| is_planned(bound, &asked.merges)),
+        );
 
         self.has_news |= is_first || counts != self.counts();
-        match before.iter().find(|(bound, since)| !asked.merges.contains(*bound) && now - **since < stays_ms * 1000) {
+        match before.iter().find(|(bound, since)| {
+            !asked.merges.contains(*bound) && now - **since < stays_ms * 1000
+        }) {
             Some((bound, since)) => Err(format!(
                 "the bound {} is merged away {} ms after it came",
                 key::display_internal(bound),
@@ -82,8 +88,8 @@ impl Flapping {
     }
 }
 
-/// Returns whether a split or merge at `bound` was automatic. Namespaces other than `default` never count, because their
-/// workloads request splits without recording them in `asked`.
+/// Returns whether a split or merge at `bound` was automatic. Namespaces other than `default` never
+/// count, because their workloads request splits without recording them in `asked`.
 fn is_planned(bound: &Bytes, asked: &BTreeSet<Bytes>) -> bool {
     key::namespace_of(bound) == NamespaceId::DEFAULT && !asked.contains(bound)
 }

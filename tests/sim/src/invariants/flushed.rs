@@ -1,5 +1,6 @@
-//! A log drops only entries whose effects the engine has made durable. Otherwise a power cut would leave the node without them.
-//! Raft may purge up to its snapshot index at any time, so that index is held to the same bound.
+//! A log drops only entries whose effects the engine has made durable. Otherwise a power cut would
+//! leave the node without them. Raft may purge up to its snapshot index at any time, so that index
+//! is held to the same bound.
 //!
 //! Source: Ongaro's thesis, section 5.2, on disk-based state machines.
 
@@ -12,7 +13,8 @@ use kontiki_types::{NodeId, PartitionId, ReplicaId};
 use super::Invariant;
 use crate::watch::Seen;
 
-/// The index that was last checked for each replica. Each is checked once, because that takes a copy of the engine.
+/// The index that was last checked for each replica. Each is checked once, because that takes a
+/// copy of the engine.
 #[derive(Default)]
 pub(crate) struct Flushed {
     checked: BTreeMap<(NodeId, PartitionId, ReplicaId), u64>,
@@ -27,14 +29,23 @@ impl Invariant for Flushed {
         for node in &seen.nodes {
             let mut survivors = None;
             for group in node.groups.iter().filter(|group| group.fault.is_none()) {
-                let Some(purged) = group.purged_next.max(group.snapshot_next).checked_sub(1) else { continue };
-                if self.checked.insert((node.node, group.partition, group.replica), purged) == Some(purged) {
+                let Some(purged) = group.purged_next.max(group.snapshot_next).checked_sub(1) else {
+                    continue;
+                };
+                if self.checked.insert((node.node, group.partition, group.replica), purged)
+                    == Some(purged)
+                {
                     continue;
                 }
 
                 let view = survivors.get_or_insert_with(|| node.engine.reopened()).view();
-                // A replica that was merged away or removed has no records, but may still be running.
-                let Some(export) = Machine::export(view, group.partition).map_err(|fault| fault.to_string())? else { continue };
+                // A replica that was merged away or removed has no records, but may still be
+                // running.
+                let Some(export) =
+                    Machine::export(view, group.partition).map_err(|fault| fault.to_string())?
+                else {
+                    continue;
+                };
                 let durable = export.header().applied_index;
                 if durable < purged {
                     return Err(format!(

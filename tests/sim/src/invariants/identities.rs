@@ -1,5 +1,6 @@
-//! Ids are never reused: a node id belongs to one disk, and a replica id to one replica on one node. A replica that came back
-//! empty under its old id could vote a second time in a term (Ongaro's thesis, section 11.7.3).
+//! Ids are never reused: a node id belongs to one disk, and a replica id to one replica on one
+//! node. A replica that came back empty under its old id could vote a second time in a term
+//! (Ongaro's thesis, section 11.7.3).
 
 use std::collections::BTreeMap;
 
@@ -30,8 +31,9 @@ impl Invariant for Identities {
                 if leads || !seen.lost.may_go(node.node) {
                     return Err(format!("{} was store {known} and is store {store}", node.node));
                 }
-                // If an initial member's disk is wiped and it cannot reach the others, it first assumes its old node id. It holds
-                // no data then, and later joins under a new node id with the same data directory id.
+                // If an initial member's disk is wiped and it cannot reach the others, it first
+                // assumes its old node id. It holds no data then, and later joins under a new node
+                // id with the same data directory id.
                 continue;
             }
 
@@ -46,7 +48,10 @@ impl Invariant for Identities {
             if known != node.node {
                 let partition = group.partition;
                 let replica = group.replica;
-                return Err(format!("{replica} of {partition} was on {known} and is on {}", node.node));
+                return Err(format!(
+                    "{replica} of {partition} was on {known} and is on {}",
+                    node.node
+                ));
             }
         }
 

@@ -1,8 +1,10 @@
-//! A reachable voter is removed from a partition only after it has applied the partition's last split. Otherwise the data of the
-//! child partition would be deleted together with the voter's replica of the parent.
+//! A reachable voter is removed from a partition only after it has applied the partition's last
+//! split. Otherwise the data of the child partition would be deleted together with the voter's
+//! replica of the parent.
 //!
-//! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas that ran without a fault, with
-//! a complete log, a working disk and healthy links, until they were removed.
+//! An unresponsive voter may be removed at any time. This invariant therefore checks only replicas
+//! that ran without a fault, with a complete log, a working disk and healthy links, until they were
+//! removed.
 //!
 //! Source: `docs/internals/design/partitions.md`.
 
@@ -22,7 +24,8 @@ const ON_THE_WAY_MAX: u64 = 16;
 /// Identifies a replica during one run of its node's process and one leader's term.
 type Life = (NodeId, u64, PartitionId, u64);
 
-/// The time since which each voter has kept up with its leader, in µs on the simulator's global clock.
+/// The time since which each voter has kept up with its leader, in µs on the simulator's global
+/// clock.
 #[derive(Default)]
 pub(crate) struct Leaving {
     following: BTreeMap<Life, u64>,
@@ -38,28 +41,39 @@ impl Invariant for Leaving {
         let before = std::mem::take(&mut self.following);
         let bounds = |node: NodeId, partition: PartitionId| {
             let (_, shapes) = seen.shapes().find(|(of, _)| of.node == node && of.log.is_some())?;
-            let shape = shapes.iter().find(|shape| shape.descriptor.id == partition && shape.applied.is_some())?;
+            let shape = shapes
+                .iter()
+                .find(|shape| shape.descriptor.id == partition && shape.applied.is_some())?;
             Some(shape.descriptor.epoch.bounds)
         };
-        for (led_on, leader) in seen.replicas().filter(|(_, group)| group.leads && !seen.has_link_trouble) {
+        for (led_on, leader) in
+            seen.replicas().filter(|(_, group)| group.leads && !seen.has_link_trouble)
+        {
             let partition = leader.partition;
             let follows = |group: &kontiki_raft::GroupStatus| {
                 (group.partition, group.term, &group.fault) == (partition, leader.term, &None)
                     && group.last_next + ON_THE_WAY_MAX >= leader.last_next
             };
 
-            let is_healthy = |node: NodeId| !seen.lost.has(node) && !seen.hanging_disks.contains(&node);
-            for (node, _) in seen.replicas().filter(|(node, group)| follows(group) && is_healthy(node.node)) {
+            let is_healthy =
+                |node: NodeId| !seen.lost.has(node) && !seen.hanging_disks.contains(&node);
+            for (node, _) in
+                seen.replicas().filter(|(node, group)| follows(group) && is_healthy(node.node))
+            {
                 let life = (node.node, node.start, partition, leader.term);
                 if leader.caught_up.contains(&node.node) || before.contains_key(&life) {
                     let since = before.get(&life).copied().unwrap_or(now);
                     if leader.voters.contains(&node.node) {
                         self.following.insert(life, since);
                     } else if now - since > HEARD_WITHIN_US
-                        && let (Some(own), Some(newest)) = (bounds(node.node, partition), bounds(led_on.node, partition))
+                        && let (Some(own), Some(newest)) =
+                            (bounds(node.node, partition), bounds(led_on.node, partition))
                         && own < newest
                     {
-                        return Err(format!("{} has left {partition} with bounds {own}, which has {newest}", node.node));
+                        return Err(format!(
+                            "{} has left {partition} with bounds {own}, which has {newest}",
+                            node.node
+                        ));
                     }
                 }
             }

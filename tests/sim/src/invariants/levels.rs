@@ -1,8 +1,8 @@
-//! No log has an entry that requires a higher cluster level (feature version) than the cluster has reached, and no node uses a
-//! level that its binary does not support.
+//! No log has an entry that requires a higher cluster level (feature version) than the cluster has
+//! reached, and no node uses a level that its binary does not support.
 //!
-//! The level is read from the log of the system partition, so a level counts as reached as soon as it is proposed, which is
-//! before any node may use that level.
+//! The level is read from the log of the system partition, so a level counts as reached as soon as
+//! it is proposed, which is before any node may use that level.
 //!
 //! Source: `kontiki_types::level`.
 
@@ -41,22 +41,37 @@ impl Invariant for Levels {
     }
 
     fn check(&mut self, seen: &Seen) -> Result<(), String> {
-        for (node, level) in seen.nodes.iter().filter_map(|node| Some((node.node, node.level.as_ref()?))) {
+        for (node, level) in
+            seen.nodes.iter().filter_map(|node| Some((node.node, node.level.as_ref()?)))
+        {
             if level.now() > level.known() {
-                return Err(format!("{node} uses level {}, and knows only {}", level.now(), level.known()));
+                return Err(format!(
+                    "{node} uses level {}, and knows only {}",
+                    level.now(),
+                    level.known()
+                ));
             }
         }
         let is_system = |partition| partition == PartitionId::SYSTEM;
         // Check the system partition first, because the level is written there.
         for system in [true, false] {
-            for (node, group) in seen.replicas().filter(|(_, group)| is_system(group.partition) == system) {
+            for (node, group) in
+                seen.replicas().filter(|(_, group)| is_system(group.partition) == system)
+            {
                 let Some(log) = &node.log else { continue };
                 let life = (node.node, node.start, group.partition);
                 if system {
-                    // Read the stored level too, because its log entry may be purged between two checks.
-                    let stored = mvcc::value_at(node.engine.as_ref(), &system::level_key(), Version::MAX).ok().flatten();
-                    self.reached =
-                        self.reached.max(stored.and_then(|(_, level)| encoding::decode(&level).ok()).unwrap_or_default());
+                    // Read the stored level too, because its log entry may be purged between two
+                    // checks.
+                    let stored =
+                        mvcc::value_at(node.engine.as_ref(), &system::level_key(), Version::MAX)
+                            .ok()
+                            .flatten();
+                    self.reached = self.reached.max(
+                        stored
+                            .and_then(|(_, level)| encoding::decode(&level).ok())
+                            .unwrap_or_default(),
+                    );
                 }
                 self.look(life, log, group.purged_next..group.last_next)
                     .map_err(|why| format!("{} on {}: {why}", group.partition, node.node))?;
@@ -72,19 +87,28 @@ impl Levels {
         Self { reached: Level::FIRST, next: BTreeMap::new(), level_of }
     }
 
-    fn look(&mut self, life: Life, log: &LogReader, Range { start, end }: Range<u64>) -> Result<(), String> {
+    fn look(
+        &mut self,
+        life: Life,
+        log: &LogReader,
+        Range { start, end }: Range<u64>,
+    ) -> Result<(), String> {
         let next = start.max(*self.next.entry(life).or_insert(0));
         if next >= end {
             return Ok(());
         }
         for (index, bytes) in log.read(life.2, next..end, usize::MAX).unwrap_or_default() {
-            // Advance only past entries that were read, because Raft reports entries that the log has not written yet.
+            // Advance only past entries that were read, because Raft reports entries that the log
+            // has not written yet.
             self.next.insert(life, index + 1);
             let Some(command) = entries::command(&bytes) else { continue };
             self.reached = self.reached.max(raised(&command));
             let level = (self.level_of)(&command);
             if level > self.reached {
-                return Err(format!("entry {index} came with level {level}, and the cluster has reached {}", self.reached));
+                return Err(format!(
+                    "entry {index} came with level {level}, and the cluster has reached {}",
+                    self.reached
+                ));
             }
         }
 
@@ -92,7 +116,8 @@ impl Levels {
     }
 }
 
-/// Returns the cluster level that a command of the system partition sets, or `Level::FIRST` if it sets none.
+/// Returns the cluster level that a command of the system partition sets, or `Level::FIRST` if it
+/// sets none.
 fn raised(command: &Command<&[u8]>) -> Level {
     let Command::Writes { writes, .. } = command else { return Level::FIRST };
     let key = system::level_key();

@@ -1,9 +1,11 @@
-//! If two logs have an entry with the same index and leader id, the logs are identical up to that index.
+//! If two logs have an entry with the same index and leader id, the logs are identical up to that
+//! index.
 //!
-//! It is enough to compare those two entries, and the leader ids of their predecessors. The rest follows by induction.
+//! It is enough to compare those two entries, and the leader ids of their predecessors. The rest
+//! follows by induction.
 //!
-//! Source: Raft's Log Matching property (section 5.3 and figure 3), with openraft's leader ids (term and replica) in
-//! place of terms.
+//! Source: Raft's Log Matching property (section 5.3 and figure 3), with openraft's leader ids
+//! (term and replica) in place of terms.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,7 +22,8 @@ const LOOK_BACK: u64 = 64;
 /// Identifies a replica's log during one run of its node's process.
 type Life = (NodeId, u64, PartitionId);
 
-/// A known entry: its hash, the leader of the preceding entry if that was seen, and the node that has it.
+/// A known entry: its hash, the leader of the preceding entry if that was seen, and the node that
+/// has it.
 type Known = (u64, Option<LeaderId>, NodeId);
 
 /// Every entry that was seen anywhere.
@@ -45,14 +48,17 @@ impl Invariant for LogMatching {
             let from = match self.looked.get(&life) {
                 Some((index, _)) if *index == last => continue,
                 Some((index, mark)) => {
-                    let unchanged = entries::read(log, partition, *index, *index + 1).first().is_some_and(|(_, now)| now == mark);
+                    let unchanged = entries::read(log, partition, *index, *index + 1)
+                        .first()
+                        .is_some_and(|(_, now)| now == mark);
                     if unchanged { *index } else { index.saturating_sub(LOOK_BACK) }
                 }
                 None => 0,
             };
             let mut before: Option<(u64, Mark)> = None;
             for (index, mark) in entries::read(log, partition, from, u64::MAX) {
-                let previous = before.filter(|(at, _)| at + 1 == index).map(|(_, mark)| mark.leader);
+                let previous =
+                    before.filter(|(at, _)| at + 1 == index).map(|(_, mark)| mark.leader);
                 self.compare(partition, (index, mark, previous), node.node)?;
                 before = Some((index, mark));
             }
@@ -63,7 +69,12 @@ impl Invariant for LogMatching {
 }
 
 impl LogMatching {
-    fn compare(&mut self, partition: PartitionId, entry: (u64, Mark, Option<LeaderId>), node: NodeId) -> Result<(), String> {
+    fn compare(
+        &mut self,
+        partition: PartitionId,
+        entry: (u64, Mark, Option<LeaderId>),
+        node: NodeId,
+    ) -> Result<(), String> {
         let (index, mark, previous) = entry;
         let known = match self.known.entry((partition, index, mark.leader)) {
             Entry::Vacant(new) => {
@@ -72,11 +83,13 @@ impl LogMatching {
             }
             Entry::Occupied(known) => known.into_mut(),
         };
-        let differs = known.0 != mark.hash || (previous.is_some() && known.1.is_some() && known.1 != previous);
+        let differs = known.0 != mark.hash
+            || (previous.is_some() && known.1.is_some() && known.1 != previous);
         if differs {
             let leader = mark.leader;
             return Err(format!(
-                "entry {index} of leader {leader:?} of {partition} is not the same on {} and on {node}",
+                "entry {index} of leader {leader:?} of {partition} is not the same on {} and on \
+                 {node}",
                 known.2
             ));
         }

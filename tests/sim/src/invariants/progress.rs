@@ -1,9 +1,9 @@
-//! Applied indexes, versions and terms never decrease while a replica is open. A replica stopped by a disk fault is reopened as
-//! after a crash. It loses data that was not durable, such as a vote that could not be written, but no other node had seen that
-//! data.
+//! Applied indexes, versions and terms never decrease while a replica is open. A replica stopped by
+//! a disk fault is reopened as after a crash. It loses data that was not durable, such as a vote
+//! that could not be written, but no other node had seen that data.
 //!
-//! Source: Raft section 5.1 (terms) and figure 2 (lastApplied "increases monotonically"). Versions are commit timestamps,
-//! which increase along a partition's log.
+//! Source: Raft section 5.1 (terms) and figure 2 (lastApplied "increases monotonically"). Versions
+//! are commit timestamps, which increase along a partition's log.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,8 @@ impl Invariant for Progress {
                 && (applied > now.0 || clock > now.1 || term > now.2)
             {
                 return Err(format!(
-                    "{} of {}: next to apply {applied}, clock {clock}, term {term}; and then {}, {}, {}",
+                    "{} of {}: next to apply {applied}, clock {clock}, term {term}; and then {}, \
+                     {}, {}",
                     group.partition, node.node, now.0, now.1, now.2
                 ));
             }

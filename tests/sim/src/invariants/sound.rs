@@ -1,5 +1,6 @@
-//! No replica stops because one of its internal invariants is broken. The operator restarts a node whose replica has stopped, so
-//! without this check such a bug would be noticed only if it recurred.
+//! No replica stops because one of its internal invariants is broken. The operator restarts a node
+//! whose replica has stopped, so without this check such a bug would be noticed only if it
+//! recurred.
 
 use super::Invariant;
 use crate::watch::Seen;

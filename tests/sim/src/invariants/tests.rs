@@ -1,5 +1,5 @@
-//! Gives each invariant a violation that it must detect. `Identities` and `Flushed` are instead tested by planting bugs in the
-//! production code.
+//! Gives each invariant a violation that it must detect. `Identities` and `Flushed` are instead
+//! tested by planting bugs in the production code.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use kontiki_storage::{schema, system};
 use kontiki_testing::look;
 use kontiki_types::check::{CheckState, Finding};
 use kontiki_types::{
-    Bytes, ClusterLevel, Command, Descriptor, Epoch, Fault, KeyRange, Level, NamespaceId, NodeId, Op, PartitionId, PartitionMap,
-    ReplicaId, StoreId, Version, Write, encoding, key,
+    Bytes, ClusterLevel, Command, Descriptor, Epoch, Fault, KeyRange, Level, NamespaceId, NodeId,
+    Op, PartitionId, PartitionMap, ReplicaId, StoreId, Version, Write, encoding, key,
 };
 
 use super::Invariant;
@@ -50,12 +50,19 @@ fn node_with<'a>(number: u64, entries: impl ExactSizeIterator<Item = (u64, &'a [
     let disk = SimulatedDisk::new(number);
     let store = StoreId([7; 16]);
     let options = LogOptions { segment_bytes: 64 * 1024, ..LogOptions::default() };
-    let (mut log, _) = Log::open(Arc::new(disk.clone()), store, options.clone()).expect("a new log");
+    let (mut log, _) =
+        Log::open(Arc::new(disk.clone()), store, options.clone()).expect("a new log");
 
     let records = entries.zip(0..).map(|((term, body), index)| {
-        // The entry header of kontiki-raft's codec: format, kind, term, and the leader's replica id.
+        // The entry header of kontiki-raft's codec: format, kind, term, and the leader's replica
+        // id.
         let head = [&[1, 1][..], &term.to_be_bytes(), &1_u64.to_be_bytes()].concat();
-        Record::Entry { group: PARTITION, index, head: head.into(), body: Bytes::copy_from_slice(body) }
+        Record::Entry {
+            group: PARTITION,
+            index,
+            head: head.into(),
+            body: Bytes::copy_from_slice(body),
+        }
     });
     log.write(&records.collect::<Vec<_>>()).expect("written");
     log.sync().expect("synced");
@@ -120,7 +127,11 @@ fn a_leader_that_died_leads_again_under_its_old_id() {
         })
     };
     OneLeader::default().check(&leads_in(1)).expect("the first life");
-    finds(OneLeader::default(), [leads_in(1), leads_in(2)], "in its start 1, and again on n1 in its start 2");
+    finds(
+        OneLeader::default(),
+        [leads_in(1), leads_in(2)],
+        "in its start 1, and again on n1 in its start 2",
+    );
 }
 
 #[test]
@@ -142,7 +153,11 @@ fn a_replica_goes_back() {
     let back: [fn(&mut GroupStatus); 3] =
         [|group| group.applied_next -= 1, |group| group.clock = Version(8), |group| group.term = 0];
     for back in back {
-        finds(Progress::default(), [changed(|_| ()), changed(|node| back(&mut node.groups[0]))], "p2 of n1");
+        finds(
+            Progress::default(),
+            [changed(|_| ()), changed(|node| back(&mut node.groups[0]))],
+            "p2 of n1",
+        );
     }
     // After a restart, a replica may have to reapply entries that were not flushed.
     let restarted = changed(|node| {
@@ -158,18 +173,29 @@ fn two_logs_differ_in_an_entry_of_one_leader_or_before_it() {
     let logs = |one: &[Entry], other: &[Entry]| [seen([node(1, one), node(2, other)])];
     let equal = logs(&[(1, "a"), (2, "b")], &[(1, "a"), (2, "b"), (3, "c")]);
     LogMatching::default().check(&equal[0]).expect("one is longer");
-    finds(LogMatching::default(), logs(&[(1, "a"), (2, "b")], &[(1, "a"), (2, "x")]), "entry 1 of leader");
-    finds(LogMatching::default(), logs(&[(1, "a"), (3, "b")], &[(2, "a"), (3, "b")]), "entry 1 of leader");
+    finds(
+        LogMatching::default(),
+        logs(&[(1, "a"), (2, "b")], &[(1, "a"), (2, "x")]),
+        "entry 1 of leader",
+    );
+    finds(
+        LogMatching::default(),
+        logs(&[(1, "a"), (3, "b")], &[(2, "a"), (3, "b")]),
+        "entry 1 of leader",
+    );
 }
 
 #[test]
 fn two_replicas_have_applied_different_entries() {
     let mut committed = Committed::default();
-    committed.check(&seen([node(1, &[(1, "a"), (1, "b")]), node(2, &[(1, "a")])])).expect("one is behind");
+    committed
+        .check(&seen([node(1, &[(1, "a"), (1, "b")]), node(2, &[(1, "a")])]))
+        .expect("one is behind");
     finds(
         committed,
         [seen([node(3, &[(1, "a"), (2, "x")])])],
-        "entry 1 of p2: n1 has applied one of leader (1, 1); n3 has applied as far, and its log holds",
+        "entry 1 of p2: n1 has applied one of leader (1, 1); n3 has applied as far, and its log \
+         holds",
     );
 }
 
@@ -210,23 +236,44 @@ fn after_a_move_between_two_checks_the_new_voters_must_hold_the_entry() {
 #[test]
 fn a_command_is_in_a_log_before_its_level_was_reached() {
     let command = |op| {
-        let write = Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![op] };
+        let write =
+            Write { epoch: Epoch::default(), request: None, conditions: vec![], ops: vec![op] };
         encoding::encode(&Command::Writes { stamp_ms: 1, writes: vec![write] })
     };
     let new = command(Op::Delete { key: Bytes::from_static(b"k") });
     let rise = command(Op::Put { key: system::level_key(), value: system::encode_level(Level(3)) });
-    let holds = |commands: &[&Vec<u8>]| seen([node_with(1, commands.iter().map(|command| (1, command.as_slice())))]);
+    let holds = |commands: &[&Vec<u8>]| {
+        seen([node_with(1, commands.iter().map(|command| (1, command.as_slice())))])
+    };
     let levels = || Levels::of(|command| if deletes(command) { Level(3) } else { Level::FIRST });
     levels().check(&holds(&[&rise, &new])).expect("it was reached before");
-    finds(levels(), [holds(&[&new, &rise])], "entry 0 came with level 3, and the cluster has reached 1");
+    finds(
+        levels(),
+        [holds(&[&new, &rise])],
+        "entry 0 came with level 3, and the cluster has reached 1",
+    );
     let too_new = ClusterLevel::new(Level(3), Level(2));
-    finds(Levels::default(), [changed(|node| node.level = Some(too_new))], "n1 uses level 3, and knows only 2");
+    finds(
+        Levels::default(),
+        [changed(|node| node.level = Some(too_new))],
+        "n1 uses level 3, and knows only 2",
+    );
 }
 
 /// A user partition from `start` to `end`, on three nodes.
 fn partition(id: u64, start: &str, end: &str, bounds: u64) -> Descriptor {
-    let bound = |key: &str| if key.is_empty() { Bytes::new() } else { key::internal(NamespaceId::DEFAULT, key.as_bytes()) };
-    let new = Descriptor::new(PartitionId(id), KeyRange::new(bound(start), bound(end)), &[NodeId(1), NodeId(2), NodeId(3)]);
+    let bound = |key: &str| {
+        if key.is_empty() {
+            Bytes::new()
+        } else {
+            key::internal(NamespaceId::DEFAULT, key.as_bytes())
+        }
+    };
+    let new = Descriptor::new(
+        PartitionId(id),
+        KeyRange::new(bound(start), bound(end)),
+        &[NodeId(1), NodeId(2), NodeId(3)],
+    );
     Descriptor { epoch: Epoch { conf: 1, bounds }, ..new }
 }
 
@@ -234,8 +281,11 @@ fn partition(id: u64, start: &str, end: &str, bounds: u64) -> Descriptor {
 fn holding(number: u64, replicas: &[(Descriptor, u64)]) -> NodeSeen {
     let node = node(number, &[]);
     for (descriptor, applied) in replicas {
-        let mut machine = Machine::create(node.engine.clone(), descriptor.clone(), ReplicaId(number)).expect("created");
-        let blank = |index| machine::Entry { index, position: b"p", membership: None, command: None };
+        let mut machine =
+            Machine::create(node.engine.clone(), descriptor.clone(), ReplicaId(number))
+                .expect("created");
+        let blank =
+            |index| machine::Entry { index, position: b"p", membership: None, command: None };
         machine.apply(&(1..=*applied).map(blank).collect::<Vec<_>>()).expect("applied");
     }
     node
@@ -246,9 +296,14 @@ fn two_partitions_hold_one_key() {
     let whole = partition(2, "", "", 1);
     let left = partition(2, "", "m", 2);
     let right = partition(3, "m", "", 2);
-    let behind = seen([holding(1, &[(whole.clone(), 1)]), holding(2, &[(left, 2), (right.clone(), 1)])]);
+    let behind =
+        seen([holding(1, &[(whole.clone(), 1)]), holding(2, &[(left, 2), (right.clone(), 1)])]);
     Ranges::default().check(&behind).expect("n1 has not applied the split yet");
-    finds(Ranges::default(), [seen([holding(1, &[(whole, 2)]), holding(2, &[(right, 1)])])], "on n1 overlaps p3");
+    finds(
+        Ranges::default(),
+        [seen([holding(1, &[(whole, 2)]), holding(2, &[(right, 1)])])],
+        "on n1 overlaps p3",
+    );
 }
 
 #[test]
@@ -277,7 +332,9 @@ fn a_child_is_empty_on_all_nodes() {
 
 #[test]
 fn a_map_has_a_hole_or_goes_back() {
-    let knows = |partitions: &[Descriptor]| changed(|node| node.map = Some(PartitionMap::new(partitions.to_vec(), vec![])));
+    let knows = |partitions: &[Descriptor]| {
+        changed(|node| node.map = Some(PartitionMap::new(partitions.to_vec(), vec![])))
+    };
     let whole = [partition(2, "", "", 1)];
     let halves = [partition(2, "", "m", 2), partition(3, "m", "", 2)];
     let mut tiles = Tiles::default();
@@ -292,7 +349,9 @@ fn a_bound_goes_right_after_it_came() {
     let history = |asked: &[Bytes]| {
         let mut flapping = Flapping::default();
         let asked = Asked { merges: asked.iter().cloned().collect(), ..Asked::default() };
-        for partitions in [vec![partition(2, "", "", 1)], halves.clone(), vec![partition(2, "", "", 3)]] {
+        for partitions in
+            [vec![partition(2, "", "", 1)], halves.clone(), vec![partition(2, "", "", 3)]]
+        {
             flapping.check(partitions.iter(), &asked, 1000)?;
         }
         Ok::<_, String>(flapping.counts())
@@ -303,20 +362,33 @@ fn a_bound_goes_right_after_it_came() {
 
 #[test]
 fn children_begin_with_different_contents() {
-    let begins = |number, hash| NodeSeen { first_contents: vec![(PartitionId(3), hash)], ..node(number, &[]) };
+    let begins = |number, hash| NodeSeen {
+        first_contents: vec![(PartitionId(3), hash)],
+        ..node(number, &[])
+    };
     SameContent::default().check(&seen([begins(1, 7), begins(2, 7)])).expect("the same");
-    finds(SameContent::default(), [seen([begins(1, 7), begins(2, 8)])], "p3 up to entry 0, and differ");
+    finds(
+        SameContent::default(),
+        [seen([begins(1, 7), begins(2, 8)])],
+        "p3 up to entry 0, and differ",
+    );
 }
 
 #[test]
 fn a_replica_stops_over_a_defect() {
     let stopped = |fault: Fault| changed(|node| node.groups[0].fault = Some(fault.to_string()));
-    Sound.check(&stopped(Fault::io("writing", std::io::ErrorKind::Other.into()))).expect("disks may fail");
+    Sound
+        .check(&stopped(Fault::io("writing", std::io::ErrorKind::Other.into())))
+        .expect("disks may fail");
     finds(Sound, [stopped(Fault::Invariant("x".to_owned()))], "p2 of n1");
 }
 
 fn deletes(command: &Command<&[u8]>) -> bool {
-    matches!(command, Command::Writes { writes, .. } if writes.iter().any(|write| matches!(write.ops[..], [Op::Delete { .. }])))
+    matches!(
+        command,
+        Command::Writes { writes, .. }
+            if writes.iter().any(|write| matches!(write.ops[..], [Op::Delete { .. }]))
+    )
 }
 
 #[test]
@@ -324,7 +396,10 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
     let with = |state: &CheckState| {
         let node = node(1, &[]);
         let mut batch = Batch::new();
-        batch.put(&schema::Key::<&[u8]>::Check { partition: PARTITION }.encode(), &encoding::encode(state));
+        batch.put(
+            &schema::Key::<&[u8]>::Check { partition: PARTITION }.encode(),
+            &encoding::encode(state),
+        );
         node.engine.write(&batch).expect("written");
         Seen::of(look::Seen { nodes: vec![node] }, Lost::default())
     };
@@ -342,9 +417,15 @@ fn a_finding_of_a_replica_check_is_a_false_alarm() {
     complete.started_ms = 7;
     complete.completed_ms = 7;
 
-    for (state, counts) in [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))] {
+    for (state, counts) in
+        [(&begun, (0, 0)), (&partly, (1, 0)), (&complete, (2, 1)), (&complete, (2, 1))]
+    {
         assert_eq!(invariant.check(&with(state)), Ok(()));
-        assert_eq!((count("replica-check-span"), count("replica-check-round")), counts, "{state:?}");
+        assert_eq!(
+            (count("replica-check-span"), count("replica-check-round")),
+            counts,
+            "{state:?}"
+        );
     }
 
     let mut found = complete;

@@ -1,7 +1,8 @@
-//! Every node's copy of the partition map covers each key exactly once. The range epoch (`bounds`, which increases with splits
-//! and merges) of a key's partition never decreases.
+//! Every node's copy of the partition map covers each key exactly once. The range epoch (`bounds`,
+//! which increases with splits and merges) of a key's partition never decreases.
 //!
-//! Source: `kontiki_types::partition`. Clients and recovery use the range epoch to choose between overlapping descriptors.
+//! Source: `kontiki_types::partition`. Clients and recovery use the range epoch to choose between
+//! overlapping descriptors.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,9 @@ impl Invariant for Tiles {
 
     fn check(&mut self, seen: &Seen) -> Result<(), String> {
         for node in &seen.nodes {
-            let Some(map) = node.map.as_ref().filter(|map| !map.partitions.is_empty()) else { continue };
+            let Some(map) = node.map.as_ref().filter(|map| !map.partitions.is_empty()) else {
+                continue;
+            };
             let known = self.known.entry((node.node, node.start)).or_default();
             if known.partitions == map.partitions {
                 continue;
@@ -31,10 +34,16 @@ impl Invariant for Tiles {
             if !map.tiles() {
                 return Err(format!("{} has the map {}", node.node, show(map)));
             }
-            let has_fallen =
-                map.partitions.iter().any(|now| known.overlapping(&now.range).any(|was| was.epoch.bounds > now.epoch.bounds));
+            let has_fallen = map.partitions.iter().any(|now| {
+                known.overlapping(&now.range).any(|was| was.epoch.bounds > now.epoch.bounds)
+            });
             if has_fallen {
-                return Err(format!("a bounds number falls: {} had the map {}, and has {}", node.node, show(known), show(map)));
+                return Err(format!(
+                    "a bounds number falls: {} had the map {}, and has {}",
+                    node.node,
+                    show(known),
+                    show(map)
+                ));
             }
             known.clone_from(map);
         }

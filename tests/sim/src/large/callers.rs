@@ -1,4 +1,5 @@
-//! The workload of the large simulation. Each partition has one key, with one writer, so every read has one right answer.
+//! The workload of the large simulation. Each partition has one key, with one writer, so every read
+//! has one right answer.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -12,7 +13,8 @@ use kontiki_testing::dice::Dice;
 use kontiki_testing::machines::Ended;
 use tokio::time::{Instant, sleep};
 
-/// The mean pause between two writes of a key. A write keeps its group active for 5 s, so most groups are quiescent.
+/// The mean pause between two writes of a key. A write keeps its group active for 5 s, so most
+/// groups are quiescent.
 const PAUSE_MS: u64 = 100_000;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -32,10 +34,20 @@ pub(super) struct Callers {
 }
 
 impl Callers {
-    pub(super) async fn run(self: Rc<Self>, seed: u64, addresses: Vec<String>, partitions: usize) -> Ended {
+    pub(super) async fn run(
+        self: Rc<Self>,
+        seed: u64,
+        addresses: Vec<String>,
+        partitions: usize,
+    ) -> Ended {
         let options = ClientOptions { seed: Some(seed), ..ClientOptions::default() };
-        let client = Client::connect_by(Arc::new(SimulatedDial), addresses, options).await?.with_timeout(TIMEOUT);
-        try_join_all((0..partitions).map(|partition| self.overwrite(&client, seed, key(partition)))).await?;
+        let client = Client::connect_by(Arc::new(SimulatedDial), addresses, options)
+            .await?
+            .with_timeout(TIMEOUT);
+        try_join_all(
+            (0..partitions).map(|partition| self.overwrite(&client, seed, key(partition))),
+        )
+        .await?;
         self.has_finished.set(true);
         Ok(())
     }
@@ -51,7 +63,10 @@ impl Callers {
             }
             let found = self.timed(client.get(key.clone())).await?.map(|row| row.value);
             if found.as_deref() != Some(value.as_bytes()) {
-                return Err(format!("the key {key} was set to {value}, but a read returned {found:?}").into());
+                return Err(format!(
+                    "the key {key} was set to {value}, but a read returned {found:?}"
+                )
+                .into());
             }
         }
         Ok(())

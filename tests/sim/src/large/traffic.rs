@@ -1,4 +1,5 @@
-//! Counts what a node sends. The count is taken at the sockets, so that no kind of request can be left out.
+//! Counts what a node sends. The count is taken at the sockets, so that no kind of request can be
+//! left out.
 
 use std::io;
 use std::pin::Pin;
@@ -45,14 +46,21 @@ impl Dial for Traffic {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         self.0.lock().connections += 1;
         let traffic = self.clone();
-        async move { Ok(Box::new(Counted { inner: SimulatedDial.dial(addr).await?, traffic }) as Box<dyn Io>) }.boxed()
+        async move {
+            Ok(Box::new(Counted { inner: SimulatedDial.dial(addr).await?, traffic }) as Box<dyn Io>)
+        }
+        .boxed()
     }
 }
 
 impl Listen for Traffic {
     fn listen(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
         let traffic = self.clone();
-        async move { Ok(Box::new(Counted { inner: SimulatedListen.listen(addr).await?, traffic }) as Box<dyn Listener>) }.boxed()
+        async move {
+            Ok(Box::new(Counted { inner: SimulatedListen.listen(addr).await?, traffic })
+                as Box<dyn Listener>)
+        }
+        .boxed()
     }
 
     fn is_shared(&self) -> bool {
@@ -73,20 +81,31 @@ impl Listener for Counted<Box<dyn Listener>> {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<Accepted>> {
         async move {
             let Accepted { io, peer } = self.inner.accept().await?;
-            Ok(Accepted { io: Box::new(Counted { inner: io, traffic: self.traffic.clone() }), peer })
+            Ok(Accepted {
+                io: Box::new(Counted { inner: io, traffic: self.traffic.clone() }),
+                peer,
+            })
         }
         .boxed()
     }
 }
 
 impl AsyncRead for Counted<Box<dyn Io>> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Counted<Box<dyn Io>> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.inner).poll_write(cx, bytes))?;
         let mut sent = self.traffic.0.lock();
         sent.messages += 1;

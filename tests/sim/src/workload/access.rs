@@ -1,12 +1,14 @@
-//! Tests access control in a cluster that requires authentication. The user of the ordinary workloads may read and write
-//! everything. A guest user is granted permission to read one prefix, and the permission is then revoked. The guest calls each
-//! node, both directly and through the other nodes. No node may answer:
+//! Tests access control in a cluster that requires authentication. The user of the ordinary
+//! workloads may read and write everything. A guest user is granted permission to read one prefix,
+//! and the permission is then revoked. The guest calls each node, both directly and through the
+//! other nodes. No node may answer:
 //!
-//! - a call without credentials, a call for a key outside the prefix, or a write that is conditional on the value of such a key;
+//! - a call without credentials, a call for a key outside the prefix, or a write that is
+//!   conditional on the value of such a key;
 //! - a call from a node that it knows to be removed;
 //! - a read after it has confirmed the revocation, even after a restart;
-//! - a read more than 2 s after a revocation that it was not asked to confirm. This is tested before the faults start,
-//!   while all nodes are connected.
+//! - a read more than 2 s after a revocation that it was not asked to confirm. This is tested
+//!   before the faults start, while all nodes are connected.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +33,8 @@ const IN_EFFECT_AFTER: Duration = Duration::from_secs(2);
 const ANSWER_WITHIN: Duration = Duration::from_millis(400);
 /// A key for which the guest user has no permission.
 const FOREIGN: &str = "a/r/0";
-/// A key that the guest may write but never read. No write to it succeeds, because the condition is always false.
+/// A key that the guest may write but never read. No write to it succeeds, because the condition is
+/// always false.
 const BLIND: &str = "a/blind";
 
 /// The credentials of a run.
@@ -44,8 +47,10 @@ pub(crate) struct Credentials {
 impl Credentials {
     pub(super) fn new() -> Self {
         let secret = Secret::from_bytes([1; 32]);
-        let authority = secret.authorities().expect("invariant: a secret from bytes is valid").remove(0);
-        let [worker, guest] = [2, 3].map(|byte| UserToken::from_bytes([byte; 32], &authority, None));
+        let authority =
+            secret.authorities().expect("invariant: a secret from bytes is valid").remove(0);
+        let [worker, guest] =
+            [2, 3].map(|byte| UserToken::from_bytes([byte; 32], &authority, None));
         Self { secret, worker, guest }
     }
 }
@@ -53,7 +58,11 @@ impl Credentials {
 /// Returns a connection to each node machine, with its address.
 fn remotes(shared: &Shared, options: &ClientOptions) -> Vec<(String, Remote)> {
     let addrs = shared.plan.node_names().into_iter().map(|name| format!("{name}:{PORT}"));
-    addrs.filter_map(|addr| Some((addr.clone(), Remote::new(&addr, Arc::new(SimulatedDial), options).ok()?))).collect()
+    addrs
+        .filter_map(|addr| {
+            Some((addr.clone(), Remote::new(&addr, Arc::new(SimulatedDial), options).ok()?))
+        })
+        .collect()
 }
 
 /// Runs until the clients stop.
@@ -64,14 +73,22 @@ pub(super) async fn run(shared: Arc<Shared>, root: Client) {
         ("guest", &credentials.guest, vec![Right::Write.on_prefix(BLIND)]),
     ];
     for (user, token, grants) in users {
-        let added = root.change_access(AccessChange::AddUser { user: user.into(), key: token.key().ok() }).await;
+        let added = root
+            .change_access(AccessChange::AddUser { user: user.into(), key: token.key().ok() })
+            .await;
         if let Err(error) = added.and(root.grant(user, grants).await) {
             return shared.violated(format!("a healthy cluster does not add a user: {error}"));
         }
     }
-    let client = shared.connect_as(Some(credentials.guest.clone()), shared.plan.seed ^ 0x6775).await.with_timeout(ANSWER_WITHIN);
+    let client = shared
+        .connect_as(Some(credentials.guest.clone()), shared.plan.seed ^ 0x6775)
+        .await
+        .with_timeout(ANSWER_WITHIN);
 
-    let guest = remotes(&shared, &ClientOptions { token: Some(credentials.guest.clone()), ..ClientOptions::default() });
+    let guest = remotes(
+        &shared,
+        &ClientOptions { token: Some(credentials.guest.clone()), ..ClientOptions::default() },
+    );
     let mut dice = Dice::of(shared.plan.seed, "guest");
     if dice.chance(1, 4) {
         gain_and_lose(&shared, &root, &guest, "a/guest/calm/", &mut dice).await;
@@ -90,11 +107,23 @@ pub(super) async fn run(shared: Arc<Shared>, root: Client) {
         }
         let guess = client.write(WriteBatch::new().if_value(BLIND, "guess").put(BLIND, "")).await;
         if guess.err().is_none_or(|error| error.kind() == ErrorKind::ConditionFailed) {
-            shared.violated("a user that may not read a key learns whether it has a value".to_owned());
+            shared.violated(
+                "a user that may not read a key learns whether it has a value".to_owned(),
+            );
         }
         if root.map().nodes.iter().any(|node| !node.state.is_member()) {
-            let nodes = remotes(&shared, &ClientOptions { secret: Some(credentials.secret.clone()), ..ClientOptions::default() });
-            for (asked, removed) in join_all(nodes.iter().map(|(_, node)| accepts_removed(node))).await.into_iter().flatten() {
+            let nodes = remotes(
+                &shared,
+                &ClientOptions {
+                    secret: Some(credentials.secret.clone()),
+                    ..ClientOptions::default()
+                },
+            );
+            for (asked, removed) in join_all(nodes.iter().map(|(_, node)| accepts_removed(node)))
+                .await
+                .into_iter()
+                .flatten()
+            {
                 shared.violated(format!("{asked} answers the removed {removed}"));
             }
         }
@@ -104,24 +133,38 @@ pub(super) async fn run(shared: Arc<Shared>, root: Client) {
     }
 }
 
-/// Checks whether a node accepts a call from a removed node, and returns both ids if so. A node that restarts during the check is
-/// exempt, because it may come back with an older partition map.
+/// Checks whether a node accepts a call from a removed node, and returns both ids if so. A node
+/// that restarts during the check is exempt, because it may come back with an older partition map.
 async fn accepts_removed(node: &Remote) -> Option<(NodeId, NodeId)> {
     let before = node.status(ANSWER_WITHIN).await.ok()?.node;
     let map = node.map(ANSWER_WITHIN).await.ok()?;
     let removed = map.nodes.iter().find(|node| !node.state.is_member() && node.store.is_some())?;
     let callers = vec![Caller::Node { key: Fingerprint([0; 32]), store: removed.store }];
-    let after = node.on_behalf(&Arc::new(OnBehalf { callers, rules_version: 0 }))?.status(ANSWER_WITHIN).await.ok()?.node;
+    let after = node
+        .on_behalf(&Arc::new(OnBehalf { callers, rules_version: 0 }))?
+        .status(ANSWER_WITHIN)
+        .await
+        .ok()?
+        .node;
     (after.incarnation == before.incarnation).then_some((after.id, removed.id))
 }
 
-async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)], prefix: &str, dice: &mut Dice) {
+async fn gain_and_lose(
+    shared: &Shared,
+    root: &Client,
+    guest: &[(String, Remote)],
+    prefix: &str,
+    dice: &mut Dice,
+) {
     let grants = vec![Right::Read.on_prefix(prefix)];
     let Ok(granted) = root.grant("guest", grants.clone()).await else { return };
     let is_calm = !shared.is(Phase::Working);
 
     // These reads are not retried, and a node with low resource limits may refuse them.
-    if answering(&root.map(), guest, prefix, dice).await.is_empty() && is_calm && shared.plan.budgets.is_none() {
+    if answering(&root.map(), guest, prefix, dice).await.is_empty()
+        && is_calm
+        && shared.plan.budgets.is_none()
+    {
         shared.violated(format!("no node lets the guest read {prefix} after the grant"));
     }
 
@@ -131,7 +174,9 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     if is_calm {
         let secret = shared.credentials.as_ref().map(|all| all.secret.clone());
         let nodes = remotes(shared, &ClientOptions { secret, ..ClientOptions::default() });
-        let asked = nodes.iter().map(|(_, node)| node.change_access(revoke.clone(), granted.version, ANSWER_WITHIN));
+        let asked = nodes
+            .iter()
+            .map(|(_, node)| node.change_access(revoke.clone(), granted.version, ANSWER_WITHIN));
         if !join_all(asked).await.iter().any(Result::is_ok) {
             return;
         }
@@ -148,29 +193,39 @@ async fn gain_and_lose(shared: &Shared, root: &Client, guest: &[(String, Remote)
     }
 
     for node in answering(&before, guest, prefix, dice).await {
-        if !exempt.contains(&node) && root.map().node(node).is_some_and(|now| now.state.is_member()) {
+        if !exempt.contains(&node) && root.map().node(node).is_some_and(|now| now.state.is_member())
+        {
             shared.violated(format!("{node} lets the guest read {prefix} after the revocation"));
         }
     }
 }
 
-/// Returns the members whose replicas serve a read of the key. Each member gets direct calls, both as unary RPCs and over the
-/// multiplexed stream, and one call relayed through another node.
-async fn answering(map: &PartitionMap, nodes: &[(String, Remote)], user_key: &str, dice: &mut Dice) -> Vec<NodeId> {
+/// Returns the members whose replicas serve a read of the key. Each member gets direct calls, both
+/// as unary RPCs and over the multiplexed stream, and one call relayed through another node.
+async fn answering(
+    map: &PartitionMap,
+    nodes: &[(String, Remote)],
+    user_key: &str,
+    dice: &mut Dice,
+) -> Vec<NodeId> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
     let Some(home) = map.lookup(&key) else { return Vec::new() };
     let mut calls = Vec::new();
     for member in map.nodes.iter().filter(|node| node.state.is_member()) {
-        let Some((_, direct)) = nodes.iter().find(|(addr, _)| *addr == member.addr) else { continue };
+        let Some((_, direct)) = nodes.iter().find(|(addr, _)| *addr == member.addr) else {
+            continue;
+        };
         if direct.cluster().is_none() {
-            // Fetch the map, because a connection multiplexes calls over one stream only once it knows the cluster's id.
+            // Fetch the map, because a connection multiplexes calls over one stream only once it
+            // knows the cluster's id.
             tokio::spawn(direct.map(ANSWER_WITHIN));
         }
         let relayed = dice.pick(nodes).1.toward(member.id);
         for way in [direct as &dyn Endpoint, direct].into_iter().chain(relayed.as_deref()) {
             let route = Route { partition: home.id, epoch: home.epoch };
             let level = ReadLevel::BoundedStale { age_ms_max: 3_600_000 };
-            let answer = way.read(route, level, Read::Get { keys: vec![key.clone()] }, ANSWER_WITHIN);
+            let answer =
+                way.read(route, level, Read::Get { keys: vec![key.clone()] }, ANSWER_WITHIN);
             calls.push(async { answer.await.ok().map(|_| member.id) });
         }
     }

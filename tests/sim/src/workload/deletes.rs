@@ -1,7 +1,8 @@
-//! Leaves runs of deleted keys, and reads, writes and watches in them. Nodes cache such runs in order to skip them.
+//! Leaves runs of deleted keys, and reads, writes and watches in them. Nodes cache such runs in
+//! order to skip them.
 //!
-//! One caller owns a range of keys such as `a/g/0/17`, so it knows every result. After a write that may or may not have been
-//! applied, it moves on to a new range.
+//! One caller owns a range of keys such as `a/g/0/17`, so it knows every result. After a write that
+//! may or may not have been applied, it moves on to a new range.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -50,7 +51,12 @@ pub(super) async fn run(mut caller: Caller) {
         let number = caller.shared.ledger().delete_ranges;
         caller.shared.ledger().delete_ranges += 1;
 
-        let owner = Owner { caller: &mut caller, prefix: format!("a/g/{number}/"), events: Vec::new(), points: Vec::new() };
+        let owner = Owner {
+            caller: &mut caller,
+            prefix: format!("a/g/{number}/"),
+            events: Vec::new(),
+            points: Vec::new(),
+        };
         if owner.work().await.is_err() {
             caller.breathe().await;
         }
@@ -95,8 +101,11 @@ impl Owner<'_> {
 
     /// Returns the rows of a range after the first `events` events.
     fn rows(&self, keys: &Range<String>, events: usize) -> BTreeMap<String, String> {
-        let newest: BTreeMap<_, _> =
-            self.events[..events].iter().filter(|(key, _)| keys.contains(key)).map(|(key, value)| (key, value)).collect();
+        let newest: BTreeMap<_, _> = self.events[..events]
+            .iter()
+            .filter(|(key, _)| keys.contains(key))
+            .map(|(key, value)| (key, value))
+            .collect();
         newest.into_iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect()
     }
 
@@ -104,11 +113,14 @@ impl Owner<'_> {
         self.events[point.events..].iter().filter(|(key, _)| keys.contains(key)).cloned().collect()
     }
 
-    /// Draws one of the last `back` writes, unless clocks may be so far apart that versions do not order them across a split.
+    /// Draws one of the last `back` writes, unless clocks may be so far apart that versions do not
+    /// order them across a split.
     fn draw_point(&mut self, back: usize) -> Option<Point> {
         let plan = &self.caller.shared.plan;
-        let is_ordered = !(plan.is_closed && plan.reshapes() && plan.kinds.contains(&Kind::ClockJump));
-        is_ordered.then(|| *self.caller.dice.pick(&self.points[self.points.len().saturating_sub(back)..]))
+        let is_ordered =
+            !(plan.is_closed && plan.reshapes() && plan.kinds.contains(&Kind::ClockJump));
+        is_ordered
+            .then(|| *self.caller.dice.pick(&self.points[self.points.len().saturating_sub(back)..]))
     }
 
     /// Records that a run was deleted, and returns the number of keys that it had.
@@ -118,18 +130,34 @@ impl Owner<'_> {
         rows.len()
     }
 
-    fn compare<T: PartialEq + std::fmt::Debug>(&self, call: &str, keys: &Range<String>, found: T, expected: T) {
+    fn compare<T: PartialEq + std::fmt::Debug>(
+        &self,
+        call: &str,
+        keys: &Range<String>,
+        found: T,
+        expected: T,
+    ) {
         if found != expected {
-            self.caller.violated(format!("deletes: {call} of {keys:?} gives {found:?}, not {expected:?}"));
+            self.caller
+                .violated(format!("deletes: {call} of {keys:?} gives {found:?}, not {expected:?}"));
         }
     }
 
     /// Puts or deletes each key of a run, under the conditions of `batch`.
-    async fn write(&mut self, mut batch: WriteBatch, run: Range<u64>, puts: bool) -> Result<(), Error> {
+    async fn write(
+        &mut self,
+        mut batch: WriteBatch,
+        run: Range<u64>,
+        puts: bool,
+    ) -> Result<(), Error> {
         let value = self.caller.value();
         let keys: Vec<_> = run.clone().map(|number| self.key(number)).collect();
         for key in &keys {
-            batch = if puts { batch.put(key.clone(), value.clone()) } else { batch.delete(key.clone()) };
+            batch = if puts {
+                batch.put(key.clone(), value.clone())
+            } else {
+                batch.delete(key.clone())
+            };
         }
         let version = self.caller.client.write(batch).await?.version;
 
@@ -155,16 +183,24 @@ impl Owner<'_> {
         let keys = self.keys(&run);
         let is_unchanged = self.events_after(&keys, since).is_empty();
 
-        let condition = WriteBatch::new().if_unchanged(keys.start.clone(), keys.end.clone(), since.version);
+        let condition =
+            WriteBatch::new().if_unchanged(keys.start.clone(), keys.end.clone(), since.version);
         let holds = match self.write(condition, one..one + 1, true).await {
             Ok(()) => true,
-            Err(error) if matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::Version) => false,
+            Err(error)
+                if matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::Version) =>
+            {
+                false
+            }
             Err(error) => return Err(error),
         };
 
         // A condition also fails if its version is no longer retained.
         let plan = &self.caller.shared.plan;
-        if holds || (plan.history.retention_ms == limits::RETENTION_MS && !plan.kinds.contains(&Kind::ClockJump)) {
+        if holds
+            || (plan.history.retention_ms == limits::RETENTION_MS
+                && !plan.kinds.contains(&Kind::ClockJump))
+        {
             self.compare("`if_unchanged`", &keys, holds, is_unchanged);
         }
         Ok(())
@@ -178,7 +214,8 @@ impl Owner<'_> {
             _ => (ReadLevel::Linearizable, self.events.len()),
         };
         let limit = *self.caller.dice.pick(&[1, 3, KEYS]);
-        let mut options = ScanOptions::range(keys.start.clone(), keys.end.clone()).level(level).limit(limit);
+        let mut options =
+            ScanOptions::range(keys.start.clone(), keys.end.clone()).level(level).limit(limit);
         let mut expected: Vec<_> = self.rows(&keys, events).into_iter().collect();
         if self.caller.chance(1, 2) {
             options = options.reverse();
@@ -186,7 +223,8 @@ impl Owner<'_> {
         }
         expected.truncate(limit as usize);
 
-        let rows = self.caller.client.scan(options).map_ok(|row| (text(&row.key), text(&row.value)));
+        let rows =
+            self.caller.client.scan(options).map_ok(|row| (text(&row.key), text(&row.value)));
         if let Ok(found) = rows.try_collect().await {
             self.compare("a scan", &keys, found, expected);
         }
@@ -194,9 +232,13 @@ impl Owner<'_> {
 
     /// Watches from an earlier version up to the last write.
     async fn watch(&mut self, run: Range<u64>) {
-        let Some((since, last)) = self.draw_point(WRITES_BACK_MAX).zip(self.points.last().copied()) else { return };
+        let Some((since, last)) = self.draw_point(WRITES_BACK_MAX).zip(self.points.last().copied())
+        else {
+            return;
+        };
         let keys = self.keys(&run);
-        let options = WatchOptions::range(keys.start.clone(), keys.end.clone()).after_version(since.version);
+        let options =
+            WatchOptions::range(keys.start.clone(), keys.end.clone()).after_version(since.version);
         let options = if self.caller.chance(1, 2) { options } else { options.unordered() };
         let mut expected = self.events_after(&keys, since);
 
@@ -205,7 +247,12 @@ impl Owner<'_> {
         let caught_up = async {
             while found.len() < expected.len() {
                 let update = watch.next().await?.ok()?;
-                found.extend(update.events.iter().map(|event| (text(&event.key), event.value.as_deref().map(text))));
+                found.extend(
+                    update
+                        .events
+                        .iter()
+                        .map(|event| (text(&event.key), event.value.as_deref().map(text))),
+                );
                 if update.mark.into_parts().1.lowest() >= last.version {
                     break;
                 }
@@ -217,7 +264,10 @@ impl Owner<'_> {
         // Only the order of each key's events is compared.
         found.sort_by(|one, other| one.0.cmp(&other.0));
         expected.sort_by(|one, other| one.0.cmp(&other.0));
-        simulation::probe("watch-replays-deletes", expected.iter().any(|(_, value)| value.is_none()));
+        simulation::probe(
+            "watch-replays-deletes",
+            expected.iter().any(|(_, value)| value.is_none()),
+        );
         self.compare("a watch", &keys, found, expected);
     }
 }

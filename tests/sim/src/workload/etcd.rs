@@ -1,4 +1,5 @@
-//! etcd clients. They use etcd's gRPC API on any node, and switch to another node after an error or at random.
+//! etcd clients. They use etcd's gRPC API on any node, and switch to another node after an error or
+//! at random.
 
 pub(crate) mod judge;
 
@@ -26,8 +27,8 @@ use crate::env::SimulatedDial;
 pub(crate) const PORT: u16 = 2379;
 /// The number of keys. Each key is a single digit.
 const KEYS: u64 = 8;
-/// A watcher that has received nothing for this long requests a progress notification. After three such periods it
-/// disconnects.
+/// A watcher that has received nothing for this long requests a progress notification. After three
+/// such periods it disconnects.
 const QUIET: Duration = Duration::from_millis(200);
 
 fn digit(number: u64) -> Bytes {
@@ -46,17 +47,27 @@ struct Etcd {
 
 fn connect(caller: &mut Caller) -> Grpc<Channel> {
     let addr = format!("{}:{PORT}", caller.dice.pick(&caller.shared.plan.node_names()));
-    let worker =
-        caller.shared.credentials.as_ref().map(|all| Credentials { token: Some(all.worker.clone()), ..Default::default() });
-    let guard = worker.map(|worker| SimulatedDial.guard(worker).expect("invariant: the token is valid"));
-    Grpc::new(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(move |_| {
-        let addr = addr.clone();
-        let guard = guard.clone();
-        async move {
-            let io = SimulatedDial.dial(addr.clone()).await?;
-            Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io }))
-        }
-    })))
+    let worker = caller
+        .shared
+        .credentials
+        .as_ref()
+        .map(|all| Credentials { token: Some(all.worker.clone()), ..Default::default() });
+    let guard =
+        worker.map(|worker| SimulatedDial.guard(worker).expect("invariant: the token is valid"));
+    Grpc::new(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(
+        move |_| {
+            let addr = addr.clone();
+            let guard = guard.clone();
+            async move {
+                let io = SimulatedDial.dial(addr.clone()).await?;
+                Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard {
+                    guard.connect(io, &addr).await?
+                } else {
+                    io
+                }))
+            }
+        },
+    )))
 }
 
 /// Writes, reads and compacts until the clients stop.
@@ -106,7 +117,11 @@ impl Etcd {
         }
     }
 
-    async fn call<Q: Message + 'static, A: Message + Default + 'static>(&mut self, method: &str, request: Q) -> Option<A> {
+    async fn call<Q: Message + 'static, A: Message + Default + 'static>(
+        &mut self,
+        method: &str,
+        request: Q,
+    ) -> Option<A> {
         let path = format!("/etcdserverpb.{method}").parse().ok()?;
         let called = async {
             self.grpc.ready().await.ok()?;
@@ -121,15 +136,27 @@ impl Etcd {
         (digit(start), digit(self.caller.dice.between(start + 1, KEYS)))
     }
 
-    /// Puts up to three keys in descending order, to check that events follow the order of the operations.
+    /// Puts up to three keys in descending order, to check that events follow the order of the
+    /// operations.
     async fn put(&mut self, lease: i64) -> Option<()> {
         let first = self.caller.below(KEYS - 2);
         let count = self.caller.dice.between(1, 3);
-        let pairs: Vec<_> = (first..first + count).rev().map(|key| (digit(key), Bytes::from(self.caller.value()))).collect();
+        let pairs: Vec<_> = (first..first + count)
+            .rev()
+            .map(|key| (digit(key), Bytes::from(self.caller.value())))
+            .collect();
         let put = |(key, value)| pb::RequestOp {
-            request: Some(Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })),
+            request: Some(Request::RequestPut(pb::PutRequest {
+                key,
+                value,
+                lease,
+                ..Default::default()
+            })),
         };
-        let txn = pb::TxnRequest { success: pairs.iter().cloned().map(put).collect(), ..Default::default() };
+        let txn = pb::TxnRequest {
+            success: pairs.iter().cloned().map(put).collect(),
+            ..Default::default()
+        };
         let answer: pb::TxnResponse = self.call("KV/Txn", txn).await?;
         self.caller.shared.ledger().etcd.acknowledged.push((revision(answer.header), pairs));
         Some(())
@@ -137,19 +164,31 @@ impl Etcd {
 
     async fn delete(&mut self) -> Option<()> {
         let (key, range_end) = self.range();
-        let answer: pb::DeleteRangeResponse =
-            self.call("KV/DeleteRange", pb::DeleteRangeRequest { key, range_end, prev_kv: true }).await?;
-        let pairs: Vec<_> = answer.prev_kvs.into_iter().map(|pair| (pair.key, Bytes::new())).collect();
-        self.caller.shared.ledger().etcd.acknowledged.extend((!pairs.is_empty()).then_some((revision(answer.header), pairs)));
+        let answer: pb::DeleteRangeResponse = self
+            .call("KV/DeleteRange", pb::DeleteRangeRequest { key, range_end, prev_kv: true })
+            .await?;
+        let pairs: Vec<_> =
+            answer.prev_kvs.into_iter().map(|pair| (pair.key, Bytes::new())).collect();
+        self.caller
+            .shared
+            .ledger()
+            .etcd
+            .acknowledged
+            .extend((!pairs.is_empty()).then_some((revision(answer.header), pairs)));
         Some(())
     }
 
     /// Puts keys under a lease, and then revokes the lease or lets it expire.
     async fn lease(&mut self) -> Option<()> {
-        let pb::LeaseGrantResponse { id, .. } = self.call("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 2, id: 0 }).await?;
+        let pb::LeaseGrantResponse { id, .. } =
+            self.call("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 2, id: 0 }).await?;
         self.put(id).await?;
         if self.caller.chance(1, 2) {
-            self.call::<_, pb::LeaseRevokeResponse>("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id }).await?;
+            self.call::<_, pb::LeaseRevokeResponse>(
+                "Lease/LeaseRevoke",
+                pb::LeaseRevokeRequest { id },
+            )
+            .await?;
         }
         Some(())
     }
@@ -157,33 +196,50 @@ impl Etcd {
     async fn read(&mut self) -> Option<()> {
         let serializable = self.caller.chance(1, 3);
         let newest = self.caller.shared.ledger().etcd.newest();
-        let all = pb::RangeRequest { key: digit(0), range_end: digit(KEYS), serializable, ..Default::default() };
+        let all = pb::RangeRequest {
+            key: digit(0),
+            range_end: digit(KEYS),
+            serializable,
+            ..Default::default()
+        };
         let pb::RangeResponse { header, kvs, .. } = self.call("KV/Range", all).await?;
         if !serializable && revision(header) < newest {
-            self.caller.violated(format!("etcd: a range is read at {}, after {newest} was acknowledged", revision(header)));
+            self.caller.violated(format!(
+                "etcd: a range is read at {}, after {newest} was acknowledged",
+                revision(header)
+            ));
         }
         self.caller.shared.ledger().etcd.reads.push((revision(header), kvs));
         Some(())
     }
 
-    /// Requests an etcd compaction, but only up to a revision whose events the checker has already seen.
+    /// Requests an etcd compaction, but only up to a revision whose events the checker has already
+    /// seen.
     async fn compact(&mut self) -> Option<()> {
         let behind = self.caller.below(40).cast_signed();
         let revision = self.caller.shared.ledger().etcd.will_compact(behind);
-        self.call::<_, pb::CompactionResponse>("KV/Compact", pb::CompactionRequest { revision, physical: false }).await.map(drop)
+        self.call::<_, pb::CompactionResponse>(
+            "KV/Compact",
+            pb::CompactionRequest { revision, physical: false },
+        )
+        .await
+        .map(drop)
     }
 
-    /// Keeps one watch stream open for a while. One watcher covers all keys, starting after the last revision that the checker
-    /// has seen. The other watchers have random options.
+    /// Keeps one watch stream open for a while. One watcher covers all keys, starting after the
+    /// last revision that the checker has seen. The other watchers have random options.
     async fn watch(&mut self) -> Option<()> {
         let (requests, sent) = mpsc::unbounded();
-        let ask = |request| requests.unbounded_send(pb::WatchRequest { request_union: Some(request) }).ok();
+        let ask = |request| {
+            requests.unbounded_send(pb::WatchRequest { request_union: Some(request) }).ok()
+        };
         let known = self.caller.shared.ledger().etcd.known();
         let mut places = Vec::new();
         for number in 0..self.caller.dice.between(1, 4) {
             let (key, range_end) = if number == 0 { (digit(0), digit(KEYS)) } else { self.range() };
             let other = [0, known + 5, known - self.caller.below(60).cast_signed()];
-            let start_revision = if number == 0 { known + 1 } else { *self.caller.dice.pick(&other) }.max(0);
+            let start_revision =
+                if number == 0 { known + 1 } else { *self.caller.dice.pick(&other) }.max(0);
             let all = &mut self.caller.shared.ledger().etcd.watches;
             places.push(all.len());
             all.push(Watched {
@@ -207,10 +263,19 @@ impl Etcd {
         let path = "/etcdserverpb.Watch/Watch".parse().ok()?;
         let opened = async {
             self.grpc.ready().await.ok()?;
-            Some(self.grpc.streaming(tonic::Request::new(sent), path, ProstCodec::<_, pb::WatchResponse>::default()).await)
+            Some(
+                self.grpc
+                    .streaming(
+                        tonic::Request::new(sent),
+                        path,
+                        ProstCodec::<_, pb::WatchResponse>::default(),
+                    )
+                    .await,
+            )
         };
         let opened = timeout(CALL_TIMEOUT, opened).await.ok()??;
-        let mut responses = opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
+        let mut responses =
+            opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
         let mut quiet = 0;
 
         for _ in 0..self.caller.dice.between(5, 200) {
@@ -223,14 +288,21 @@ impl Etcd {
             let response = response.inspect_err(|status| self.failed("a watch", status)).ok()??;
             quiet *= i32::from(response.events.is_empty());
 
-            let concerned = usize::try_from(response.watch_id).map_or(&places[..], |id| &places[id..=id]);
+            let concerned =
+                usize::try_from(response.watch_id).map_or(&places[..], |id| &places[id..=id]);
             let told = match response {
-                pb::WatchResponse { canceled: true, compact_revision, .. } => Told::Compacted(compact_revision),
+                pb::WatchResponse { canceled: true, compact_revision, .. } => {
+                    Told::Compacted(compact_revision)
+                }
                 pb::WatchResponse { created: true, header, .. } => Told::Created(revision(header)),
-                pb::WatchResponse { events, header, .. } if events.is_empty() => Told::Progress(revision(header)),
+                pb::WatchResponse { events, header, .. } if events.is_empty() => {
+                    Told::Progress(revision(header))
+                }
                 pb::WatchResponse { events, .. } => Told::Events(events),
             };
-            concerned.iter().for_each(|place| self.caller.shared.ledger().etcd.tell(*place, told.clone()));
+            concerned
+                .iter()
+                .for_each(|place| self.caller.shared.ledger().etcd.tell(*place, told.clone()));
         }
 
         Some(())

@@ -1,12 +1,16 @@
-//! The expiry workload. Holders write leased keys and keys with a TTL, such as `a/t/1/7-3`, and a polling client (the witness)
-//! reads those keys until all have expired. A holder does one of the following:
+//! The expiry workload. Holders write leased keys and keys with a TTL, such as `a/t/1/7-3`, and a
+//! polling client (the witness) reads those keys until all have expired. A holder does one of the
+//! following:
 //!
 //! - It writes a key with a TTL, and may write it again with the same TTL.
-//! - It creates a lease and all its keys in one write, and renews the lease manually, sometimes at the last moment.
+//! - It creates a lease and all its keys in one write, and renews the lease manually, sometimes at
+//!   the last moment.
 //! - It writes a lease's keys one at a time, and lets its client renew the lease.
-//! - It creates a lease and all its keys in one write, never renews the lease, and keeps writing under it after it has expired.
+//! - It creates a lease and all its keys in one write, never renews the lease, and keeps writing
+//!   under it after it has expired.
 //!
-//! A holder may overwrite one key to make it permanent. Finally it revokes the lease or lets it expire.
+//! A holder may overwrite one key to make it permanent. Finally it revokes the lease or lets it
+//! expire.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +38,8 @@ const DOUBT_EVERY_MS: u64 = 20;
 /// The number of writes that a holder attempts after learning that its lease has expired.
 const WRITES_AFTER_EXPIRY: usize = 5;
 
-/// Returns the prefixes of the expiring keys. They are in two of the initial partitions, so that some keys are in a different
-/// partition than their lease.
+/// Returns the prefixes of the expiring keys. They are in two of the initial partitions, so that
+/// some keys are in a different partition than their lease.
 pub(super) fn prefixes(shared: &Shared) -> Vec<String> {
     shared.plan.letters().iter().take(2).map(|letter| format!("{letter}/t/")).collect()
 }
@@ -47,10 +51,13 @@ pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String)
     let client = client.with_timeout(LOOK_WITHIN);
     loop {
         let began_us = clock::now_us();
-        let rows = client.scan(ScanOptions::prefix(prefix.clone())).map_ok(|row| (text(&row.key), row.value == FREED));
+        let rows = client
+            .scan(ScanOptions::prefix(prefix.clone()))
+            .map_ok(|row| (text(&row.key), row.value == FREED));
         if let Ok(keys) = rows.try_collect().await {
             let sight = Sight { during_us: began_us..clock::now_us(), keys };
-            let is_over = shared.is(Phase::Stopping) && sight.keys.values().all(|is_freed| *is_freed);
+            let is_over =
+                shared.is(Phase::Stopping) && sight.keys.values().all(|is_freed| *is_freed);
             shared.ledger().ends.sights.entry(prefix.clone()).or_default().push(sight);
             if is_over {
                 return;
@@ -63,11 +70,16 @@ pub(super) async fn witness(shared: Arc<Shared>, client: Client, prefix: String)
 /// Creates leases and keys with a TTL, one after another, until the clients stop.
 pub(super) async fn run(mut caller: Caller) {
     while caller.turn().await {
-        let ttl_ms = *caller.dice.pick(&[limits::TTL_MS_MIN, caller.shared.plan.ttl_ms, caller.shared.plan.ttl_ms]);
+        let ttl_ms = *caller.dice.pick(&[
+            limits::TTL_MS_MIN,
+            caller.shared.plan.ttl_ms,
+            caller.shared.plan.ttl_ms,
+        ]);
         let kind = caller.dice.below(4);
         let at = new_key(&mut caller);
         let guests = if kind == 0 { 0 } else { caller.dice.below(3) };
-        let keys: Vec<_> = [at.clone()].into_iter().chain((0..guests).map(|_| new_key(&mut caller))).collect();
+        let keys: Vec<_> =
+            [at.clone()].into_iter().chain((0..guests).map(|_| new_key(&mut caller))).collect();
         let life = Life {
             at,
             ttl_us: ttl_ms * 1000,
@@ -86,7 +98,9 @@ pub(super) async fn run(mut caller: Caller) {
 
         if let Err(error) = held {
             match error.kind() {
-                ErrorKind::LeaseEnded => holder.note(|life, now_us| life.ended_us = life.ended_us.or(Some(now_us))),
+                ErrorKind::LeaseEnded => {
+                    holder.note(|life, now_us| life.ended_us = life.ended_us.or(Some(now_us)))
+                }
                 ErrorKind::Invalid | ErrorKind::Internal | ErrorKind::Denied => {
                     caller.violated(format!("ends: a holder gets: {error}"))
                 }
@@ -110,7 +124,8 @@ fn new_key(caller: &mut Caller) -> String {
     format!("{prefix}{}/{}", caller.dice.below(2), caller.value())
 }
 
-/// The holder of one lease or key with a TTL. The first of its keys is the lease's home key, which selects the lease's partition.
+/// The holder of one lease or key with a TTL. The first of its keys is the lease's home key, which
+/// selects the lease's partition.
 struct Holder<'a> {
     caller: &'a mut Caller,
     /// The index of its record in `ledger().ends.lives`.
@@ -133,8 +148,13 @@ impl Holder<'_> {
         self.note(|life, now_us| life.touched_us = now_us + CALL_TIMEOUT.as_micros() as u64);
     }
 
-    /// Makes a call that restarts the TTL. `renews` determines from the response whether the TTL was restarted.
-    async fn touch<T>(&self, call: impl Future<Output = Result<T, Error>>, renews: fn(&T) -> bool) -> Result<(), Error> {
+    /// Makes a call that restarts the TTL. `renews` determines from the response whether the TTL
+    /// was restarted.
+    async fn touch<T>(
+        &self,
+        call: impl Future<Output = Result<T, Error>>,
+        renews: fn(&T) -> bool,
+    ) -> Result<(), Error> {
         let sent_us = clock::now_us();
         self.note_touched();
         if !renews(&call.await?) {
@@ -148,14 +168,18 @@ impl Holder<'_> {
     }
 
     fn note_key(&self, key: &str, change: fn(&mut Mortal, u64)) {
-        self.note(|life, now_us| life.keys.get_mut(key).into_iter().for_each(|mortal| change(mortal, now_us)));
+        self.note(|life, now_us| {
+            life.keys.get_mut(key).into_iter().for_each(|mortal| change(mortal, now_us))
+        });
     }
 
     fn note_written(&self, keys: &[String]) {
-        keys.iter().for_each(|key| self.note_key(key, |mortal, now_us| mortal.written_us = Some(now_us)));
+        keys.iter()
+            .for_each(|key| self.note_key(key, |mortal, now_us| mortal.written_us = Some(now_us)));
     }
 
-    /// Waits for a random time, up to slightly more than the TTL. Returns whether the clients are still running.
+    /// Waits for a random time, up to slightly more than the TTL. Returns whether the clients are
+    /// still running.
     async fn linger(&mut self) -> bool {
         sleep(Duration::from_millis(self.caller.dice.between(0, self.ttl_ms + 150))).await;
         !self.caller.shared.is(Phase::Stopping)
@@ -169,12 +193,16 @@ impl Holder<'_> {
         self.touch(put(key.clone()), |_| true).await?;
         self.note_written(&self.keys);
         if self.caller.chance(1, 2) && self.linger().await {
-            self.note(|life, now_us| life.keys.values_mut().for_each(|mortal| mortal.seen_us = 0..now_us));
-            // The key may have expired meanwhile, so the new put gets a record of its own (`Life`). Until the response arrives, a
-            // read may show either put.
+            self.note(|life, now_us| {
+                life.keys.values_mut().for_each(|mortal| mortal.seen_us = 0..now_us)
+            });
+            // The key may have expired meanwhile, so the new put gets a record of its own (`Life`).
+            // Until the response arrives, a read may show either put.
             let keys = [(key.clone(), Mortal { seen_us: 0..0, ..Mortal::default() })].into();
-            self.number =
-                enter(&self.caller.shared, Life { at: key.clone(), ttl_us: self.ttl_ms * 1000, keys, ..Life::default() });
+            self.number = enter(
+                &self.caller.shared,
+                Life { at: key.clone(), ttl_us: self.ttl_ms * 1000, keys, ..Life::default() },
+            );
             self.touch(put(key.clone()), |_| true).await?;
             self.note_key(&key, |mortal, now_us| {
                 mortal.written_us = Some(now_us);
@@ -189,8 +217,12 @@ impl Holder<'_> {
         let client = self.caller.client.clone();
         let at = self.keys[0].clone();
         let lease = client.new_lease(at.clone(), self.ttl());
-        let name = [LeaseRef { id: lease.id(), at: key::internal(client.namespace_id(), at.as_bytes()) }];
-        let batch = self.keys.iter().fold(WriteBatch::new(), |batch, key| batch.put_with(&lease, key.clone(), "leased"));
+        let name =
+            [LeaseRef { id: lease.id(), at: key::internal(client.namespace_id(), at.as_bytes()) }];
+        let batch = self
+            .keys
+            .iter()
+            .fold(WriteBatch::new(), |batch, key| batch.put_with(&lease, key.clone(), "leased"));
         drop(lease);
         self.touch(client.write(batch), |_| true).await?;
         self.note_written(&self.keys);
@@ -202,29 +234,37 @@ impl Holder<'_> {
         let name = self.grant().await?;
         let user = self.caller.dice.pick(&self.keys).clone();
         let life = Box::new(lease::Life::Lease { lease: name[0].id, at: name[0].at.clone() });
-        let put = Op::PutFor { key: key::internal(client.namespace_id(), user.as_bytes()), value: "leased".into(), life };
-        let write = Write { epoch: Epoch::default(), request: None, conditions: Vec::new(), ops: vec![put] };
+        let put = Op::PutFor {
+            key: key::internal(client.namespace_id(), user.as_bytes()),
+            value: "leased".into(),
+            life,
+        };
+        let write = Write {
+            epoch: Epoch::default(),
+            request: None,
+            conditions: Vec::new(),
+            ops: vec![put],
+        };
 
         while client.renew_leases(&name, true).await? != [0] {
             if !self.caller.turn().await {
                 return Ok(());
             }
-            // The write keeps the lease alive until its transaction commits or aborts, which takes a while if the coordinator
-            // crashes.
+            // The write keeps the lease alive until its transaction commits or aborts, which takes
+            // a while if the coordinator crashes.
             self.note_touched();
-            client
-                .commit(write.clone().into())
-                .await
-                .map(drop)
-                .or_else(|error| if error.kind() == ErrorKind::LeaseEnded { Ok(()) } else { Err(error) })?;
+            client.commit(write.clone().into()).await.map(drop).or_else(|error| {
+                if error.kind() == ErrorKind::LeaseEnded { Ok(()) } else { Err(error) }
+            })?;
         }
 
         self.note(|life, now_us| life.ended_us = Some(now_us));
         for _ in 0..WRITES_AFTER_EXPIRY {
             match client.commit(write.clone().into()).await {
-                Ok(_) => self
-                    .caller
-                    .violated(format!("ends: {user} is written under the lease at {}, which has expired", self.keys[0])),
+                Ok(_) => self.caller.violated(format!(
+                    "ends: {user} is written under the lease at {}, which has expired",
+                    self.keys[0]
+                )),
                 Err(error) if error.kind() == ErrorKind::LeaseEnded => {}
                 Err(error) => return Err(error),
             }
@@ -256,11 +296,15 @@ impl Holder<'_> {
     }
 
     async fn keep(&mut self, lease: &Lease, sent_us: u64) -> Result<(), Error> {
-        // The first write creates the lease. It may go to the lease's home key or to any of its other keys.
+        // The first write creates the lease. It may go to the lease's home key or to any of its
+        // other keys.
         let first = self.caller.dice.below(self.keys.len() as u64) as usize;
         self.keys.rotate_left(first);
         for key in self.keys.clone() {
-            self.caller.client.write(WriteBatch::new().put_with(lease, key.clone(), "leased")).await?;
+            self.caller
+                .client
+                .write(WriteBatch::new().put_with(lease, key.clone(), "leased"))
+                .await?;
             self.note(|life, _| life.promised_us = sent_us);
             self.note_written(&[key]);
         }
@@ -270,7 +314,10 @@ impl Holder<'_> {
                 return Err(Error::new(ErrorKind::LeaseEnded, "the store has said so"));
             }
             if !lease.is_in_doubt() {
-                self.note(|life, now_us| life.promised_us = life.promised_us.max(now_us.saturating_sub(life.ttl_us / 100 * 99)));
+                self.note(|life, now_us| {
+                    life.promised_us =
+                        life.promised_us.max(now_us.saturating_sub(life.ttl_us / 100 * 99))
+                });
             }
             if self.caller.shared.is(Phase::Stopping) {
                 break;

@@ -1,5 +1,5 @@
-//! Flushes a node's engine at random times, as merges and garbage collection do now and then. The trimming of logs then often
-//! finds a flush running.
+//! Flushes a node's engine at random times, as merges and garbage collection do now and then. The
+//! trimming of logs then often finds a flush running.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Checks during the faults that the cluster tells the truth about its health. The operator's machine does this, because no fault
-//! affects its links.
+//! Checks during the faults that the cluster tells the truth about its health. The operator's
+//! machine does this, because no fault affects its links.
 //!
 //! **Invariant:** if a write has failed for ten seconds, a problem is listed.
 //!
@@ -22,7 +22,8 @@ use crate::plan::SERVE_WITHIN_MS;
 const SECOND: Duration = Duration::from_secs(1);
 /// A write that has failed for this long must have an explanation.
 const LISTED_WITHIN: Duration = Duration::from_secs(10);
-/// A listed problem explains failures for this long, because connections and callers need time to notice that a fault is over.
+/// A listed problem explains failures for this long, because connections and callers need time to
+/// notice that a fault is over.
 const EXPLAINS_FOR: Duration = Duration::from_secs(4);
 /// The pause between two probes of a partition. It lets idle groups quiesce.
 const PROBE_EVERY: Duration = Duration::from_secs(3);
@@ -51,13 +52,18 @@ pub(super) async fn run(shared: Arc<Shared>, client: Client) {
 
     shared.phase(Phase::Outage).await;
     let stopped = stop_one(&shared, &client).await;
-    let writes = join_all(shared.plan.letters().into_iter().map(|letter| write(&shared, &client, letter)));
+    let writes =
+        join_all(shared.plan.letters().into_iter().map(|letter| write(&shared, &client, letter)));
     let is_served = timeout(Duration::from_millis(SERVE_WITHIN_MS), writes).await.is_ok();
 
     simulation::probe("outage-with-permitted-stop", stopped.is_some());
     simulation::probe("outage-with-listed-problem", !is_served);
     let outcome = match (stopped, is_served) {
-        (Some(node), false) => return shared.violated(format!("can-stop allowed stopping {node}, and writes have failed since")),
+        (Some(node), false) => {
+            return shared.violated(format!(
+                "can-stop allowed stopping {node}, and writes have failed since"
+            ));
+        }
         (Some(_), true) => "an outage in which writes went on after a permitted stop",
         (None, true) => "an outage in which writes went on",
         (None, false) => "an outage in which failing writes had a listed problem",
@@ -93,7 +99,12 @@ async fn write(shared: &Shared, client: &Client, letter: char) {
         biased;
         () = writing => {}
         listed = until_unexplained(shared, client) => {
-            shared.violated(format!("writes of {key} have failed for ten seconds, and no problem explains that: {listed:?}"));
+            shared.violated(
+                format!(
+                    "writes of {key} have failed for ten seconds, and no problem explains that: \
+                     {listed:?}"
+                )
+            );
         }
     }
 }

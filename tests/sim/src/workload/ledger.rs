@@ -1,5 +1,5 @@
-//! The observations of the optional workloads, such as watches, leases, locks and queues, in the forms that their checkers
-//! accept.
+//! The observations of the optional workloads, such as watches, leases, locks and queues, in the
+//! forms that their checkers accept.
 
 use kontiki_checker::expiry::Ends;
 use kontiki_checker::history::ListOp;
@@ -13,12 +13,13 @@ pub struct Ledger {
     pub watches: Vec<Watched>,
     /// The acknowledged writes of the watch workload, in the order of their acknowledgements.
     pub written: Vec<Written>,
-    /// The leases and keys with a TTL, the reads that polled them, and the faults that affect their timing.
+    /// The leases and keys with a TTL, the reads that polled them, and the faults that affect their
+    /// timing.
     pub ends: Ends,
     /// The observations of the lock and queue workloads.
     pub turns: Turns,
-    /// The same observations as `ends` (without the faults) and `turns`, for each namespace other than `default` in which those
-    /// workloads ran.
+    /// The same observations as `ends` (without the faults) and `turns`, for each namespace other
+    /// than `default` in which those workloads ran.
     pub tenants: Vec<(Ends, Turns)>,
     /// The namespaces of `tenants` whose deletion was acknowledged.
     pub deleted: Vec<kontiki_types::NamespaceId>,
@@ -32,7 +33,8 @@ pub struct Ledger {
     pub backups: usize,
     /// The number of retried writes in the `retries` workload that got their original response.
     pub retries_answered: usize,
-    /// The number of retried writes in the `retries` workload that were refused because the partition had evicted the session.
+    /// The number of retried writes in the `retries` workload that were refused because the
+    /// partition had evicted the session.
     pub retries_expired: usize,
 }
 

@@ -1,4 +1,5 @@
-//! The workload loops specific to the simulator, which choose the sets, counters and scans of its callers.
+//! The workload loops specific to the simulator, which choose the sets, counters and scans of its
+//! callers.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use super::Caller;
 
 /// The number of elements added to one set, limited so that scans stay short.
 const ELEMENTS_EACH: u64 = 25;
-/// The call timeout for the sole writer of a counter. It is long because an unknown outcome ends that counter's workload.
+/// The call timeout for the sole writer of a counter. It is long because an unknown outcome ends
+/// that counter's workload.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 pub(super) async fn sets(mut caller: Caller) {

@@ -1,5 +1,5 @@
-//! The operator's machine. It makes the administrative calls that faults request, measures when every partition serves again
-//! after all faults are healed, and reads every key at the end.
+//! The operator's machine. It makes the administrative calls that faults request, measures when
+//! every partition serves again after all faults are healed, and reads every key at the end.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,7 +33,9 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     tokio::spawn(access::run(Arc::clone(&shared), client.clone()));
     tokio::task::spawn_local(health::run(Arc::clone(&shared), client.clone()));
 
-    for prefix in expiry::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends)) {
+    for prefix in
+        expiry::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends))
+    {
         tokio::spawn(expiry::witness(Arc::clone(&shared), client.clone(), prefix));
     }
 
@@ -45,14 +47,19 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
             None => sleep(Duration::from_millis(10)).await,
             Some(Order::Transfer(to)) => transfer_all(&client, to).await,
             Some(order @ (Order::Split(_) | Order::Merge(_))) => {
-                // Drop the oldest request. The cluster runs one split or merge at a time, so a new request would queue behind all
-                // those that cannot succeed.
+                // Drop the oldest request. The cluster runs one split or merge at a time, so a new
+                // request would queue behind all those that cannot succeed.
                 if reshaping.len() == RESHAPES_MAX {
                     reshaping.pop_front().inspect(JoinHandle::abort);
                 }
-                reshaping.push_back(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order)));
+                reshaping.push_back(tokio::spawn(insist(
+                    Arc::clone(&shared),
+                    client.clone(),
+                    order,
+                )));
             }
-            // The other administrative calls are slow, so they run in the background and are retried on failure.
+            // The other administrative calls are slow, so they run in the background and are
+            // retried on failure.
             Some(order) => drop(tokio::spawn(insist(Arc::clone(&shared), client.clone(), order))),
         }
     }
@@ -72,7 +79,8 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     std::future::pending().await
 }
 
-/// Keeps reading the replication factors, because a change whose call has timed out may still be applied.
+/// Keeps reading the replication factors, because a change whose call has timed out may still be
+/// applied.
 async fn follow_replication(shared: Arc<Shared>, client: Client) {
     loop {
         if let Ok(factors) = client.replication().await {
@@ -83,7 +91,8 @@ async fn follow_replication(shared: Arc<Shared>, client: Client) {
 }
 
 async fn transfer_all(client: &Client, to: NodeId) {
-    let partitions: Vec<_> = client.map().partitions.iter().map(|descriptor| descriptor.id).collect();
+    let partitions: Vec<_> =
+        client.map().partitions.iter().map(|descriptor| descriptor.id).collect();
     let moved = partitions.iter().map(|partition| client.transfer_leader(*partition, to));
     for moved in futures::future::join_all(moved).await {
         if let Err(error) = moved {
@@ -93,26 +102,36 @@ async fn transfer_all(client: &Client, to: NodeId) {
 }
 
 async fn insist(shared: Arc<Shared>, client: Client, order: Order) {
-    let merge_at = if let Order::Merge(number) = order { reshape::bound(&client, number).await } else { None };
+    let merge_at =
+        if let Order::Merge(number) = order { reshape::bound(&client, number).await } else { None };
     let mut why = "the clients have stopped".to_owned();
     for _ in (0..INSIST_TIMES).take_while(|_| !shared.is(Phase::Stopping)) {
         let granted = match (&order, &merge_at) {
             (Order::Transfer(_), _) | (Order::Merge(_), None) => return,
-            (Order::Leave(node), _) => client.decommission(*node).await.map(|()| "granted".to_owned()),
-            (Order::Remove(node), _) => client.remove_node(*node, false).await.map(|()| "granted".to_owned()),
+            (Order::Leave(node), _) => {
+                client.decommission(*node).await.map(|()| "granted".to_owned())
+            }
+            (Order::Remove(node), _) => {
+                client.remove_node(*node, false).await.map(|()| "granted".to_owned())
+            }
             (Order::Readmit(addr), _) => {
                 *shared.readmits.lock().entry(addr.clone()).or_default() += 1;
                 client.readmit(addr).await.map(|()| "granted".to_owned())
             }
-            (Order::Replicas(factor), _) => client.set_replicas(*factor).await.map(|()| "granted".to_owned()),
-            (Order::NamespaceReplicas(factor), _) => {
-                client.set_namespace_replicas(DEFAULT_NAME, *factor).await.map(|()| "granted".to_owned())
+            (Order::Replicas(factor), _) => {
+                client.set_replicas(*factor).await.map(|()| "granted".to_owned())
             }
+            (Order::NamespaceReplicas(factor), _) => client
+                .set_namespace_replicas(DEFAULT_NAME, *factor)
+                .await
+                .map(|()| "granted".to_owned()),
             (Order::Evict(node, partition), _) => reshape::evict(&client, *node, *partition).await,
             (Order::Move(number), _) => reshape::move_any(&client, *number).await,
             (Order::Split(at), _) => reshape::split(&shared, &client, at).await,
             (Order::Merge(_), Some(at)) => reshape::merge(&shared, &client, at).await,
-            (Order::Automate { split_load_ms }, _) => reshape::automate(&client, *split_load_ms).await,
+            (Order::Automate { split_load_ms }, _) => {
+                reshape::automate(&client, *split_load_ms).await
+            }
         };
 
         match granted {
@@ -131,8 +150,8 @@ async fn ask_every_partition(shared: &Arc<Shared>, client: &Client) {
         while client.put(format!("{letter}/probe"), "served").await.is_err() {
             sleep(Duration::from_millis(50)).await;
         }
-        // Also probe the partitions that splits may have created. A linearizable read is enough, because it needs a leader with a
-        // quorum.
+        // Also probe the partitions that splits may have created. A linearizable read is enough,
+        // because it needs a leader with a quorum.
         let children = shared.plan.cuts_of(letter).into_iter().filter(|_| shared.plan.reshapes());
         futures::future::join_all(children.collect::<BTreeSet<_>>().into_iter().map(async |key| {
             while client.get(key.clone()).await.is_err() {

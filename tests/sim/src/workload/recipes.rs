@@ -1,6 +1,7 @@
-//! Workloads for `kontiki-recipes`. Contenders take turns holding one lock, and keep attempting writes that are conditional on
-//! the lock even after losing it. Other callers push jobs onto a queue and process them. Each job's result is appended under a
-//! new key, so a duplicate result is detectable.
+//! Workloads for `kontiki-recipes`. Contenders take turns holding one lock, and keep attempting
+//! writes that are conditional on the lock even after losing it. Other callers push jobs onto a
+//! queue and process them. Each job's result is appended under a new key, so a duplicate result is
+//! detectable.
 
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ fn ttl(shared: &Shared) -> Duration {
     Duration::from_millis(shared.plan.ttl_ms)
 }
 
-/// Returns a key in the last initial partition. If there are several partitions, the last one holds neither the lock nor the
-/// queue.
+/// Returns a key in the last initial partition. If there are several partitions, the last one holds
+/// neither the lock nor the queue.
 fn far(shared: &Shared, rest: &str) -> String {
     format!("{}/{rest}", shared.plan.letters().last().unwrap_or(&'a'))
 }
@@ -91,16 +92,21 @@ pub(super) async fn contend(mut caller: Caller) {
 /// Writes under the lock, and sometimes removes the last waiter from the lock's wait queue.
 async fn hold(caller: &mut Caller, held: &Held) {
     for _ in 0..caller.dice.between(1, 3) {
-        let write = WriteBatch::new().guard(held).put(far(&caller.shared, "g/0"), held.number().to_string());
+        let write = WriteBatch::new()
+            .guard(held)
+            .put(far(&caller.shared, "g/0"), held.number().to_string());
         match caller.client.write(write).await {
-            Ok(reply) => caller.shared.ledger().turns.guarded.extend([(reply.version.0, held.number())]),
+            Ok(reply) => {
+                caller.shared.ledger().turns.guarded.extend([(reply.version.0, held.number())])
+            }
             Err(error) => note_error(caller, &error),
         }
         let most_ms = *caller.dice.pick(&[100, 100, 300, caller.shared.plan.ttl_ms]);
         sleep(Duration::from_millis(caller.dice.below(most_ms))).await;
     }
     if caller.chance(1, 8)
-        && let Ok(Some(last)) = caller.client.scan(ScanOptions::prefix(LINE).reverse().limit(1)).try_next().await
+        && let Ok(Some(last)) =
+            caller.client.scan(ScanOptions::prefix(LINE).reverse().limit(1)).try_next().await
         && last.version.0 > held.number()
         && caller.client.write(WriteBatch::new().guard(held).delete(last.key)).await.is_ok()
     {
@@ -135,7 +141,8 @@ async fn work(shared: &Shared, client: &Client, pushing: impl Future<Output = ()
         if body == 0 && job.failures == 0 {
             return Err("a first attempt fails".into());
         }
-        Ok(WriteBatch::new().append(far(shared, "o/"), format!("{} {}", text(&job.order_key), job.number)))
+        Ok(WriteBatch::new()
+            .append(far(shared, "o/"), format!("{} {}", text(&job.order_key), job.number)))
     };
 
     let drained = async {
@@ -146,12 +153,16 @@ async fn work(shared: &Shared, client: &Client, pushing: impl Future<Output = ()
     };
 
     // Faults cost attempts, so a growing backoff could outlast the run.
-    let queue = Queue::new(client, QUEUE).ttl(ttl(shared)).backoff(LOOK_EVERY, LOOK_EVERY).attempts(u32::MAX);
+    let queue = Queue::new(client, QUEUE)
+        .ttl(ttl(shared))
+        .backoff(LOOK_EVERY, LOOK_EVERY)
+        .attempts(u32::MAX);
     tokio::select! {
         biased;
         () = drained => {}
         ended = queue.work(2, run) => {
-            let is_deleted = client.namespace_id() != NamespaceId::DEFAULT && ended.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoNamespace);
+            let is_deleted = client.namespace_id() != NamespaceId::DEFAULT
+                && ended.as_ref().is_err_and(|error| error.kind() == ErrorKind::NoNamespace);
             if !is_deleted {
                 shared.violated(format!("queue: a worker ends with {ended:?}"));
             }
@@ -175,7 +186,10 @@ pub(super) async fn read_results(shared: &Shared, client: &Client) {
             Err(_) => sleep(LOOK_EVERY).await,
         }
     };
-    let result =
-        |row: &Row| text(&row.value).split_once(' ').and_then(|(order_key, job)| Some((order_key.to_owned(), job.parse().ok()?)));
+    let result = |row: &Row| {
+        text(&row.value)
+            .split_once(' ')
+            .and_then(|(order_key, job)| Some((order_key.to_owned(), job.parse().ok()?)))
+    };
     shared.ledger().turns.results = Some(rows.iter().filter_map(result).collect());
 }

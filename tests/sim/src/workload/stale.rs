@@ -1,5 +1,6 @@
-//! Stale reads by the client embedded in each node. That client tries the node's own replica first, and keeps working when no
-//! other node is reachable. The checkers compare the staleness that each response reports with the history.
+//! Stale reads by the client embedded in each node. That client tries the node's own replica first,
+//! and keeps working when no other node is reachable. The checkers compare the staleness that each
+//! response reports with the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use super::{Caller, Phase, Shared};
 
 /// The timeout of a read, which allows one or two attempts on other nodes.
 const TIMEOUT: Duration = Duration::from_millis(800);
-/// The range of the pause between reads while links are faulty, in ms. Replicas become stale only then.
+/// The range of the pause between reads while links are faulty, in ms. Replicas become stale only
+/// then.
 const TROUBLED_EVERY_MS: (u64, u64) = (5, 40);
 /// A staleness bound that every replica satisfies.
 const ANY_AGE_MS: u64 = 3_600_000;
@@ -24,18 +26,23 @@ pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
     let mut caller = Caller::new(&shared, client.with_timeout(TIMEOUT));
     while !shared.is(Phase::Stopping) {
         if *trouble.borrow() {
-            sleep(Duration::from_millis(caller.dice.between(TROUBLED_EVERY_MS.0, TROUBLED_EVERY_MS.1))).await;
+            sleep(Duration::from_millis(
+                caller.dice.between(TROUBLED_EVERY_MS.0, TROUBLED_EVERY_MS.1),
+            ))
+            .await;
         } else {
             tokio::select! {
                 _ = caller.turn() => {}
                 () = async { drop(trouble.wait_for(|trouble| *trouble).await) } => {}
             }
         }
-        // Prefer the key that was written last, because a stale replica is most likely to lack that write.
+        // Prefer the key that was written last, because a stale replica is most likely to lack that
+        // write.
         let newest = if caller.chance(3, 4) { shared.written_last() } else { None };
         let key = newest.unwrap_or_else(|| caller.key('r'));
         let age_ms_max = *caller.dice.pick(&[100, ANY_AGE_MS, ANY_AGE_MS]);
-        if register::get(&caller, &key, ReadLevel::BoundedStale { age_ms_max }, None).await.is_err() {
+        if register::get(&caller, &key, ReadLevel::BoundedStale { age_ms_max }, None).await.is_err()
+        {
             caller.breathe().await;
         }
     }

@@ -1,9 +1,10 @@
-//! Runs the expiry workload (`ends`) and the lock and queue workloads (`recipes`) in namespaces that are concurrently split,
-//! renamed and deleted.
+//! Runs the expiry workload (`ends`) and the lock and queue workloads (`recipes`) in namespaces
+//! that are concurrently split, renamed and deleted.
 //!
-//! Each namespace has its own [`Shared`], so these workloads run unchanged, with separate observations and a separate run phase.
-//! Their observations before the deletion are checked as in `default`. The run does not converge while a replica holds a lease or
-//! a TTL deadline of a deleted namespace.
+//! Each namespace has its own [`Shared`], so these workloads run unchanged, with separate
+//! observations and a separate run phase. Their observations before the deletion are checked as in
+//! `default`. The run does not converge while a replica holds a lease or a TTL deadline of a
+//! deleted namespace.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +20,8 @@ use tokio::time::sleep;
 use super::{Caller, Phase, Shared, expiry, recipes};
 use crate::plan::{Extra, Plan};
 
-/// A TTL much longer than a run, so that only deleting the namespace removes the keys and leases that have it.
+/// A TTL much longer than a run, so that only deleting the namespace removes the keys and leases
+/// that have it.
 const LONG_TTL: Duration = Duration::from_secs(30 * 86_400);
 /// How long the workloads keep running after their namespace is deleted.
 const AFTER_DELETION: Duration = Duration::from_millis(300);
@@ -34,30 +36,35 @@ pub(super) async fn run(mut caller: Caller) {
     }
 }
 
-/// Runs the life cycle of one namespace. Returns `None`, abandoning the namespace, if a fault prevented its setup or
-/// deletion.
+/// Runs the life cycle of one namespace. Returns `None`, abandoning the namespace, if a fault
+/// prevented its setup or deletion.
 async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
     let outer = Arc::clone(&caller.shared);
     let mut name = format!("tenant-{}", caller.value());
     let id = root.create_namespace(&name, QuotaChange::default()).await.ok()?.namespace_id();
     let own = caller.client.in_namespace(id);
     let lease = own.new_lease("a/long", LONG_TTL);
-    own.write(WriteBatch::new().put_with(&lease, "z/leased", "").put_for(LONG_TTL, "z/timed", "")).await.ok()?;
+    own.write(WriteBatch::new().put_with(&lease, "z/leased", "").put_for(LONG_TTL, "z/timed", ""))
+        .await
+        .ok()?;
     let cut = *caller.dice.pick(&["a/t/1", "a/t/1", "a/q/.queue/jobs/32/", "b"]);
     let first_ms = caller.dice.between(0, 3000);
     let second_ms = caller.dice.between(1000, 6000);
     let new_name = format!("tenant-{}", caller.value());
     let stops_first = caller.chance(1, 2);
 
-    let inner = Shared::new(&Plan { is_closed: false, ..outer.plan.clone() }, Arc::clone(&outer.story));
+    let inner =
+        Shared::new(&Plan { is_closed: false, ..outer.plan.clone() }, Arc::clone(&outer.story));
     inner.processes.store(outer.next_process() << 16, Ordering::Relaxed);
     inner.enter(Phase::Working);
     let work = join_all(workloads(&inner, &own)).map(drop).shared();
     let operate = async {
         let _ = root.in_namespace(id).split_at(cut).await;
         sleep(Duration::from_millis(first_ms)).await;
-        let rename = NamespaceChange::Rename { name: name.clone(), to: new_name.clone(), keep: false };
-        // After an error, the namespace may have either name. Deleting it by the wrong name then simply fails.
+        let rename =
+            NamespaceChange::Rename { name: name.clone(), to: new_name.clone(), keep: false };
+        // After an error, the namespace may have either name. Deleting it by the wrong name then
+        // simply fails.
         if root.change_namespace(rename).await.is_ok() {
             name.clone_from(&new_name);
         }
@@ -90,7 +97,10 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
         deleted
     };
     let deleted = beside(work, delete).await;
-    outer.violations.lock().extend(inner.violations().into_iter().map(|why| format!("in {id}: {why}")));
+    outer
+        .violations
+        .lock()
+        .extend(inner.violations().into_iter().map(|why| format!("in {id}: {why}")));
     outer.ledger().deleted.extend(deleted.is_ok().then_some(id));
     deleted.ok().map(drop)
 }
@@ -99,12 +109,16 @@ fn workloads(inner: &Arc<Shared>, client: &Client) -> Vec<LocalBoxFuture<'static
     let caller = || Caller::new(inner, client.clone());
     let mut all = Vec::new();
     if inner.plan.extras.contains(&Extra::Ends) {
-        let witness = |prefix| expiry::witness(Arc::clone(inner), client.clone(), prefix).boxed_local();
+        let witness =
+            |prefix| expiry::witness(Arc::clone(inner), client.clone(), prefix).boxed_local();
         all.extend(expiry::prefixes(inner).into_iter().map(witness));
         all.extend([expiry::run(caller()).boxed_local(), expiry::run(caller()).boxed_local()]);
     }
     if inner.plan.extras.contains(&Extra::Recipes) {
-        all.extend([recipes::contend(caller()).boxed_local(), recipes::contend(caller()).boxed_local()]);
+        all.extend([
+            recipes::contend(caller()).boxed_local(),
+            recipes::contend(caller()).boxed_local(),
+        ]);
         all.push(recipes::queue(caller()).boxed_local());
     }
     all

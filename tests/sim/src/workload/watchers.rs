@@ -1,6 +1,7 @@
-//! Watchers, and the writers of the keys that they watch, such as `b/w/3`. A watcher maintains a copy of its range, and compares
-//! it with scans at the versions in its resume token. Sometimes a watcher pauses, or swaps its token and copy for those that
-//! another watcher has saved. When the clients stop, every watcher must catch up.
+//! Watchers, and the writers of the keys that they watch, such as `b/w/3`. A watcher maintains a
+//! copy of its range, and compares it with scans at the versions in its resume token. Sometimes a
+//! watcher pauses, or swaps its token and copy for those that another watcher has saved. When the
+//! clients stop, every watcher must catch up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use kontiki_checker::watch::{self as judged, Change, Watched, Written};
 use kontiki_client::{Client, ScanOptions, Update, WatchOptions, WriteBatch};
 use kontiki_types::watch::Mark;
 use kontiki_types::{
-    Bytes, CallError, Error, ErrorKind, KeyRange, NamespaceId, OpResult, ReadLevel, Reject, Version, key, limits,
+    Bytes, CallError, Error, ErrorKind, KeyRange, NamespaceId, OpResult, ReadLevel, Reject,
+    Version, key, limits,
 };
 use kontiki_workload::Caller as _;
 use tokio::time::sleep;
@@ -23,16 +25,16 @@ use crate::faults::Kind;
 
 /// The number of keys that the writers write in each initial partition.
 const KEYS: u64 = 4;
-/// The maximum time between two updates of a watch. One is due every second, and the extra 50 ms allow for the granularity of
-/// simulated time.
+/// The maximum time between two updates of a watch. One is due every second, and the extra 50 ms
+/// allow for the granularity of simulated time.
 const UPDATE_WITHIN_US: u64 = 1_050_000;
 /// After the clients have stopped, a watcher must receive all their writes within this time.
 const CAUGHT_UP_WITHIN_US: u64 = 10_000_000;
 /// The interval between comparisons of a copy with a scan.
 const COMPARE_EVERY_US: u64 = 700_000;
 
-/// After a node's clock leaps, watches may report a wrong staleness for this long. The value is the longest leap, plus one second
-/// until a client receives its next timestamp.
+/// After a node's clock leaps, watches may report a wrong staleness for this long. The value is the
+/// longest leap, plus one second until a client receives its next timestamp.
 const LEAP_MISLEADS_US: u64 = 7_000_000;
 
 /// Value and version of each key.
@@ -68,9 +70,17 @@ pub(super) async fn write(mut caller: Caller) {
             caller.breathe().await;
             continue;
         };
-        let changes = values.into_iter().zip(reply.results).filter(|(_, result)| *result != OpResult::Deleted { existed: false });
-        let changes = changes.map(|((key, value), _)| Change { key, version: reply.version.0, value });
-        caller.shared.ledger().written.extend(changes.map(|change| Written { change, sent_us, answered_us: clock::now_us() }));
+        let changes = values
+            .into_iter()
+            .zip(reply.results)
+            .filter(|(_, result)| *result != OpResult::Deleted { existed: false });
+        let changes =
+            changes.map(|((key, value), _)| Change { key, version: reply.version.0, value });
+        caller.shared.ledger().written.extend(changes.map(|change| Written {
+            change,
+            sent_us,
+            answered_us: clock::now_us(),
+        }));
     }
 }
 
@@ -79,11 +89,13 @@ pub(super) async fn run(caller: Caller) {
     Watcher { caller, is_embedded: false, stopped_us: None }.run().await;
 }
 
-/// Runs a watcher embedded in a node. It tries the node's own replicas first. Its node may be removed, and its clock may
-/// leap.
+/// Runs a watcher embedded in a node. It tries the node's own replicas first. Its node may be
+/// removed, and its clock may leap.
 pub(crate) async fn embedded(shared: Arc<Shared>, client: Client) {
     shared.phase(Phase::Working).await;
-    Watcher { caller: Caller::new(&shared, client), is_embedded: true, stopped_us: None }.run().await;
+    Watcher { caller: Caller::new(&shared, client), is_embedded: true, stopped_us: None }
+        .run()
+        .await;
 }
 
 struct Watcher {
@@ -100,8 +112,8 @@ impl Watcher {
             match self.watch(&mut state).await {
                 Ok(true) => return,
                 Ok(false) => {
-                    // Save this position and take the previously saved one, which is another watcher's or an older one of this
-                    // watcher.
+                    // Save this position and take the previously saved one, which is another
+                    // watcher's or an older one of this watcher.
                     let kept = self.caller.shared.kept.lock().replace(state.clone());
                     state = match (self.caller.dice.below(4), kept) {
                         (0 | 1, Some(kept)) => kept,
@@ -111,7 +123,10 @@ impl Watcher {
                 }
                 Err(error) => {
                     if !self.may_end_with(&error, &state) {
-                        return self.caller.violated(format!("watchers: {} ends with: {error}", self.name(&state)));
+                        return self.caller.violated(format!(
+                            "watchers: {} ends with: {error}",
+                            self.name(&state)
+                        ));
                     }
                     self.caller.breathe().await;
                     state = self.draw();
@@ -155,26 +170,32 @@ impl Watcher {
             (state.newest_only, ", newest only"),
             (self.is_embedded, ", inside a node"),
         ];
-        let flags: String = flags.iter().filter(|(is_so, _)| *is_so).map(|(_, words)| *words).collect();
+        let flags: String =
+            flags.iter().filter(|(is_so, _)| *is_so).map(|(_, words)| *words).collect();
         format!("process {} on [{:?}, {:?}){flags}", self.caller.id, state.start, state.end)
     }
 
     fn may_end_with(&self, error: &Error, state: &WatcherState) -> bool {
         match error.kind() {
-            // A watch with an initial snapshot restarts by itself when its history is gone, so it can return this error only
-            // before its first resume token. A watch without an initial snapshot needs no history until it has a resume token, so
-            // it can return this error only afterwards.
+            // A watch with an initial snapshot restarts by itself when its history is gone, so it
+            // can return this error only before its first resume token. A watch without an initial
+            // snapshot needs no history until it has a resume token, so it can return this error
+            // only afterwards.
             ErrorKind::Version => {
                 let needed = state.mark.as_ref().map(|mark| mark.clone().into_parts().1.lowest());
-                state.rows_first != needed.is_some() && has_outlived_history(&self.caller.shared, error, needed)
+                state.rows_first != needed.is_some()
+                    && has_outlived_history(&self.caller.shared, error, needed)
             }
-            ErrorKind::Unavailable | ErrorKind::Overloaded => state.mark.is_none() || self.is_embedded,
+            ErrorKind::Unavailable | ErrorKind::Overloaded => {
+                state.mark.is_none() || self.is_embedded
+            }
             ErrorKind::Denied | ErrorKind::Stopped => self.is_embedded,
             _ => false,
         }
     }
 
-    /// Returns whether the clients have stopped, and this watcher has either caught up with their writes or missed the deadline.
+    /// Returns whether the clients have stopped, and this watcher has either caught up with their
+    /// writes or missed the deadline.
     fn is_done(&mut self, age: Option<Duration>) -> bool {
         if !self.caller.shared.is(Phase::Stopping) {
             return false;
@@ -183,8 +204,10 @@ impl Watcher {
         let is_late = waited_us > CAUGHT_UP_WITHIN_US;
         if is_late {
             let id = self.caller.id;
-            self.caller
-                .violated(format!("watchers: process {id} has not caught up {} ms after the last write", waited_us / 1000));
+            self.caller.violated(format!(
+                "watchers: process {id} has not caught up {} ms after the last write",
+                waited_us / 1000
+            ));
         }
         is_late || self.is_embedded || age.is_some_and(|age| us(age) < waited_us)
     }
@@ -201,31 +224,47 @@ impl Watcher {
         let mut compared_us = clock::now_us();
         let until_us = compared_us + *self.caller.dice.pick(&[500_000, 3_000_000, 10_000_000]);
 
-        // Clear the token until the first update, so that an error counts as a failure to start even when the watch resumes from
-        // a token.
+        // Clear the token until the first update, so that an error counts as a failure to start
+        // even when the watch resumes from a token.
         let kept = state.mark.take();
         for count in 0.. {
             let asked_us = clock::now_us();
-            let update = watch.next().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "no error")))?;
+            let update = watch
+                .next()
+                .await
+                .unwrap_or_else(|| Err(Error::new(ErrorKind::Internal, "no error")))?;
             let now_us = clock::now_us();
             if count > 0 && !self.is_embedded && now_us - asked_us > UPDATE_WITHIN_US {
-                shared.violated(format!("watchers: {name} is told nothing for {} ms", (now_us - asked_us) / 1000));
+                shared.violated(format!(
+                    "watchers: {name} is told nothing for {} ms",
+                    (now_us - asked_us) / 1000
+                ));
             }
             if count == 0 && kept.is_none() && state.rows_first != update.restarts {
-                shared.violated(format!("watchers: the first update of {name} says restarts: {}", update.restarts));
+                shared.violated(format!(
+                    "watchers: the first update of {name} says restarts: {}",
+                    update.restarts
+                ));
             }
-            // The watch starts below any write that its client has made meanwhile. An earlier write may have a higher version.
+            // The watch starts below any write that its client has made meanwhile. An earlier write
+            // may have a higher version.
             if count == 0 && !state.rows_first && self.caller.client.token() != seen_before {
                 shared.ledger().watches[number].called_us = 0;
             }
 
             let mut taken = state.take(&update);
-            taken.age_us = taken.age_us.filter(|age_us| !follows_leap(&shared, now_us.saturating_sub(*age_us)));
+            taken.age_us = taken
+                .age_us
+                .filter(|age_us| !follows_leap(&shared, now_us.saturating_sub(*age_us)));
             let has_rows = state.rows_first && taken.mark.rows_from.is_none();
             shared.ledger().watches[number].updates.push(taken);
             if has_rows && now_us > compared_us + COMPARE_EVERY_US {
                 compared_us = now_us;
-                tokio::spawn(state.clone().compare(Arc::clone(&shared), self.caller.client.clone(), name.clone()));
+                tokio::spawn(state.clone().compare(
+                    Arc::clone(&shared),
+                    self.caller.client.clone(),
+                    name.clone(),
+                ));
             }
 
             if self.is_done(update.age) {
@@ -245,8 +284,14 @@ impl Watcher {
 
 impl WatcherState {
     fn options(&self) -> WatchOptions {
-        let when = |is_so, options, change: fn(WatchOptions) -> WatchOptions| if is_so { change(options) } else { options };
-        let options = when(self.rows_first, WatchOptions::range(self.start.clone(), self.end.clone()), WatchOptions::rows_first);
+        let when = |is_so, options, change: fn(WatchOptions) -> WatchOptions| {
+            if is_so { change(options) } else { options }
+        };
+        let options = when(
+            self.rows_first,
+            WatchOptions::range(self.start.clone(), self.end.clone()),
+            WatchOptions::rows_first,
+        );
         let options = when(!self.in_order, options, WatchOptions::unordered);
         let options = when(self.newest_only, options, WatchOptions::newest_only);
         let options = when(self.with_previous, options, WatchOptions::with_previous);
@@ -258,19 +303,44 @@ impl WatcherState {
         let start = self.start.clone();
         let end = self.end.clone();
         let after = self.mark.as_ref().map(|mark| self.judged(mark));
-        Watched { name, start, end, called_us: clock::now_us(), after, in_order, newest_only, with_previous, updates: Vec::new() }
+        Watched {
+            name,
+            start,
+            end,
+            called_us: clock::now_us(),
+            after,
+            in_order,
+            newest_only,
+            with_previous,
+            updates: Vec::new(),
+        }
     }
 
-    /// Splits the watched range of user keys into the pieces for which a resume token has a single version.
+    /// Splits the watched range of user keys into the pieces for which a resume token has a single
+    /// version.
     fn pieces(&self, mark: &Mark) -> Vec<(Bytes, Bytes, Version)> {
-        let range = KeyRange::in_namespace(NamespaceId::DEFAULT, self.start.as_bytes(), self.end.as_bytes());
+        let range = KeyRange::in_namespace(
+            NamespaceId::DEFAULT,
+            self.start.as_bytes(),
+            self.end.as_bytes(),
+        );
         let frontier = mark.clone().into_parts().1;
-        frontier.pieces(&range).map(|(piece, version)| (user(&piece.start), user(&piece.end), version)).collect()
+        frontier
+            .pieces(&range)
+            .map(|(piece, version)| (user(&piece.start), user(&piece.end), version))
+            .collect()
     }
 
     fn judged(&self, mark: &Mark) -> judged::Mark {
-        let steps = self.pieces(mark).into_iter().map(|(start, _, version)| (text(&start), version.0)).collect();
-        judged::Mark { steps, rows_from: mark.clone().into_parts().2.map(|from| text(&user(&from))) }
+        let steps = self
+            .pieces(mark)
+            .into_iter()
+            .map(|(start, _, version)| (text(&start), version.0))
+            .collect();
+        judged::Mark {
+            steps,
+            rows_from: mark.clone().into_parts().2.map(|from| text(&user(&from))),
+        }
     }
 
     fn take(&mut self, update: &Update) -> judged::Update {
@@ -283,7 +353,11 @@ impl WatcherState {
                 Some(value) => self.copy.insert(event.key.clone(), (value.clone(), event.version)),
                 None => self.copy.remove(&event.key),
             };
-            let change = Change { key: text(&event.key), version: event.version.0, value: event.value.as_deref().map(text) };
+            let change = Change {
+                key: text(&event.key),
+                version: event.version.0,
+                value: event.value.as_deref().map(text),
+            };
             events.push((change, event.previous.as_ref().map(|row| row.version.0)));
         }
         self.mark = Some(update.mark.clone());
@@ -295,38 +369,68 @@ impl WatcherState {
     /// Compares the copy with scans at the versions of its resume token.
     async fn compare(self, shared: Arc<Shared>, client: Client, name: String) {
         for (start, end, version) in self.mark.iter().flat_map(|mark| self.pieces(mark)) {
-            let scan = client.scan(ScanOptions::range(start.clone(), end.clone()).level(ReadLevel::Snapshot(version)));
-            let Ok(rows) = scan.map_ok(|row| (row.key, (row.value, row.version))).try_collect::<Copy>().await else { continue };
-            let copied = self.copy.range(start..).map(|(key, _)| key).take_while(|key| end.is_empty() || **key < end);
-            if let Some(key) = copied.chain(rows.keys()).find(|key| rows.get(*key) != self.copy.get(*key)) {
+            let scan = client.scan(
+                ScanOptions::range(start.clone(), end.clone()).level(ReadLevel::Snapshot(version)),
+            );
+            let Ok(rows) =
+                scan.map_ok(|row| (row.key, (row.value, row.version))).try_collect::<Copy>().await
+            else {
+                continue;
+            };
+            let copied = self
+                .copy
+                .range(start..)
+                .map(|(key, _)| key)
+                .take_while(|key| end.is_empty() || **key < end);
+            if let Some(key) =
+                copied.chain(rows.keys()).find(|key| rows.get(*key) != self.copy.get(*key))
+            {
                 let copy = self.copy.get(key);
                 let row = rows.get(key);
                 let key = key::display(key);
-                return shared
-                    .violated(format!("watchers: {name}: at {version} its copy of {key} is {copy:?}, a scan shows {row:?}"));
+                return shared.violated(format!(
+                    "watchers: {name}: at {version} its copy of {key} is {copy:?}, a scan shows \
+                     {row:?}"
+                ));
             }
         }
     }
 }
 
-/// Returns whether the error is a legitimate `VersionTooOld`: the cluster was allowed to discard the rejected version, and that
-/// version is not below `needed` (the oldest version that the watcher needs).
-pub(super) fn has_outlived_history(shared: &Shared, error: &Error, needed: Option<Version>) -> bool {
+/// Returns whether the error is a legitimate `VersionTooOld`: the cluster was allowed to discard
+/// the rejected version, and that version is not below `needed` (the oldest version that the
+/// watcher needs).
+pub(super) fn has_outlived_history(
+    shared: &Shared,
+    error: &Error,
+    needed: Option<Version>,
+) -> bool {
     let cause = std::error::Error::source(error).and_then(|source| source.downcast_ref());
-    let Some(CallError::Reject(Reject::VersionTooOld { version, oldest })) = cause else { return false };
+    let Some(CallError::Reject(Reject::VersionTooOld { version, oldest })) = cause else {
+        return false;
+    };
     let retention_ms = shared.plan.history.retention_ms;
-    // A wall clock that is ahead shortens the retention. Drift shortens it by far less than the default hour, so it matters only
-    // with a shorter retention.
-    let has_drift = shared.plan.kinds.contains(&Kind::ClockDrift) && retention_ms < limits::RETENTION_MS;
+    // A wall clock that is ahead shortens the retention. Drift shortens it by far less than the
+    // default hour, so it matters only with a shorter retention.
+    let has_drift =
+        shared.plan.kinds.contains(&Kind::ClockDrift) && retention_ms < limits::RETENTION_MS;
     let has_wrong_clock = has_drift || shared.plan.kinds.contains(&Kind::ClockJump);
     let is_due = oldest.ms() + retention_ms <= clock::Wall::default().now_ms();
-    needed.is_none_or(|needed| needed <= *version) && version < oldest && (is_due || has_wrong_clock)
+    needed.is_none_or(|needed| needed <= *version)
+        && version < oldest
+        && (is_due || has_wrong_clock)
 }
 
-/// Returns whether `at_us` is shortly after a node's clock leapt ahead of real time, so that a staleness reported for that time
-/// may be wrong.
+/// Returns whether `at_us` is shortly after a node's clock leapt ahead of real time, so that a
+/// staleness reported for that time may be wrong.
 pub(super) fn follows_leap(shared: &Shared, at_us: u64) -> bool {
-    shared.ledger().ends.upsets.leaps_us.iter().any(|leap_us| (*leap_us..leap_us + LEAP_MISLEADS_US).contains(&at_us))
+    shared
+        .ledger()
+        .ends
+        .upsets
+        .leaps_us
+        .iter()
+        .any(|leap_us| (*leap_us..leap_us + LEAP_MISLEADS_US).contains(&at_us))
 }
 
 /// Returns the user key of an internal range bound, or an empty key for the end of the namespace.

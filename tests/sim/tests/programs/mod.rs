@@ -1,5 +1,6 @@
-//! Generates small user programs, and checks their answers against a plain model. The other seeds vary the faults, and their
-//! checkers judge only commits. These vary what a closure knows when it reads.
+//! Generates small user programs, and checks their answers against a plain model. The other seeds
+//! vary the faults, and their checkers judge only commits. These vary what a closure knows when it
+//! reads.
 
 mod program;
 mod run;
@@ -20,7 +21,8 @@ const BOUNDARIES: [&str; 2] = ["d/m", "s"];
 /// The time in which the cluster recovers from a mishap.
 const RECOVERY: Duration = Duration::from_secs(3);
 
-/// Runs `work` with a client in a program's place. `key` selects the partition whose leader or follower that is.
+/// Runs `work` with a client in a program's place. `key` selects the partition whose leader or
+/// follower that is.
 async fn at<T, R>(
     cluster: &Cluster,
     place: Place,
@@ -41,7 +43,8 @@ where
 }
 
 fn check_seed(seed: u64, programs: u64) {
-    let builder = Cluster::builder().seed(seed).boundaries(BOUNDARIES).configure(|node| node.balance(false));
+    let builder =
+        Cluster::builder().seed(seed).boundaries(BOUNDARIES).configure(|node| node.balance(false));
     builder.within(Duration::from_secs(600)).run(async move |cluster| {
         let mut dice = Dice::of(seed, "programs");
         let client = cluster.client().await?;
@@ -81,7 +84,8 @@ fn generated_programs_get_the_answers_of_the_model() {
 #[ignore = "takes minutes; `make drill NAME=programs`"]
 #[allow(clippy::disallowed_methods, reason = "the drill chooses the seeds")]
 fn new_seeds_get_the_answers_of_the_model() {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let number =
+        |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let first = number("FIRST_SEED", 100);
     (first..first + number("SEEDS", 200)).for_each(|seed| check_seed(seed, 10));
 }

@@ -1,7 +1,8 @@
 //! What a generated program does, and what the model expects of it.
 //!
-//! Each run of its closure reads a busy key, learns of a new write, and reads that write's row. The model is a single counter:
-//! the row must have the number of that write. `docs/reference/guarantees.md` names the exceptions.
+//! Each run of its closure reads a busy key, learns of a new write, and reads that write's row. The
+//! model is a single counter: the row must have the number of that write.
+//! `docs/reference/guarantees.md` names the exceptions.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use kontiki_types::{Bytes, ErrorKind, Version};
 
 /// A reader gets a snapshot after this many conflicts.
 const CONFLICTS_BEFORE_SNAPSHOT: usize = 2;
-/// The runs that a reader needs at most beside a writer: four that are interrupted, two on narrow snapshots, and the last.
+/// The runs that a reader needs at most beside a writer: four that are interrupted, two on narrow
+/// snapshots, and the last.
 const RUNS_MAX: usize = 7;
 /// The time within which the caller gets the closure's own error during an outage.
 const ERROR_WITHIN: Duration = Duration::from_millis(1_100);
@@ -67,7 +69,8 @@ pub(super) struct Program {
     /// Keeps the keys of the programs apart.
     pub(super) number: u64,
     pub(super) place: Place,
-    /// The number of extra runs at the start, which only buffer a write and conflict. The model does not count them as runs.
+    /// The number of extra runs at the start, which only buffer a write and conflict. The model
+    /// does not count them as runs.
     pub(super) forced_conflicts: usize,
     pub(super) source: Source,
     /// Whether the closure learns of the write between its reads, instead of before them.
@@ -117,7 +120,16 @@ impl Program {
             number,
             place: *dice.pick(&[Place::BesideLeader, Place::BesideFollower, Place::Remote]),
             forced_conflicts: *dice.pick(&[0, 0, 1, 1, 2, 3]),
-            source: *dice.pick(&[OwnPut, Get, Scan, NestedTransaction, FailedCondition, Watch, OtherTask, OtherClient]),
+            source: *dice.pick(&[
+                OwnPut,
+                Get,
+                Scan,
+                NestedTransaction,
+                FailedCondition,
+                Watch,
+                OtherTask,
+                OtherClient,
+            ]),
             learns_between: dice.chance(2, 3),
             read: *dice.pick(&[Read::Get, Read::Scan, Read::LimitedScan, Read::Table, Read::Index]),
             moves: dice.chance(1, 2),
@@ -142,10 +154,12 @@ impl Program {
         !matches!(self.source, Source::OtherTask | Source::OtherClient)
     }
 
-    /// Returns whether every run conflicts, and no snapshot helps. A closure that writes is no reader, and no single state has both
-    /// what a closure reads first and what it then learns through the client.
+    /// Returns whether every run conflicts, and no snapshot helps. A closure that writes is no
+    /// reader, and no single state has both what a closure reads first and what it then learns
+    /// through the client.
     pub(super) fn cannot_end(&self) -> bool {
-        let has_no_snapshot = self.source == Source::OwnPut || (self.learns_between && self.learns_through_client());
+        let has_no_snapshot =
+            self.source == Source::OwnPut || (self.learns_between && self.learns_through_client());
         self.conflicts == usize::MAX && has_no_snapshot && self.mishap.is_none()
     }
 
@@ -158,7 +172,9 @@ impl Program {
         let wrong = |why: &str| Err(format!("{why}: {record:?}"));
         for answer in record.answers.iter().filter(|answer| answer.read != Some(answer.written)) {
             let may_have_snapshot = answer.run >= CONFLICTS_BEFORE_SNAPSHOT;
-            if !(may_have_snapshot || self.may_trust_follower(answer.run)) || !self.learns_between || self.learns_through_client()
+            if !(may_have_snapshot || self.may_trust_follower(answer.run))
+                || !self.learns_between
+                || self.learns_through_client()
             {
                 return wrong("a run has missed a write that it knew of");
             }
@@ -176,21 +192,30 @@ impl Program {
             return wrong("the outcome is not that of the last run");
         };
         match self.mishap {
-            Some(_) if record.runs > 1 => return wrong("the closure has run again after its error"),
-            Some(_) if record.delay > ERROR_WITHIN => return wrong("the closure's error has come late"),
+            Some(_) if record.runs > 1 => {
+                return wrong("the closure has run again after its error");
+            }
+            Some(_) if record.delay > ERROR_WITHIN => {
+                return wrong("the closure's error has come late");
+            }
             Some(_) => return Ok(()),
             None => {}
         }
         if last.read != Some(last.written) && last.run < CONFLICTS_BEFORE_SNAPSHOT {
             return wrong("the outcome rests on a lagging follower");
         }
-        if self.ending == Ending::Commit && (last.read != Some(last.written) || last.run < self.conflicts) {
+        if self.ending == Ending::Commit
+            && (last.read != Some(last.written) || last.run < self.conflicts)
+        {
             return wrong("a commit rests on an outdated read");
         }
 
         // An error is not checked if another run would repeat the closure's own write.
         let is_checked = self.ending != Ending::OwnError || self.source != Source::OwnPut;
-        if is_checked && !self.cannot_end() && last.run < self.conflicts.min(CONFLICTS_BEFORE_SNAPSHOT) {
+        if is_checked
+            && !self.cannot_end()
+            && last.run < self.conflicts.min(CONFLICTS_BEFORE_SNAPSHOT)
+        {
             return wrong("the outcome rests on an outdated read");
         }
         if record.runs > RUNS_MAX && !self.cannot_end() {

@@ -64,7 +64,10 @@ impl Rival {
                 let result = match request {
                     Request::Write(write) => write.apply(&client).await,
                     Request::Hold(machine) => {
-                        let others = cluster.nodes().into_iter().filter(|node| Machine::from(*node) != machine);
+                        let others = cluster
+                            .nodes()
+                            .into_iter()
+                            .filter(|node| Machine::from(*node) != machine);
                         cluster.hold([machine], others.collect::<Vec<_>>()).await
                     }
                     Request::Heal => {
@@ -114,13 +117,19 @@ struct Runner {
     row: Mutex<Option<(Bytes, Version)>>,
 }
 
-pub(super) async fn run(program: Program, client: Client, machine: Machine, rival: Rival) -> Result<Record, Error> {
+pub(super) async fn run(
+    program: Program,
+    client: Client,
+    machine: Machine,
+    rival: Rival,
+) -> Result<Record, Error> {
     let mut watch = client.watch(WatchOptions::prefix(format!("{}/", program.partition())));
     if program.source == Source::Watch {
         watch.next().await.transpose()?;
     }
 
-    let timed = if program.cannot_end() { client.with_timeout(SHORT_TIMEOUT) } else { client.clone() };
+    let timed =
+        if program.cannot_end() { client.with_timeout(SHORT_TIMEOUT) } else { client.clone() };
     let runner = Runner {
         program,
         client,
@@ -158,7 +167,8 @@ pub(super) async fn run(program: Program, client: Client, machine: Machine, riva
 
     // A row's version is current only if its run has seen the latest write.
     let answers = runner.answers.into_inner();
-    let is_current = outcome.is_ok() && answers.last().is_some_and(|last| last.read == Some(last.written));
+    let is_current =
+        outcome.is_ok() && answers.last().is_some_and(|last| last.read == Some(last.written));
     versions.extend(runner.row.into_inner().filter(|_| is_current));
     let runs = runner.runs.into_inner().saturating_sub(program.forced_conflicts);
     Ok(Record { runs, answers, outcome, delay, versions })
@@ -167,8 +177,10 @@ pub(super) async fn run(program: Program, client: Client, machine: Machine, riva
 impl Runner {
     async fn closure(&self, tx: &mut Transaction) -> Result<usize, Failure> {
         let program = self.program;
-        let busy = Bytes::from(format!("{}-busy", program.busy_partition.unwrap_or(program.partition())));
-        let Some(run) = self.runs.fetch_add(1, Relaxed).checked_sub(program.forced_conflicts) else {
+        let busy =
+            Bytes::from(format!("{}-busy", program.busy_partition.unwrap_or(program.partition())));
+        let Some(run) = self.runs.fetch_add(1, Relaxed).checked_sub(program.forced_conflicts)
+        else {
             tx.get(busy.clone()).await?;
             self.rival.write(Write::Key(busy, 0)).await?;
             tx.put(self.key("result"), "");
@@ -225,7 +237,9 @@ impl Runner {
                 let added = self.client.with_timeout(PATIENCE).add(self.counter(), 1).await;
                 assert_eq!(added.map_err(|error| error.kind()), Err(ErrorKind::Ambiguous));
             }
-            Mishap::AbandonedWrite => assert!(timeout(PATIENCE, self.client.add(self.counter(), 1)).await.is_err()),
+            Mishap::AbandonedWrite => {
+                assert!(timeout(PATIENCE, self.client.add(self.counter(), 1)).await.is_err())
+            }
         }
         self.rival.ask(Request::Heal).await
     }
@@ -245,13 +259,17 @@ impl Runner {
         match self.program.source {
             Source::OwnPut => write.apply(client).await?,
             Source::Get => assert_eq!(number_in(client.get(key).await?), Some(number)),
-            Source::Scan => assert_eq!(number_in(client.scan(ScanOptions::prefix(key)).try_next().await?), Some(number)),
+            Source::Scan => assert_eq!(
+                number_in(client.scan(ScanOptions::prefix(key)).try_next().await?),
+                Some(number)
+            ),
             Source::NestedTransaction => {
                 let found = client.transact(async |nested| nested.get(key.clone()).await).await?;
                 assert_eq!(number_in(found), Some(number));
             }
             Source::FailedCondition => {
-                let refused = client.write(WriteBatch::new().if_absent(key.clone()).delete(key)).await;
+                let refused =
+                    client.write(WriteBatch::new().if_absent(key.clone()).delete(key)).await;
                 assert_eq!(refused.map_err(|error| error.kind()), Err(ErrorKind::ConditionFailed));
             }
             Source::Watch => self.await_event(key, number).await?,
@@ -275,7 +293,12 @@ impl Runner {
         }
     }
 
-    async fn read(&self, tx: &mut Transaction, row: u64, number: u64) -> Result<Option<u64>, Error> {
+    async fn read(
+        &self,
+        tx: &mut Transaction,
+        row: u64,
+        number: u64,
+    ) -> Result<Option<u64>, Error> {
         let (table, index) = table(&self.client)?;
         let all = ScanOptions::prefix(self.key(""));
         let found = match self.program.read {

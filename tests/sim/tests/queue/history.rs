@@ -82,11 +82,14 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Checks the history of a drained queue. `done` has the ids of the completed jobs in the order of their completion.
+    /// Checks the history of a drained queue. `done` has the ids of the completed jobs in the order
+    /// of their completion.
     pub(super) fn check(&self, done: &[usize]) -> Result<(), String> {
         for (id, job) in self.jobs.iter().enumerate() {
             let completions = done.iter().filter(|done| **done == id).count();
-            if completions + usize::from(job.cancelled.is_some()) != 1 || (completions > 0 && job.kind.is_doomed()) {
+            if completions + usize::from(job.cancelled.is_some()) != 1
+                || (completions > 0 && job.kind.is_doomed())
+            {
                 return Err(format!("once: job {id} was completed {completions} times: {job:?}"));
             }
         }
@@ -96,10 +99,17 @@ impl History {
             let broken = |rule: &str| format!("{rule}: {start:?} of {:?}", self.jobs[start.job]);
             self.check_start(start).map_err(broken)?;
             if let Some(before) = latest.insert((start.job, start.epoch), start) {
-                self.check_repeat(before, start).map_err(|rule| format!("{}, after {before:?}", broken(rule)))?;
+                self.check_repeat(before, start)
+                    .map_err(|rule| format!("{}, after {before:?}", broken(rule)))?;
             }
-            if let Some(earlier) = (0..self.jobs.len()).find(|earlier| self.is_overtaken(*earlier, start)) {
-                return Err(format!("{}, before job {earlier}: {:?}", broken("order"), self.jobs[earlier]));
+            if let Some(earlier) =
+                (0..self.jobs.len()).find(|earlier| self.is_overtaken(*earlier, start))
+            {
+                return Err(format!(
+                    "{}, before job {earlier}: {:?}",
+                    broken("order"),
+                    self.jobs[earlier]
+                ));
             }
         }
         Ok(())
@@ -108,9 +118,13 @@ impl History {
     fn check_start(&self, start: &Start) -> Result<(), &'static str> {
         let job = &self.jobs[start.job];
         // A start that was recorded before a cancellation is still on its way to the worker.
-        let is_cancelled = job.cancelled.is_some_and(|(_, answered)| start.at > answered + Duration::from_millis(200));
+        let is_cancelled = job
+            .cancelled
+            .is_some_and(|(_, answered)| start.at > answered + Duration::from_millis(200));
         match () {
-            () if job.number.is_some_and(|number| number != start.number) => Err("the number has changed"),
+            () if job.number.is_some_and(|number| number != start.number) => {
+                Err("the number has changed")
+            }
             () if start.failures >= ATTEMPTS => Err("too many attempts"),
             () if !self.has_jumps && start.at < job.sent + job.delay => Err("early"),
             () if self.is_calm && is_cancelled => Err("a cancelled job starts"),
@@ -132,7 +146,12 @@ impl History {
             () if before.number != start.number => Err("the number has changed"),
             () if !has_counted && !is_stopped => Err("an attempt has not counted"),
             () if has_counted && self.is_calm && cannot_fail => Err("a clean stop has counted"),
-            () if has_counted && !self.has_jumps && start.at - before.at < BACKOFF * (1u32 << before.failures) => Err("backoff"),
+            () if has_counted
+                && !self.has_jumps
+                && start.at - before.at < BACKOFF * (1u32 << before.failures) =>
+            {
+                Err("backoff")
+            }
             () => Ok(()),
         }
     }
@@ -144,9 +163,13 @@ impl History {
             id < start.job
         } else {
             // Versions have milliseconds, and jump with the clocks.
-            !self.has_jumps && earlier.answered + earlier.delay + Duration::from_millis(3) < job.sent + job.delay
+            !self.has_jumps
+                && earlier.answered + earlier.delay + Duration::from_millis(3)
+                    < job.sent + job.delay
         };
-        let has_returned = |attempt: &Start| attempt.job == id && matches!(attempt.end, End::Returned(at) if at <= start.at);
+        let has_returned = |attempt: &Start| {
+            attempt.job == id && matches!(attempt.end, End::Returned(at) if at <= start.at)
+        };
         is_earlier
             && earlier.order_key == job.order_key
             && earlier.cancelled.is_none_or(|(sent, _)| sent > start.at)

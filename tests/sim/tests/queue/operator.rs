@@ -1,4 +1,5 @@
-//! Draws the jobs and what happens to the queue, one action at a time, and then drains and checks it.
+//! Draws the jobs and what happens to the queue, one action at a time, and then drains and checks
+//! it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +52,11 @@ pub(super) async fn run(cluster: Cluster) -> Outcome<String> {
 
     let client = cluster.client().await?.with_timeout(PATIENCE);
     if dice.chance(1, 3) {
-        client.change_partition_settings(SettingsChange::default().split_size(SplitLimit::At(SPLIT_BYTES_MIN))).await?;
+        client
+            .change_partition_settings(
+                SettingsChange::default().split_size(SplitLimit::At(SPLIT_BYTES_MIN)),
+            )
+            .await?;
     }
     let client = client.create_namespace(&namespace(0), QuotaChange::default()).await?;
     let mut operator = Operator {
@@ -67,7 +72,8 @@ pub(super) async fn run(cluster: Cluster) -> Outcome<String> {
         imports: 0,
     };
 
-    let workers = join_all(cluster.nodes().into_iter().map(|node| supervise(&cluster, &world, node)));
+    let workers =
+        join_all(cluster.nodes().into_iter().map(|node| supervise(&cluster, &world, node)));
     tokio::select! {
         biased;
         _ = workers => Err("the workers never end".into()),
@@ -93,8 +99,13 @@ impl Operator {
         self.check_idle().await?;
 
         let world = self.world.lock();
-        let (jobs, starts, now) = (world.history.jobs.len(), world.history.starts.len(), self.cluster.now());
-        Ok(format!("{jobs} jobs, {} completed, {starts} starts by {} workers, in {now:.0?}", done.len(), world.workers))
+        let (jobs, starts, now) =
+            (world.history.jobs.len(), world.history.starts.len(), self.cluster.now());
+        Ok(format!(
+            "{jobs} jobs, {} completed, {starts} starts by {} workers, in {now:.0?}",
+            done.len(),
+            world.workers
+        ))
     }
 
     /// Lets time pass, and restarts the nodes that jobs have killed.
@@ -112,11 +123,26 @@ impl Operator {
     fn record(&self, order_key: &str, kind: Kind, delay: Duration) -> usize {
         let (order_key, sent) = (order_key.to_owned(), self.cluster.now());
         let jobs = &mut self.world.lock().history.jobs;
-        jobs.push(Pushed { order_key, kind, delay, sent, answered: sent, number: None, cancelled: None, retries: 0 });
+        jobs.push(Pushed {
+            order_key,
+            kind,
+            delay,
+            sent,
+            answered: sent,
+            number: None,
+            cancelled: None,
+            retries: 0,
+        });
         jobs.len() - 1
     }
 
-    async fn push(&mut self, queue: &Queue, order_key: &str, kind: Kind, delay: Duration) -> Outcome<usize> {
+    async fn push(
+        &mut self,
+        queue: &Queue,
+        order_key: &str,
+        kind: Kind,
+        delay: Duration,
+    ) -> Outcome<usize> {
         let id = self.record(order_key, kind, delay);
         let padding = " ".repeat(if self.dice.chance(1, 40) { 400_000 } else { 0 });
         let number = queue.push_after(delay, order_key, format!("{id}{padding}")).await?;
@@ -127,7 +153,9 @@ impl Operator {
 
     async fn push_one(&mut self) -> Outcome {
         let kind = match self.dice.below(60) {
-            0 if !self.is_calm && !std::mem::replace(&mut self.has_killer, true) => Kind::KillsWorker,
+            0 if !self.is_calm && !std::mem::replace(&mut self.has_killer, true) => {
+                Kind::KillsWorker
+            }
             1 => Kind::Refuses,
             2 => Kind::Oversized,
             3..5 => Kind::Hangs,
@@ -138,7 +166,11 @@ impl Operator {
             31..41 => Kind::Transaction,
             _ => Kind::Quick,
         };
-        let delay = Duration::from_millis(if self.dice.chance(1, 4) { self.dice.between(1, 4000) } else { 0 });
+        let delay = Duration::from_millis(if self.dice.chance(1, 4) {
+            self.dice.between(1, 4000)
+        } else {
+            0
+        });
         let order_key = format!("key-{}", self.dice.below(ORDER_KEYS));
         let id = self.push(&self.queue.clone(), &order_key, kind, delay).await?;
 
@@ -154,13 +186,15 @@ impl Operator {
         let Some(number) = number else { return Ok(()) };
         let sent = self.cluster.now();
         if self.queue.cancel(order_key, number).await? {
-            let before = self.world.lock().history.jobs[id].cancelled.replace((sent, self.cluster.now()));
+            let before =
+                self.world.lock().history.jobs[id].cancelled.replace((sent, self.cluster.now()));
             assert_eq!(before, None, "job {id} was cancelled twice");
         }
         Ok(())
     }
 
-    /// Cancels the dead letters that can never complete, and retries the others. Returns their number.
+    /// Cancels the dead letters that can never complete, and retries the others. Returns their
+    /// number.
     async fn clear_dead_letters(&self) -> Outcome<usize> {
         let letters = self.queue.dead_letters(1000).await?;
         for letter in &letters {
@@ -170,7 +204,10 @@ impl Operator {
                 self.cancel(id).await?;
             } else {
                 self.world.lock().history.jobs[id].retries += 1;
-                assert!(self.queue.retry(&letter.job.order_key, letter.job.number).await?, "{id} is dead");
+                assert!(
+                    self.queue.retry(&letter.job.order_key, letter.job.number).await?,
+                    "{id} is dead"
+                );
                 self.world.lock().history.jobs[id].retries += 1;
             }
         }
@@ -263,25 +300,33 @@ impl Operator {
         Ok(())
     }
 
-    /// Copies the rows at one version to a new namespace, as a restore does, and deletes the old one under its workers.
+    /// Copies the rows at one version to a new namespace, as a restore does, and deletes the old
+    /// one under its workers.
     async fn restore(&mut self) -> Outcome {
         let rows = self.rows("").await?;
         let epoch = self.world.lock().epoch;
-        let restored = self.client.create_namespace(&namespace(epoch + 1), QuotaChange::default()).await?;
+        let restored =
+            self.client.create_namespace(&namespace(epoch + 1), QuotaChange::default()).await?;
         copy(&rows, &restored, 64).await?;
 
         self.world.lock().epoch += 1;
-        self.client.change_namespace(NamespaceChange::Delete { name: namespace(epoch), now: true }).await?;
+        self.client
+            .change_namespace(NamespaceChange::Delete { name: namespace(epoch), now: true })
+            .await?;
         self.queue = queue(&restored);
         self.client = restored;
         self.boundaries.clear();
         Ok(())
     }
 
-    /// Imports a queue with failing, running, blocked and delayed jobs, and some that no worker has seen.
+    /// Imports a queue with failing, running, blocked and delayed jobs, and some that no worker has
+    /// seen.
     async fn import(&mut self) -> Outcome {
         self.imports += 1;
-        let source = self.client.create_namespace(&format!("source-{}", self.imports), QuotaChange::default()).await?;
+        let source = self
+            .client
+            .create_namespace(&format!("source-{}", self.imports), QuotaChange::default())
+            .await?;
         let left = queue(&source);
         let order_keys = ["a", "b", "c"].map(|key| format!("imported-{}-{key}", self.imports));
         for order_key in [0, 1, 0, 1].map(|at| &order_keys[at]) {
@@ -297,7 +342,12 @@ impl Operator {
         self.push(&left, &order_keys[0], Kind::Quick, Duration::ZERO).await?;
 
         copy(&source.scan(ScanOptions::all()).fetch().await?, &self.client, 2).await?;
-        self.client.change_namespace(NamespaceChange::Delete { name: format!("source-{}", self.imports), now: true }).await?;
+        self.client
+            .change_namespace(NamespaceChange::Delete {
+                name: format!("source-{}", self.imports),
+                now: true,
+            })
+            .await?;
         Ok(())
     }
 
@@ -305,7 +355,8 @@ impl Operator {
     async fn push_as_before(&mut self) -> Outcome {
         for _ in 0..3 {
             let id = self.record("old", Kind::Quick, SECOND);
-            let timer = WriteBatch::new().append_for(SECOND, "q/.queue/delayed/00000001000/timer/", "");
+            let timer =
+                WriteBatch::new().append_for(SECOND, "q/.queue/delayed/00000001000/timer/", "");
             let value = format!("\x01\0\0\0\0\0\x03old\0\0{id}");
             self.client.write(timer.append("q/.queue/delayed/00000001000/waiting/", value)).await?;
         }
@@ -317,7 +368,9 @@ impl Operator {
         let lease = self.client.new_lease("q/.queue/crew/", TTL);
         let id = lease.id().to_string();
         let join = WriteBatch::new().put_with(&lease, format!("q/.queue/crew/worker/{id}"), "1");
-        let claim = |batch: WriteBatch, lane: u64| batch.put_with(&lease, format!("q/.queue/crew/lane/{lane:02}"), id.clone());
+        let claim = |batch: WriteBatch, lane: u64| {
+            batch.put_with(&lease, format!("q/.queue/crew/lane/{lane:02}"), id.clone())
+        };
         self.client.write((0..self.dice.between(0, 64)).fold(join, claim)).await?;
 
         self.world.lock().has_no_workers = false;
@@ -333,7 +386,8 @@ impl Operator {
         Ok(lease.end().await?)
     }
 
-    /// Waits until only dead letters and their successors are left, clears those, and repeats that until the queue is empty.
+    /// Waits until only dead letters and their successors are left, clears those, and repeats that
+    /// until the queue is empty.
     async fn drain(&mut self) -> Outcome {
         self.world.lock().is_receiver_down = false;
         let mut since = self.cluster.now();
@@ -353,7 +407,8 @@ impl Operator {
             {
                 return Ok(());
             } else if self.cluster.now() > since + 60 * SECOND {
-                let keys: Vec<_> = self.rows("q/.queue/jobs/").await?.into_iter().map(|row| row.key).collect();
+                let keys: Vec<_> =
+                    self.rows("q/.queue/jobs/").await?.into_iter().map(|row| row.key).collect();
                 return Err(format!("progress: the queue is stuck with {keys:?}").into());
             }
             self.wait(SECOND).await?;
@@ -362,16 +417,24 @@ impl Operator {
 
     /// Returns the ids of the completed jobs, if all their batches are whole.
     async fn check_results(&self) -> Outcome<Vec<usize>> {
-        let ids =
-            |texts: Vec<Bytes>| texts.iter().map(|id| String::from_utf8_lossy(id).parse()).collect::<Result<Vec<usize>, _>>();
+        let ids = |texts: Vec<Bytes>| {
+            texts
+                .iter()
+                .map(|id| String::from_utf8_lossy(id).parse())
+                .collect::<Result<Vec<usize>, _>>()
+        };
         let done = ids(self.rows("done/").await?.into_iter().map(|row| row.value).collect())?;
         let mut sorted = done.clone();
         sorted.sort_unstable();
         sorted.dedup();
         for prefix in ["a/", "z/"] {
-            let written = ids(self.rows(prefix).await?.into_iter().map(|row| row.key.slice(2..)).collect())?;
+            let written =
+                ids(self.rows(prefix).await?.into_iter().map(|row| row.key.slice(2..)).collect())?;
             if written != sorted {
-                return Err(format!("whole: `{prefix}` has {written:?}, and the completed jobs are {sorted:?}").into());
+                return Err(format!(
+                    "whole: `{prefix}` has {written:?}, and the completed jobs are {sorted:?}"
+                )
+                .into());
             }
         }
         Ok(done)
@@ -380,7 +443,11 @@ impl Operator {
     async fn check_idle(&self) -> Outcome {
         let mut batch = WriteBatch::new();
         for job in 0..200 {
-            batch = batch.and(self.queue.pushing_after(86_400 * SECOND, format!("tomorrow-{job}"), "")?);
+            batch = batch.and(self.queue.pushing_after(
+                86_400 * SECOND,
+                format!("tomorrow-{job}"),
+                "",
+            )?);
         }
         self.client.write(batch).await?;
         self.wait(3 * SECOND).await?;
@@ -388,7 +455,11 @@ impl Operator {
         let before = self.calls().await?;
         self.wait(12 * SECOND).await?;
         let calls = self.calls().await? - before;
-        if calls > IDLE_CALLS_MAX { Err(format!("idle: the workers have made {calls} calls").into()) } else { Ok(()) }
+        if calls > IDLE_CALLS_MAX {
+            Err(format!("idle: the workers have made {calls} calls").into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Counts the operations on all nodes, without their own comparisons of replicas.
@@ -396,9 +467,11 @@ impl Operator {
         let mut calls = 0.0;
         for node in self.cluster.nodes() {
             let metrics = self.cluster.on(node, |node| async move { node.metrics() }).await?;
-            let counts =
-                metrics.lines().filter(|line| line.starts_with("kontiki_operations_total{") && !line.contains("\"check\""));
-            calls += counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>();
+            let counts = metrics.lines().filter(|line| {
+                line.starts_with("kontiki_operations_total{") && !line.contains("\"check\"")
+            });
+            calls +=
+                counts.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>();
         }
         Ok(calls)
     }

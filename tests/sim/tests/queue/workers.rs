@@ -41,7 +41,11 @@ pub(super) fn namespace(epoch: u32) -> String {
 }
 
 pub(super) fn queue(client: &Client) -> Queue {
-    Queue::new(client, "q").ttl(TTL).attempts(ATTEMPTS).backoff(BACKOFF, 8 * BACKOFF).timeout(Duration::from_millis(1500))
+    Queue::new(client, "q")
+        .ttl(TTL)
+        .attempts(ATTEMPTS)
+        .backoff(BACKOFF, 8 * BACKOFF)
+        .timeout(Duration::from_millis(1500))
 }
 
 /// Keeps a worker running on a node.
@@ -49,7 +53,8 @@ pub(super) async fn supervise(cluster: &Cluster, world: &Shared, node: NodeId) {
     loop {
         if !world.lock().has_no_workers {
             let (clock, shared) = (cluster.clone(), Arc::clone(world));
-            let ended = cluster.on(node, move |process| work(clock, shared, node, process.client())).await;
+            let ended =
+                cluster.on(node, move |process| work(clock, shared, node, process.client())).await;
             if let Ok(Err(error)) = ended
                 && !error.is_transient()
                 && error.kind() != ErrorKind::NoNamespace
@@ -88,7 +93,11 @@ async fn work(cluster: Cluster, world: Shared, node: NodeId, client: Client) -> 
     };
 
     if id.is_multiple_of(3) {
-        tokio::select! { biased; () = stop => Ok(()), ended = queue.work(concurrency, run) => ended }
+        tokio::select! {
+            biased;
+            () = stop => Ok(()),
+            ended = queue.work(concurrency, run) => ended
+        }
     } else {
         queue.work_until(stop, Duration::from_millis(300), concurrency, run).await
     }
@@ -108,18 +117,31 @@ impl Worker {
         let id: usize = String::from_utf8_lossy(&job.body).trim().parse()?;
         let (kind, index) = {
             let history = &mut self.world.lock().history;
-            let (Job { number, failures, .. }, at, retries) = (job.clone(), self.cluster.now(), history.jobs[id].retries);
-            let start = Start { job: id, number, failures, at, end: End::Unknown, epoch: self.epoch, worker: self.id, retries };
+            let (Job { number, failures, .. }, at, retries) =
+                (job.clone(), self.cluster.now(), history.jobs[id].retries);
+            let start = Start {
+                job: id,
+                number,
+                failures,
+                at,
+                end: End::Unknown,
+                epoch: self.epoch,
+                worker: self.id,
+                retries,
+            };
             history.starts.push(start);
             (history.jobs[id].kind, history.starts.len() - 1)
         };
 
         let ends = |end: End| self.world.lock().history.starts[index].end = end;
-        let result =
-            WriteBatch::new().put(format!("a/{id:04}"), "").append("done/", id.to_string()).put(format!("z/{id:04}"), "");
+        let result = WriteBatch::new()
+            .put(format!("a/{id:04}"), "")
+            .append("done/", id.to_string())
+            .put(format!("z/{id:04}"), "");
         if kind == Kind::Transaction {
             ends(End::Returned(self.cluster.now()));
-            let completed = self.client.transact(async move |tx| job.complete_in(tx).map(|()| tx.also(result)));
+            let completed =
+                self.client.transact(async move |tx| job.complete_in(tx).map(|()| tx.also(result)));
             completed.await?;
             return Ok(WriteBatch::new());
         }
@@ -129,18 +151,27 @@ impl Worker {
         returned
     }
 
-    async fn act(&self, kind: Kind, is_first: bool, result: WriteBatch) -> Result<WriteBatch, JobError> {
+    async fn act(
+        &self,
+        kind: Kind,
+        is_first: bool,
+        result: WriteBatch,
+    ) -> Result<WriteBatch, JobError> {
         let is_receiver_down = self.world.lock().is_receiver_down;
         match kind {
             Kind::Slow => sleep(Duration::from_millis(900)).await,
             Kind::Delivery if is_receiver_down => return Err("the receiver is down".into()),
             Kind::Flaky if is_first => return Err("a first attempt fails".into()),
-            Kind::Snoozes if is_first => return Err(JobFailure::retry_after(3 * BACKOFF, "not yet").into()),
+            Kind::Snoozes if is_first => {
+                return Err(JobFailure::retry_after(3 * BACKOFF, "not yet").into());
+            }
             Kind::Hangs if is_first => pending::<()>().await,
             Kind::Refuses => return Err(JobFailure::permanent("never").into()),
             Kind::Oversized => {
                 let value = Bytes::from(vec![0; limits::VALUE_BYTES_MAX]);
-                return Ok((0..5).fold(result, |batch, part| batch.put(format!("large/{part}"), value.clone())));
+                return Ok((0..5).fold(result, |batch, part| {
+                    batch.put(format!("large/{part}"), value.clone())
+                }));
             }
             Kind::KillsWorker => {
                 self.world.lock().to_kill.push(self.node);

@@ -1,5 +1,6 @@
-//! Corrupts a record in one replica's storage engine, and shows that replica checks find the difference and replace the replica.
-//! Also shows that checks which cannot reach a verdict change nothing.
+//! Corrupts a record in one replica's storage engine, and shows that replica checks find the
+//! difference and replace the replica. Also shows that checks which cannot reach a verdict change
+//! nothing.
 
 mod scene;
 
@@ -31,8 +32,8 @@ fn steady() -> Builder {
     Cluster::builder().configure(|node| node.balance(false))
 }
 
-/// Corrupts a record on the replicas at these positions, where 0 is the leader, and expects exactly those replicas to be
-/// replaced.
+/// Corrupts a record on the replicas at these positions, where 0 is the leader, and expects exactly
+/// those replicas to be replaced.
 fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found) {
     let period = if found == Found::InBackground { Duration::from_secs(2) } else { Duration::MAX };
     run(builder.machines(move |host| host.set_check_period(period)), move |scene| async move {
@@ -44,8 +45,17 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
         let wrong: Vec<_> = positions.iter().map(|at| replicas[*at]).collect();
         let repair = async {
             wrong.iter().try_for_each(|replica| scene.set_value(replica.node, KEY, WRONG))?;
-            let returned = if found == Found::OnRequest { Some(scene.discard().await?.ok_or("no finding")?) } else { None };
-            let witness = before.replicas.iter().find(|replica| !wrong.contains(replica)).ok_or("no replica is right")?.node;
+            let returned = if found == Found::OnRequest {
+                Some(scene.discard().await?.ok_or("no finding")?)
+            } else {
+                None
+            };
+            let witness = before
+                .replicas
+                .iter()
+                .find(|replica| !wrong.contains(replica))
+                .ok_or("no replica is right")?
+                .node;
             scene.until("the finding is stored", || scene.finding(witness).is_some()).await?;
 
             let finding = scene.finding(witness).ok_or("the finding is gone")?;
@@ -54,8 +64,17 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
 
             expect_span_around_the_key(&finding);
             for replica in &wrong {
-                assert!(finding.detail.contains(&format!("on {} differs", replica.node)), "{finding:?}");
-                scene.expect_metric(witness, &format!("finding_info{{partition=\"2\",replaced_node=\"{}\"}} 1", replica.node.0));
+                assert!(
+                    finding.detail.contains(&format!("on {} differs", replica.node)),
+                    "{finding:?}"
+                );
+                scene.expect_metric(
+                    witness,
+                    &format!(
+                        "finding_info{{partition=\"2\",replaced_node=\"{}\"}} 1",
+                        replica.node.0
+                    ),
+                );
             }
             assert!(!finding.detail.contains("key/"), "the detail contains a key: {finding:?}");
 
@@ -63,7 +82,12 @@ fn finds_and_repairs(builder: Builder, positions: &'static [usize], found: Found
                 let saved = scene.saved(replica.node)?;
                 let is_wrong = wrong.contains(replica);
                 assert!(saved.contains(KEY), "{} has saved {saved:?}", replica.node);
-                assert_eq!((saved.contains(WRONG), saved.contains(RIGHT)), (is_wrong, !is_wrong), "{}: {saved}", replica.node);
+                assert_eq!(
+                    (saved.contains(WRONG), saved.contains(RIGHT)),
+                    (is_wrong, !is_wrong),
+                    "{}: {saved}",
+                    replica.node
+                );
             }
             scene.until_replaced(&before, &wrong).await
         };
@@ -107,22 +131,29 @@ fn one_of_three_replicas_on_five_nodes_is_replaced() {
 
 #[test]
 fn two_of_five_replicas_that_agree_with_each_other_are_replaced() {
-    finds_and_repairs(Cluster::builder().nodes(5).configure(|node| node.replicas(5)), &[0, 3], Found::OnRequest);
+    finds_and_repairs(
+        Cluster::builder().nodes(5).configure(|node| node.replicas(5)),
+        &[0, 3],
+        Found::OnRequest,
+    );
 }
 
 #[test]
 fn the_span_with_a_malformed_record_is_saved_before_its_replica_is_replaced() {
-    run(Cluster::builder().machines(|host| host.set_check_period(Duration::MAX)), |scene| async move {
-        let before = scene.descriptor().await?;
-        scene.add_malformed_record(N3)?;
-        let finding = scene.first_finding().await?.ok_or("no finding")?;
-        assert!(finding.detail.contains("a record is wrong"), "{finding:?}");
-        for node in [N1, N2, N3] {
-            assert!(scene.saved(node)?.contains(KEY), "on {node}");
-        }
-        scene.until_replaced(&before, &before.replicas[2..]).await?;
-        scene.expect_healthy().await
-    });
+    run(
+        Cluster::builder().machines(|host| host.set_check_period(Duration::MAX)),
+        |scene| async move {
+            let before = scene.descriptor().await?;
+            scene.add_malformed_record(N3)?;
+            let finding = scene.first_finding().await?.ok_or("no finding")?;
+            assert!(finding.detail.contains("a record is wrong"), "{finding:?}");
+            for node in [N1, N2, N3] {
+                assert!(scene.saved(node)?.contains(KEY), "on {node}");
+            }
+            scene.until_replaced(&before, &before.replicas[2..]).await?;
+            scene.expect_healthy().await
+        },
+    );
 }
 
 /// The replicas have the same log ids, as two histories can have.
@@ -159,26 +190,34 @@ fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
 
 #[test]
 fn a_requested_check_keeps_a_replica_that_differs_until_it_is_told_to_discard_it() {
-    // The first node leads. At the lower level, the client finds a diverged replica without the leader.
+    // The first node leads. At the lower level, the client finds a diverged replica without the
+    // leader.
     for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::OLDEST)] {
-        let builder = Cluster::builder().configure(move |node| node.balance(false).level_max(level));
-        run(builder.machines(|host| host.set_check_period(Duration::MAX)), move |scene| async move {
-            let before = scene.descriptor().await?;
-            let wrong = vec![*before.replica_on(node).ok_or("it has one")?];
-            scene.set_value(node, KEY, WRONG)?;
-            for _ in ["it is found", "it is known"] {
-                let finding = scene.first_finding().await?.ok_or("no finding")?;
-                assert!(finding.diverged == wrong && finding.replaced.is_empty(), "{finding:?}");
+        let builder =
+            Cluster::builder().configure(move |node| node.balance(false).level_max(level));
+        run(
+            builder.machines(|host| host.set_check_period(Duration::MAX)),
+            move |scene| async move {
+                let before = scene.descriptor().await?;
+                let wrong = vec![*before.replica_on(node).ok_or("it has one")?];
+                scene.set_value(node, KEY, WRONG)?;
+                for _ in ["it is found", "it is known"] {
+                    let finding = scene.first_finding().await?.ok_or("no finding")?;
+                    assert!(
+                        finding.diverged == wrong && finding.replaced.is_empty(),
+                        "{finding:?}"
+                    );
 
-                // A removal would begin within a second.
-                sleep(Duration::from_secs(3)).await;
-                assert!(scene.replica(node).is_some_and(|replica| replica.has_diverged()));
-                assert_eq!(scene.descriptor().await?, before);
-            }
+                    // A removal would begin within a second.
+                    sleep(Duration::from_secs(3)).await;
+                    assert!(scene.replica(node).is_some_and(|replica| replica.has_diverged()));
+                    assert_eq!(scene.descriptor().await?, before);
+                }
 
-            assert_eq!(scene.discard().await?.ok_or("no finding")?.replaced, wrong);
-            scene.until("the replica is deleted", || scene.replica(node).is_none()).await
-        });
+                assert_eq!(scene.discard().await?.ok_or("no finding")?.replaced, wrong);
+                scene.until("the replica is deleted", || scene.replica(node).is_none()).await
+            },
+        );
     }
 }
 
@@ -191,10 +230,15 @@ fn a_stopped_replica_serves_no_read_and_its_repair_survives_crashes() {
         scene.discard().await?.ok_or("no finding")?;
         let is_stopped = || scene.replica(N3).is_some_and(|replica| replica.fault().is_some());
         scene.until("the replica stops", is_stopped).await?;
-        // Crash the leader. The one healthy replica that remains is not a majority, so the stopped replica cannot be removed.
+        // Crash the leader. The one healthy replica that remains is not a majority, so the stopped
+        // replica cannot be removed.
         scene.cluster.power_cut(N1).await?;
         assert_eq!(scene.read_on(N3).await?, None);
-        assert_eq!(scene.descriptor_on(N2), Some(before.clone()), "the removal has begun before the crash");
+        assert_eq!(
+            scene.descriptor_on(N2),
+            Some(before.clone()),
+            "the removal has begun before the crash"
+        );
 
         scene.cluster.power_cut(N3).await?;
         scene.cluster.restart(N3).await?;
@@ -216,7 +260,10 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
         let values = [(N1, RIGHT), (N2, WRONG), (N3, "third")];
         values.iter().try_for_each(|(node, value)| scene.set_value(*node, KEY, value))?;
         let finding = scene.first_finding().await?.ok_or("no finding")?;
-        assert_eq!((finding.detail.as_str(), &finding.replaced[..]), ("the replicas on n1, n2, n3 differ", &[][..]));
+        assert_eq!(
+            (finding.detail.as_str(), &finding.replaced[..]),
+            ("the replicas on n1, n2, n3 differ", &[][..])
+        );
 
         // Wait long enough to notice the removal of a replica, which would begin within a second.
         sleep(Duration::from_secs(3)).await;
@@ -229,8 +276,8 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
             assert_eq!(scene.read_on(node).await?.as_deref(), Some(value));
         }
 
-        // Repair the records directly. A put would not be enough, because the differing old version would stay until it is
-        // garbage-collected.
+        // Repair the records directly. A put would not be enough, because the differing old version
+        // would stay until it is garbage-collected.
         values.iter().try_for_each(|(node, _)| scene.set_value(*node, KEY, RIGHT))?;
         scene.cluster.restart(N2).await?;
         scene.cluster.restart(N3).await?;
@@ -242,9 +289,12 @@ fn without_a_majority_nothing_changes_and_the_finding_lasts_until_the_data_is_eq
 #[test]
 fn a_check_continues_across_a_split_and_skips_no_key() {
     run(Cluster::builder().latency(Duration::from_millis(10)), |scene| async move {
-        // Each of these values fills one page of a check. The partition is therefore checked in several parts (spans), and `KEY`
-        // is in the last.
-        futures::future::try_join_all((0..80).map(|at| scene.client.put(format!("big/{at:02}"), vec![0; 600]))).await?;
+        // Each of these values fills one page of a check. The partition is therefore checked in
+        // several parts (spans), and `KEY` is in the last.
+        futures::future::try_join_all(
+            (0..80).map(|at| scene.client.put(format!("big/{at:02}"), vec![0; 600])),
+        )
+        .await?;
         scene.set_value(N3, KEY, WRONG)?;
         let mut check = scene.client.check_partition(PARTITION).await?;
         let first = check.next().await?.ok_or("no span")?;
@@ -255,18 +305,28 @@ fn a_check_continues_across_a_split_and_skips_no_key() {
             spans.push(span);
         }
         let map = scene.client.refresh_map().await?;
-        let [left, right] = ["big/00", KEY].map(|key| map.lookup(&internal(key)).map(|descriptor| descriptor.id));
-        let ended: Vec<_> = spans.iter().filter(|span| span.is_last()).map(|span| Some(span.partition)).collect();
+        let [left, right] =
+            ["big/00", KEY].map(|key| map.lookup(&internal(key)).map(|descriptor| descriptor.id));
+        let ended: Vec<_> =
+            spans.iter().filter(|span| span.is_last()).map(|span| Some(span.partition)).collect();
         assert_eq!(ended, [left, right], "{spans:#?}");
-        let found: Vec<_> =
-            spans.iter().filter_map(|span| Some((Some(span.partition), span.finding.as_ref()?.diverged.first()?.node))).collect();
+        let found: Vec<_> = spans
+            .iter()
+            .filter_map(|span| {
+                Some((Some(span.partition), span.finding.as_ref()?.diverged.first()?.node))
+            })
+            .collect();
         assert_eq!(found, [(right, N3)], "{spans:#?}");
         Ok(())
     });
 }
 
-/// Expects that a check fails with an error that names the third node, and that it continues once that node is repaired.
-async fn waits_for_the_third_node(scene: &Scene, repair: impl Future<Output = Result<(), kontiki_client::Error>>) -> Outcome {
+/// Expects that a check fails with an error that names the third node, and that it continues once
+/// that node is repaired.
+async fn waits_for_the_third_node(
+    scene: &Scene,
+    repair: impl Future<Output = Result<(), kontiki_client::Error>>,
+) -> Outcome {
     let before = scene.descriptor().await?;
     let mut check = scene.client.check_partition(PARTITION).await?;
     let error = check.next().await.expect_err("a replica does not answer");
@@ -302,21 +362,30 @@ fn a_view_is_released_when_its_check_ends_or_is_abandoned() {
         for is_abandoned in [false, true] {
             let leader = scene.replica(N1).ok_or("no replica")?;
             let proposer = leader.clone();
-            let state = scene.cluster.on(N1, |_| async move { proposer.begin_check().await }).await??;
+            let state =
+                scene.cluster.on(N1, |_| async move { proposer.begin_check().await }).await??;
             let mut views = Vec::new();
             for node in [N1, N2, N3] {
-                views.push(Arc::downgrade(&scene.replica(node).ok_or("no replica")?.check_view(state.begun).await?));
+                views.push(Arc::downgrade(
+                    &scene.replica(node).ok_or("no replica")?.check_view(state.begun).await?,
+                ));
             }
             let kept = || views.iter().filter(|view| view.strong_count() > 0).count();
 
-            // A background check takes 25 s for one part (span) of a partition, so the engine snapshots must be kept for longer
-            // than that.
+            // A background check takes 25 s for one part (span) of a partition, so the engine
+            // snapshots must be kept for longer than that.
             sleep(Duration::from_secs(if is_abandoned { 30 } else { 1 })).await;
             assert_eq!(kept(), 3);
 
             let since = scene.cluster.now();
             if !is_abandoned {
-                scene.cluster.on(N1, |_| async move { leader.end_check(leader.descriptor().epoch, state).await }).await??;
+                scene
+                    .cluster
+                    .on(
+                        N1,
+                        |_| async move { leader.end_check(leader.descriptor().epoch, state).await },
+                    )
+                    .await??;
             }
             scene.until("the views are released", || kept() == 0).await?;
             assert!(is_abandoned || scene.cluster.now() - since < Duration::from_secs(1));

@@ -13,7 +13,10 @@ use kontiki_storage::schema::Key;
 use kontiki_testing::{Builder, Cluster, Outcome};
 use kontiki_types::check::Finding;
 use kontiki_types::read::ReadData;
-use kontiki_types::{Bytes, Descriptor, NamespaceId, NodeId, PartitionId, Read, ReadLevel, Replica, Token, Version, key};
+use kontiki_types::{
+    Bytes, Descriptor, NamespaceId, NodeId, PartitionId, Read, ReadLevel, Replica, Token, Version,
+    key,
+};
 use tokio::time::sleep;
 
 pub(super) const PARTITION: PartitionId = PartitionId(2);
@@ -29,13 +32,20 @@ pub(super) fn internal(user: &str) -> Bytes {
     key::internal(NamespaceId::DEFAULT, user.as_bytes())
 }
 
-/// Runs a test once all replicas hold the keys. The partition's first replica is the initial leader.
-pub(super) fn run<R: Future<Output = Outcome> + 'static>(builder: Builder, test: impl FnOnce(Scene) -> R + Send + 'static) {
+/// Runs a test once all replicas hold the keys. The partition's first replica is the initial
+/// leader.
+pub(super) fn run<R: Future<Output = Outcome> + 'static>(
+    builder: Builder,
+    test: impl FnOnce(Scene) -> R + Send + 'static,
+) {
     builder.run(move |cluster| async move {
         let scene = Scene { client: cluster.client().await?, cluster };
         scene.client.transfer_leader(PARTITION, scene.descriptor().await?.replicas[0].node).await?;
         let keys = (0..60).map(|number| format!("key/{number:02}"));
-        try_join_all(keys.map(|key| scene.client.put(key.clone(), if key == KEY { RIGHT } else { "other" }))).await?;
+        try_join_all(
+            keys.map(|key| scene.client.put(key.clone(), if key == KEY { RIGHT } else { "other" })),
+        )
+        .await?;
         scene.cluster.converged().await?;
         test(scene).await
     });
@@ -48,7 +58,13 @@ pub(super) struct Scene {
 
 impl Scene {
     pub(super) async fn descriptor(&self) -> Outcome<Descriptor> {
-        Ok(self.client.refresh_map().await?.get(PARTITION).ok_or("the map has no such partition")?.clone())
+        Ok(self
+            .client
+            .refresh_map()
+            .await?
+            .get(PARTITION)
+            .ok_or("the map has no such partition")?
+            .clone())
     }
 
     pub(super) fn replica(&self, node: NodeId) -> Option<Group> {
@@ -60,7 +76,12 @@ impl Scene {
     }
 
     pub(super) fn finding(&self, node: NodeId) -> Option<Finding> {
-        self.replica(node)?.reader().check_state().finding.as_ref().map(|(finding, _)| finding.clone())
+        self.replica(node)?
+            .reader()
+            .check_state()
+            .finding
+            .as_ref()
+            .map(|(finding, _)| finding.clone())
     }
 
     /// Durably changes the newest record of a key in one node's engine.
@@ -68,14 +89,16 @@ impl Scene {
         let engine = self.cluster.host(node)?.engine();
         let mut batch = Batch::new();
         let mut record = Vec::new();
-        let newest = engine.newest(&Key::Data { key: internal(user), version: Version::MAX }.encode())?;
+        let newest =
+            engine.newest(&Key::Data { key: internal(user), version: Version::MAX }.encode())?;
         mvcc::put_into(value.as_bytes(), &mut record);
         batch.put(&newest.ok_or("the node does not hold the key")?.0, &record);
         self.cluster.tell(format!("{user} becomes {value:?} on {node}"));
         Ok(engine.write(&batch).and_then(|()| engine.flush())?)
     }
 
-    /// Durably adds an old version of [`KEY`], with a record that does not parse, to one node's engine.
+    /// Durably adds an old version of [`KEY`], with a record that does not parse, to one node's
+    /// engine.
     pub(super) fn add_malformed_record(&self, node: NodeId) -> Outcome {
         let engine = self.cluster.host(node)?.engine();
         let mut batch = Batch::new();
@@ -83,22 +106,27 @@ impl Scene {
         Ok(engine.write(&batch).and_then(|()| engine.flush())?)
     }
 
-    /// Reads [`KEY`] from one node's replica, at the weakest read level. Returns `None` if the replica refuses.
+    /// Reads [`KEY`] from one node's replica, at the weakest read level. Returns `None` if the
+    /// replica refuses.
     pub(super) async fn read_on(&self, node: NodeId) -> Outcome<Option<String>> {
         let route = self.descriptor_on(node).ok_or("the node has no replica")?.route();
         let level = ReadLevel::AtLeast(Token::default());
         let read = Read::Get { keys: vec![internal(KEY)] };
-        let reply = self.cluster.on(node, move |node| node.endpoint().read(route, level, read, Duration::from_secs(1))).await?;
+        let reply = self
+            .cluster
+            .on(node, move |node| node.endpoint().read(route, level, read, Duration::from_secs(1)))
+            .await?;
         let Ok(reply) = reply else { return Ok(None) };
         let ReadData::Values(rows) = reply.data else { return Err("a get returns values".into()) };
         Ok(Some(String::from_utf8(rows[0].as_ref().ok_or("the key is absent")?.value.to_vec())?))
     }
 
-    /// Returns the page of records that a node saved to a file when a check found a difference. There must be exactly one such
-    /// file.
+    /// Returns the page of records that a node saved to a file when a check found a difference.
+    /// There must be exactly one such file.
     pub(super) fn saved(&self, node: NodeId) -> Outcome<String> {
         let root = &self.cluster.host(node)?.root;
-        let names: Vec<_> = root.list()?.into_iter().filter(|name| name.starts_with("check-")).collect();
+        let names: Vec<_> =
+            root.list()?.into_iter().filter(|name| name.starts_with("check-")).collect();
         let [name] = &names[..] else { return Err(format!("{node} has saved {names:?}").into()) };
         let file = root.open(name, false)?;
         let mut text = vec![0; usize::try_from(file.len()?)?];
@@ -106,10 +134,20 @@ impl Scene {
         Ok(String::from_utf8(text)?)
     }
 
-    /// Checks that the node's metrics have a line that consists of `kontiki_replica_check_` followed by `rest`.
+    /// Checks that the node's metrics have a line that consists of `kontiki_replica_check_`
+    /// followed by `rest`.
     pub(super) fn expect_metric(&self, node: NodeId, rest: &str) {
-        let metrics = self.cluster.host(node).ok().and_then(|host| host.running()).expect("the node runs").metrics();
-        let samples: Vec<_> = metrics.lines().filter_map(|line| line.strip_prefix("kontiki_replica_check_")).collect();
+        let metrics = self
+            .cluster
+            .host(node)
+            .ok()
+            .and_then(|host| host.running())
+            .expect("the node runs")
+            .metrics();
+        let samples: Vec<_> = metrics
+            .lines()
+            .filter_map(|line| line.strip_prefix("kontiki_replica_check_"))
+            .collect();
         assert!(samples.contains(&rest), "{node} lacks `{rest}`: {samples:#?}");
     }
 
@@ -136,7 +174,11 @@ impl Scene {
         let deadline = self.cluster.now() + WITHIN;
         while !is_so() {
             if self.cluster.now() > deadline {
-                return Err(format!("not within {WITHIN:?}: {what}\n{}", self.cluster.situation().await).into());
+                return Err(format!(
+                    "not within {WITHIN:?}: {what}\n{}",
+                    self.cluster.situation().await
+                )
+                .into());
             }
             sleep(LOOK_EVERY).await;
         }
@@ -144,11 +186,15 @@ impl Scene {
         Ok(())
     }
 
-    /// Waits until replicas and leadership have stayed in place for three rounds of rebalancing. Returns the partition's leader.
+    /// Waits until replicas and leadership have stayed in place for three rounds of rebalancing.
+    /// Returns the partition's leader.
     pub(super) async fn until_balanced(&self) -> Outcome<NodeId> {
         let mut before = None;
         loop {
-            let now = (self.client.refresh_map().await?.partitions.clone(), self.cluster.leader_of(KEY).await?);
+            let now = (
+                self.client.refresh_map().await?.partitions.clone(),
+                self.cluster.leader_of(KEY).await?,
+            );
             if before.replace(now.clone()).as_ref() == Some(&now) {
                 return Ok(now.1);
             }
@@ -156,18 +202,26 @@ impl Scene {
         }
     }
 
-    /// Waits until each replica in `wrong` has been replaced by a new voter, while the other replicas of `before` remain.
+    /// Waits until each replica in `wrong` has been replaced by a new voter, while the other
+    /// replicas of `before` remain.
     pub(super) async fn until_replaced(&self, before: &Descriptor, wrong: &[Replica]) -> Outcome {
         let is_repaired = |now: Descriptor| {
-            let is_kept_if_right = |old: &Replica| now.replicas.iter().any(|new| new.id == old.id) != wrong.contains(old);
-            !now.is_changing() && now.replicas.len() == before.replicas.len() && before.replicas.iter().all(is_kept_if_right)
+            let is_kept_if_right = |old: &Replica| {
+                now.replicas.iter().any(|new| new.id == old.id) != wrong.contains(old)
+            };
+            !now.is_changing()
+                && now.replicas.len() == before.replicas.len()
+                && before.replicas.iter().all(is_kept_if_right)
         };
         let nodes = self.cluster.nodes();
-        self.until("the replicas are replaced", || nodes.iter().filter_map(|node| self.descriptor_on(*node)).any(is_repaired))
-            .await
+        self.until("the replicas are replaced", || {
+            nodes.iter().filter_map(|node| self.descriptor_on(*node)).any(is_repaired)
+        })
+        .await
     }
 
-    /// Runs `work` while a client writes. Every write must succeed, and must be readable afterwards.
+    /// Runs `work` while a client writes. Every write must succeed, and must be readable
+    /// afterwards.
     pub(super) async fn beside_writes(&self, work: impl Future<Output = Outcome>) -> Outcome {
         let is_done = Cell::new(false);
         let write = async {
@@ -187,12 +241,17 @@ impl Scene {
         Ok(())
     }
 
-    /// Expects that all replicas become equal and serve the right value, and that a check finds nothing and clears the finding.
+    /// Expects that all replicas become equal and serve the right value, and that a check finds
+    /// nothing and clears the finding.
     pub(super) async fn expect_healthy(&self) -> Outcome {
         self.cluster.converged().await?;
         assert_eq!(self.first_finding().await?, None);
-        let nodes: Vec<_> = self.descriptor().await?.replicas.iter().map(|replica| replica.node).collect();
-        self.until("the finding is gone", || nodes.iter().all(|node| self.finding(*node).is_none())).await?;
+        let nodes: Vec<_> =
+            self.descriptor().await?.replicas.iter().map(|replica| replica.node).collect();
+        self.until("the finding is gone", || {
+            nodes.iter().all(|node| self.finding(*node).is_none())
+        })
+        .await?;
         for node in nodes {
             assert_eq!(self.read_on(node).await?.as_deref(), Some(RIGHT), "on {node}");
             self.expect_metric(node, "findings 0");

@@ -65,11 +65,15 @@ fn an_early_validation_does_not_cover_a_write_that_overtakes_the_read() {
         cluster.on(NodeId(2), async |node| node.client().get_many(["a", "z"]).await).await??;
         sleep(SECOND).await;
 
-        // The follower shows `z` at once, and `a` is validated long before the distant leader gets the read of `z`.
+        // The follower shows `z` at once, and `a` is validated long before the distant leader gets
+        // the read of `z`.
         cluster.set_latency(NodeId(1), NodeId(2), SECOND / 10..=SECOND / 10).await?;
         let reading = cluster.on(NodeId(2), async |node| {
             let reads = async |tx: &mut Transaction| {
-                assert_ne!([read(tx, "a").await?, read(tx, "z").await?], [Some("old".into()), Some("new".into())]);
+                assert_ne!(
+                    [read(tx, "a").await?, read(tx, "z").await?],
+                    [Some("old".into()), Some("new".into())]
+                );
                 Ok(())
             };
             node.client().transact(reads).await
@@ -105,7 +109,14 @@ fn a_reader_ends_although_every_run_is_overtaken_and_reads_other_keys() {
         let rival = cluster.client().await?;
         let append = async || {
             let item = format!("z/{}", rival.add("count", 1).await?);
-            rival.write(WriteBatch::new().put("head", item.clone()).delete_range("z/", "z0").put(item, "item")).await
+            rival
+                .write(
+                    WriteBatch::new()
+                        .put("head", item.clone())
+                        .delete_range("z/", "z0")
+                        .put(item, "item"),
+                )
+                .await
         };
         append().await?;
 
@@ -143,7 +154,8 @@ fn a_reader_ends_with_more_ranges_than_a_commit_may_have() {
     });
 }
 
-/// The run after a barrier reads another key, which the barrier's snapshot shows stale. `judge` turns it into the closure's result.
+/// The run after a barrier reads another key, which the barrier's snapshot shows stale. `judge`
+/// turns it into the closure's result.
 fn read_beyond_the_barrier(judge: fn(Option<Bytes>) -> Result<Option<Bytes>, Error>) {
     play(async move |cluster, client| {
         // No other client sees this version, so the barriers in the first partition get lower ones.
@@ -174,9 +186,13 @@ fn no_result_comes_from_a_stale_key_beyond_the_barrier() {
 
 #[test]
 fn no_error_comes_from_a_stale_key_beyond_the_barrier() {
-    read_beyond_the_barrier(
-        |value| if value == Some("new".into()) { Ok(value) } else { Err(Error::new(ErrorKind::Invalid, "stale")) },
-    );
+    read_beyond_the_barrier(|value| {
+        if value == Some("new".into()) {
+            Ok(value)
+        } else {
+            Err(Error::new(ErrorKind::Invalid, "stale"))
+        }
+    });
 }
 
 async fn transfer_forever(client: &Client, keys: [String; 2]) -> Result<(), Error> {
@@ -194,7 +210,9 @@ fn a_reader_of_all_partitions_ends_beside_constant_transfers() {
         }
 
         let rival = cluster.client().await?;
-        let keys = |number: usize| [number, number + 1 + number / 6].map(|at| format!("{}{number}", prefixes[at % 6]));
+        let keys = |number: usize| {
+            [number, number + 1 + number / 6].map(|at| format!("{}{number}", prefixes[at % 6]))
+        };
         let transfers = try_join_all((0..18).map(|number| transfer_forever(&rival, keys(number))));
         let audit = async {
             sleep(SECOND / 5).await;
@@ -246,7 +264,10 @@ fn a_reader_ends_although_it_finds_a_key_of_its_range_absent_through_the_client(
 
             client.get("a/absent").await?;
             client.delete("a/deleted").await?;
-            client.write(WriteBatch::new().if_exists("a/lock").delete("a/lock")).await.expect_err("it is absent");
+            client
+                .write(WriteBatch::new().if_exists("a/lock").delete("a/lock"))
+                .await
+                .expect_err("it is absent");
 
             tx.scan(ScanOptions::prefix("a/")).await?;
             rival.put("a/busy", "").await.map(drop)
@@ -267,7 +288,14 @@ enum Glimpse {
 }
 
 impl Glimpse {
-    const ALL: [Self; 6] = [Self::FailedWrite, Self::EarlierCondition, Self::NestedScan, Self::Get, Self::GetMany, Self::Scan];
+    const ALL: [Self; 6] = [
+        Self::FailedWrite,
+        Self::EarlierCondition,
+        Self::NestedScan,
+        Self::Get,
+        Self::GetMany,
+        Self::Scan,
+    ];
 
     async fn take(self, client: &Client) -> Result<(), Error> {
         let exists = match self {
@@ -276,10 +304,17 @@ impl Glimpse {
                 written.is_err_and(|error| error.kind() == ErrorKind::ConditionFailed)
             }
             Self::EarlierCondition => {
-                let written = client.write(WriteBatch::new().if_exists("b").if_absent("a").put("c", "")).await;
-                written.is_err_and(|error| matches!(error.reject(), Some(Reject::ConditionFailed { index: 1, .. })))
+                let written = client
+                    .write(WriteBatch::new().if_exists("b").if_absent("a").put("c", ""))
+                    .await;
+                written.is_err_and(|error| {
+                    matches!(error.reject(), Some(Reject::ConditionFailed { index: 1, .. }))
+                })
             }
-            Self::NestedScan => client.transact(async |tx| tx.scan(ScanOptions::prefix("b")).await).await?.len() == 1,
+            Self::NestedScan => {
+                client.transact(async |tx| tx.scan(ScanOptions::prefix("b")).await).await?.len()
+                    == 1
+            }
             Self::Get => client.get("b").await?.is_some(),
             Self::GetMany => client.get_many(["b"]).await?[0].is_some(),
             Self::Scan => client.scan(ScanOptions::prefix("b")).try_next().await?.is_some(),
@@ -343,7 +378,8 @@ fn a_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client() {
     });
 }
 
-/// A closure reads beside the leader. That node is then cut off, and the others elect a leader and write a row.
+/// A closure reads beside the leader. That node is then cut off, and the others elect a leader and
+/// write a row.
 fn read_at_a_deposed_leader(calls_client: bool) {
     play(async move |cluster, client| {
         let deposed = cluster.leader_of("a").await?;
@@ -372,7 +408,8 @@ fn read_at_a_deposed_leader(calls_client: bool) {
         });
         let writing = async {
             meeting.wait().await;
-            // Lost messages would stall the connections for longer than the check of an error, so they are only held back.
+            // Lost messages would stall the connections for longer than the check of an error, so
+            // they are only held back.
             cluster.hold([deposed], cluster.others(deposed)).await?;
             cluster.hold([deposed], [Machine::Test]).await?;
             client.with_timeout(30 * SECOND).put("b", "new").await?;
@@ -410,7 +447,10 @@ fn an_error_stands_if_no_other_run_is_possible() {
             client.add("attempts", 1).await?;
             Err::<(), _>(refusal())
         };
-        assert_eq!(client.transact(log_in).await.map_err(|error| error.kind()), Err(ErrorKind::Denied));
+        assert_eq!(
+            client.transact(log_in).await.map_err(|error| error.kind()),
+            Err(ErrorKind::Denied)
+        );
         assert_eq!(client.add("attempts", 0).await?, 1);
 
         // Another run, or the check itself, would exceed the timeout.

@@ -87,7 +87,9 @@ fn a_watch_delivers_the_writes_that_came_in_a_snapshot() {
 fn a_follower_drops_the_read_index_of_a_leader_that_it_has_voted_out() {
     play(async |cluster, client| {
         let leader = cluster.leader_of("k").await?;
-        let [follower, successor] = cluster.others(leader)[..] else { return Err("not three nodes".into()) };
+        let [follower, successor] = cluster.others(leader)[..] else {
+            return Err("not three nodes".into());
+        };
         let partition = replica(&cluster, leader, "k")?.partition();
         client.put("k", "value").await?;
         cluster.converged().await?;

@@ -47,7 +47,9 @@ fn a_merge_does_not_revive_a_session_that_one_side_has_evicted() {
         let write = WriteBatch::new().put("z", "once");
         client.write_with(write.clone(), request).await?;
 
-        client.advance_clock("z", Version::from_ms(session.opened.ms() + SESSION_AGE_MS_MAX + 60_000)).await?;
+        client
+            .advance_clock("z", Version::from_ms(session.opened.ms() + SESSION_AGE_MS_MAX + 60_000))
+            .await?;
         client.open_session("z").await?;
         // Keep the session young in the left half, so that its age does not remove it at the merge.
         let later = Some(RequestId { session, sequence: 2, acknowledged_below: 1 });

@@ -18,18 +18,28 @@ fn a_short_scan_leaves_other_clocks_alone_or_resumes_with_all_writes() {
         let first = writer.put("a", "").await?;
         let middle = writer.put("n", "").await?;
         writer.put("z", "").await?;
-        let clock = async |key: &'static str| client.clock(key, ReadLevel::Linearizable).await.map(|seen| seen.value);
+        let clock = async |key: &'static str| {
+            client.clock(key, ReadLevel::Linearizable).await.map(|seen| seen.value)
+        };
 
         assert_eq!(keys(&client, ScanOptions::all().limit(1).not_resumable()).await?, ["a"]);
-        assert_eq!(keys(&client, ScanOptions::all().limit(1).reverse().not_resumable()).await?, ["z"]);
+        assert_eq!(
+            keys(&client, ScanOptions::all().limit(1).reverse().not_resumable()).await?,
+            ["z"]
+        );
         assert_eq!([clock("a").await?, clock("n").await?], [first, middle]);
 
-        let page = client.scan_pages(ScanOptions::all().limit(1)).try_next().await?.ok_or("no page")?;
-        let rest = ScanOptions::range(page.resume.ok_or("no more rows")?, "").level(ReadLevel::Snapshot(page.version));
+        let page =
+            client.scan_pages(ScanOptions::all().limit(1)).try_next().await?.ok_or("no page")?;
+        let rest = ScanOptions::range(page.resume.ok_or("no more rows")?, "")
+            .level(ReadLevel::Snapshot(page.version));
         assert_eq!(keys(&cluster.client().await?, rest).await?, ["n", "z"]);
 
         writer.put("y", "").await?;
-        assert_eq!(keys(&client, ScanOptions::all().limit(3).not_resumable()).await?, ["a", "n", "y"]);
+        assert_eq!(
+            keys(&client, ScanOptions::all().limit(3).not_resumable()).await?,
+            ["a", "n", "y"]
+        );
         Ok(())
     });
 }
@@ -43,7 +53,8 @@ fn a_write_after_a_short_scan_is_above_its_version_in_the_whole_range() {
         let now = client.put("a", "").await?;
         client.advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
 
-        let page = client.scan_pages(ScanOptions::all().limit(1)).try_next().await?.ok_or("no page")?;
+        let page =
+            client.scan_pages(ScanOptions::all().limit(1)).try_next().await?.ok_or("no page")?;
         assert!(writer.put("z", "new").await? > page.version);
         Ok(())
     });

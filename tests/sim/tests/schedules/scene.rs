@@ -10,7 +10,8 @@ use kontiki_types::{Bytes, NamespaceId, NodeId, key};
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-/// Runs a schedule on three nodes with short logs. The partitions meet at `m`, and their leaders stay where they are.
+/// Runs a schedule on three nodes with short logs. The partitions meet at `m`, and their leaders
+/// stay where they are.
 pub(super) fn play(schedule: impl AsyncFnOnce(Cluster, Client) -> Outcome + Send + 'static) {
     let builder = Cluster::builder().boundaries(["m"]).configure(|node| {
         node.balance(false).log_retention(kontiki_server::LogRetention {
@@ -33,8 +34,13 @@ pub(super) fn has_reached(situation: &str) -> bool {
 /// Returns a node's replica of a key's partition.
 pub(super) fn replica(cluster: &Cluster, node: NodeId, user_key: &str) -> Outcome<Group> {
     let key = key::internal(NamespaceId::DEFAULT, user_key.as_bytes());
-    let groups = cluster.host(node)?.running().and_then(|node| node.groups()).ok_or("the node is down")?;
-    Ok(groups.all().into_iter().find(|group| group.descriptor().range.contains(&key)).ok_or("no replica")?)
+    let groups =
+        cluster.host(node)?.running().and_then(|node| node.groups()).ok_or("the node is down")?;
+    Ok(groups
+        .all()
+        .into_iter()
+        .find(|group| group.descriptor().range.contains(&key))
+        .ok_or("no replica")?)
 }
 
 pub(super) async fn follower_of(cluster: &Cluster, key: &str) -> Outcome<NodeId> {

@@ -32,7 +32,11 @@ fn puts_of_a_scalar_do_not_conflict() {
 
         let since = Instant::now();
         try_join_all((0..60).map(async |number| table.put(&1, &number).await)).await?;
-        assert!(since.elapsed() < 4 * of_many_rows, "{:?} against {of_many_rows:?}", since.elapsed());
+        assert!(
+            since.elapsed() < 4 * of_many_rows,
+            "{:?} against {of_many_rows:?}",
+            since.elapsed()
+        );
         Ok(())
     });
 }
@@ -41,9 +45,12 @@ fn puts_of_a_scalar_do_not_conflict() {
 fn a_scalar_never_replaces_the_object_that_another_version_writes_meanwhile() {
     play(async |_, client| {
         let fields = BTreeMap::from([("field".to_owned(), 1)]);
-        for (version, other_version, recorded) in [(1, 2, 1), (2, 1, 2), (1, 2, 2), (2, 1, 1), (2, 3, 1)] {
+        for (version, other_version, recorded) in
+            [(1, 2, 1), (2, 1, 2), (1, 2, 2), (2, 1, 1), (2, 3, 1)]
+        {
             let scalars = Table::<u64, u64>::new(&client, "t")?.version(version);
-            let objects = Table::<u64, BTreeMap<String, u64>>::new(&client, "t")?.version(other_version);
+            let objects =
+                Table::<u64, BTreeMap<String, u64>>::new(&client, "t")?.version(other_version);
 
             for delay_ms in 0..20 {
                 // The handles outlive the table.
@@ -71,16 +78,34 @@ fn indexed(client: &Client, name: &str) -> Result<Indexed, Error> {
     table.index("n", |n| *n).map(|by_n| (table, by_n))
 }
 
-async fn put(client: &Client, table: &Table<u64, u64>, id: u64, is_in_transaction: bool) -> Result<(), Error> {
-    if is_in_transaction { client.transact(async |tx| table.put_in(tx, &id, &1).await).await } else { table.put(&id, &1).await }
+async fn put(
+    client: &Client,
+    table: &Table<u64, u64>,
+    id: u64,
+    is_in_transaction: bool,
+) -> Result<(), Error> {
+    if is_in_transaction {
+        client.transact(async |tx| table.put_in(tx, &id, &1).await).await
+    } else {
+        table.put(&id, &1).await
+    }
 }
 
 /// Splits a table, and inserts rows until they no longer reach the log of the record's partition.
-async fn write_past_the_record(client: &Client, name: &str, is_in_transaction: bool) -> Outcome<Table<u64, u64>> {
+async fn write_past_the_record(
+    client: &Client,
+    name: &str,
+    is_in_transaction: bool,
+) -> Outcome<Table<u64, u64>> {
     let (table, _) = indexed(client, name)?;
     client.split_at(table.stored_key(&1000)).await?;
 
-    let clock = async || client.clock(format!("{name}/.schema"), ReadLevel::Linearizable).await.map(|seen| seen.value);
+    let clock = async || {
+        client
+            .clock(format!("{name}/.schema"), ReadLevel::Linearizable)
+            .await
+            .map(|seen| seen.value)
+    };
     for first in (0..200).step_by(10) {
         let before = clock().await?;
         for id in first..first + 10 {
@@ -96,7 +121,9 @@ async fn write_past_the_record(client: &Client, name: &str, is_in_transaction: b
 #[test]
 fn an_upgrade_shuts_out_a_writer_that_relies_on_a_witness() {
     play(async |_, client| {
-        for (name, is_in_transaction, splits) in [("t", false, false), ("u", true, false), ("v", false, true)] {
+        for (name, is_in_transaction, splits) in
+            [("t", false, false), ("u", true, false), ("v", false, true)]
+        {
             let old = write_past_the_record(&client, name, is_in_transaction).await?;
             if splits {
                 client.split_at(old.stored_key(&5)).await?;
@@ -114,7 +141,10 @@ fn an_upgrade_shuts_out_a_writer_that_relies_on_a_witness() {
             let (written, upgraded) = tokio::join!(write, new.upgrade(|_, n| Ok(n)));
             upgraded?;
 
-            assert_eq!(written.map_err(|error| SchemaError::of(&error)), Err(Some(SchemaError::Outdated)));
+            assert_eq!(
+                written.map_err(|error| SchemaError::of(&error)),
+                Err(Some(SchemaError::Outdated))
+            );
             assert_eq!(by_double.check().await?, []);
         }
         Ok(())
@@ -146,12 +176,16 @@ fn a_witness_does_not_outlive_its_table_or_the_start_of_a_restore() {
 
         let table = write_past_the_record(&client, "u", false).await?;
         TableView::new(&client, "u")?.close_for_restore().await?;
-        assert_eq!(table.put(&500, &1).await.map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+        assert_eq!(
+            table.put(&500, &1).await.map_err(|error| error.kind()),
+            Err(ErrorKind::Unavailable)
+        );
         Ok(())
     });
 }
 
-/// Makes each kind of call on a table of which the local replica has only the values 0 to 4 in the rows 0 to 4.
+/// Makes each kind of call on a table of which the local replica has only the values 0 to 4 in the
+/// rows 0 to 4.
 async fn call_beside_stale_replica(client: Client) -> Result<(), Error> {
     let table = Table::<u64, u64>::new(&client, "t")?.version(1);
     let by_n = table.unique_index("n", |n| *n)?;
@@ -179,8 +213,13 @@ fn a_stale_replica_changes_no_result() {
                 table.put(&id, &id).await?;
             }
 
-            let leaders = [cluster.leader_of("t/.index/").await?, cluster.leader_of("t/.schema").await?];
-            let follower = cluster.nodes().into_iter().find(|node| !leaders.contains(node)).ok_or("no follower")?;
+            let leaders =
+                [cluster.leader_of("t/.index/").await?, cluster.leader_of("t/.schema").await?];
+            let follower = cluster
+                .nodes()
+                .into_iter()
+                .find(|node| !leaders.contains(node))
+                .ok_or("no follower")?;
             sleep(SECOND).await;
             cluster.hang_disk(follower, Hang::Write).await?;
 

@@ -58,7 +58,9 @@ fn a_writer_beside_a_follower_commits_despite_a_busy_key() {
             }
             Ok(())
         };
-        let ordering = cluster.on(follower_of(&cluster, "busy").await?, async move |node| node.client().transact(order).await);
+        let ordering = cluster.on(follower_of(&cluster, "busy").await?, async move |node| {
+            node.client().transact(order).await
+        });
         let paying = async {
             while client.add("busy", 1).await.is_ok() {
                 sleep(SECOND / 40).await;
@@ -90,7 +92,10 @@ fn an_abandoned_write_to_a_key_that_was_read_is_not_repeated() {
             tx.put("session", "");
             Ok(())
         };
-        assert_eq!(client.transact(log_in).await.map_err(|error| error.kind()), Err(ErrorKind::Invalid));
+        assert_eq!(
+            client.transact(log_in).await.map_err(|error| error.kind()),
+            Err(ErrorKind::Invalid)
+        );
         assert_eq!(value(&client, "attempts").await?, "1");
         Ok(())
     });
@@ -128,7 +133,8 @@ fn a_commit_reaches_both_halves_of_a_participant_that_has_split() {
         let reply = step(&client, "a", &TxnStep::Commit(commit)).await?;
         assert!(matches!(reply, StepReply::Decided { decision: Some(_), .. }), "{reply:?}");
 
-        // Once the reply is acknowledged, only the decision shows that the transaction has committed.
+        // Once the reply is acknowledged, only the decision shows that the transaction has
+        // committed.
         let next = RequestId { session, sequence: 2, acknowledged_below: 2 };
         client.write_with(WriteBatch::new().put("b", "next"), Some(next)).await?;
 
@@ -149,12 +155,16 @@ fn a_late_duplicate_of_a_prepare_writes_nothing() {
         // A second evaluation can give another value, as that of an atomic add would.
         let put = Op::Put { key: key::internal(NamespaceId::DEFAULT, b"z"), value: "3".into() };
         let part = Part { ops: [vec![(0, put)], vec![]], ..Part::default() };
-        step(&client, "z", &TxnStep::Prepare { txn: commit.txn, anchor: commit.anchor, part }).await?;
+        step(&client, "z", &TxnStep::Prepare { txn: commit.txn, anchor: commit.anchor, part })
+            .await?;
         step(&client, "z", &TxnStep::Resolve { txn: commit.txn, decision }).await?;
 
         assert_eq!(value(&client, "z").await?, "2");
         let committed = ReadLevel::Snapshot(decision.ok_or("aborted")?.version);
-        assert_eq!(client.get_with("z", committed).await?.value.map(|row| row.value), Some("1".into()));
+        assert_eq!(
+            client.get_with("z", committed).await?.value.map(|row| row.value),
+            Some("1".into())
+        );
         assert!(has_reached("late-prepare-resolved"));
         Ok(())
     });

@@ -1,5 +1,5 @@
-//! Measures what the order of a busy watch over many partitions costs: the delay of its events, in simulated time, and the
-//! writers' rate and the log entries beside it.
+//! Measures what the order of a busy watch over many partitions costs: the delay of its events, in
+//! simulated time, and the writers' rate and the log entries beside it.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 const WRITERS: u64 = 4;
 const WRITING: Duration = Duration::from_secs(2);
 
-/// The writers and watchers of one measurement. Each writer sends its next put as soon as the last is acknowledged.
+/// The writers and watchers of one measurement. Each writer sends its next put as soon as the last
+/// is acknowledged.
 #[derive(Clone, Copy, Debug)]
 struct Load {
     partitions: u64,
@@ -39,11 +40,13 @@ fn entries(cluster: &Cluster) -> Outcome<u64> {
 
 async fn run(cluster: Cluster, load: Load) -> Outcome<Cost> {
     let writer = cluster.client().await?;
-    try_join_all((0..load.partitions).map(|partition| writer.put(format!("{partition:02}/"), "0"))).await?;
+    try_join_all((0..load.partitions).map(|partition| writer.put(format!("{partition:02}/"), "0")))
+        .await?;
 
     let mut watches = Vec::new();
     for _ in 0..load.watchers {
-        let options = if load.is_ordered { WatchOptions::all() } else { WatchOptions::all().unordered() };
+        let options =
+            if load.is_ordered { WatchOptions::all() } else { WatchOptions::all().unordered() };
         let mut watch = cluster.client().await?.watch(options);
         while watch.next().await.ok_or("no end")??.age.is_none() {}
         watches.push(watch);
@@ -57,7 +60,9 @@ async fn run(cluster: Cluster, load: Load) -> Outcome<Cost> {
             let number = puts.replace(puts.get() + 1);
             // The squares of a large number's multiples visit the partitions in no regular order.
             let partition = (number * number * 2_654_435_761 % 1_000_003) % load.written;
-            writer.put(format!("{partition:02}/{number}"), began.elapsed().as_micros().to_string()).await?;
+            writer
+                .put(format!("{partition:02}/{number}"), began.elapsed().as_micros().to_string())
+                .await?;
         }
         Outcome::Ok(())
     }));
@@ -90,7 +95,10 @@ async fn run(cluster: Cluster, load: Load) -> Outcome<Cost> {
 
 fn measure(load: Load) -> Cost {
     let boundaries = (1..load.partitions).map(|partition| format!("{partition:02}"));
-    let builder = Cluster::builder().boundaries(boundaries).latency(Duration::from_millis(1)).fsync(Duration::from_millis(2));
+    let builder = Cluster::builder()
+        .boundaries(boundaries)
+        .latency(Duration::from_millis(1))
+        .fsync(Duration::from_millis(2));
     let cost = builder.run(move |cluster| run(cluster, load));
     println!("{load:?}: {cost:?}");
     cost
@@ -101,7 +109,10 @@ fn order_costs_nothing_within_one_partition() {
     let load = Load { partitions: 1, written: 1, watchers: 1, is_ordered: true };
     let [ordered, unordered] = [load, Load { is_ordered: false, ..load }].map(measure);
     assert!(ordered.longest <= unordered.longest, "{ordered:?}, {unordered:?}");
-    assert_eq!((ordered.median, ordered.puts, ordered.entries), (unordered.median, unordered.puts, unordered.entries));
+    assert_eq!(
+        (ordered.median, ordered.puts, ordered.entries),
+        (unordered.median, unordered.puts, unordered.entries)
+    );
 }
 
 #[test]
@@ -110,7 +121,10 @@ fn busy_watchers_share_a_limited_number_of_log_entries() {
     let ordered = measure(load);
     let unordered = measure(Load { watchers: 1, is_ordered: false, ..load });
     assert!(ordered.longest < Duration::from_millis(250), "{ordered:?}");
-    assert!(ordered.entries < unordered.entries + 600 * WRITING.as_secs(), "{ordered:?}, {unordered:?}");
+    assert!(
+        ordered.entries < unordered.entries + 600 * WRITING.as_secs(),
+        "{ordered:?}, {unordered:?}"
+    );
 }
 
 #[test]

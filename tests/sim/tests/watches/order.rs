@@ -9,7 +9,8 @@ use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::{Bytes, Error, NamespaceId, NodeId, PartitionId, Version, key};
 use tokio::time::{Instant, sleep};
 
-/// Two rounds of replication, of which a follower learns late. A replica's periodic report would take up to 500 ms.
+/// Two rounds of replication, of which a follower learns late. A replica's periodic report would
+/// take up to 500 ms.
 const SOON: Duration = Duration::from_millis(100);
 
 async fn next(watch: &mut Watch) -> Result<Update, Error> {
@@ -55,7 +56,9 @@ async fn sums(client: Client, options: WatchOptions) -> Outcome<BTreeSet<u32>> {
 fn a_copy_never_shows_half_of_a_transfer_before_or_after_a_split() {
     Cluster::builder().run(async |cluster| {
         let client = cluster.client().await?;
-        let holding = |zoe: u32| WriteBatch::new().put("anna", (100 - zoe).to_string()).put("zoe", zoe.to_string());
+        let holding = |zoe: u32| {
+            WriteBatch::new().put("anna", (100 - zoe).to_string()).put("zoe", zoe.to_string())
+        };
         client.write(holding(0)).await?;
         let transfers = async {
             sleep(Duration::from_secs(2)).await;
@@ -69,16 +72,25 @@ fn a_copy_never_shows_half_of_a_transfer_before_or_after_a_split() {
             Outcome::Ok(())
         };
 
-        let options = [WatchOptions::all(), WatchOptions::all().newest_only(), WatchOptions::all().unordered()];
+        let options = [
+            WatchOptions::all(),
+            WatchOptions::all().newest_only(),
+            WatchOptions::all().unordered(),
+        ];
         let watcher = cluster.client().await?;
-        let ((), sums) = try_join(transfers, try_join_all(options.map(|options| sums(watcher.clone(), options)))).await?;
+        let ((), sums) = try_join(
+            transfers,
+            try_join_all(options.map(|options| sums(watcher.clone(), options))),
+        )
+        .await?;
         assert_eq!(sums[..2], [BTreeSet::from([100]), BTreeSet::from([100])]);
         assert!(sums[2].len() > 1, "an unordered watch shows that the transfers come in halves");
         Ok(())
     });
 }
 
-/// Returns the longest time from sending a put to receiving its event, while the other partitions are idle.
+/// Returns the longest time from sending a put to receiving its event, while the other partitions
+/// are idle.
 async fn longest_delay(client: Client) -> Result<Duration, Error> {
     let mut watch = caught_up(&client, WatchOptions::all()).await?;
     let mut longest = Duration::ZERO;
@@ -99,45 +111,55 @@ async fn longest_delay(client: Client) -> Result<Duration, Error> {
 #[test]
 fn an_event_does_not_wait_for_idle_partitions_at_any_node() {
     let builder = Cluster::builder().boundaries(["b", "c"]).configure(|node| node.balance(false));
-    builder.latency(Duration::from_millis(1)).fsync(Duration::from_millis(2)).run(async |cluster| {
-        let client = cluster.client().await?;
-        for partition in 2..5 {
-            client.transfer_leader(PartitionId(partition), NodeId(1)).await?;
-        }
+    builder.latency(Duration::from_millis(1)).fsync(Duration::from_millis(2)).run(
+        async |cluster| {
+            let client = cluster.client().await?;
+            for partition in 2..5 {
+                client.transfer_leader(PartitionId(partition), NodeId(1)).await?;
+            }
 
-        let mut delays = vec![longest_delay(client).await?];
-        for node in [NodeId(1), NodeId(2)] {
-            delays.push(cluster.on(node, async |node| longest_delay(node.client()).await).await??);
-        }
-        println!("remote, beside the leader and beside a follower: {delays:?}");
-        assert!(delays.iter().all(|delay| *delay < SOON), "{delays:?}");
-        Ok(())
-    });
+            let mut delays = vec![longest_delay(client).await?];
+            for node in [NodeId(1), NodeId(2)] {
+                delays.push(
+                    cluster.on(node, async |node| longest_delay(node.client()).await).await??,
+                );
+            }
+            println!("remote, beside the leader and beside a follower: {delays:?}");
+            assert!(delays.iter().all(|delay| *delay < SOON), "{delays:?}");
+            Ok(())
+        },
+    );
 }
 
 #[test]
 fn an_event_does_not_wait_for_a_busy_partition_whose_clock_is_behind() {
-    Cluster::builder().boundaries(["m"]).latency(Duration::from_millis(1)).fsync(Duration::from_millis(2)).run(async |cluster| {
-        // Each has a client of its own, which would otherwise carry the versions from one partition to the other.
-        let [ahead, behind, watcher] = [cluster.client().await?, cluster.client().await?, cluster.client().await?];
-        let mut watch = caught_up(&watcher, WatchOptions::all()).await?;
-        let now = behind.put("z", "").await?;
-        tokio::spawn(async move { while behind.put("z", "").await.is_ok() {} });
+    Cluster::builder()
+        .boundaries(["m"])
+        .latency(Duration::from_millis(1))
+        .fsync(Duration::from_millis(2))
+        .run(async |cluster| {
+            // Each has a client of its own, which would otherwise carry the versions from one
+            // partition to the other.
+            let [ahead, behind, watcher] =
+                [cluster.client().await?, cluster.client().await?, cluster.client().await?];
+            let mut watch = caught_up(&watcher, WatchOptions::all()).await?;
+            let now = behind.put("z", "").await?;
+            tokio::spawn(async move { while behind.put("z", "").await.is_ok() {} });
 
-        ahead.advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
-        let writing = async {
-            sleep(SOON).await;
-            let sent = Instant::now();
-            ahead.put("a", "").await.map(|_| sent)
-        };
-        let reading = async {
-            while !keys(&news(&mut watch).await?).contains(&"a") {}
+            ahead.advance_clock("a", Version::from_ms(now.ms() + 30_000)).await?;
+            let writing = async {
+                sleep(SOON).await;
+                let sent = Instant::now();
+                ahead.put("a", "").await.map(|_| sent)
+            };
+            let reading = async {
+                while !keys(&news(&mut watch).await?).contains(&"a") {}
+                Ok(())
+            };
+            let (sent, ()) = try_join(writing, reading).await?;
+            assert!(sent.elapsed() < SOON, "{:?}", sent.elapsed());
             Ok(())
-        };
-        let (sent, ()) = try_join(writing, reading).await?;
-        assert!(sent.elapsed() < SOON, "{:?}", sent.elapsed());
-        Ok(())
-    });
+        });
 }
 
 #[test]
@@ -151,11 +173,14 @@ fn an_unavailable_partition_holds_back_only_an_ordered_watch_whose_age_says_so()
 
         let map = client.map();
         let nodes_of = |name: &str| -> Vec<NodeId> {
-            let partition = map.lookup(&key::internal(NamespaceId::DEFAULT, name.as_bytes())).expect("a partition");
+            let partition = map
+                .lookup(&key::internal(NamespaceId::DEFAULT, name.as_bytes()))
+                .expect("a partition");
             partition.replicas.iter().map(|replica| replica.node).collect()
         };
         let lost = &nodes_of("a")[..2];
-        let survivor = names.into_iter().find(|name| !lost.iter().all(|node| nodes_of(name).contains(node)));
+        let survivor =
+            names.into_iter().find(|name| !lost.iter().all(|node| nodes_of(name).contains(node)));
         let survivor = survivor.ok_or("the partitions have different nodes")?;
         for node in lost {
             cluster.crash(*node).await?;
@@ -166,7 +191,10 @@ fn an_unavailable_partition_holds_back_only_an_ordered_watch_whose_age_says_so()
         assert_eq!(keys(&news(&mut unordered).await?), [survivor]);
         while written.elapsed() < Duration::from_secs(5) {
             let update = next(&mut ordered).await?;
-            assert!(update.events.is_empty() && update.age >= Some(written.elapsed()), "{update:?}");
+            assert!(
+                update.events.is_empty() && update.age >= Some(written.elapsed()),
+                "{update:?}"
+            );
         }
         cluster.restart_all().await;
         assert_eq!(keys(&news(&mut ordered).await?), [survivor]);
@@ -183,7 +211,8 @@ fn the_resume_token_of_an_unordered_watch_resumes_in_order() {
         let half = news(&mut unordered).await?;
         client.put("b", "").await?;
 
-        // Restart the watch after each update, so that the resume tokens of the transition are used too.
+        // Restart the watch after each update, so that the resume tokens of the transition are used
+        // too.
         let mut seen = half.events;
         let mut mark = half.mark;
         assert_eq!(seen.len(), 1);
@@ -195,7 +224,11 @@ fn the_resume_token_of_an_unordered_watch_resumes_in_order() {
             mark = update.mark;
         }
         assert!(seen.is_sorted_by_key(|event| event.version), "{seen:?}");
-        assert_eq!(seen.iter().map(|event| &event.key).collect::<BTreeSet<_>>().len(), seen.len(), "{seen:?}");
+        assert_eq!(
+            seen.iter().map(|event| &event.key).collect::<BTreeSet<_>>().len(),
+            seen.len(),
+            "{seen:?}"
+        );
         assert_eq!(mark.version_of(b"a"), mark.version_of(b"z"));
         Ok(())
     });

@@ -22,22 +22,30 @@ async fn values(mut watch: Watch) -> Outcome<Vec<Bytes>> {
 
 #[test]
 fn a_write_of_the_same_client_may_overtake_the_start() {
-    Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(async |cluster| {
-        let client = cluster.client().await?;
-        client.transfer_leader(PartitionId(2), NodeId(1)).await?;
-        client.transfer_leader(PartitionId(3), NodeId(2)).await?;
-        client.put("a", "before").await?;
-        client.put("z", "before").await?;
+    Cluster::builder().boundaries(["m"]).configure(|node| node.balance(false)).run(
+        async |cluster| {
+            let client = cluster.client().await?;
+            client.transfer_leader(PartitionId(2), NodeId(1)).await?;
+            client.transfer_leader(PartitionId(3), NodeId(2)).await?;
+            client.put("a", "before").await?;
+            client.put("z", "before").await?;
 
-        // The clock of the second partition takes longer to read than a write to the first.
-        for other in [NodeId(1), NodeId(3)] {
-            cluster.set_latency(NodeId(2), other, Duration::from_millis(80)..=Duration::from_millis(80)).await?;
-        }
-        let watch = client.watch(WatchOptions::all());
-        client.put("a", "after").await?;
-        assert_eq!(values(watch).await?, ["after"]);
-        Ok(())
-    });
+            // The clock of the second partition takes longer to read than a write to the first.
+            for other in [NodeId(1), NodeId(3)] {
+                cluster
+                    .set_latency(
+                        NodeId(2),
+                        other,
+                        Duration::from_millis(80)..=Duration::from_millis(80),
+                    )
+                    .await?;
+            }
+            let watch = client.watch(WatchOptions::all());
+            client.put("a", "after").await?;
+            assert_eq!(values(watch).await?, ["after"]);
+            Ok(())
+        },
+    );
 }
 
 #[test]

@@ -10,7 +10,8 @@ use kontiki_client::{Client, DecodeKey, EncodeKey, Error, Transaction};
 use kontiki_recipes::{Index, Table};
 use rand::rngs::SmallRng;
 
-/// Returns the time since the test began. It agrees on all instances, which `tokio::time` does not in a simulation.
+/// Returns the time since the test began. It agrees on all instances, which `tokio::time` does not
+/// in a simulation.
 pub type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// Receives the time for which a piece of background work has waited.
@@ -57,15 +58,27 @@ pub trait Application: Sized + Send + Sync + 'static {
     /// Returns the requests that create the initial data.
     fn initial_requests(&self) -> Vec<Self::Request>;
 
-    /// Draws a request. A caller always draws the same kind of request, so that a starving kind does not slow its rivals.
+    /// Draws a request. A caller always draws the same kind of request, so that a starving kind
+    /// does not slow its rivals.
     fn draw(&self, caller: u64, random: &mut SmallRng) -> Self::Request;
 
     /// Runs a request in the store. `id` is unique among all requests.
-    fn run<'a>(&'a self, tx: &'a mut Transaction, id: u64, request: &'a Self::Request) -> BoxFuture<'a, Result<Answer, Error>>;
+    fn run<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        id: u64,
+        request: &'a Self::Request,
+    ) -> BoxFuture<'a, Result<Answer, Error>>;
 
-    /// Runs a request on the model, and returns the answer that it must have had. `given` is the answer that it had, for a
-    /// model that allows several.
-    fn apply(&self, model: &mut Self::Model, id: u64, request: &Self::Request, given: &[u64]) -> Answer;
+    /// Runs a request on the model, and returns the answer that it must have had. `given` is the
+    /// answer that it had, for a model that allows several.
+    fn apply(
+        &self,
+        model: &mut Self::Model,
+        id: u64,
+        request: &Self::Request,
+        given: &[u64],
+    ) -> Answer;
 
     /// Does the work that no user asks for. It returns only with an error.
     fn work(&self, _: Waited) -> BoxFuture<'_, Result<(), Error>> {
@@ -85,8 +98,14 @@ pub trait Application: Sized + Send + Sync + 'static {
 }
 
 /// Adds rows to `contents`, each under the name of its table or index.
-pub(crate) fn list<K: Debug, V: Debug>(contents: &mut Contents, name: &str, rows: impl IntoIterator<Item = (K, V)>) {
-    contents.extend(rows.into_iter().map(|(key, value)| (format!("{name} {key:?}"), format!("{value:?}"))));
+pub(crate) fn list<K: Debug, V: Debug>(
+    contents: &mut Contents,
+    name: &str,
+    rows: impl IntoIterator<Item = (K, V)>,
+) {
+    contents.extend(
+        rows.into_iter().map(|(key, value)| (format!("{name} {key:?}"), format!("{value:?}"))),
+    );
 }
 
 /// Returns a row that the application has written before, or an error that names it.
@@ -95,7 +114,10 @@ pub(crate) fn present<V>(row: Option<V>, name: &str) -> Result<V, Error> {
 }
 
 /// Fails unless an index with one value for each row has exactly the entries of its table's rows.
-pub(crate) async fn check_index<I, K, V>(index: &Index<I, K, V>, table: &Table<K, V>) -> Result<(), Error>
+pub(crate) async fn check_index<I, K, V>(
+    index: &Index<I, K, V>,
+    table: &Table<K, V>,
+) -> Result<(), Error>
 where
     I: EncodeKey,
     K: EncodeKey + DecodeKey + Debug + 'static,
@@ -106,5 +128,7 @@ where
     if mismatches.is_empty() && counts[0] == counts[1] {
         return Ok(());
     }
-    Err(Error::other(format!("{index:?} and its table have {counts:?} rows, and differ in {mismatches:?}")))
+    Err(Error::other(format!(
+        "{index:?} and its table have {counts:?} rows, and differ in {mismatches:?}"
+    )))
 }

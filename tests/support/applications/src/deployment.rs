@@ -1,8 +1,9 @@
-//! Runs instances of one application beside each other, and checks their answers and data against its model.
+//! Runs instances of one application beside each other, and checks their answers and data against
+//! its model.
 //!
-//! Each transaction also writes its answer to a journal. The journal therefore shows which requests were applied, also of those
-//! whose callers never learned it, and its versions give their order. Replaying them in that order must give the same answers
-//! and the same data.
+//! Each transaction also writes its answer to a journal. The journal therefore shows which requests
+//! were applied, also of those whose callers never learned it, and its versions give their order.
+//! Replaying them in that order must give the same answers and the same data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -61,7 +62,12 @@ pub struct Deployment<A: Application> {
 
 impl<A: Application> Deployment<A> {
     /// Creates the application's initial data.
-    pub async fn install(client: &Client, size: Size, clock: Clock, seed: u64) -> Result<Arc<Self>, Error> {
+    pub async fn install(
+        client: &Client,
+        size: Size,
+        clock: Clock,
+        seed: u64,
+    ) -> Result<Arc<Self>, Error> {
         let next_seed = AtomicU64::new(seed << 32);
         let deployment = Self {
             size,
@@ -80,7 +86,8 @@ impl<A: Application> Deployment<A> {
         Ok(Arc::new(deployment))
     }
 
-    /// Runs an instance until [`Deployment::stop`]. It fails at an error that no fault of the cluster can explain.
+    /// Runs an instance until [`Deployment::stop`]. It fails at an error that no fault of the
+    /// cluster can explain.
     pub async fn serve(self: Arc<Self>, client: Client) -> Result<Figures, Error> {
         let application = self.open(&client)?;
         let figures = Arc::new(Mutex::new(Figures::default()));
@@ -90,7 +97,8 @@ impl<A: Application> Deployment<A> {
             figures.slowest = figures.slowest.max(time);
         };
 
-        let callers = (0..CALLERS).map(|caller| self.keep_calling(&client, &application, caller, &figures));
+        let callers =
+            (0..CALLERS).map(|caller| self.keep_calling(&client, &application, caller, &figures));
         tokio::select! {
             biased;
             ended = try_join_all(callers) => drop(ended?),
@@ -114,13 +122,19 @@ impl<A: Application> Deployment<A> {
         self.open(&client.with_timeout(BULK_TIMEOUT))?.upgrade().await
     }
 
-    /// Compares the data and the indexes of a restored copy with the model. Call it after [`Deployment::check`].
+    /// Compares the data and the indexes of a restored copy with the model. Call it after
+    /// [`Deployment::check`].
     pub async fn check_copy(&self, original: &Client, copy: &Client) -> Result<(), Error> {
         let application = self.open(&copy.with_timeout(BULK_TIMEOUT))?;
-        let journal = original.with_timeout(BULK_TIMEOUT).scan(ScanOptions::prefix(Self::journal())).fetch().await?;
+        let journal = original
+            .with_timeout(BULK_TIMEOUT)
+            .scan(ScanOptions::prefix(Self::journal()))
+            .fetch()
+            .await?;
         let model = self.replay(&application, &journal).map_err(Error::other)?;
 
-        compare(&application.stored(&model).await?, &application.expected(&model)).map_err(Error::other)?;
+        compare(&application.stored(&model).await?, &application.expected(&model))
+            .map_err(Error::other)?;
         application.check_indexes().await
     }
 
@@ -143,7 +157,8 @@ impl<A: Application> Deployment<A> {
     }
 
     fn open(&self, client: &Client) -> Result<A, Error> {
-        let open = if self.starts_next_release.load(Ordering::Relaxed) { A::open_next } else { A::open };
+        let open =
+            if self.starts_next_release.load(Ordering::Relaxed) { A::open_next } else { A::open };
         open(client, self.size, Arc::clone(&self.clock))
     }
 
@@ -151,7 +166,13 @@ impl<A: Application> Deployment<A> {
         Key::new(format!("{}/journal/", A::NAME))
     }
 
-    async fn keep_calling(&self, client: &Client, application: &A, caller: u64, figures: &Mutex<Figures>) -> Result<(), Error> {
+    async fn keep_calling(
+        &self,
+        client: &Client,
+        application: &A,
+        caller: u64,
+        figures: &Mutex<Figures>,
+    ) -> Result<(), Error> {
         let mut random = SmallRng::seed_from_u64(self.next_seed.fetch_add(1, Ordering::Relaxed));
         loop {
             sleep(Duration::from_millis(random.random_range(0..=PAUSE_MS_MAX))).await;
@@ -168,7 +189,13 @@ impl<A: Application> Deployment<A> {
         }
     }
 
-    async fn call(&self, client: &Client, application: &A, request: A::Request, figures: &Mutex<Figures>) -> Result<(), Error> {
+    async fn call(
+        &self,
+        client: &Client,
+        application: &A,
+        request: A::Request,
+        figures: &Mutex<Figures>,
+    ) -> Result<(), Error> {
         let id = {
             let mut requests = self.requests.lock();
             requests.push((request.clone(), Outcome::Unknown));
@@ -180,7 +207,10 @@ impl<A: Application> Deployment<A> {
             .transact(async |tx| {
                 figures.lock().runs += 1;
                 let answer = application.run(tx, id as u64, &request).await?;
-                tx.put(Self::journal().with(id), serde_json::to_vec(&answer).map_err(Error::other)?);
+                tx.put(
+                    Self::journal().with(id),
+                    serde_json::to_vec(&answer).map_err(Error::other)?,
+                );
                 Ok(answer)
             })
             .await;
@@ -207,8 +237,10 @@ impl<A: Application> Deployment<A> {
 
         let mut model = A::Model::default();
         for row in in_order {
-            let id: usize = Self::journal().decode_suffix(&row.key).map_err(|error| error.to_string())?;
-            let given: Answer = serde_json::from_slice(&row.value).map_err(|error| error.to_string())?;
+            let id: usize =
+                Self::journal().decode_suffix(&row.key).map_err(|error| error.to_string())?;
+            let given: Answer =
+                serde_json::from_slice(&row.value).map_err(|error| error.to_string())?;
             let (request, outcome) = &requests[id];
             is_applied[id] = true;
 
@@ -216,25 +248,40 @@ impl<A: Application> Deployment<A> {
                 Outcome::Unknown => {}
                 Outcome::Committed(answer) if *answer == given => {}
                 _ => {
-                    return Err(format!("request {id}, {request:?}, was applied with {given:?}, but its caller saw {outcome:?}"));
+                    return Err(format!(
+                        "request {id}, {request:?}, was applied with {given:?}, but its caller saw \
+                         {outcome:?}"
+                    ));
                 }
             }
             let expected = application.apply(&mut model, id as u64, request, &given);
             if given != expected {
-                return Err(format!("request {id}, {request:?}, returned {given:?} at {}, not {expected:?}", row.version));
+                return Err(format!(
+                    "request {id}, {request:?}, returned {given:?} at {}, not {expected:?}",
+                    row.version
+                ));
             }
         }
 
-        match (0..requests.len()).find(|id| !is_applied[*id] && matches!(requests[*id].1, Outcome::Committed(_))) {
-            Some(id) => Err(format!("request {id}, {:?}, was acknowledged and is lost", requests[id].0)),
+        match (0..requests.len())
+            .find(|id| !is_applied[*id] && matches!(requests[*id].1, Outcome::Committed(_)))
+        {
+            Some(id) => {
+                Err(format!("request {id}, {:?}, was acknowledged and is lost", requests[id].0))
+            }
             None => Ok(model),
         }
     }
 }
 
 fn compare(stored: &Contents, expected: &Contents) -> Result<(), String> {
-    match stored.keys().chain(expected.keys()).find(|name| stored.get(*name) != expected.get(*name)) {
-        Some(name) => Err(format!("{name} is {:?} in the store, and {:?} in the model", stored.get(name), expected.get(name))),
+    match stored.keys().chain(expected.keys()).find(|name| stored.get(*name) != expected.get(*name))
+    {
+        Some(name) => Err(format!(
+            "{name} is {:?} in the store, and {:?} in the model",
+            stored.get(name),
+            expected.get(name)
+        )),
         None => Ok(()),
     }
 }

@@ -1,5 +1,6 @@
-//! An identity provider with the access patterns of Rauthy: users who own rows in many indexed tables, a cascade over all of
-//! them, a change to many users beside sign-ins, and a sweep of expired rows beside their renewal.
+//! An identity provider with the access patterns of Rauthy: users who own rows in many indexed
+//! tables, a cascade over all of them, a change to many users beside sign-ins, and a sweep of
+//! expired rows beside their renewal.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +15,9 @@ use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::application::{Answer, Application, Clock, Contents, Size, Waited, check_index, list, present};
+use crate::application::{
+    Answer, Application, Clock, Contents, Size, Waited, check_index, list, present,
+};
 
 /// The users at scale 1.
 const USERS: u64 = 200;
@@ -64,7 +67,8 @@ struct Grants {
     by_deadline: Index<u64, (u64, u64), Grant>,
 }
 
-/// The tables of an identity provider. A grant's key is its user, and the id of the request that has created it.
+/// The tables of an identity provider. A grant's key is its user, and the id of the request that
+/// has created it.
 pub struct Identity {
     scale: u64,
     users: Table<u64, User>,
@@ -77,8 +81,8 @@ pub struct Identity {
 pub enum Request {
     /// Creates the users that do not exist, and returns them.
     Register(Range<u64>),
-    /// Finds a user by the mail address, adds a grant, and returns the user's role and number of sign-ins. The next
-    /// release also returns the number of audited ones.
+    /// Finds a user by the mail address, adds a grant, and returns the user's role and number of
+    /// sign-ins. The next release also returns the number of audited ones.
     SignIn { user: u64, kind: usize, deadline: u64 },
     /// Extends the expired grants of a user that the sweep has not deleted yet, and returns them.
     Renew { user: u64 },
@@ -116,8 +120,17 @@ impl Identity {
         Ok(created)
     }
 
-    async fn sign_in(&self, tx: &mut Transaction, id: u64, mail: String, kind: usize, deadline: u64) -> Result<Answer, Error> {
-        let Some((user, mut row)) = self.by_mail.get_in(tx, &mail).await? else { return Ok(vec![]) };
+    async fn sign_in(
+        &self,
+        tx: &mut Transaction,
+        id: u64,
+        mail: String,
+        kind: usize,
+        deadline: u64,
+    ) -> Result<Answer, Error> {
+        let Some((user, mut row)) = self.by_mail.get_in(tx, &mail).await? else {
+            return Ok(vec![]);
+        };
         row.sign_ins += 1;
         self.users.put_in(tx, &user, &row).await?;
         self.kinds[kind].rows.put_in(tx, &(user, id), &Grant { user, deadline }).await?;
@@ -144,7 +157,12 @@ impl Identity {
         Ok(renewed)
     }
 
-    async fn set_role(&self, tx: &mut Transaction, users: Range<u64>, role: u64) -> Result<Answer, Error> {
+    async fn set_role(
+        &self,
+        tx: &mut Transaction,
+        users: Range<u64>,
+        role: u64,
+    ) -> Result<Answer, Error> {
         let mut changed = 0;
         for user in users {
             if let Some(row) = self.users.get_in(tx, &user).await? {
@@ -190,8 +208,16 @@ impl Identity {
         list(&mut contents, "count of", [("users", self.users.range(..).count().await?)]);
         for (kind, grants) in self.kinds.iter().enumerate() {
             list(&mut contents, &format!("grant {kind}"), grants.rows.range(..).fetch().await?);
-            list(&mut contents, &format!("grant {kind} by user"), grants.by_user.range(..).fetch().await?);
-            list(&mut contents, &format!("grant {kind} by deadline"), grants.by_deadline.range(..).fetch().await?);
+            list(
+                &mut contents,
+                &format!("grant {kind} by user"),
+                grants.by_user.range(..).fetch().await?,
+            );
+            list(
+                &mut contents,
+                &format!("grant {kind} by deadline"),
+                grants.by_deadline.range(..).fetch().await?,
+            );
         }
         Ok(contents)
     }
@@ -204,7 +230,14 @@ impl Model {
         created
     }
 
-    fn sign_in(&mut self, id: u64, user: u64, kind: usize, deadline: u64, is_audited: bool) -> Answer {
+    fn sign_in(
+        &mut self,
+        id: u64,
+        user: u64,
+        kind: usize,
+        deadline: u64,
+        is_audited: bool,
+    ) -> Answer {
         let Some(row) = self.users.get_mut(&user) else { return vec![] };
         row.sign_ins += 1;
         self.grants.insert((user, id), (kind, deadline));
@@ -220,7 +253,9 @@ impl Model {
 
     /// The sweep has deleted the expired grants that the request did not find.
     fn renew(&mut self, user: u64, found: &[u64]) -> Answer {
-        self.grants.retain(|(owner, id), (_, deadline)| *owner != user || *deadline == FUTURE || found.contains(id));
+        self.grants.retain(|(owner, id), (_, deadline)| {
+            *owner != user || *deadline == FUTURE || found.contains(id)
+        });
 
         let mut renewed = Vec::new();
         for ((_, id), (_, deadline)) in self.grants.range_mut((user, 0)..(user + 1, 0)) {
@@ -263,7 +298,8 @@ impl Application for Identity {
         let by_mail = users.unique_index("mail", |user| user.mail.clone())?;
 
         let grants = |kind| {
-            let rows = Table::<_, Grant>::new(client, &format!("identity/grants-{kind:02}"))?.version(1);
+            let rows =
+                Table::<_, Grant>::new(client, &format!("identity/grants-{kind:02}"))?.version(1);
             let by_user = rows.index("user", |grant| grant.user)?;
             let by_deadline = rows.index("deadline", |grant| grant.deadline)?;
             Ok(Grants { rows, by_user, by_deadline })
@@ -285,7 +321,13 @@ impl Application for Identity {
     }
 
     fn upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async { present(self.next.as_ref(), "next release")?.users.upgrade(|_, user| Ok(user)).await.map(drop) })
+        Box::pin(async {
+            present(self.next.as_ref(), "next release")?
+                .users
+                .upgrade(|_, user| Ok(user))
+                .await
+                .map(drop)
+        })
     }
 
     fn check_indexes(&self) -> BoxFuture<'_, Result<(), Error>> {
@@ -302,7 +344,9 @@ impl Application for Identity {
 
     fn initial_requests(&self) -> Vec<Request> {
         let pages = 0..USERS * self.scale / USERS_PER_REQUEST;
-        pages.map(|page| Request::Register(page * USERS_PER_REQUEST..(page + 1) * USERS_PER_REQUEST)).collect()
+        pages
+            .map(|page| Request::Register(page * USERS_PER_REQUEST..(page + 1) * USERS_PER_REQUEST))
+            .collect()
     }
 
     fn draw(&self, caller: u64, random: &mut SmallRng) -> Request {
@@ -311,20 +355,33 @@ impl Application for Identity {
         let user = random.random_range(0..users);
 
         match caller {
-            0 if random.random_ratio(1, 4) => Request::SetRole { users: user..user + USERS_PER_GROUP, role: random.random() },
+            0 if random.random_ratio(1, 4) => {
+                Request::SetRole { users: user..user + USERS_PER_GROUP, role: random.random() }
+            }
             1 if random.random_ratio(1, 4) => Request::Delete { user },
             0 | 1 => Request::Register(user..user + 1),
             2 | 3 => Request::Renew { user },
             4 | 5 => Request::SignIn { user, kind: 0, deadline: PAST },
             // The last kind is never written.
-            _ => Request::SignIn { user, kind: random.random_range(0..self.kinds.len() - 1), deadline: FUTURE },
+            _ => Request::SignIn {
+                user,
+                kind: random.random_range(0..self.kinds.len() - 1),
+                deadline: FUTURE,
+            },
         }
     }
 
-    fn run<'a>(&'a self, tx: &'a mut Transaction, id: u64, request: &'a Request) -> BoxFuture<'a, Result<Answer, Error>> {
+    fn run<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        id: u64,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
         match request.clone() {
             Request::Register(users) => self.register(tx, users).boxed(),
-            Request::SignIn { user, kind, deadline } => self.sign_in(tx, id, mail_of(user), kind, deadline).boxed(),
+            Request::SignIn { user, kind, deadline } => {
+                self.sign_in(tx, id, mail_of(user), kind, deadline).boxed()
+            }
             Request::Renew { user } => self.renew(tx, user).boxed(),
             Request::SetRole { users, role } => self.set_role(tx, users, role).boxed(),
             Request::Delete { user } => self.delete(tx, user).boxed(),
@@ -334,7 +391,9 @@ impl Application for Identity {
     fn apply(&self, model: &mut Model, id: u64, request: &Request, given: &[u64]) -> Answer {
         match request.clone() {
             Request::Register(users) => model.register(users),
-            Request::SignIn { user, kind, deadline } => model.sign_in(id, user, kind, deadline, given.len() == 3),
+            Request::SignIn { user, kind, deadline } => {
+                model.sign_in(id, user, kind, deadline, given.len() == 3)
+            }
             Request::Renew { user } => model.renew(user, given),
             Request::SetRole { users, role } => model.set_role(users, role),
             Request::Delete { user } => model.delete(user),
@@ -355,9 +414,15 @@ impl Application for Identity {
         list(&mut contents, "user by mail", &model.users);
         list(&mut contents, "count of", [("users", model.users.len())]);
 
-        for (&key, &(kind, deadline)) in model.grants.iter().filter(|(_, (_, deadline))| *deadline == FUTURE) {
+        for (&key, &(kind, deadline)) in
+            model.grants.iter().filter(|(_, (_, deadline))| *deadline == FUTURE)
+        {
             for path in ["", " by user", " by deadline"] {
-                list(&mut contents, &format!("grant {kind}{path}"), [(key, Grant { user: key.0, deadline })]);
+                list(
+                    &mut contents,
+                    &format!("grant {kind}{path}"),
+                    [(key, Grant { user: key.0, deadline })],
+                );
             }
         }
         contents

@@ -1,5 +1,6 @@
-//! A job runner with the access patterns of apalis. Requests submit jobs, and each job changes its customer's row in an indexed
-//! table. Quick jobs share the queue with one customer's backlog, with failing jobs and with delayed ones.
+//! A job runner with the access patterns of apalis. Requests submit jobs, and each job changes its
+//! customer's row in an indexed table. Quick jobs share the queue with one customer's backlog, with
+//! failing jobs and with delayed ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +63,8 @@ pub struct Account {
 }
 
 impl Account {
-    /// The digest depends on the order of the jobs, except for delayed ones, which join their order key when they are due.
+    /// The digest depends on the order of the jobs, except for delayed ones, which join their order
+    /// key when they are due.
     fn add(&mut self, kind: Kind, number: u64) {
         let factor = if kind == Kind::Delayed { 1 } else { 31 };
         self.digest = self.digest.wrapping_mul(factor).wrapping_add(number);
@@ -108,7 +110,8 @@ impl Jobs {
 
     /// Returns the job's kind, and the time since it was submitted.
     async fn complete(&self, tx: &mut Transaction, job: &Job) -> Result<(Kind, Duration), Error> {
-        let Body { kind, customer, number, submitted } = serde_json::from_slice(&job.body).map_err(Error::other)?;
+        let Body { kind, customer, number, submitted } =
+            serde_json::from_slice(&job.body).map_err(Error::other)?;
         let age = (self.clock)().saturating_sub(submitted);
         let key = order_key(kind, customer);
 
@@ -139,7 +142,12 @@ impl Jobs {
             let accounts = self.accounts.range(..).fetch().await?;
             let is_done = accounts.iter().map(|(_, account)| account.jobs).sum::<u64>() >= jobs;
             if is_done
-                && self.client.scan(ScanOptions::prefix(format!("{QUEUE}/.queue/jobs/")).limit(1)).fetch().await?.is_empty()
+                && self
+                    .client
+                    .scan(ScanOptions::prefix(format!("{QUEUE}/.queue/jobs/")).limit(1))
+                    .fetch()
+                    .await?
+                    .is_empty()
             {
                 break;
             }
@@ -158,7 +166,11 @@ impl Jobs {
         let mut contents = Contents::new();
         list(&mut contents, "account", self.accounts.range(..).fetch().await?);
         list(&mut contents, "account by jobs", self.by_jobs.range(..).fetch().await?);
-        list(&mut contents, "dead letter", self.queue.dead_letters(1).await?.into_iter().enumerate());
+        list(
+            &mut contents,
+            "dead letter",
+            self.queue.dead_letters(1).await?.into_iter().enumerate(),
+        );
         Ok(contents)
     }
 }
@@ -177,7 +189,9 @@ impl Application for Jobs {
     }
 
     fn initial_requests(&self) -> Vec<Request> {
-        (0..self.scale).map(|_| Request { kind: Kind::Backlog, customer: 0, count: BACKLOG }).collect()
+        (0..self.scale)
+            .map(|_| Request { kind: Kind::Backlog, customer: 0, count: BACKLOG })
+            .collect()
     }
 
     fn draw(&self, caller: u64, random: &mut SmallRng) -> Request {
@@ -189,7 +203,12 @@ impl Application for Jobs {
         Request { kind, customer: random.random_range(0..CUSTOMERS * self.scale), count: 1 }
     }
 
-    fn run<'a>(&'a self, tx: &'a mut Transaction, id: u64, request: &'a Request) -> BoxFuture<'a, Result<Answer, Error>> {
+    fn run<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        id: u64,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
         std::future::ready(self.submit(tx, id, request)).boxed()
     }
 

@@ -1,5 +1,6 @@
-//! A wholesale shop with the access patterns of TPC-C. Every payment changes the warehouse's row, and every order reads it before
-//! a dozen other rows, so orders starve if a transaction's reads are slow.
+//! A wholesale shop with the access patterns of TPC-C. Every payment changes the warehouse's row,
+//! and every order reads it before a dozen other rows, so orders starve if a transaction's reads
+//! are slow.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -118,7 +119,12 @@ impl Shop {
     }
 
     fn customers_of(&self, district: u64) -> Vec<((u64, u64), Customer)> {
-        let customer = |number| ((district, number), Customer { district, name: number / CUSTOMERS_PER_NAME, balance: 0 });
+        let customer = |number| {
+            (
+                (district, number),
+                Customer { district, name: number / CUSTOMERS_PER_NAME, balance: 0 },
+            )
+        };
         (0..CUSTOMERS * self.scale).map(customer).collect()
     }
 
@@ -138,7 +144,13 @@ impl Shop {
         Ok(vec![])
     }
 
-    async fn order(&self, tx: &mut Transaction, district: u64, customer: u64, items: &[u64]) -> Result<Answer, Error> {
+    async fn order(
+        &self,
+        tx: &mut Transaction,
+        district: u64,
+        customer: u64,
+        items: &[u64],
+    ) -> Result<Answer, Error> {
         let warehouse = present(self.warehouse.get_in(tx, &WAREHOUSE).await?, "warehouse")?;
         let mut account = present(self.district.get_in(tx, &district).await?, "district")?;
         present(self.customer.get_in(tx, &(district, customer)).await?, "customer")?;
@@ -146,18 +158,28 @@ impl Shop {
         let number = account.orders;
         account.orders += 1;
         self.district.put_in(tx, &district, &account).await?;
-        self.order.put_in(tx, &(district, number), &Order { customer, is_delivered: false }).await?;
+        self.order
+            .put_in(tx, &(district, number), &Order { customer, is_delivered: false })
+            .await?;
         self.undelivered.put_in(tx, &(district, number), &true).await?;
 
         for (position, &item) in (0..).zip(items) {
             let sold = present(self.sold.get_in(tx, &item).await?, "item")?;
             self.sold.put_in(tx, &item, &(sold + 1)).await?;
-            self.line.put_in(tx, &(district, number, position), &Line { item, is_delivered: false }).await?;
+            self.line
+                .put_in(tx, &(district, number, position), &Line { item, is_delivered: false })
+                .await?;
         }
         Ok(vec![number, warehouse.paid])
     }
 
-    async fn payment(&self, tx: &mut Transaction, district: u64, name: u64, amount: u64) -> Result<Answer, Error> {
+    async fn payment(
+        &self,
+        tx: &mut Transaction,
+        district: u64,
+        name: u64,
+        amount: u64,
+    ) -> Result<Answer, Error> {
         for (table, key) in [(&self.warehouse, WAREHOUSE), (&self.district, district)] {
             let mut account = present(table.get_in(tx, &key).await?, "account")?;
             account.paid += amount;
@@ -174,7 +196,11 @@ impl Shop {
     async fn delivery(&self, tx: &mut Transaction) -> Result<Answer, Error> {
         let mut delivered = Vec::new();
         for district in 0..self.districts {
-            let Some((key, _)) = self.undelivered.prefix(district).limit(1).fetch_in(tx).await?.pop() else { continue };
+            let Some((key, _)) =
+                self.undelivered.prefix(district).limit(1).fetch_in(tx).await?.pop()
+            else {
+                continue;
+            };
             self.undelivered.delete_in(tx, &key).await?;
 
             let order = present(self.order.get_in(tx, &key).await?, "order")?;
@@ -220,7 +246,9 @@ impl Model {
         self.district.entry(district).or_default().paid += amount;
 
         let number = name * CUSTOMERS_PER_NAME + CUSTOMERS_PER_NAME / 2;
-        self.customer.entry((district, number)).and_modify(|customer| customer.balance -= amount.cast_signed());
+        self.customer
+            .entry((district, number))
+            .and_modify(|customer| customer.balance -= amount.cast_signed());
         vec![number]
     }
 
@@ -228,7 +256,9 @@ impl Model {
         let mut delivered = Vec::new();
         for &district in self.district.keys() {
             let mut orders = self.order.range_mut((district, 0)..(district + 1, 0));
-            let Some((&(_, number), order)) = orders.find(|(_, order)| !order.is_delivered) else { continue };
+            let Some((&(_, number), order)) = orders.find(|(_, order)| !order.is_delivered) else {
+                continue;
+            };
 
             order.is_delivered = true;
             for (_, line) in self.line.range_mut((district, number, 0)..(district, number + 1, 0)) {
@@ -270,7 +300,9 @@ impl Application for Shop {
 
     fn initial_requests(&self) -> Vec<Request> {
         let pages = 0..ITEMS * self.scale / ITEMS_PER_REQUEST;
-        let items = pages.map(|page| Request::AddItems(page * ITEMS_PER_REQUEST..(page + 1) * ITEMS_PER_REQUEST));
+        let items = pages.map(|page| {
+            Request::AddItems(page * ITEMS_PER_REQUEST..(page + 1) * ITEMS_PER_REQUEST)
+        });
         (0..self.districts).map(Request::OpenDistrict).chain(items).collect()
     }
 
@@ -278,22 +310,36 @@ impl Application for Shop {
         let district = random.random_range(0..self.districts);
         let customer = random.random_range(0..CUSTOMERS * self.scale);
         if caller % 2 == 1 {
-            return Request::Payment { district, name: customer / CUSTOMERS_PER_NAME, amount: random.random_range(1..100) };
+            return Request::Payment {
+                district,
+                name: customer / CUSTOMERS_PER_NAME,
+                amount: random.random_range(1..100),
+            };
         }
         if caller == 0 && random.random_ratio(1, 3) {
             return Request::Delivery;
         }
 
-        let items = (0..LINES_PER_ORDER).map(|_| random.random_range(0..ITEMS * self.scale)).collect();
+        let items =
+            (0..LINES_PER_ORDER).map(|_| random.random_range(0..ITEMS * self.scale)).collect();
         Request::Order { district, customer, items }
     }
 
-    fn run<'a>(&'a self, tx: &'a mut Transaction, _: u64, request: &'a Request) -> BoxFuture<'a, Result<Answer, Error>> {
+    fn run<'a>(
+        &'a self,
+        tx: &'a mut Transaction,
+        _: u64,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
         match request {
             Request::OpenDistrict(district) => self.open_district(tx, *district).boxed(),
             Request::AddItems(items) => self.add_items(tx, items.clone()).boxed(),
-            Request::Order { district, customer, items } => self.order(tx, *district, *customer, items).boxed(),
-            Request::Payment { district, name, amount } => self.payment(tx, *district, *name, *amount).boxed(),
+            Request::Order { district, customer, items } => {
+                self.order(tx, *district, *customer, items).boxed()
+            }
+            Request::Payment { district, name, amount } => {
+                self.payment(tx, *district, *name, *amount).boxed()
+            }
             Request::Delivery => self.delivery(tx).boxed(),
         }
     }
@@ -309,7 +355,9 @@ impl Application for Shop {
                 model.sold.extend(items.clone().map(|item| (item, 0)));
                 vec![]
             }
-            Request::Order { district, customer, items } => model.order(*district, *customer, items),
+            Request::Order { district, customer, items } => {
+                model.order(*district, *customer, items)
+            }
             Request::Payment { district, name, amount } => model.payment(*district, *name, *amount),
             Request::Delivery => model.delivery(),
         }

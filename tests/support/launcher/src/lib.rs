@@ -1,8 +1,13 @@
-//! Starts, signals and reaps the processes of the integration tests, the command line's tests, chaos runs and benchmarks. It
-//! uses no other Kontiki crate, so that all of them can depend on it.
+//! Starts, signals and reaps the processes of the integration tests, the command line's tests,
+//! chaos runs and benchmarks. It uses no other Kontiki crate, so that all of them can depend on it.
 //!
-//! **Invariant:** a process is signalled only through its own handle, and does not outlive that handle.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it starts processes, binds ports and reads logs")]
+//! **Invariant:** a process is signalled only through its own handle, and does not outlive that
+//! handle.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "it starts processes, binds ports and reads logs"
+)]
 
 pub mod ports;
 pub mod programs;
@@ -19,21 +24,24 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
-/// The timeout for anything that a healthy cluster does quickly. It is generous because the machine may be busy.
+/// The timeout for anything that a healthy cluster does quickly. It is generous because the machine
+/// may be busy.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The usual polling interval.
 pub const ASK_EVERY: Duration = Duration::from_millis(20);
-/// The interval for polling an exiting process, and therefore the precision of the stop times that benchmarks report.
+/// The interval for polling an exiting process, and therefore the precision of the stop times that
+/// benchmarks report.
 const REAP_EVERY: Duration = Duration::from_millis(1);
 
-/// Builds a command that has no standard input, and does not inherit the user's `KONTIKI_` variables. The command cannot find the
-/// user's credentials for S3 either, so a URL in a test never reaches a real bucket.
+/// Builds a command that has no standard input, and does not inherit the user's `KONTIKI_`
+/// variables. The command cannot find the user's credentials for S3 either, so a URL in a test
+/// never reaches a real bucket.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());
-    for (name, _) in std::env::vars_os()
-        .filter(|(name, _)| ["KONTIKI_", "AWS_", "OTEL_"].iter().any(|own| name.to_string_lossy().starts_with(own)))
-    {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| {
+        ["KONTIKI_", "AWS_", "OTEL_"].iter().any(|own| name.to_string_lossy().starts_with(own))
+    }) {
         command.env_remove(name);
     }
     command.env("AWS_CONFIG_FILE", "/dev/null").env("AWS_SHARED_CREDENTIALS_FILE", "/dev/null");
@@ -56,7 +64,8 @@ pub fn tail(path: &Path, lines: usize) -> String {
     all[all.len().saturating_sub(lines)..].join("\n")
 }
 
-/// A child process. Dropping it kills the process and waits for it, so that its files can be removed afterwards.
+/// A child process. Dropping it kills the process and waits for it, so that its files can be
+/// removed afterwards.
 #[derive(Debug)]
 pub struct Process {
     /// The handle, for its id, pipes and exit status.
@@ -64,7 +73,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a process from the calling thread, whose network namespace it inherits. This needs no async runtime.
+    /// Starts a process from the calling thread, whose network namespace it inherits. This needs no
+    /// async runtime.
     pub fn spawn(command: &mut Command) -> io::Result<Self> {
         command.spawn().map(|child| Self { child })
     }
@@ -81,7 +91,8 @@ impl Process {
 
     /// Waits until the process has exited, and returns its status.
     pub async fn ended(&mut self, within: Duration) -> Result<ExitStatus, String> {
-        let status = || std::future::ready(self.child.try_wait().transpose().ok_or("it has not exited"));
+        let status =
+            || std::future::ready(self.child.try_wait().transpose().ok_or("it has not exited"));
         until(within, REAP_EVERY, status).await?.map_err(|error| error.to_string())
     }
 }
@@ -93,7 +104,8 @@ impl Drop for Process {
     }
 }
 
-/// Repeats `attempt` until it succeeds. After the time limit, returns the last error. An attempt is never interrupted.
+/// Repeats `attempt` until it succeeds. After the time limit, returns the last error. An attempt is
+/// never interrupted.
 pub async fn until<T, E: Display, F: Future<Output = Result<T, E>>>(
     within: Duration,
     every: Duration,
@@ -103,7 +115,9 @@ pub async fn until<T, E: Display, F: Future<Output = Result<T, E>>>(
     loop {
         match attempt().await {
             Ok(found) => return Ok(found),
-            Err(why) if Instant::now() >= deadline => return Err(format!("after {within:?}: {why}")),
+            Err(why) if Instant::now() >= deadline => {
+                return Err(format!("after {within:?}: {why}"));
+            }
             Err(_) => {}
         }
         sleep(every).await;
@@ -111,8 +125,13 @@ pub async fn until<T, E: Display, F: Future<Output = Result<T, E>>>(
 }
 
 /// Like [`until`] with the usual timing, but panics after [`DEADLINE`].
-pub async fn eventually<T, E: Display, F: Future<Output = Result<T, E>>>(what: &str, attempt: impl FnMut() -> F) -> T {
-    until(DEADLINE, ASK_EVERY, attempt).await.unwrap_or_else(|why| panic!("gave up waiting until {what}, {why}"))
+pub async fn eventually<T, E: Display, F: Future<Output = Result<T, E>>>(
+    what: &str,
+    attempt: impl FnMut() -> F,
+) -> T {
+    until(DEADLINE, ASK_EVERY, attempt)
+        .await
+        .unwrap_or_else(|why| panic!("gave up waiting until {what}, {why}"))
 }
 
 /// Turns a condition into the result of an attempt.

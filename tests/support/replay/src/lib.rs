@@ -1,5 +1,6 @@
-//! Stands in for libFuzzer, so that `make check` compiles the targets in `tests/fuzz` with the dependencies that it has checked
-//! anyway. Each becomes a program that replays one input, such as a finding:
+//! Stands in for libFuzzer, so that `make check` compiles the targets in `tests/fuzz` with the
+//! dependencies that it has checked anyway. Each becomes a program that replays one input, such as
+//! a finding:
 //!
 //! ```text
 //! cargo run --features kontiki-replay/targets --bin x509 < FINDING

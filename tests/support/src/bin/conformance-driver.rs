@@ -1,5 +1,6 @@
-//! Lets the conformance suite drive the Rust client, which is the reference for all other clients. It answers each line of JSON
-//! on standard input with one line on standard output. `docs/internals/clients.md` introduces the suite.
+//! Lets the conformance suite drive the Rust client, which is the reference for all other clients.
+//! It answers each line of JSON on standard input with one line on standard output.
+//! `docs/internals/clients.md` introduces the suite.
 #![allow(clippy::disallowed_methods, reason = "a program: it reads certificate files")]
 
 use std::collections::BTreeMap;
@@ -11,7 +12,8 @@ use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kontiki::recipes::{Held, Lock};
 use kontiki_client::{
-    Certificates, Client, ClientOptions, Dial, Io, Lease, Pem, ScanOptions, TcpDial, Watch, WatchOptions, WriteBatch,
+    Certificates, Client, ClientOptions, Dial, Io, Lease, Pem, ScanOptions, TcpDial, Watch,
+    WatchOptions, WriteBatch,
 };
 use kontiki_types::{Error, Row};
 use serde::Deserialize;
@@ -23,19 +25,48 @@ type Failure = Box<dyn std::error::Error>;
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 enum Command {
-    Connect { proxies: BTreeMap<String, String>, timeout_ms: u64, tls: Option<Tls>, hosts: Option<Vec<String>> },
-    Timeout { timeout_ms: u64 },
-    Namespace { name: String },
-    Get { key: String },
-    Scan { prefix: String },
-    Add { key: String, delta: i64 },
+    Connect {
+        proxies: BTreeMap<String, String>,
+        timeout_ms: u64,
+        tls: Option<Tls>,
+        hosts: Option<Vec<String>>,
+    },
+    Timeout {
+        timeout_ms: u64,
+    },
+    Namespace {
+        name: String,
+    },
+    Get {
+        key: String,
+    },
+    Scan {
+        prefix: String,
+    },
+    Add {
+        key: String,
+        delta: i64,
+    },
     Write(Write),
-    Transfer { source: String, target: String, amount: i64 },
-    Watch { prefix: String, mark: Option<String> },
+    Transfer {
+        source: String,
+        target: String,
+        amount: i64,
+    },
+    Watch {
+        prefix: String,
+        mark: Option<String>,
+    },
     Next,
-    Lease { at: String, ttl_ms: u64 },
+    Lease {
+        at: String,
+        ttl_ms: u64,
+    },
     Revoke,
-    Lock { name: String, ttl_ms: u64 },
+    Lock {
+        name: String,
+        ttl_ms: u64,
+    },
     Lost,
     Unlock,
 }
@@ -73,7 +104,9 @@ impl Dial for Proxied {
     fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
         match self.proxies.get(&addr) {
             Some(proxy) => match (&self.hosts, proxy.rsplit_once(':')) {
-                (Some(hosts), Some((_, port))) => TcpDial.dial(format!("{}:{port}", hosts[first % hosts.len()])),
+                (Some(hosts), Some((_, port))) => {
+                    TcpDial.dial(format!("{}:{port}", hosts[first % hosts.len()]))
+                }
                 _ => TcpDial.dial(proxy.clone()),
             },
             None => Box::pin(async move { Err(io::Error::other(format!("{addr} has no proxy"))) }),
@@ -97,29 +130,54 @@ impl Driver {
             Command::Connect { proxies, timeout_ms, tls, hosts } => {
                 self.client = Some(connect(Proxied { proxies, hosts }, ms(timeout_ms), tls).await?)
             }
-            Command::Timeout { timeout_ms } => self.client = Some(client?.with_timeout(ms(timeout_ms))),
+            Command::Timeout { timeout_ms } => {
+                self.client = Some(client?.with_timeout(ms(timeout_ms)))
+            }
             Command::Namespace { name } => self.client = Some(client?.namespace(&name).await?),
-            Command::Get { key } => return Ok(json!(client?.get(key).await?.map(|row| text(&row.value)))),
+            Command::Get { key } => {
+                return Ok(json!(client?.get(key).await?.map(|row| text(&row.value))));
+            }
             Command::Scan { prefix } => {
-                let rows: Vec<Row> = client?.scan(ScanOptions::prefix(prefix)).try_collect().await?;
-                return Ok(rows.iter().map(|row| json!([text(&row.key), text(&row.value)])).collect());
+                let rows: Vec<Row> =
+                    client?.scan(ScanOptions::prefix(prefix)).try_collect().await?;
+                return Ok(rows
+                    .iter()
+                    .map(|row| json!([text(&row.key), text(&row.value)]))
+                    .collect());
             }
             Command::Add { key, delta } => return Ok(json!(client?.add(key, delta).await?)),
-            Command::Write(write) => return Ok(json!(client?.write(self.batch(write)?).await?.version.0.to_string())),
+            Command::Write(write) => {
+                return Ok(json!(client?.write(self.batch(write)?).await?.version.0.to_string()));
+            }
             Command::Transfer { source, target, amount } => {
                 return Ok(json!(transfer(&client?, &source, &target, amount).await?));
             }
             Command::Watch { prefix, mark } => {
                 let options = WatchOptions::prefix(prefix);
-                self.watch = Some(client?.watch(if let Some(mark) = mark { options.after(mark.parse()?) } else { options }));
+                self.watch = Some(client?.watch(if let Some(mark) = mark {
+                    options.after(mark.parse()?)
+                } else {
+                    options
+                }));
             }
             Command::Next => {
-                let update = self.watch.as_mut().ok_or("no watch")?.next().await.ok_or("the watch has ended")??;
-                let events: Value =
-                    update.events.iter().map(|event| json!([text(&event.key), event.value.as_deref().map(text)])).collect();
+                let update = self
+                    .watch
+                    .as_mut()
+                    .ok_or("no watch")?
+                    .next()
+                    .await
+                    .ok_or("the watch has ended")??;
+                let events: Value = update
+                    .events
+                    .iter()
+                    .map(|event| json!([text(&event.key), event.value.as_deref().map(text)]))
+                    .collect();
                 return Ok(json!({ "events": events, "mark": update.mark.to_string() }));
             }
-            Command::Lease { at, ttl_ms } => self.lease = Some(client?.lease(at, ms(ttl_ms)).await?),
+            Command::Lease { at, ttl_ms } => {
+                self.lease = Some(client?.lease(at, ms(ttl_ms)).await?)
+            }
             Command::Revoke => self.lease.as_ref().ok_or("no lease")?.end().await?,
             Command::Lock { name, ttl_ms } => {
                 let held = Lock::new(&client?, name).ttl(ms(ttl_ms)).acquire().await?;
@@ -160,7 +218,12 @@ async fn connect(dial: Proxied, timeout: Duration, tls: Option<Tls>) -> Result<C
     Ok(Client::connect_by(Arc::new(dial), addrs, options).await?)
 }
 
-async fn transfer(client: &Client, source: &str, target: &str, amount: i64) -> Result<bool, Failure> {
+async fn transfer(
+    client: &Client,
+    source: &str,
+    target: &str,
+    amount: i64,
+) -> Result<bool, Failure> {
     let balance = |row: Option<Row>| row.map_or(Ok(0), |row| text(&row.value).parse::<i64>());
     let moved = client.transact_with(async |tx| -> Result<bool, Failure> {
         let from = balance(tx.get(source).await?)?;
@@ -185,10 +248,11 @@ async fn main() -> Result<(), Failure> {
     while let Some(line) = lines.next_line().await? {
         let answer = match driver.run(serde_json::from_str(&line)?).await {
             Ok(value) => json!({ "ok": value }),
-            // An error that does not come from the client is a bug in the test runner, and terminates the driver.
-            Err(error) => {
-                error.downcast::<Error>().map(|error| json!({ "error": error.kind().name(), "message": error.to_string() }))?
-            }
+            // An error that does not come from the client is a bug in the test runner, and
+            // terminates the driver.
+            Err(error) => error.downcast::<Error>().map(
+                |error| json!({ "error": error.kind().name(), "message": error.to_string() }),
+            )?,
         };
         println!("{answer}");
     }

@@ -1,5 +1,6 @@
-//! Checkers for a store that was restored from a backup or recovered from the remains of a cluster. The new store has its
-//! own versions, so its rows are identified by their values, which are unique among the applied writes of a key.
+//! Checkers for a store that was restored from a backup or recovered from the remains of a cluster.
+//! The new store has its own versions, so its rows are identified by their values, which are unique
+//! among the applied writes of a key.
 //!
 //! ```text
 //!   backup    a consistent snapshot: everything up to its version T, and nothing above
@@ -58,7 +59,8 @@ fn written(operation: &Operation) -> Option<&str> {
 struct Known<'a> {
     /// The version of each value that was acknowledged or read.
     versions: BTreeMap<&'a str, u64>,
-    /// The values of the writes whose outcome is unknown, each with the time of its first invocation.
+    /// The values of the writes whose outcome is unknown, each with the time of its first
+    /// invocation.
     open: BTreeMap<&'a str, u64>,
 }
 
@@ -79,7 +81,10 @@ impl<'a> Known<'a> {
                 (Outcome::Ok { version: Some(version), .. }, Some(value)) => {
                     known.versions.insert(value, *version);
                 }
-                (Outcome::Ok { version: Some(version), reply: Reply::Value(Some(value)) }, None) => {
+                (
+                    Outcome::Ok { version: Some(version), reply: Reply::Value(Some(value)) },
+                    None,
+                ) => {
                     known.versions.insert(value, *version);
                 }
                 (Outcome::Unknown { .. }, Some(value)) => {
@@ -93,7 +98,9 @@ impl<'a> Known<'a> {
 
     fn source(&self, value: &str) -> Source {
         let version = self.versions.get(value).map(|version| Source::Version(*version));
-        version.or_else(|| self.open.get(value).map(|at| Source::Open(*at))).unwrap_or(Source::Nobody)
+        version
+            .or_else(|| self.open.get(value).map(|at| Source::Open(*at)))
+            .unwrap_or(Source::Nobody)
     }
 
     /// Returns the newest known version that is not above `at`, or 0 if there is none.
@@ -106,29 +113,35 @@ fn known(operations: &[Operation]) -> BTreeMap<&str, Known<'_>> {
     by_key(operations).into_iter().map(|(key, of_key)| (key, Known::new(&of_key))).collect()
 }
 
-/// Checks that `rows` is the state at version `at`. Every write up to `at` must be present, or overwritten by a later write up to
-/// `at`. Every row must come from a known write, and none may be newer than `at`.
+/// Checks that `rows` is the state at version `at`. Every write up to `at` must be present, or
+/// overwritten by a later write up to `at`. Every row must come from a known write, and none may be
+/// newer than `at`.
 fn up_to(known: &BTreeMap<&str, Known<'_>>, rows: &Rows, at: u64) -> Vec<String> {
     let mut violations = Vec::new();
     for (key, of_key) in known {
         let newest = of_key.newest(at);
         let Some(value) = rows.get(*key) else {
             if newest > 0 {
-                violations.push(format!("{key}: nothing is there, and version {newest} should be (all up to {at})"));
+                violations.push(format!(
+                    "{key}: nothing is there, and version {newest} should be (all up to {at})"
+                ));
             }
             continue;
         };
 
         match of_key.source(value) {
             Source::Version(version) if version > at => {
-                violations.push(format!("{key}: {value} is there, of version {version}, which is above {at}"));
+                violations.push(format!(
+                    "{key}: {value} is there, of version {version}, which is above {at}"
+                ));
             }
             Source::Version(version) if version < newest => violations.push(format!(
-                "{key}: {value} is there, of version {version}, and not {newest}, which should be (all up to {at})"
+                "{key}: {value} is there, of version {version}, and not {newest}, which should be \
+                 (all up to {at})"
             )),
-            Source::Nobody => {
-                violations.push(format!("{key}: {value} is there, but no write of it was acknowledged or left open"))
-            }
+            Source::Nobody => violations.push(format!(
+                "{key}: {value} is there, but no write of it was acknowledged or left open"
+            )),
             _ => {}
         }
     }
@@ -138,10 +151,11 @@ fn up_to(known: &BTreeMap<&str, Known<'_>>, rows: &Rows, at: u64) -> Vec<String>
     violations
 }
 
-/// Checks that the rows restored from a backup are the state at the backup's version, and that this version respects real
-/// time.
+/// Checks that the rows restored from a backup are the state at the backup's version, and that this
+/// version respects real time.
 ///
-/// - Every write up to that version is present or overwritten, and no row is newer or comes from no write.
+/// - Every write up to that version is present or overwritten, and no row is newer or comes from no
+///   write.
 /// - No write acknowledged before the backup started is above its version.
 /// - No write invoked after the backup finished is in it, or is at or below its version.
 pub fn cut(operations: &[Operation], rows: &Rows, made: &Cut) -> Vec<String> {
@@ -151,17 +165,25 @@ pub fn cut(operations: &[Operation], rows: &Rows, made: &Cut) -> Vec<String> {
     for operation in operations.iter().filter(|operation| operation.is_acknowledged_write()) {
         let (Some(version), key) = (operation.version(), &operation.key) else { continue };
         if operation.end_us.is_some_and(|end| end < made.began_us) && version > at {
-            violations.push(format!("{key}: version {version} was acknowledged before the backup was begun, which is of {at}"));
+            violations.push(format!(
+                "{key}: version {version} was acknowledged before the backup was begun, which is \
+                 of {at}"
+            ));
         }
         if operation.start_us > made.ended_us && version <= at {
-            violations.push(format!("{key}: version {version} was given out after the backup of {at} had ended"));
+            violations.push(format!(
+                "{key}: version {version} was given out after the backup of {at} had ended"
+            ));
         }
     }
     for (key, value) in rows {
-        if let Some(Source::Open(called_us)) = known.get(key.as_str()).map(|of_key| of_key.source(value))
+        if let Some(Source::Open(called_us)) =
+            known.get(key.as_str()).map(|of_key| of_key.source(value))
             && called_us > made.ended_us
         {
-            violations.push(format!("{key}: {value} is there, but was called for after the backup had ended"));
+            violations.push(format!(
+                "{key}: {value} is there, but was called for after the backup had ended"
+            ));
         }
     }
     violations
@@ -177,8 +199,9 @@ pub fn newest(operations: &[Operation], rows: &Rows) -> u64 {
     rows.iter().filter_map(version).max().unwrap_or(0)
 }
 
-/// Checks that the recovered rows of one partition correspond to a prefix of its log. Versions in a partition follow log
-/// order, so if a version is present, every lower one must be present or overwritten.
+/// Checks that the recovered rows of one partition correspond to a prefix of its log. Versions in a
+/// partition follow log order, so if a version is present, every lower one must be present or
+/// overwritten.
 pub fn prefix(operations: &[Operation], rows: &Rows) -> Vec<String> {
     up_to(&known(operations), rows, newest(operations, rows))
 }
@@ -188,12 +211,24 @@ pub fn prefix(operations: &[Operation], rows: &Rows) -> Vec<String> {
 /// - A write acknowledged before a sample whose commit index was at most `last` must be present.
 /// - A write invoked after a sample whose commit index was at least `last` must be absent.
 pub fn ends_at(operations: &[Operation], rows: &Rows, looks: &[Look], last: u64) -> Vec<String> {
-    let whole_until_us = looks.iter().filter(|look| look.committed <= last).map(|look| look.before_us).max().unwrap_or(0);
-    let nothing_from_us = looks.iter().filter(|look| look.committed >= last).map(|look| look.after_us).min().unwrap_or(u64::MAX);
+    let whole_until_us = looks
+        .iter()
+        .filter(|look| look.committed <= last)
+        .map(|look| look.before_us)
+        .max()
+        .unwrap_or(0);
+    let nothing_from_us = looks
+        .iter()
+        .filter(|look| look.committed >= last)
+        .map(|look| look.after_us)
+        .min()
+        .unwrap_or(u64::MAX);
     let mut violations = Vec::new();
     for (key, of_key) in by_key(operations) {
         let known = Known::new(&of_key);
-        let early = of_key.iter().filter(|operation| operation.end_us.is_some_and(|end| end < whole_until_us));
+        let early = of_key
+            .iter()
+            .filter(|operation| operation.end_us.is_some_and(|end| end < whole_until_us));
         let needed = early.filter_map(|operation| operation.version()).max().unwrap_or(0);
         let source = rows.get(key).map(|value| known.source(value));
         let has = match source {
@@ -202,35 +237,52 @@ pub fn ends_at(operations: &[Operation], rows: &Rows, looks: &[Look], last: u64)
             _ => 0,
         };
         if has < needed {
-            violations.push(format!("{key}: version {needed} is not after entry {last}, and is lost: version {has} is there"));
+            violations.push(format!(
+                "{key}: version {needed} is not after entry {last}, and is lost: version {has} is \
+                 there"
+            ));
         }
 
-        let late: BTreeSet<&str> =
-            of_key.iter().filter(|operation| operation.start_us > nothing_from_us).filter_map(|late| written(late)).collect();
-        let earlier = |value: &str| of_key.iter().any(|one| one.start_us <= nothing_from_us && written(one) == Some(value));
-        if let Some(value) = rows.get(key).filter(|value| late.contains(value.as_str()) && !earlier(value)) {
-            violations.push(format!("{key}: {value} is there, but was called for when the log was longer than {last} already"));
+        let late: BTreeSet<&str> = of_key
+            .iter()
+            .filter(|operation| operation.start_us > nothing_from_us)
+            .filter_map(|late| written(late))
+            .collect();
+        let earlier = |value: &str| {
+            of_key.iter().any(|one| one.start_us <= nothing_from_us && written(one) == Some(value))
+        };
+        if let Some(value) =
+            rows.get(key).filter(|value| late.contains(value.as_str()) && !earlier(value))
+        {
+            violations.push(format!(
+                "{key}: {value} is there, but was called for when the log was longer than {last} \
+                 already"
+            ));
         }
     }
     violations
 }
 
-/// Checks the counters among `rows`. Each acknowledged increment up to version `at` must be counted exactly once, and every
-/// other increment at most once.
+/// Checks the counters among `rows`. Each acknowledged increment up to version `at` must be counted
+/// exactly once, and every other increment at most once.
 pub fn counts(operations: &[Operation], rows: &Rows, at: u64) -> Vec<String> {
     let mut violations = Vec::new();
     let is_counter = |key: &str| key.ends_with(SHARED_COUNTER) || key.ends_with(LONE_COUNTER);
     for (key, of_key) in by_key(operations).into_iter().filter(|(key, _)| is_counter(key)) {
-        let is_in = |operation: &&Operation| operation.version().is_some_and(|version| version <= at);
+        let is_in =
+            |operation: &&Operation| operation.version().is_some_and(|version| version <= at);
         let made: Vec<&str> = of_key.iter().copied().filter(is_in).filter_map(written).collect();
         let least = made.len();
         let most = of_key.iter().filter(|operation| operation.may_have_applied()).count();
         if BTreeSet::from_iter(made).len() < least {
-            violations.push(format!("{key}: two acknowledged increments made the same number: updates are lost"));
+            violations.push(format!(
+                "{key}: two acknowledged increments made the same number: updates are lost"
+            ));
         }
         let count = rows.get(key).map_or("0", String::as_str);
         if !count.parse::<usize>().is_ok_and(|count| (least..=most).contains(&count)) {
-            violations.push(format!("{key}: the counter has {count}, but must have {least} to {most}"));
+            violations
+                .push(format!("{key}: the counter has {count}, but must have {least} to {most}"));
         }
     }
     violations

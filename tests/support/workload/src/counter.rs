@@ -1,6 +1,6 @@
-//! Counters. Callers that share a counter alternate between two ways to increment it: an atomic add, and a read followed by a
-//! compare-and-swap on the version. The sole writer of a counter never reads it, so a retry that was applied twice is detected at
-//! once.
+//! Counters. Callers that share a counter alternate between two ways to increment it: an atomic
+//! add, and a read followed by a compare-and-swap on the version. The sole writer of a counter
+//! never reads it, so a retry that was applied twice is detected at once.
 
 use kontiki_checker::history::{Call, Outcome, Reply};
 use kontiki_client::WriteBatch;
@@ -29,8 +29,8 @@ pub async fn run(mut caller: impl Caller) {
     }
 }
 
-/// Increments a counter that no other caller writes, up to `most` times. Ends early when the outcome of a write is unknown,
-/// because the caller then no longer knows the counter's value.
+/// Increments a counter that no other caller writes, up to `most` times. Ends early when the
+/// outcome of a write is unknown, because the caller then no longer knows the counter's value.
 pub async fn increment_alone(caller: &mut impl Caller, key: &str, most: u64) {
     let mut number = 0;
     let mut version = Version::ZERO;
@@ -40,11 +40,17 @@ pub async fn increment_alone(caller: &mut impl Caller, key: &str, most: u64) {
             Ok(reply) => {
                 number += 1;
                 version = reply.version;
-                caller.end(ticket, Outcome::Ok { reply: Reply::Number(number), version: Some(version.0) });
+                caller.end(
+                    ticket,
+                    Outcome::Ok { reply: Reply::Number(number), version: Some(version.0) },
+                );
             }
             Err(error) if error.kind() == ErrorKind::ConditionFailed => {
                 let id = caller.process();
-                caller.violated(format!("only process {id} writes {key}, but its condition failed ({error}): applied twice?"));
+                caller.violated(format!(
+                    "only process {id} writes {key}, but its condition failed ({error}): applied \
+                     twice?"
+                ));
                 caller.end(ticket, Outcome::Unknown { error: error.to_string() });
                 return;
             }
@@ -65,7 +71,10 @@ pub async fn increment_alone(caller: &mut impl Caller, key: &str, most: u64) {
 pub async fn count(caller: &impl Caller, key: &str) -> bool {
     let ticket = caller.invoke(key, Call::Count, |_| {});
     let outcome = match read(caller, key).await {
-        Ok((number, version)) => Outcome::Ok { reply: Reply::Number(number), version: (version.0 > 0).then_some(version.0) },
+        Ok((number, version)) => Outcome::Ok {
+            reply: Reply::Number(number),
+            version: (version.0 > 0).then_some(version.0),
+        },
         Err(error) => failed_read(&error),
     };
     let fine = matches!(outcome, Outcome::Ok { .. });
@@ -98,10 +107,17 @@ async fn increment(caller: &impl Caller, key: &str, adds: bool) -> bool {
 async fn add(caller: &impl Caller, key: &str) -> Outcome {
     let wrong = match caller.client().write(WriteBatch::new().add(key, 1_i64)).await {
         Ok(reply) => match reply.results.first().and_then(OpResult::number).map(u64::try_from) {
-            Some(Ok(number)) => return Outcome::Ok { reply: Reply::Number(number), version: Some(reply.version.0) },
+            Some(Ok(number)) => {
+                return Outcome::Ok {
+                    reply: Reply::Number(number),
+                    version: Some(reply.version.0),
+                };
+            }
             _ => format!("an add to the counter {key} returned {:?}", reply.results),
         },
-        Err(error) if error.refused_add().is_some() => format!("an add to the counter {key} was refused: {error}"),
+        Err(error) if error.refused_add().is_some() => {
+            format!("an add to the counter {key} was refused: {error}")
+        }
         Err(error) => return failed_write(&error),
     };
     caller.violated(wrong.clone());
@@ -115,7 +131,12 @@ async fn swap(caller: &impl Caller, key: &str) -> Outcome {
             Err(error) => return failed_read(&error),
         };
         match caller.client().write(set(key, number + 1, version)).await {
-            Ok(reply) => return Outcome::Ok { reply: Reply::Number(number + 1), version: Some(reply.version.0) },
+            Ok(reply) => {
+                return Outcome::Ok {
+                    reply: Reply::Number(number + 1),
+                    version: Some(reply.version.0),
+                };
+            }
             Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
             Err(error) => return failed_write(&error),
         }

@@ -1,5 +1,5 @@
-//! Workloads: callers that use the public client and record their calls for the checkers. The simulator, the chaos tests
-//! and the end-to-end tests share them.
+//! Workloads: callers that use the public client and record their calls for the checkers. The
+//! simulator, the chaos tests and the end-to-end tests share them.
 //!
 //! ```text
 //!   simulator ─┐                   ┌── register, counter, set, session    loops of calls
@@ -9,7 +9,8 @@
 //!
 //! [`Caller`] abstracts what differs between them: time, random numbers, keys, and the recorder.
 //!
-//! **Invariant:** an outcome is `Failed` only if the error guarantees that the write was not applied.
+//! **Invariant:** an outcome is `Failed` only if the error guarantees that the write was not
+//! applied.
 
 pub mod counter;
 pub mod object;
@@ -46,8 +47,8 @@ pub trait Caller: Send + Sync {
     /// A random key for an object of this kind: `r` register, `c` counter, `s` set, `l` list.
     fn key(&mut self, kind: char) -> String;
 
-    /// Returns one key prefix per partition for a transaction workload (see `txn`): `a` for account balances, `d` for the on-duty
-    /// keys that test write skew.
+    /// Returns one key prefix per partition for a transaction workload (see `txn`): `a` for account
+    /// balances, `d` for the on-duty keys that test write skew.
     fn prefixes(&self, kind: char) -> Vec<String>;
 
     /// Calls `write` with the recorder and the current time in µs.
@@ -68,7 +69,8 @@ pub trait Caller: Send + Sync {
     /// Reports a response that is wrong regardless of the rest of the history.
     fn violated(&self, why: String);
 
-    /// Records the lists that one run of a transaction's closure has read so far, if this caller's history keeps them.
+    /// Records the lists that one run of a transaction's closure has read so far, if this caller's
+    /// history keeps them.
     fn record_view(&self, _reads: &[ListOp]) {}
 
     /// Returns `true` with probability `part / of`.
@@ -76,17 +78,23 @@ pub trait Caller: Send + Sync {
         self.below(of) < part
     }
 
-    /// Records that a call begins, with the partition of its key. The closure `mark` may set further fields of the operation.
+    /// Records that a call begins, with the partition of its key. The closure `mark` may set
+    /// further fields of the operation.
     fn invoke(&self, key: &str, call: Call, mark: impl FnOnce(&mut Operation)) -> Ticket {
         let mut operation = Operation::invoked(self.process(), key, call);
-        let home = self.client().map().lookup(&key::internal(NamespaceId::DEFAULT, key.as_bytes())).map(|home| home.id.0);
+        let home = self
+            .client()
+            .map()
+            .lookup(&key::internal(NamespaceId::DEFAULT, key.as_bytes()))
+            .map(|home| home.id.0);
         operation.group = home;
         mark(&mut operation);
         self.begin(operation)
     }
 }
 
-/// Returns the outcome of a write that got an error. Only a few kinds of error guarantee that the write was not applied.
+/// Returns the outcome of a write that got an error. Only a few kinds of error guarantee that the
+/// write was not applied.
 pub fn failed_write(error: &Error) -> Outcome {
     let text = format!("{}: {error}", error.kind().name());
     match error.kind() {
@@ -113,11 +121,22 @@ mod tests {
 
     #[test]
     fn a_write_is_unknown_unless_its_error_promises_that_it_was_not_applied() {
-        for kind in [ErrorKind::Ambiguous, ErrorKind::Session, ErrorKind::Internal, ErrorKind::Stopped, ErrorKind::HistoryChanged]
-        {
-            assert!(matches!(failed_write(&Error::new(kind, "x")), Outcome::Unknown { .. }), "{kind:?}");
+        for kind in [
+            ErrorKind::Ambiguous,
+            ErrorKind::Session,
+            ErrorKind::Internal,
+            ErrorKind::Stopped,
+            ErrorKind::HistoryChanged,
+        ] {
+            assert!(
+                matches!(failed_write(&Error::new(kind, "x")), Outcome::Unknown { .. }),
+                "{kind:?}"
+            );
         }
-        assert!(matches!(failed_write(&Error::new(ErrorKind::Unavailable, "x")), Outcome::Failed { .. }));
+        assert!(matches!(
+            failed_write(&Error::new(ErrorKind::Unavailable, "x")),
+            Outcome::Failed { .. }
+        ));
         assert_eq!(failed_write(&Error::new(ErrorKind::ConditionFailed, "x")), Outcome::Refused);
     }
 }

@@ -1,4 +1,5 @@
-//! The objects of a history, for the final reads of a run. These reads expose any acknowledged write that was lost.
+//! The objects of a history, for the final reads of a run. These reads expose any acknowledged
+//! write that was lost.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,11 @@ impl Kind {
     /// Returns the kind of object that a call operates on, or `None` for calls on many objects.
     fn of(call: &Call) -> Option<Self> {
         match call {
-            Call::Get | Call::Put { .. } | Call::Delete | Call::Cas { .. } | Call::CasVersion { .. } => Some(Self::Register),
+            Call::Get
+            | Call::Put { .. }
+            | Call::Delete
+            | Call::Cas { .. }
+            | Call::CasVersion { .. } => Some(Self::Register),
             Call::Increment | Call::Count => Some(Self::Counter),
             Call::Add { .. } | Call::Members => Some(Self::Set),
             Call::Append { .. } | Call::Lists | Call::Snapshot => None,
@@ -32,7 +37,9 @@ impl Kind {
 
 /// All objects of a history, by key.
 pub fn all(operations: &[Operation]) -> Vec<(String, Kind)> {
-    let objects = operations.iter().filter_map(|operation| Some((operation.key.clone(), Kind::of(&operation.call)?)));
+    let objects = operations
+        .iter()
+        .filter_map(|operation| Some((operation.key.clone(), Kind::of(&operation.call)?)));
     objects.collect::<BTreeSet<_>>().into_iter().collect()
 }
 

@@ -6,12 +6,12 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
 
 use crate::{Caller, failed_read, failed_write};
 
-/// The slack added to the staleness that a response reports. That staleness is truncated to whole ms, and the clocks of two
-/// simulated machines may be one simulation step apart.
+/// The slack added to the staleness that a response reports. That staleness is truncated to whole
+/// ms, and the clocks of two simulated machines may be one simulation step apart.
 const AGE_SLACK_MS: u64 = 2;
 
-/// Makes calls of all kinds on random registers until the workload ends. A compare-and-swap expects the value that the
-/// caller has just read.
+/// Makes calls of all kinds on random registers until the workload ends. A compare-and-swap expects
+/// the value that the caller has just read.
 pub async fn run(mut caller: impl Caller) {
     let mut last: Option<(String, Option<Row>)> = None;
     while caller.turn().await {
@@ -39,7 +39,8 @@ pub async fn run(mut caller: impl Caller) {
     }
 }
 
-/// Reads random registers and never writes, so that this caller cannot learn of a new leader from a failed write.
+/// Reads random registers and never writes, so that this caller cannot learn of a new leader from a
+/// failed write.
 pub async fn run_reader(mut caller: impl Caller) {
     while caller.turn().await {
         let key = caller.key('r');
@@ -54,9 +55,15 @@ pub async fn run_reader(mut caller: impl Caller) {
 /// # Errors
 ///
 /// Returns the client's error, after recording it.
-pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Option<u64>) -> Result<Option<Row>, Error> {
+pub async fn get(
+    caller: &impl Caller,
+    key: &str,
+    level: ReadLevel,
+    session: Option<u64>,
+) -> Result<Option<Row>, Error> {
     let stale = level != ReadLevel::Linearizable;
-    let bound_ms = if let ReadLevel::BoundedStale { age_ms_max } = level { Some(age_ms_max) } else { None };
+    let bound_ms =
+        if let ReadLevel::BoundedStale { age_ms_max } = level { Some(age_ms_max) } else { None };
     let ticket = caller.invoke(key, Call::Get, |operation| {
         operation.stale = stale;
         operation.session = session;
@@ -65,7 +72,10 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
     let seen = caller.client().get_with(key, level).await;
     if let (Some(bound_ms), Ok(seen)) = (bound_ms, &seen) {
         if seen.age_ms > bound_ms {
-            caller.violated(format!("a read of {key} that may be {bound_ms} ms old says that it is {} ms old", seen.age_ms));
+            caller.violated(format!(
+                "a read of {key} that may be {bound_ms} ms old says that it is {} ms old",
+                seen.age_ms
+            ));
         }
         caller.state_age(&ticket, (seen.age_ms + AGE_SLACK_MS) * 1000);
     }
@@ -74,7 +84,10 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
     let outcome = match &result {
         Ok(row) => {
             let value = row.as_ref().map(|row| String::from_utf8_lossy(&row.value).into_owned());
-            Outcome::Ok { reply: Reply::Value(value), version: row.as_ref().map(|row| row.version.0) }
+            Outcome::Ok {
+                reply: Reply::Value(value),
+                version: row.as_ref().map(|row| row.version.0),
+            }
         }
         Err(error) => failed_read(error),
     };
@@ -85,7 +98,8 @@ pub async fn get(caller: &impl Caller, key: &str, level: ReadLevel, session: Opt
 /// Writes a new value. Returns `false` on an error.
 pub async fn put(caller: &mut impl Caller, key: &str, session: Option<u64>) -> bool {
     let value = caller.value();
-    let ticket = caller.invoke(key, Call::Put { value: value.clone() }, |operation| operation.session = session);
+    let ticket = caller
+        .invoke(key, Call::Put { value: value.clone() }, |operation| operation.session = session);
     let result = caller.client().put(key, value).await;
     finish(caller, ticket, result.map(Some))
 }
@@ -103,8 +117,14 @@ pub async fn delete(caller: &impl Caller, key: &str, session: Option<u64>) -> bo
 /// # Errors
 ///
 /// Returns the client's error, after recording it.
-pub async fn put_if_version(caller: &impl Caller, key: &str, expected: Version, value: String) -> Result<Version, Error> {
-    let ticket = caller.invoke(key, Call::CasVersion { expected: expected.0, value: value.clone() }, |_| {});
+pub async fn put_if_version(
+    caller: &impl Caller,
+    key: &str,
+    expected: Version,
+    value: String,
+) -> Result<Version, Error> {
+    let ticket =
+        caller.invoke(key, Call::CasVersion { expected: expected.0, value: value.clone() }, |_| {});
     let batch = WriteBatch::new().if_version(key, expected).put(key, value);
     let result = caller.client().write(batch).await.map(|reply| reply.version);
     finish(caller, ticket, result.clone().map(Some));
@@ -114,11 +134,14 @@ pub async fn put_if_version(caller: &impl Caller, key: &str, expected: Version, 
 async fn compare_version(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
     let value = caller.value();
     let expected = row.map_or(Version::ZERO, |row| row.version);
-    put_if_version(caller, key, expected, value).await.err().is_none_or(|error| error.kind() == ErrorKind::ConditionFailed)
+    put_if_version(caller, key, expected, value)
+        .await
+        .err()
+        .is_none_or(|error| error.kind() == ErrorKind::ConditionFailed)
 }
 
-/// Writes a new value if the register has the value of `row`, or is absent if `row` is `None`. Returns `false` on an error other
-/// than a failed condition.
+/// Writes a new value if the register has the value of `row`, or is absent if `row` is `None`.
+/// Returns `false` on an error other than a failed condition.
 pub async fn compare_value(caller: &mut impl Caller, key: &str, row: Option<&Row>) -> bool {
     let value = caller.value();
     let expected = row.map(|row| String::from_utf8_lossy(&row.value).into_owned());
@@ -134,7 +157,9 @@ pub async fn compare_value(caller: &mut impl Caller, key: &str, row: Option<&Row
 /// Records the outcome of a write. Returns `false` on an error after which the caller should pause.
 fn finish(caller: &impl Caller, ticket: Ticket, result: Result<Option<Version>, Error>) -> bool {
     let outcome = match result {
-        Ok(version) => Outcome::Ok { reply: Reply::Done, version: version.map(|version| version.0) },
+        Ok(version) => {
+            Outcome::Ok { reply: Reply::Done, version: version.map(|version| version.0) }
+        }
         Err(error) => failed_write(&error),
     };
     let fine = matches!(outcome, Outcome::Ok { .. } | Outcome::Refused);

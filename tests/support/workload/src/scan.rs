@@ -13,7 +13,12 @@ use crate::{Caller, failed_read};
 type Rows = BTreeMap<String, (String, u64)>;
 
 /// Reads the registers with this prefix at one version. Returns `false` on an error.
-pub async fn snapshot(caller: &impl Caller, prefix: &str, options: ScanOptions, is_register: fn(&str) -> bool) -> bool {
+pub async fn snapshot(
+    caller: &impl Caller,
+    prefix: &str,
+    options: ScanOptions,
+    is_register: fn(&str) -> bool,
+) -> bool {
     let ticket = caller.invoke(prefix, Call::Snapshot, |operation| operation.group = None);
     let result = rows(caller, options, is_register).await;
     let fine = result.is_ok();
@@ -25,7 +30,11 @@ pub async fn snapshot(caller: &impl Caller, prefix: &str, options: ScanOptions, 
     fine
 }
 
-async fn rows(caller: &impl Caller, options: ScanOptions, is_register: fn(&str) -> bool) -> Result<(Rows, Option<u64>), Error> {
+async fn rows(
+    caller: &impl Caller,
+    options: ScanOptions,
+    is_register: fn(&str) -> bool,
+) -> Result<(Rows, Option<u64>), Error> {
     let mut scan = caller.client().scan(options);
     let mut rows = Rows::new();
     while let Some(row) = scan.try_next().await? {

@@ -1,5 +1,6 @@
-//! Tests session guarantees. With its read token, a session must see its own writes on any replica, and must never see older data
-//! than before. The caller also makes occasional bounded-staleness reads.
+//! Tests session guarantees. With its read token, a session must see its own writes on any replica,
+//! and must never see older data than before. The caller also makes occasional bounded-staleness
+//! reads.
 
 use kontiki_types::ReadLevel;
 
@@ -15,11 +16,14 @@ pub async fn run(mut caller: impl Caller) {
             2 => register::delete(&caller, &key, session).await,
             3 => register::get(&caller, &key, ReadLevel::Linearizable, session).await.is_ok(),
             4 => {
-                // This read is not part of the session, so it may return older data than the session has seen.
+                // This read is not part of the session, so it may return older data than the
+                // session has seen.
                 let level = ReadLevel::BoundedStale { age_ms_max: STALE_MS_MAX };
                 register::get(&caller, &key, level, None).await.is_ok()
             }
-            _ => register::get(&caller, &key, ReadLevel::AtLeast(caller.client().token()), session).await.is_ok(),
+            _ => register::get(&caller, &key, ReadLevel::AtLeast(caller.client().token()), session)
+                .await
+                .is_ok(),
         };
         if !fine {
             caller.breathe().await;

@@ -1,10 +1,10 @@
 //! Transactions over several partitions, in three workloads:
 //!
-//! - Lists: the history, which includes plain gets and single-key writes, must be strictly serializable. Every run of a
-//!   closure must see one state.
+//! - Lists: the history, which includes plain gets and single-key writes, must be strictly
+//!   serializable. Every run of a closure must see one state.
 //! - Accounts: every snapshot, batch get and transaction must see balances that sum to 0.
-//! - Duties: a caller goes "on duty" by inserting a key, but only if all the scanned ranges are empty. At most one caller may
-//!   succeed, which rules out write skew and phantoms.
+//! - Duties: a caller goes "on duty" by inserting a key, but only if all the scanned ranges are
+//!   empty. At most one caller may succeed, which rules out write skew and phantoms.
 
 use std::collections::BTreeSet;
 
@@ -52,15 +52,23 @@ async fn lists(caller: &mut impl Caller) -> Result<(), Error> {
         ops.push(ListOp::Read(key.clone(), vec![]));
     }
     on_lists(caller, ops, false).await?;
-    // Read again at once, so that the read may reach a partition that has not yet learned of the commit.
-    on_lists(caller, keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect(), false).await
+    // Read again at once, so that the read may reach a partition that has not yet learned of the
+    // commit.
+    on_lists(
+        caller,
+        keys.into_iter().max().map(|key| ListOp::Read(key, vec![])).into_iter().collect(),
+        false,
+    )
+    .await
 }
 
-/// Reads lists in descending order, with pauses in which other transactions commit. A commit takes effect at its smallest key
-/// first, so a later read may see it while an earlier key is still locked.
+/// Reads lists in descending order, with pauses in which other transactions commit. A commit takes
+/// effect at its smallest key first, so a later read may see it while an earlier key is still
+/// locked.
 async fn read_slowly(caller: &mut impl Caller) -> Result<(), Error> {
     let keys: BTreeSet<_> = (0..4).map(|_| caller.key('l')).collect();
-    on_lists(caller, keys.into_iter().rev().map(|key| ListOp::Read(key, vec![])).collect(), true).await
+    on_lists(caller, keys.into_iter().rev().map(|key| ListOp::Read(key, vec![])).collect(), true)
+        .await
 }
 
 async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>, pauses: bool) -> Result<(), Error> {
@@ -85,7 +93,9 @@ async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>, pauses: bool) -> Resul
                 }
 
                 match op {
-                    ListOp::Append(key, element) => tx.put(key.clone(), format!("{list} {element}")),
+                    ListOp::Append(key, element) => {
+                        tx.put(key.clone(), format!("{list} {element}"))
+                    }
                     ListOp::Read(_, elements) => *elements = elements_of(&list),
                 }
             }
@@ -99,19 +109,26 @@ async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>, pauses: bool) -> Resul
         Err(Outcome::Unknown { .. }) => Fate::Unknown,
         Err(_) => Fate::Failed,
     };
-    caller.record(|record, now_us| record.end_transaction(index, done.clone().unwrap_or(ops), fate, now_us));
+    caller.record(|record, now_us| {
+        record.end_transaction(index, done.clone().unwrap_or(ops), fate, now_us)
+    });
     done.map(drop)
 }
 
 fn accounts(caller: &impl Caller) -> Vec<Bytes> {
-    caller.prefixes('a').iter().flat_map(|prefix| (0..ACCOUNTS).map(move |number| format!("{prefix}{number}").into())).collect()
+    caller
+        .prefixes('a')
+        .iter()
+        .flat_map(|prefix| (0..ACCOUNTS).map(move |number| format!("{prefix}{number}").into()))
+        .collect()
 }
 
 fn balance(row: Option<&Row>) -> i64 {
     text(row).parse().unwrap_or(0)
 }
 
-/// Moves a small amount or a whole balance. An empty account is deleted, so a commit must notice that a scanned row is gone.
+/// Moves a small amount or a whole balance. An empty account is deleted, so a commit must notice
+/// that a scanned row is gone.
 async fn transfer(caller: &mut impl Caller) -> Result<(), Error> {
     let all = accounts(caller);
     let from = all[caller.below(all.len() as u64) as usize].clone();
@@ -134,7 +151,11 @@ async fn transfer(caller: &mut impl Caller) -> Result<(), Error> {
 }
 
 async fn read_balance(tx: &mut Transaction, account: Bytes, scans: bool) -> Result<i64, Error> {
-    let row = if scans { tx.scan(ScanOptions::prefix(account)).await?.pop() } else { tx.get(account).await? };
+    let row = if scans {
+        tx.scan(ScanOptions::prefix(account)).await?.pop()
+    } else {
+        tx.get(account).await?
+    };
     Ok(balance(row.as_ref()))
 }
 
@@ -148,7 +169,9 @@ fn write_balance(tx: &mut Transaction, account: Bytes, balance: i64) {
 fn check_sum(caller: &impl Caller, how: &str, rows: &[Row]) {
     let sum: i64 = rows.iter().map(Some).map(balance).sum();
     if sum != 0 {
-        caller.violated(format!("{how} sees half of a transfer: the accounts add up to {sum}, not 0: {rows:?}"));
+        caller.violated(format!(
+            "{how} sees half of a transfer: the accounts add up to {sum}, not 0: {rows:?}"
+        ));
     }
 }
 
@@ -158,12 +181,23 @@ async fn audit(caller: &mut impl Caller) -> Result<(), Error> {
     let client = caller.client();
     let mut rows = Vec::new();
     if way == 0 {
-        rows.extend(client.batch_get(accounts(caller), ReadLevel::Linearizable).await?.into_iter().flatten());
+        rows.extend(
+            client
+                .batch_get(accounts(caller), ReadLevel::Linearizable)
+                .await?
+                .into_iter()
+                .flatten(),
+        );
         check_sum(caller, "a batch get", &rows);
     } else if way == 1 {
         let at = ReadLevel::Snapshot(client.snapshot_version().await?);
         for prefix in caller.prefixes('a') {
-            rows.extend(client.scan(ScanOptions::prefix(prefix).level(at.clone())).try_collect::<Vec<_>>().await?);
+            rows.extend(
+                client
+                    .scan(ScanOptions::prefix(prefix).level(at.clone()))
+                    .try_collect::<Vec<_>>()
+                    .await?,
+            );
         }
         check_sum(caller, "a snapshot", &rows);
     } else {
@@ -186,7 +220,8 @@ async fn duty(caller: &mut impl Caller) -> Result<(), Error> {
     let mut prefixes = caller.prefixes('d');
     prefixes.truncate(2);
 
-    let own = format!("{}{}", prefixes[caller.below(prefixes.len() as u64) as usize], caller.process());
+    let own =
+        format!("{}{}", prefixes[caller.below(prefixes.len() as u64) as usize], caller.process());
     let taken = caller
         .client()
         .transact(async |tx| {
@@ -203,15 +238,17 @@ async fn duty(caller: &mut impl Caller) -> Result<(), Error> {
 
     match &taken[..] {
         [] => {}
-        // Replace the one on-duty key with this caller's. If that write's conditions fail, delete all on-duty keys instead.
+        // Replace the one on-duty key with this caller's. If that write's conditions fail, delete
+        // all on-duty keys instead.
         [one] => {
             let take = WriteBatch::new()
                 .if_version(one.key.clone(), one.version)
                 .if_absent(own.clone())
                 .delete(one.key.clone())
                 .put(own, "on duty");
-            let free =
-                prefixes.iter().fold(WriteBatch::new(), |batch, prefix| batch.delete_range(prefix.clone(), format!("{prefix}~")));
+            let free = prefixes.iter().fold(WriteBatch::new(), |batch, prefix| {
+                batch.delete_range(prefix.clone(), format!("{prefix}~"))
+            });
             caller.client().write_or_else(take, free).await?;
         }
         _ => caller.violated(format!("write skew: several callers are on duty: {taken:?}")),

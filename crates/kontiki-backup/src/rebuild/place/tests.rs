@@ -1,5 +1,5 @@
-//! Tests that a rebuilt data directory counts as complete only once its last file is in place, and that a rebuild accepts only a
-//! directory that is empty or left over from an interrupted rebuild.
+//! Tests that a rebuilt data directory counts as complete only once its last file is in place, and
+//! that a rebuild accepts only a directory that is empty or left over from an interrupted rebuild.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -20,14 +20,28 @@ fn folder_with(names: &[&str]) -> tempfile::TempDir {
 
 #[test]
 fn only_an_empty_directory_or_what_was_interrupted_is_taken() {
-    for names in [&["thesis.tex"][..], &["IDENTITY", "data/", "log/"], &["IDENTITY", "restoring/"], &["data/"]] {
+    for names in [
+        &["thesis.tex"][..],
+        &["IDENTITY", "data/", "log/"],
+        &["IDENTITY", "restoring/"],
+        &["data/"],
+    ] {
         let folder = folder_with(names);
         let failure = TargetDir::claim(folder.path(), &[]).expect_err("not empty");
-        assert!(failure.message().contains("is not empty") && failure.kind() == ErrorKind::Storage, "{failure}");
-        assert_eq!(super::names(folder.path()).expect("listed").len(), names.len(), "nothing is removed");
+        assert!(
+            failure.message().contains("is not empty") && failure.kind() == ErrorKind::Storage,
+            "{failure}"
+        );
+        assert_eq!(
+            super::names(folder.path()).expect("listed").len(),
+            names.len(),
+            "nothing is removed"
+        );
     }
     let moving = ["restoring/node/", "restoring/node/IDENTITY", "data/", "log/", "STARTS"];
-    for names in [&[][..], &["lost+found/"], &["restoring/"], &["restoring/sources/", "LOCK"], &moving] {
+    for names in
+        [&[][..], &["lost+found/"], &["restoring/"], &["restoring/sources/", "LOCK"], &moving]
+    {
         let folder = folder_with(names);
         let place = TargetDir::claim(folder.path(), &[]).expect("taken");
         let mut left = super::names(folder.path()).expect("listed");
@@ -57,7 +71,8 @@ fn a_new_directory_is_private_and_taken_by_one_rebuild_at_a_time() {
 
 #[test]
 fn the_identity_comes_last_and_the_mark_goes() {
-    let folder = folder_with(&["restoring/node/data/", "restoring/node/log/", "restoring/sources/1/"]);
+    let folder =
+        folder_with(&["restoring/node/data/", "restoring/node/log/", "restoring/sources/1/"]);
     let node = folder.path().join("restoring/node");
     for file in ["IDENTITY", "LOCK", "STARTS"] {
         std::fs::write(node.join(file), file).expect("written");
@@ -79,7 +94,10 @@ fn other_files_beside_an_interrupted_rebuild_are_refused_by_name() {
         let folder = folder_with(entries);
         let failure = TargetDir::claim(folder.path(), &[]).expect_err("not empty");
         assert!(failure.message().contains(&format!("it holds `{foreign}`")), "{failure}");
-        assert!(entries.iter().all(|entry| folder.path().join(entry).exists()), "nothing is removed: {entries:?}");
+        assert!(
+            entries.iter().all(|entry| folder.path().join(entry).exists()),
+            "nothing is removed: {entries:?}"
+        );
     }
 }
 
@@ -89,7 +107,8 @@ fn a_source_inside_the_target_is_refused_even_through_a_link() {
     let target = folder.path().join("target");
     let link = folder.path().join("link");
     std::os::unix::fs::symlink(target.join("restoring/sources/1"), &link).expect("linked");
-    let failure = TargetDir::claim(&target, std::slice::from_ref(&link)).expect_err("it would remove the source");
+    let failure = TargetDir::claim(&target, std::slice::from_ref(&link))
+        .expect_err("it would remove the source");
     assert!(failure.message().contains("it holds the source"), "{failure}");
     assert!(link.exists());
 }

@@ -5,13 +5,16 @@
 //!        └───────── (Agent) ─ Retrying ── reqwest ──> the source of temporary credentials
 //! ```
 //!
-//! **Invariant:** `object_store` is always given complete credentials. With incomplete ones, it would ask the instance metadata.
+//! **Invariant:** `object_store` is always given complete credentials. With incomplete ones, it
+//! would ask the instance metadata.
 
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Setting, AwsCredential, AwsCredentialProvider};
+use object_store::aws::{
+    AmazonS3Builder, AmazonS3ConfigKey as Setting, AwsCredential, AwsCredentialProvider,
+};
 use object_store::client::{HttpClient, HttpConnector};
 use object_store::{ClientOptions, RetryConfig, StaticCredentialProvider};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -31,7 +34,8 @@ const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 const METADATA_URL: &str = "http://169.254.169.254";
 
 impl S3 {
-    /// Returns the TLS configuration for the listed certificates, or `None` if those of the system are trusted.
+    /// Returns the TLS configuration for the listed certificates, or `None` if those of the system
+    /// are trusted.
     pub(super) fn trusted(&self) -> Result<Option<impl Any + use<>>, String> {
         let tls = self.authorities.as_deref().map(kontiki_tls::https_client).transpose();
         tls.map_err(|error| format!("the certificate authorities for S3 cannot be used: {error}"))
@@ -39,32 +43,49 @@ impl S3 {
 
     pub(super) fn through(&self) -> Result<Option<Proxy>, String> {
         let Some((url, except)) = &self.proxy else { return Ok(None) };
-        let malformed = |_| "the proxy for S3 is malformed; give a URL such as http://proxy.example.com:3128".to_owned();
-        Ok(Some(Proxy::all(url.as_str()).map_err(malformed)?.no_proxy(NoProxy::from_string(except))))
+        let malformed = |_| {
+            "the proxy for S3 is malformed; give a URL such as http://proxy.example.com:3128"
+                .to_owned()
+        };
+        Ok(Some(
+            Proxy::all(url.as_str()).map_err(malformed)?.no_proxy(NoProxy::from_string(except)),
+        ))
     }
 
-    /// Builds the HTTP client for one server. The client that `object_store` builds would read its proxy from the environment.
+    /// Builds the HTTP client for one server. The client that `object_store` builds would read its
+    /// proxy from the environment.
     fn http(&self, url: &str, proxy: Option<Proxy>) -> Result<HttpClient, String> {
         let timeout = self.timeout.unwrap_or(TIMEOUT);
-        let builder = reqwest::Client::builder().no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
-        // Disable decompression, which other users of reqwest in the program may have enabled, and which hides the length of a
-        // response.
+        let builder = reqwest::Client::builder()
+            .no_proxy()
+            .http1_only()
+            .redirect(reqwest::redirect::Policy::none());
+        // Disable decompression, which other users of reqwest in the program may have enabled, and
+        // which hides the length of a response.
         let builder = builder.no_gzip().no_brotli().no_zstd().no_deflate().dns_resolver(Resolver);
-        let builder = builder.timeout(timeout).connect_timeout(CONNECT_TIMEOUT.min(timeout)).user_agent("kontiki");
-        // reqwest always gets a finished configuration, because it would need the host's default crypto provider to make one.
+        let builder = builder
+            .timeout(timeout)
+            .connect_timeout(CONNECT_TIMEOUT.min(timeout))
+            .user_agent("kontiki");
+        // reqwest always gets a finished configuration, because it would need the host's default
+        // crypto provider to make one.
         let builder = match self.trusted()? {
             Some(tls) => Ok(builder.tls_backend_preconfigured(tls)),
             // A machine without certificates can still reach a server that uses no TLS.
-            None if url.starts_with("http://") => {
-                kontiki_tls::https_client_trusting_nobody().map(|tls| builder.tls_backend_preconfigured(tls))
-            }
-            None => kontiki_tls::https_client_of_system().map(|tls| builder.tls_backend_preconfigured(tls)),
+            None if url.starts_with("http://") => kontiki_tls::https_client_trusting_nobody()
+                .map(|tls| builder.tls_backend_preconfigured(tls)),
+            None => kontiki_tls::https_client_of_system()
+                .map(|tls| builder.tls_backend_preconfigured(tls)),
         };
         let builder = builder.map_err(|why| {
-            format!("TLS cannot be set up ({why}); install the system's CA certificates, or name the authorities to trust")
+            format!(
+                "TLS cannot be set up ({why}); install the system's CA certificates, or name the \
+                 authorities to trust"
+            )
         })?;
         let client = proxy.into_iter().fold(builder, reqwest::ClientBuilder::proxy).build();
-        let client = client.map_err(|error| format!("the HTTP client cannot be set up: {error:?}"))?;
+        let client =
+            client.map_err(|error| format!("the HTTP client cannot be set up: {error:?}"))?;
         Ok(HttpClient::new(Retrying::new(HttpClient::new(client), timeout)))
     }
 
@@ -74,7 +95,10 @@ impl S3 {
 
     fn of_amazon(&self, service: &str) -> String {
         let region = self.region_name();
-        format!("https://{service}.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })
+        format!(
+            "https://{service}.{region}.amazonaws.com{}",
+            if region.starts_with("cn-") { ".cn" } else { "" }
+        )
     }
 
     /// Returns the URL below which the objects of a bucket are.
@@ -83,8 +107,12 @@ impl S3 {
         let endpoint = endpoint.trim_end_matches('/');
         let fits = |url: Url| {
             // A wildcard certificate covers only one label.
-            let is_valid =
-                |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-' || (c == '.' && url.scheme() == "http");
+            let is_valid = |c: char| {
+                c.is_ascii_lowercase()
+                    || c.is_ascii_digit()
+                    || c == '-'
+                    || (c == '.' && url.scheme() == "http")
+            };
             url.domain().is_some() && bucket.chars().all(is_valid)
         };
         if self.is_virtual_hosted && Url::parse(endpoint).is_ok_and(fits) {
@@ -94,13 +122,22 @@ impl S3 {
         }
     }
 
-    /// Returns the source of credentials. No proxy can reach a container's agent or the instance metadata.
-    fn provider(&self, builder: AmazonS3Builder, credentials: Credentials) -> Result<AwsCredentialProvider, String> {
+    /// Returns the source of credentials. No proxy can reach a container's agent or the instance
+    /// metadata.
+    fn provider(
+        &self,
+        builder: AmazonS3Builder,
+        credentials: Credentials,
+    ) -> Result<AwsCredentialProvider, String> {
         let endpoint = self.credentials_endpoint.as_deref().map(|url| url.trim_end_matches('/'));
         let builder = match credentials {
             Credentials::Keys { id: key_id, secret: secret_key } => {
                 let token = self.session_token.clone();
-                return Ok(Arc::new(StaticCredentialProvider::new(AwsCredential { key_id, secret_key, token })));
+                return Ok(Arc::new(StaticCredentialProvider::new(AwsCredential {
+                    key_id,
+                    secret_key,
+                    token,
+                })));
             }
             Credentials::WebIdentity { role, token_file } => {
                 let url = endpoint.map_or_else(|| self.of_amazon("sts"), str::to_owned);
@@ -111,7 +148,8 @@ impl S3 {
                     .with_config(Setting::WebIdentityTokenFile, token_file.to_string_lossy())
             }
             Credentials::Container { url } => {
-                let agent = Agent { inner: self.http(&url, None)?, token: self.container_token.clone() };
+                let agent =
+                    Agent { inner: self.http(&url, None)?, token: self.container_token.clone() };
                 builder
                     .with_http_connector(Connector(HttpClient::new(agent)))
                     .with_config(Setting::ContainerCredentialsFullUri, url)
@@ -120,7 +158,9 @@ impl S3 {
             }
             Credentials::InstanceMetadata => {
                 let url = endpoint.unwrap_or(METADATA_URL);
-                builder.with_http_connector(Connector(self.http(url, None)?)).with_metadata_endpoint(url)
+                builder
+                    .with_http_connector(Connector(self.http(url, None)?))
+                    .with_metadata_endpoint(url)
             }
         };
 
@@ -143,8 +183,14 @@ impl S3 {
             .with_disable_bulk_delete(true);
 
         let credentials = self.provider(builder.clone(), credentials)?;
-        let signed = Signed { inner: self.http(&url, self.through()?)?, credentials: Arc::clone(&credentials), region };
-        let mut builder = builder.with_credentials(credentials).with_http_connector(Connector(HttpClient::new(signed)));
+        let signed = Signed {
+            inner: self.http(&url, self.through()?)?,
+            credentials: Arc::clone(&credentials),
+            region,
+        };
+        let mut builder = builder
+            .with_credentials(credentials)
+            .with_http_connector(Connector(HttpClient::new(signed)));
         builder = self.bucket_key.into_iter().fold(builder, AmazonS3Builder::with_bucket_key);
 
         for (name, value) in [
@@ -153,7 +199,10 @@ impl S3 {
             ("sse_customer_key_base64", self.customer_key.as_deref()),
         ] {
             if let Some(value) = value {
-                builder = builder.with_config(name.parse::<Setting>().map_err(|error| error.to_string())?, value);
+                builder = builder.with_config(
+                    name.parse::<Setting>().map_err(|error| error.to_string())?,
+                    value,
+                );
             }
         }
 

@@ -1,8 +1,9 @@
 //! Repeats a request until an outage is over.
 //!
-//! The retries of `object_store` do not fit. They skip a conditional put or a delete whose connection broke, and a listing whose
-//! body broke, but they repeat a request that is not implemented, or a handshake with an untrusted server. Every request of a backup
-//! may be repeated, because each object has only one writer, who recognises its own earlier attempt.
+//! The retries of `object_store` do not fit. They skip a conditional put or a delete whose
+//! connection broke, and a listing whose body broke, but they repeat a request that is not
+//! implemented, or a handshake with an untrusted server. Every request of a backup may be repeated,
+//! because each object has only one writer, who recognises its own earlier attempt.
 
 use std::error::Error;
 use std::fmt;
@@ -23,12 +24,24 @@ const BRIEF: Duration = Duration::from_secs(5);
 /// How long a request fails before the log says so.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 /// The codes of transient errors whose HTTP status does not show that they are transient.
-const TRANSIENT_CODES: [&str; 6] =
-    ["RequestTimeout", "BadDigest", "ConditionalRequestConflict", "OperationAborted", "InternalError", "SlowDown"];
+const TRANSIENT_CODES: [&str; 6] = [
+    "RequestTimeout",
+    "BadDigest",
+    "ConditionalRequestConflict",
+    "OperationAborted",
+    "InternalError",
+    "SlowDown",
+];
 
-/// Words in the errors which suggest that the endpoint is wrong: its name is unknown, or it speaks another protocol.
-const WRONG_ENDPOINT: [&str; 5] =
-    ["dns error", "received corrupt message", "received fatal alert", "peer is incompatible", "invalid HTTP version"];
+/// Words in the errors which suggest that the endpoint is wrong: its name is unknown, or it speaks
+/// another protocol.
+const WRONG_ENDPOINT: [&str; 5] = [
+    "dns error",
+    "received corrupt message",
+    "received fatal alert",
+    "peer is incompatible",
+    "invalid HTTP version",
+];
 
 /// Returns how long an outage may last.
 fn outage_max(timeout: Duration) -> Duration {
@@ -45,7 +58,8 @@ enum Server {
     /// No attempt has shown yet that the endpoint may be right.
     Unknown,
     Found,
-    /// A request has given up. The requests that clean up after it should not each wait as long again.
+    /// A request has given up. The requests that clean up after it should not each wait as long
+    /// again.
     Down,
 }
 
@@ -79,19 +93,22 @@ impl Retrying {
             status if status.is_success() && !is_post => false,
             status => {
                 let text = String::from_utf8_lossy(&body);
-                status.is_server_error() || TRANSIENT_CODES.iter().any(|code| text.contains(&format!("<Code>{code}<")))
+                status.is_server_error()
+                    || TRANSIENT_CODES.iter().any(|code| text.contains(&format!("<Code>{code}<")))
             }
         };
         Ok((HttpResponse::from_parts(head, body.into()), is_transient))
     }
 
-    /// Records a failed attempt that began `elapsed` after the first, and returns whether it was the last.
+    /// Records a failed attempt that began `elapsed` after the first, and returns whether it was
+    /// the last.
     fn gives_up(&self, elapsed: Duration, is_plausible: bool) -> bool {
         let mut server = self.server.lock();
         if *server == Server::Unknown && is_plausible {
             *server = Server::Found;
         }
-        let is_last = elapsed >= outage_max(self.timeout) || (*server != Server::Found && elapsed >= BRIEF);
+        let is_last =
+            elapsed >= outage_max(self.timeout) || (*server != Server::Found && elapsed >= BRIEF);
         if is_last {
             *server = Server::Down;
         }
@@ -118,7 +135,8 @@ impl HttpService for Retrying {
         let mut failures = 0;
         let mut has_warned = false;
         loop {
-            // An attempt that began during the outage may hang until after its end, so its start decides whether it is the last.
+            // An attempt that began during the outage may hang until after its end, so its start
+            // decides whether it is the last.
             let elapsed = since.elapsed();
             let (failed, (why, is_plausible)) = match self.attempt(request.clone()).await {
                 Ok((response, false)) => {
@@ -139,7 +157,10 @@ impl HttpService for Retrying {
             }
 
             if since.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!("a request to {} has failed, and is retried: {why}", request.uri().host().unwrap_or_default());
+                tracing::warn!(
+                    "a request to {} has failed, and is retried: {why}",
+                    request.uri().host().unwrap_or_default()
+                );
             }
             sleep(kontiki_client::backoff(PAUSE_MIN, BRIEF.min(self.timeout / 4), failures)).await;
             failures += 1;
@@ -153,7 +174,8 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers with `status` until `silent`, then not at all, and properly from `back` on.
+    /// A server that answers with `status` until `silent`, then not at all, and properly from
+    /// `back` on.
     #[derive(Debug)]
     struct Outage {
         status: StatusCode,
@@ -186,8 +208,12 @@ mod tests {
     }
 
     fn client(status: u16, silent_s: u64, back_s: u64) -> Retrying {
-        let [silent, back] = [silent_s, back_s].map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        Retrying::new(HttpClient::new(Outage { status: StatusCode::from_u16(status).unwrap(), silent, back }), TIMEOUT)
+        let [silent, back] =
+            [silent_s, back_s].map(|seconds| Instant::now() + Duration::from_secs(seconds));
+        Retrying::new(
+            HttpClient::new(Outage { status: StatusCode::from_u16(status).unwrap(), silent, back }),
+            TIMEOUT,
+        )
     }
 
     /// Returns the status of a request, if it gets one, and the seconds that it takes.
@@ -212,9 +238,16 @@ mod tests {
             assert_eq!(ask(&client(status, 1000, 1000)).await, (Some(status), 0));
         }
         for words in WRONG_ENDPOINT {
-            assert_eq!(ask(&Retrying::new(HttpClient::new(Unreachable(words)), TIMEOUT)).await, (None, 6), "{words}");
+            assert_eq!(
+                ask(&Retrying::new(HttpClient::new(Unreachable(words)), TIMEOUT)).await,
+                (None, 6),
+                "{words}"
+            );
         }
-        assert_eq!(ask(&Retrying::new(HttpClient::new(Unreachable("tcp connect error")), TIMEOUT)).await, (None, 151));
+        assert_eq!(
+            ask(&Retrying::new(HttpClient::new(Unreachable("tcp connect error")), TIMEOUT)).await,
+            (None, 151)
+        );
         let down = client(503, 1000, 1000);
         assert_eq!([ask(&down).await, ask(&down).await], [(Some(503), 151), (Some(503), 6)]);
     }

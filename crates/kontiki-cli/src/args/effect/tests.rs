@@ -25,8 +25,9 @@ const OPTIONS: [&str; 14] = [
     "--log-format=json",
 ];
 
-/// For each command, whether it obeys an option (`.`), warns of it (`w`), or refuses it (`R`). The groups are: endpoints and timeout,
-/// namespace, encoding, explain, the credentials, and the output with the log.
+/// For each command, whether it obeys an option (`.`), warns of it (`w`), or refuses it (`R`). The
+/// groups are: endpoints and timeout, namespace, encoding, explain, the credentials, and the output
+/// with the log.
 const TABLE: &[(&str, &str)] = &[
     ("RR R w R ....R. ...", "server --data d"),
     ("RR R . R ....R. ...", "server --data d --boundaries 6b"),
@@ -157,12 +158,21 @@ fn leaves(command: &Command) -> Vec<String> {
 fn the_table_has_every_command_and_every_global_option() {
     let command = LowArgs::command();
     for name in leaves(&command) {
-        assert!(TABLE.iter().any(|(_, line)| format!("{line} ").starts_with(&format!("{name} "))), "add `{name}` to the table");
+        assert!(
+            TABLE.iter().any(|(_, line)| format!("{line} ").starts_with(&format!("{name} "))),
+            "add `{name}` to the table"
+        );
     }
 
-    let global: BTreeSet<_> =
-        command.get_arguments().filter(|arg| arg.is_global_set()).filter_map(|arg| arg.get_long()).collect();
-    let columns: BTreeSet<_> = OPTIONS.iter().filter_map(|option| option.trim_start_matches('-').split('=').next()).collect();
+    let global: BTreeSet<_> = command
+        .get_arguments()
+        .filter(|arg| arg.is_global_set())
+        .filter_map(|arg| arg.get_long())
+        .collect();
+    let columns: BTreeSet<_> = OPTIONS
+        .iter()
+        .filter_map(|option| option.trim_start_matches('-').split('=').next())
+        .collect();
     assert_eq!(global, columns);
 }
 

@@ -6,17 +6,27 @@ use super::*;
 
 fn task_of(line: &str) -> Result<Task, Failure> {
     let typed = std::iter::once("kontiki").chain(line.split(' '));
-    HighArgs::from_low(LowArgs::try_parse_from(typed).unwrap_or_else(|error| panic!("{line}: {error}"))).map(|high| high.task)
+    HighArgs::from_low(
+        LowArgs::try_parse_from(typed).unwrap_or_else(|error| panic!("{line}: {error}")),
+    )
+    .map(|high| high.task)
 }
 
 #[test]
 fn keys_and_values_are_bytes_after_the_check() {
-    let Task::Put { key, value, conditions, .. } = task_of("put -e hex 6b 00ff --if-value 01 --if-version 7").expect("checks")
+    let Task::Put { key, value, conditions, .. } =
+        task_of("put -e hex 6b 00ff --if-value 01 --if-version 7").expect("checks")
     else {
         panic!("not a put");
     };
-    assert_eq!((key, value), (Bytes::from_static(b"k"), Source::Given(Bytes::from_static(b"\x00\xff"))));
-    assert_eq!(conditions, [Condition::Version(Version(7)), Condition::Value(Bytes::from_static(b"\x01"))]);
+    assert_eq!(
+        (key, value),
+        (Bytes::from_static(b"k"), Source::Given(Bytes::from_static(b"\x00\xff")))
+    );
+    assert_eq!(
+        conditions,
+        [Condition::Version(Version(7)), Condition::Value(Bytes::from_static(b"\x01"))]
+    );
 }
 
 #[test]
@@ -36,10 +46,16 @@ fn ranges_have_both_ends() {
     ];
     for (line, start, end) in spans {
         let span = match task_of(line).expect(line) {
-            Task::Scan(Scan { span, .. }) | Task::Export(Export { span, .. }) | Task::DeleteRange { span, .. } => span,
+            Task::Scan(Scan { span, .. })
+            | Task::Export(Export { span, .. })
+            | Task::DeleteRange { span, .. } => span,
             other => panic!("{line} is {other:?}"),
         };
-        assert_eq!(span, KeySpan { start: Bytes::from(start.to_owned()), end: Bytes::from(end.to_owned()) }, "{line}");
+        assert_eq!(
+            span,
+            KeySpan { start: Bytes::from(start.to_owned()), end: Bytes::from(end.to_owned()) },
+            "{line}"
+        );
     }
 }
 

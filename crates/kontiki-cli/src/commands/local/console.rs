@@ -1,5 +1,5 @@
-//! The console of a local cluster. The supervisor serves it, so it outlives any node. It needs no login, because every user of
-//! this machine can call the nodes directly.
+//! The console of a local cluster. The supervisor serves it, so it outlives any node. It needs no
+//! login, because every user of this machine can call the nodes directly.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,7 +28,8 @@ struct Lazy {
 }
 
 impl Lazy {
-    /// Returns the console. It connects again if the nodes have changed, because all that it knows may be gone.
+    /// Returns the console. It connects again if the nodes have changed, because all that it knows
+    /// may be gone.
     async fn console(&self) -> Result<Console, Error> {
         let endpoints = self.layout.endpoints();
         let mut connected = self.connected.lock().await;
@@ -37,7 +38,8 @@ impl Lazy {
         }
 
         let options = ClientOptions { timeout: CONNECT_TIMEOUT, ..ClientOptions::default() };
-        let console = Console::new(Client::connect_with(endpoints.clone(), options).await?).with_keys();
+        let console =
+            Console::new(Client::connect_with(endpoints.clone(), options).await?).with_keys();
         *connected = Some((console.clone(), endpoints));
         Ok(console)
     }
@@ -62,11 +64,15 @@ async fn answer(State(lazy): State<Arc<Lazy>>, request: Request) -> Response {
     match lazy.console().await {
         Ok(console) => console.respond(&request).await.map(Body::from),
         Err(error) if error.kind() == ErrorKind::Denied => {
-            let why = format!("this console has no credentials; give them to `kontiki console` ({error})\n");
+            let why = format!(
+                "this console has no credentials; give them to `kontiki console` ({error})\n"
+            );
             (StatusCode::FORBIDDEN, why).into_response()
         }
         Err(error) => {
-            let why = format!("no node answers; `kontiki local status` shows which nodes run ({error})\n");
+            let why = format!(
+                "no node answers; `kontiki local status` shows which nodes run ({error})\n"
+            );
             (StatusCode::SERVICE_UNAVAILABLE, why).into_response()
         }
     }

@@ -1,7 +1,9 @@
-//! How commands reach the supervisor: one line of JSON each way, over loopback. A Unix socket would limit the length of the
-//! directory's path. A request carries a token from a file that only the owner can read, because it can name a program to run.
+//! How commands reach the supervisor: one line of JSON each way, over loopback. A Unix socket would
+//! limit the length of the directory's path. A request carries a token from a file that only the
+//! owner can read, because it can name a program to run.
 //!
-//! **Invariant:** the lock on that file tells whether a supervisor runs. Process ids are never trusted for that.
+//! **Invariant:** the lock on that file tells whether a supervisor runs. Process ids are never
+//! trusted for that.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
@@ -26,7 +28,8 @@ use crate::failure::Failure;
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 /// How long a request may take. It covers the time that nodes get to stop.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
-/// How long a supervisor waits for the lock, which a command holds briefly when it looks for a supervisor.
+/// How long a supervisor waits for the lock, which a command holds briefly when it looks for a
+/// supervisor.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The polling interval of all waits.
 pub const POLL_EVERY: Duration = Duration::from_millis(25);
@@ -110,13 +113,15 @@ async fn send(stream: &mut TcpStream, message: &impl Serialize) -> io::Result<()
 
 async fn receive<T: DeserializeOwned>(stream: &mut TcpStream) -> io::Result<T> {
     let mut line = String::new();
-    timeout(ANSWER_TIMEOUT, BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line)).await??;
+    timeout(ANSWER_TIMEOUT, BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line))
+        .await??;
     Ok(serde_json::from_str(&line)?)
 }
 
 /// Returns whether a process holds an exclusive lock on a file.
 pub fn is_locked(path: &std::path::Path) -> bool {
-    File::open(path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    File::open(path)
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Returns whether the cluster has a supervisor.
@@ -132,7 +137,10 @@ pub async fn ask(layout: &Layout, request: Request) -> Result<(String, State), F
     // A supervisor that has just taken the lock may not have written its address yet.
     let (mut stream, token) = loop {
         if !is_supervised(layout) {
-            return Err(Failure::refused(format!("the cluster in {} does not run; start it with `up`", layout.dir.display())));
+            return Err(Failure::refused(format!(
+                "the cluster in {} does not run; start it with `up`",
+                layout.dir.display()
+            )));
         }
         let connected = async {
             let Contact { address, token } = serde_json::from_slice(&std::fs::read(&path)?)?;
@@ -140,7 +148,9 @@ pub async fn ask(layout: &Layout, request: Request) -> Result<(String, State), F
         };
         match connected.await {
             Ok(connected) => break connected,
-            Err(error) if Instant::now() > deadline => return Err(Failure::file("reaching the cluster's supervisor", &error)),
+            Err(error) if Instant::now() > deadline => {
+                return Err(Failure::file("reaching the cluster's supervisor", &error));
+            }
             Err(_) => sleep(POLL_EVERY).await,
         }
     };
@@ -150,7 +160,9 @@ pub async fn ask(layout: &Layout, request: Request) -> Result<(String, State), F
         receive::<Answer>(&mut stream).await
     };
     let advice = "if `kontiki local` is suspended in its terminal, continue it with `fg`";
-    let answer = exchange.await.map_err(|error| Failure::file("asking the cluster's supervisor", &error).with_advice(advice))?;
+    let answer = exchange.await.map_err(|error| {
+        Failure::file("asking the cluster's supervisor", &error).with_advice(advice)
+    })?;
     answer.map_err(Failure::refused)
 }
 
@@ -162,14 +174,17 @@ impl Lock {
     pub async fn take(layout: &Layout) -> Result<Self, Failure> {
         let path = layout.supervisor_file();
         let failed = |error| Failure::file(format!("locking {}", path.display()), &error);
-        let file = File::options().create(true).append(true).mode(0o600).open(&path).map_err(failed)?;
+        let file =
+            File::options().create(true).append(true).mode(0o600).open(&path).map_err(failed)?;
 
         let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
             match file.try_lock() {
                 Ok(()) => break,
                 Err(TryLockError::Error(error)) => return Err(failed(error)),
-                Err(TryLockError::WouldBlock) if Instant::now() < deadline => sleep(POLL_EVERY).await,
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
+                    sleep(POLL_EVERY).await
+                }
                 Err(TryLockError::WouldBlock) => {
                     let dir = layout.dir.display();
                     return Err(Failure::refused(format!(
@@ -185,14 +200,17 @@ impl Lock {
     /// Publishes an address in the locked file, and returns the calls that arrive there.
     pub async fn listen(&mut self) -> io::Result<mpsc::Receiver<(Request, Caller)>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let contact = Contact { address: listener.local_addr()?, token: Uuid::new_v4().simple().to_string() };
+        let contact =
+            Contact { address: listener.local_addr()?, token: Uuid::new_v4().simple().to_string() };
         self.0.write_all(&serde_json::to_vec(&contact)?)?;
 
         let (sender, calls) = mpsc::channel(16);
         tokio::spawn(async move {
             loop {
                 match listener.accept().await {
-                    Ok((stream, _)) => drop(tokio::spawn(admit(stream, contact.token.clone(), sender.clone()))),
+                    Ok((stream, _)) => {
+                        drop(tokio::spawn(admit(stream, contact.token.clone(), sender.clone())))
+                    }
                     Err(_) => sleep(POLL_EVERY).await,
                 }
             }
@@ -213,7 +231,8 @@ async fn admit(mut stream: TcpStream, token: String, calls: mpsc::Sender<(Reques
 pub struct Caller(TcpStream);
 
 impl Caller {
-    /// Returns whether the command has ended. A request that nothing waits for must not be carried out late.
+    /// Returns whether the command has ended. A request that nothing waits for must not be carried
+    /// out late.
     pub fn is_gone(&self) -> bool {
         self.0.try_read(&mut [0]).is_ok()
     }

@@ -1,4 +1,5 @@
-//! Starts a local cluster or one of its nodes, waits until they serve, and tells the user how to reach them.
+//! Starts a local cluster or one of its nodes, waits until they serve, and tells the user how to
+//! reach them.
 
 use std::fs::File;
 use std::io;
@@ -27,7 +28,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node that is ready has to serve etcd's API too.
 const ETCD_TIMEOUT: Duration = Duration::from_secs(30);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The variable in which a wrapper script gives its own name, for the commands that messages suggest.
+/// The variable in which a wrapper script gives its own name, for the commands that messages
+/// suggest.
 const WRAPPER_VARIABLE: &str = "_KONTIKI_LOCAL_COMMAND";
 
 /// Opens the cluster in `dir`, or creates it.
@@ -35,8 +37,16 @@ pub fn layout(dir: &Path, asked: &ClusterArgs) -> Result<Layout, Failure> {
     let Some(layout) = Layout::find(dir)? else {
         let layout = Layout::create(dir, asked)?;
         let has_boundaries = asked.options.iter().any(|word| word.starts_with("--boundaries"));
-        let partitions = if has_boundaries { String::new() } else { format!(", {} partitions", layout.partitions) };
-        say(&format!("a new cluster in {}: {} nodes{partitions}", dir.display(), layout.initial_nodes));
+        let partitions = if has_boundaries {
+            String::new()
+        } else {
+            format!(", {} partitions", layout.partitions)
+        };
+        say(&format!(
+            "a new cluster in {}: {} nodes{partitions}",
+            dir.display(),
+            layout.initial_nodes
+        ));
         return Ok(layout);
     };
 
@@ -72,11 +82,15 @@ impl Launch {
     }
 }
 
-/// Returns the absolute path of a program that the user has named, because the supervisor may have another working directory.
+/// Returns the absolute path of a program that the user has named, because the supervisor may have
+/// another working directory.
 fn absolute_program(named: &Path) -> Result<PathBuf, Failure> {
     match std::path::absolute(named) {
         Ok(path) if path.is_file() => Ok(path),
-        _ => Err(Failure::refused(format!("there is no program {}; correct --program or KONTIKI_BIN", named.display()))),
+        _ => Err(Failure::refused(format!(
+            "there is no program {}; correct --program or KONTIKI_BIN",
+            named.display()
+        ))),
     }
 }
 
@@ -92,7 +106,8 @@ pub async fn ensure_supervisor(layout: &Layout) -> Result<bool, Failure> {
         command.args(["local", "supervise", "--dir"]).arg(&layout.dir);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()
     };
-    let mut child = spawn().map_err(|error| Failure::file("starting the cluster's supervisor", &error))?;
+    let mut child =
+        spawn().map_err(|error| Failure::file("starting the cluster's supervisor", &error))?;
 
     loop {
         let has_exited = !matches!(child.try_wait(), Ok(None));
@@ -101,17 +116,25 @@ pub async fn ensure_supervisor(layout: &Layout) -> Result<bool, Failure> {
         }
         if has_exited {
             return Err(Failure::refused(
-                logs::last_lines(&layout.supervisor_log(), 5).trim_start_matches("kontiki: ").trim_end(),
+                logs::last_lines(&layout.supervisor_log(), 5)
+                    .trim_start_matches("kontiki: ")
+                    .trim_end(),
             ));
         }
         sleep(POLL_EVERY).await;
     }
 }
 
-/// Returns whether the node at this HTTP or etcd address is ready. It fails if nothing answers there.
+/// Returns whether the node at this HTTP or etcd address is ready. It fails if nothing answers
+/// there.
 async fn probe(address: SocketAddr) -> io::Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
-    stream.write_all(format!("GET /readyz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    stream
+        .write_all(
+            format!("GET /readyz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
+                .as_bytes(),
+        )
+        .await?;
 
     let mut status = [0; 12];
     timeout(PROBE_TIMEOUT, stream.read_exact(&mut status)).await??;
@@ -154,8 +177,8 @@ async fn await_started(layout: &Layout, node: u8, deadline: Instant) -> Result<S
     Ok(started)
 }
 
-/// Waits until a node serves etcd's API, whose namespace it may have to create first. A failure is only a warning, because the
-/// cluster must run for its cause to be removed.
+/// Waits until a node serves etcd's API, whose namespace it may have to create first. A failure is
+/// only a warning, because the cluster must run for its cause to be removed.
 async fn await_etcd(layout: &Layout, node: u8, address: SocketAddr) {
     let served = async {
         while !probe(address).await.unwrap_or(false) {
@@ -163,14 +186,21 @@ async fn await_etcd(layout: &Layout, node: u8, address: SocketAddr) {
         }
     };
     if timeout(ETCD_TIMEOUT, served).await.is_err() {
-        say(&format!("kontiki: warning: node {node} does not serve etcd's API; {} says why", layout.log(node).display()));
+        say(&format!(
+            "kontiki: warning: node {node} does not serve etcd's API; {} says why",
+            layout.log(node).display()
+        ));
     }
 }
 
 async fn await_ready(layout: &Layout, node: u8, deadline: Instant) -> Result<Started, Failure> {
     let log = layout.log(node);
     let failed = |what: &str| {
-        Failure::refused(format!("node {node} {what}; its log {} ends with:\n{}", log.display(), logs::last_lines(&log, 5)))
+        Failure::refused(format!(
+            "node {node} {what}; its log {} ends with:\n{}",
+            log.display(),
+            logs::last_lines(&log, 5)
+        ))
     };
 
     loop {
@@ -181,13 +211,16 @@ async fn await_ready(layout: &Layout, node: u8, deadline: Instant) -> Result<Sta
         match (is_ready, obstacle(&state, own)) {
             (Ok(_), Some(obstacle)) => return Ok(Started::Hindered(obstacle)),
             (Ok(true), None) => return Ok(Started::Ready),
-            _ if Instant::now() > deadline => return Err(failed(&format!("does not serve after {READY_TIMEOUT:?}"))),
+            _ if Instant::now() > deadline => {
+                return Err(failed(&format!("does not serve after {READY_TIMEOUT:?}")));
+            }
             _ => sleep(POLL_EVERY).await,
         }
     }
 }
 
-/// Starts nodes with new options. If that fails, the cluster keeps its earlier options, so that the next start does not fail too.
+/// Starts nodes with new options. If that fails, the cluster keeps its earlier options, so that the
+/// next start does not fail too.
 async fn with_options<T>(
     layout: &Layout,
     change: impl FnOnce(&Options) -> Options,
@@ -200,8 +233,12 @@ async fn with_options<T>(
     }
 
     let (_, state) = control::ask(layout, Request::State).await?;
-    let is_changed = |node: u8| before.of(node).words != after.of(node).words || before.etcd(node) != after.etcd(node);
-    if let Some(node) = layout.all().into_iter().find(|node| state.running(*node).is_some() && is_changed(*node)) {
+    let is_changed = |node: u8| {
+        before.of(node).words != after.of(node).words || before.etcd(node) != after.etcd(node)
+    };
+    if let Some(node) =
+        layout.all().into_iter().find(|node| state.running(*node).is_some() && is_changed(*node))
+    {
         return Err(Failure::refused(format!(
             "node {node} runs with other options; stop it first, with `stop {node}` or `down`"
         )));
@@ -216,7 +253,11 @@ async fn with_options<T>(
 }
 
 /// Starts one node, unless it runs. Returns the fault that keeps it from serving, if there is one.
-async fn start_and_wait(layout: &Layout, node: u8, program: Option<PathBuf>) -> Result<Option<String>, Failure> {
+async fn start_and_wait(
+    layout: &Layout,
+    node: u8,
+    program: Option<PathBuf>,
+) -> Result<Option<String>, Failure> {
     if layout.is_retired(node) {
         members::readmit(layout, node).await?;
     }
@@ -239,12 +280,25 @@ async fn start_and_wait(layout: &Layout, node: u8, program: Option<PathBuf>) -> 
 }
 
 /// Starts one node, unless it runs, and says whether it serves.
-pub async fn start_node(layout: &Layout, node: u8, launch: Launch, output: Output) -> Result<(), Stop> {
+pub async fn start_node(
+    layout: &Layout,
+    node: u8,
+    launch: Launch,
+    output: Output,
+) -> Result<(), Stop> {
     let Launch { program, options } = launch;
-    let obstacle = with_options(layout, |kept| kept.with_own(node, options), start_and_wait(layout, node, program)).await?;
+    let obstacle = with_options(
+        layout,
+        |kept| kept.with_own(node, options),
+        start_and_wait(layout, node, program),
+    )
+    .await?;
 
     let id = if obstacle.is_none() { members::id_of(layout, node).await } else { None };
-    let other_id = id.filter(|id| id.0 != u64::from(node)).map(|id| format!("; the cluster calls it {id}")).unwrap_or_default();
+    let other_id = id
+        .filter(|id| id.0 != u64::from(node))
+        .map(|id| format!("; the cluster calls it {id}"))
+        .unwrap_or_default();
     let human = || match &obstacle {
         None => format!("node {node} serves at {}{other_id}", layout.grpc(node)),
         Some(obstacle) => format!("node {node} runs, but cannot serve yet: {obstacle}"),
@@ -252,20 +306,30 @@ pub async fn start_node(layout: &Layout, node: u8, launch: Launch, output: Outpu
     output.confirm(human, || json!({ "node": node, "serves": obstacle.is_none() }))
 }
 
-/// Adds a node to a running cluster, and says whether it serves. A node that does not start is not kept.
+/// Adds a node to a running cluster, and says whether it serves. A node that does not start is not
+/// kept.
 pub async fn add_node(layout: &Layout, launch: Launch, output: Output) -> Result<(), Stop> {
     control::ask(layout, Request::State).await?;
     let node = layout.add()?;
 
     let started = start_node(layout, node, launch, output).await;
-    if started.is_err() && control::ask(layout, Request::State).await.is_ok_and(|(_, state)| state.running(node).is_none()) {
+    if started.is_err()
+        && control::ask(layout, Request::State)
+            .await
+            .is_ok_and(|(_, state)| state.running(node).is_none())
+    {
         layout.undo_add(node)?;
     }
     started
 }
 
-/// Starts the nodes that do not run, and waits until all serve. Retires those that were decommissioned or removed.
-pub async fn start_all(layout: &Layout, asked: &ClusterArgs, launch: Launch) -> Result<State, Failure> {
+/// Starts the nodes that do not run, and waits until all serve. Retires those that were
+/// decommissioned or removed.
+pub async fn start_all(
+    layout: &Layout,
+    asked: &ClusterArgs,
+    launch: Launch,
+) -> Result<State, Failure> {
     let Launch { program, options } = launch;
     let start = async {
         let (_, before) = control::ask(layout, Request::State).await?;
@@ -277,10 +341,15 @@ pub async fn start_all(layout: &Layout, asked: &ClusterArgs, launch: Launch) -> 
         for node in layout.all() {
             match await_started(layout, node, deadline).await? {
                 Started::Ready => {}
-                Started::Hindered(obstacle) => return Err(Failure::refused(format!("node {node} cannot serve: {obstacle}"))),
+                Started::Hindered(obstacle) => {
+                    return Err(Failure::refused(format!("node {node} cannot serve: {obstacle}")));
+                }
                 Started::Excluded => {
                     control::ask(layout, Request::Retire(node)).await?;
-                    say(&format!("node {node} was decommissioned or removed, so it is left out; `start {node}` lets it return"));
+                    say(&format!(
+                        "node {node} was decommissioned or removed, so it is left out; \
+                         `start {node}` lets it return"
+                    ));
                 }
             }
         }
@@ -304,22 +373,33 @@ fn typed_program() -> String {
 /// Returns the command line up to the verb, as the user must type it to reach this cluster.
 pub fn typed_command(layout: &Layout) -> String {
     std::env::var(WRAPPER_VARIABLE).unwrap_or_else(|_| {
-        let is_default = std::path::absolute(DEFAULT_DIR).is_ok_and(|default| default == layout.dir);
-        let dir = if is_default { String::new() } else { format!(" --dir {}", quoted(&layout.dir)) };
+        let is_default =
+            std::path::absolute(DEFAULT_DIR).is_ok_and(|default| default == layout.dir);
+        let dir =
+            if is_default { String::new() } else { format!(" --dir {}", quoted(&layout.dir)) };
         format!("{} local{dir}", typed_program())
     })
 }
 
 /// Prints the cluster's addresses, and what to try. `how_to_stop` ends the list.
-pub fn welcome(layout: &Layout, state: &State, how_to_stop: &str, output: Output) -> Result<(), Stop> {
+pub fn welcome(
+    layout: &Layout,
+    state: &State,
+    how_to_stop: &str,
+    output: Output,
+) -> Result<(), Stop> {
     let endpoints = layout.endpoints().join(",");
     let console = format!("http://{}/", state.console);
     let program = typed_program();
     let command = typed_command(layout);
     let last = layout.all().pop().unwrap_or(1);
     let options = Options::load(layout)?;
-    let etcd: Vec<_> =
-        layout.all().into_iter().filter_map(|node| options.etcd(node)).map(|address| address.to_string()).collect();
+    let etcd: Vec<_> = layout
+        .all()
+        .into_iter()
+        .filter_map(|node| options.etcd(node))
+        .map(|address| address.to_string())
+        .collect();
 
     let mut lines = vec!["the cluster serves".to_owned(), String::new()];
     lines.push(format!("  endpoints  export KONTIKI_ENDPOINTS={endpoints}"));
@@ -342,18 +422,33 @@ pub fn welcome(layout: &Layout, state: &State, how_to_stop: &str, output: Output
     }
 
     lines.push(String::new());
-    lines.push(format!("  try        (after that export) {program} put greeting hello && {program} get greeting"));
+    lines.push(format!(
+        "  try        (after that export) {program} put greeting hello && {program} get greeting"
+    ));
     lines.push(format!("  load       {command} write"));
-    lines.push(format!("  break      {command} kill {last}     (also stop, start, pause, resume, isolate, slow and heal)"));
+    lines.push(format!(
+        "  break      {command} kill {last}     (also stop, start, pause, resume, isolate, slow \
+         and heal)"
+    ));
     lines.push(format!("  grow       {command} add        (retire shrinks it)"));
     lines.push(format!("  stop       {how_to_stop}"));
     lines.push(String::new());
     if env!("PROGRAM_VERSION_LINE").contains("unoptimised") {
-        lines.push("This program is unoptimised, and several times slower than an installed one.".to_owned());
+        lines.push(
+            "This program is unoptimised, and several times slower than an installed one."
+                .to_owned(),
+        );
     }
 
     output.confirm(
         || lines.join("\n"),
-        || json!({ "endpoints": layout.endpoints(), "etcd": etcd, "console": console, "nodes": state.nodes }),
+        || {
+            json!({
+                "endpoints": layout.endpoints(),
+                "etcd": etcd,
+                "console": console,
+                "nodes": state.nodes,
+            })
+        },
     )
 }

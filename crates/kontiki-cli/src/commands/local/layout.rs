@@ -1,12 +1,14 @@
 //! The files and ports of a local cluster.
 //!
 //! ```text
-//!   cluster.env      the initial numbers of nodes and partitions, and the base port; they never change
+//!   cluster.env      the initial numbers of nodes and partitions, and the base port; they never
+//!                    change
 //!   options.json     the options of the nodes, if any were given
 //!   node-N/          the data directory, with node-N.log and node-N.pid beside it
 //!   node-N.added     exists if the node is not one of the initial nodes
 //!   node-N.retired   exists if the node has left the cluster
-//!   supervisor       locked by the running supervisor, and holds its address; supervisor.log has its output
+//!   supervisor       locked by the running supervisor, and holds its address; supervisor.log has
+//!                    its output
 //!   program          the path of the supervisor's program, for scripts/local-cluster
 //! ```
 //!
@@ -50,12 +52,19 @@ impl Layout {
             Err(error) => return Err(Failure::file(format!("reading {}", path.display()), &error)),
         };
 
-        let damaged = || format!("{} must have the lines nodes=N, partitions=N and base=PORT; correct it", path.display());
+        let damaged = || {
+            format!(
+                "{} must have the lines nodes=N, partitions=N and base=PORT; correct it",
+                path.display()
+            )
+        };
         Self::parse(dir, &text).map(Some).ok_or_else(|| Failure::bad_file(damaged()))
     }
 
     fn parse(dir: &Path, text: &str) -> Option<Self> {
-        let value = |name: &str| text.lines().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='));
+        let value = |name: &str| {
+            text.lines().find_map(|line| line.trim().strip_prefix(name)?.strip_prefix('='))
+        };
         let nodes = value("nodes")?.parse().ok().filter(|nodes| NUMBERS.contains(nodes))?;
         let partitions = value("partitions")?.parse().ok()?;
         let base_port: u16 = value("base")?.parse().ok()?;
@@ -66,7 +75,12 @@ impl Layout {
 
     /// Like [`Layout::find`], but there must be a cluster.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
-        let missing = || format!("there is no cluster in {}; start one with `up`, or name another --dir", dir.display());
+        let missing = || {
+            format!(
+                "there is no cluster in {}; start one with `up`, or name another --dir",
+                dir.display()
+            )
+        };
         Self::find(dir)?.ok_or_else(|| Failure::refused(missing()))
     }
 
@@ -78,7 +92,8 @@ impl Layout {
             asked.partitions.unwrap_or(8),
             asked.base_port.unwrap_or(7601)
         );
-        let layout = Self::parse(dir, &text).ok_or_else(|| Failure::internal("the arguments of a cluster were not checked"))?;
+        let layout = Self::parse(dir, &text)
+            .ok_or_else(|| Failure::internal("the arguments of a cluster were not checked"))?;
 
         let other = 1024 + layout.base_port % 60_000;
         let advice = format!("stop that, or choose other ports with KONTIKI_BASE_PORT={other}");
@@ -86,7 +101,8 @@ impl Layout {
             layout.check_ports(node, &advice)?;
         }
 
-        let written = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(dir.join(SETTINGS), text));
+        let written =
+            std::fs::create_dir_all(dir).and_then(|()| std::fs::write(dir.join(SETTINGS), text));
         written.map_err(|error| Failure::file(format!("creating {}", dir.display()), &error))?;
         Ok(layout)
     }
@@ -95,9 +111,13 @@ impl Layout {
     pub fn check_shape(&self, asked: &ClusterArgs) -> Result<(), Failure> {
         let dir = self.dir.display();
         let nodes = self.all().len();
-        if let Some(asked) = asked.nodes.filter(|asked| *asked != u32::from(self.initial_nodes) && *asked as usize != nodes) {
+        if let Some(asked) = asked
+            .nodes
+            .filter(|asked| *asked != u32::from(self.initial_nodes) && *asked as usize != nodes)
+        {
             return Err(Failure::refused(format!(
-                "the cluster in {dir} has {nodes} nodes; `add` and `retire` change that, or wipe it first to make one of {asked}"
+                "the cluster in {dir} has {nodes} nodes; `add` and `retire` change that, or wipe \
+                 it first to make one of {asked}"
             )));
         }
         if let Some(asked) = asked.partitions.filter(|asked| *asked != self.partitions) {
@@ -122,7 +142,9 @@ impl Layout {
     pub fn check_node(&self, node: u8) -> Result<(), Failure> {
         self.check_known(node)?;
         if self.is_retired(node) {
-            return Err(Failure::refused(format!("node {node} has left the cluster; `start {node}` lets it return")));
+            return Err(Failure::refused(format!(
+                "node {node} has left the cluster; `start {node}` lets it return"
+            )));
         }
         Ok(())
     }
@@ -158,20 +180,27 @@ impl Layout {
         if !is_retired {
             return remove(&path);
         }
-        std::fs::write(&path, "").map_err(|error| Failure::file(format!("creating {}", path.display()), &error))
+        std::fs::write(&path, "")
+            .map_err(|error| Failure::file(format!("creating {}", path.display()), &error))
     }
 
-    /// Records a new node, and returns its number. Numbers are not used twice, so that they match the nodes' ids.
+    /// Records a new node, and returns its number. Numbers are not used twice, so that they match
+    /// the nodes' ids.
     pub fn add(&self) -> Result<u8, Failure> {
         for node in NUMBERS.filter(|node| !self.initial().contains(node)) {
             let path = self.added_file(node);
             match File::create_new(&path) {
                 Ok(_) => return Ok(node),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(Failure::file(format!("creating {}", path.display()), &error)),
+                Err(error) => {
+                    return Err(Failure::file(format!("creating {}", path.display()), &error));
+                }
             }
         }
-        Err(Failure::refused(format!("all {} node numbers are used; `start N` lets a retired node return", NUMBERS.end())))
+        Err(Failure::refused(format!(
+            "all {} node numbers are used; `start N` lets a retired node return",
+            NUMBERS.end()
+        )))
     }
 
     /// Undoes [`Layout::add`].
@@ -246,15 +275,24 @@ impl Layout {
         self.dir.join("program")
     }
 
-    /// Removes the cluster's own files. Returns whether the directory is gone, which it is unless it holds other files.
+    /// Removes the cluster's own files. Returns whether the directory is gone, which it is unless
+    /// it holds other files.
     pub fn remove(&self) -> Result<bool, Failure> {
         // A node that could not be added leaves a log. A directory with its name may be the user's.
-        let data = NUMBERS.filter(|node| self.is_known(*node) || self.log(*node).exists()).map(|node| self.data(node));
-        let of_nodes =
-            NUMBERS.flat_map(|node| [self.log(node), self.pid_file(node), self.retired_file(node), self.added_file(node)]);
+        let data = NUMBERS
+            .filter(|node| self.is_known(*node) || self.log(*node).exists())
+            .map(|node| self.data(node));
+        let of_nodes = NUMBERS.flat_map(|node| {
+            [self.log(node), self.pid_file(node), self.retired_file(node), self.added_file(node)]
+        });
         // The settings go last, so that an interrupted removal can be repeated.
-        let others =
-            [self.options_file(), self.supervisor_log(), self.program_file(), self.supervisor_file(), self.dir.join(SETTINGS)];
+        let others = [
+            self.options_file(),
+            self.supervisor_log(),
+            self.program_file(),
+            self.supervisor_file(),
+            self.dir.join(SETTINGS),
+        ];
 
         for path in data.chain(of_nodes).chain(others) {
             remove(&path)?;
@@ -270,12 +308,16 @@ pub fn check_port(address: SocketAddr, node: u8, advice: &str) -> Result<(), Fai
         io::ErrorKind::AddrInUse => "is taken by another program".to_owned(),
         _ => format!("cannot be used ({error})"),
     };
-    Err(Failure::refused(format!("port {}, which node {node} needs, {why}; {advice}", address.port())))
+    Err(Failure::refused(format!(
+        "port {}, which node {node} needs, {why}; {advice}",
+        address.port()
+    )))
 }
 
 /// Removes a file or a directory, if it exists.
 fn remove(path: &Path) -> Result<(), Failure> {
-    let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+    let removed =
+        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Failure::file(format!("removing {}", path.display()), &error))
@@ -292,13 +334,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn settings_are_refused_or_give_valid_ports(nodes in 0..12_u32, base in 65_400..65_600_u32, junk in ".{0,12}") {
+        fn settings_are_refused_or_give_valid_ports(
+            nodes in 0..12_u32,
+            base in 65_400..65_600_u32,
+            junk in ".{0,12}"
+        ) {
             let text = format!("nodes={nodes}\r\npartitions=8\nbase={base}\n{junk}");
             let parsed = Layout::parse(Path::new("d"), &text);
 
-            prop_assert_eq!(parsed.is_some(), (1..=9).contains(&nodes) && base + 9 + nodes <= 65_535);
+            prop_assert_eq!(
+                parsed.is_some(),
+                (1..=9).contains(&nodes) && base + 9 + nodes <= 65_535
+            );
             if let Some(layout) = parsed {
-                prop_assert_eq!(u32::from(layout.http(layout.initial_nodes).port()), base + 9 + nodes);
+                prop_assert_eq!(
+                    u32::from(layout.http(layout.initial_nodes).port()),
+                    base + 9 + nodes
+                );
             }
         }
     }

@@ -30,7 +30,10 @@ fn tail(file: &mut File, count: usize) -> io::Result<String> {
 /// Returns the last lines of a file for a message, or why they cannot be read.
 pub fn last_lines(path: &Path, count: usize) -> String {
     let read = File::open(path).and_then(|mut file| tail(&mut file, count));
-    read.map_or_else(|error| format!("({} cannot be read: {error})", path.display()), |text| text.trim_end().to_owned())
+    read.map_or_else(
+        |error| format!("({} cannot be read: {error})", path.display()),
+        |text| text.trim_end().to_owned(),
+    )
 }
 
 /// Prints the last lines of a file, and then all that is appended to it.

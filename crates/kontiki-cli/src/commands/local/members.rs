@@ -1,7 +1,9 @@
-//! Compares the nodes of a local cluster with the members that the cluster itself lists, and changes the latter.
+//! Compares the nodes of a local cluster with the members that the cluster itself lists, and
+//! changes the latter.
 //!
-//! A node is known by its address, because it gets a new id when it returns, or loses its directory. Users may also change the
-//! members with `kontiki node`, so a node can have left without being retired.
+//! A node is known by its address, because it gets a new id when it returns, or loses its
+//! directory. Users may also change the members with `kontiki node`, so a node can have left
+//! without being retired.
 
 use std::time::Duration;
 
@@ -27,7 +29,9 @@ const PROGRESS_EVERY: Duration = Duration::from_millis(200);
 pub async fn connect(layout: &Layout, timeout: Duration) -> Result<Client, Failure> {
     let mut options = ClientOptions { timeout, ..ClientOptions::default() };
     let first = layout.all().first().copied().unwrap_or(1);
-    if let Some(Credentials { secret, certificates, node_names, .. }) = Options::load(layout)?.of(first).credentials()? {
+    if let Some(Credentials { secret, certificates, node_names, .. }) =
+        Options::load(layout)?.of(first).credentials()?
+    {
         options = ClientOptions { secret, certificates, node_names, ..options };
     }
     Ok(Client::connect_with(layout.endpoints(), options).await?)
@@ -52,7 +56,8 @@ pub async fn id_of(layout: &Layout, node: u8) -> Option<NodeId> {
 async fn is_excluded(layout: &Layout, node: u8) -> Result<bool, Failure> {
     let client = connect(layout, ASK_TIMEOUT).await?;
     // A join ends the readmission, so the map must be read second.
-    let is_readmitted = client.readmitted_addresses().await?.contains(&layout.grpc(node).to_string());
+    let is_readmitted =
+        client.readmitted_addresses().await?.contains(&layout.grpc(node).to_string());
     Ok(!is_readmitted && has_left(&*client.refresh_map().await?, layout, node))
 }
 
@@ -70,7 +75,9 @@ pub async fn await_exclusion(layout: &Layout, node: u8) {
 pub async fn readmit(layout: &Layout, node: u8) -> Result<(), Failure> {
     let (_, state) = control::ask(layout, Request::State).await?;
     if !state.nodes.iter().any(NodeState::takes_part) {
-        return Err(Failure::refused(format!("node {node} has left the cluster, and can return only after `up`")));
+        return Err(Failure::refused(format!(
+            "node {node} has left the cluster, and can return only after `up`"
+        )));
     }
     connect(layout, CALL_TIMEOUT).await?.readmit(&layout.grpc(node).to_string()).await?;
 
@@ -82,16 +89,23 @@ pub async fn readmit(layout: &Layout, node: u8) -> Result<(), Failure> {
 pub async fn decommission(layout: &Layout, node: u8, timeout: Duration) -> Result<(), Failure> {
     let client = connect(layout, timeout).await?;
     let mut map = client.refresh_map().await?;
-    let Some(id) = listed(&map, layout, node).filter(|info| info.state.is_member()).map(|info| info.id) else { return Ok(()) };
+    let Some(id) =
+        listed(&map, layout, node).filter(|info| info.state.is_member()).map(|info| info.id)
+    else {
+        return Ok(());
+    };
 
     client.decommission(id).await.map_err(|error| match error.kind() {
-        ErrorKind::Invalid => Failure::refused(format!("{} (`add` starts another node)", error.message())),
+        ErrorKind::Invalid => {
+            Failure::refused(format!("{} (`add` starts another node)", error.message()))
+        }
         _ => error.into(),
     })?;
 
     let mut reported = 0;
     while map.node(id).is_some_and(|info| info.state.is_member()) {
-        let replicas = map.partitions.iter().filter(|descriptor| descriptor.replica_on(id).is_some()).count();
+        let replicas =
+            map.partitions.iter().filter(|descriptor| descriptor.replica_on(id).is_some()).count();
         if replicas != reported && replicas > 0 {
             say(&format!("replicas left on node {node}: {replicas}"));
             reported = replicas;

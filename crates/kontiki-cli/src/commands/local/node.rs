@@ -1,7 +1,8 @@
 //! One node of a local cluster, as a child process of the supervisor.
 //!
-//! **Invariant:** a node does not outlive its supervisor. Its standard input is a pipe from the supervisor, and it stops when that
-//! pipe closes. A paused node notices too, because the kernel resumes a stopped process group that has lost its parent.
+//! **Invariant:** a node does not outlive its supervisor. Its standard input is a pipe from the
+//! supervisor, and it stops when that pipe closes. A paused node notices too, because the kernel
+//! resumes a stopped process group that has lost its parent.
 
 use std::fs::File;
 use std::io;
@@ -67,8 +68,14 @@ impl Node {
         let Self { layout, number, .. } = self;
         let current = layout.all();
         if current.iter().copied().eq(layout.initial()) {
-            let members: Vec<_> = layout.initial().map(|node| format!("{node}={}", layout.grpc(node))).collect();
-            let mut arguments = vec!["--node-id".to_owned(), number.to_string(), "--members".to_owned(), members.join(",")];
+            let members: Vec<_> =
+                layout.initial().map(|node| format!("{node}={}", layout.grpc(node))).collect();
+            let mut arguments = vec![
+                "--node-id".to_owned(),
+                number.to_string(),
+                "--members".to_owned(),
+                members.join(","),
+            ];
             if !options.has("--boundaries") {
                 arguments.extend(["--partitions".to_owned(), layout.partitions.to_string()]);
             }
@@ -76,7 +83,11 @@ impl Node {
         }
 
         // The initial nodes may all be gone, so a node without data must not rely on them.
-        let others: Vec<_> = current.iter().filter(|node| *node != number).map(|node| layout.grpc(*node).to_string()).collect();
+        let others: Vec<_> = current
+            .iter()
+            .filter(|node| *node != number)
+            .map(|node| layout.grpc(*node).to_string())
+            .collect();
         if others.is_empty() { Vec::new() } else { vec!["--join".to_owned(), others.join(",")] }
     }
 
@@ -86,7 +97,12 @@ impl Node {
         let given = options.of(*number);
         let mut command = std::process::Command::new(&program);
         command.arg("server").arg("--data").arg(layout.data(*number));
-        command.args(["--listen", &layout.grpc(*number).to_string(), "--http", &layout.http(*number).to_string()]);
+        command.args([
+            "--listen",
+            &layout.grpc(*number).to_string(),
+            "--http",
+            &layout.http(*number).to_string(),
+        ]);
         command.args(self.cluster_arguments(given)).args(["--cluster-name", "local"]);
         if let Some(address) = options.etcd(*number) {
             command.args(["--etcd", &address.to_string()]);
@@ -97,11 +113,14 @@ impl Node {
         }
 
         // The user's settings are meant for a server of their own.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_")) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("KONTIKI_"))
+        {
             command.env_remove(name);
         }
         command.env(ROUTE_VARIABLE, serde_json::to_string(&self.route)?);
-        // Breaking any node should show a failover. An older program ignores the variable, but would reject the flag.
+        // Breaking any node should show a failover. An older program ignores the variable, but
+        // would reject the flag.
         command.env("KONTIKI_SPREAD_LEADERS", "true");
 
         // In a process group of its own, the node does not get the terminal's Ctrl-C.
@@ -115,13 +134,15 @@ impl Node {
         Ok(())
     }
 
-    /// Sends a signal to the node's process group, which includes the server if the program is a wrapper script.
+    /// Sends a signal to the node's process group, which includes the server if the program is a
+    /// wrapper script.
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
         let Some(pid) = self.pid() else { return Ok(()) };
         killpg(Pid::from_raw(pid.cast_signed()), signal)?;
 
         if let Some(process) = &mut self.process {
-            process.is_paused = signal == Signal::SIGSTOP || (process.is_paused && signal != Signal::SIGCONT);
+            process.is_paused =
+                signal == Signal::SIGSTOP || (process.is_paused && signal != Signal::SIGCONT);
         }
         Ok(())
     }
@@ -141,12 +162,17 @@ impl Node {
         self.reap()
     }
 
-    /// Returns whether the node's program sends its traffic through the relay. Releases without `kontiki local` do not.
+    /// Returns whether the node's program sends its traffic through the relay. Releases without
+    /// `kontiki local` do not.
     pub async fn uses_relay(&self) -> bool {
         if std::env::current_exe().is_ok_and(|own| own == self.program) {
             return true;
         }
-        let asked = Command::new(&self.program).args(["local", "--help"]).stdin(Stdio::null()).output().await;
+        let asked = Command::new(&self.program)
+            .args(["local", "--help"])
+            .stdin(Stdio::null())
+            .output()
+            .await;
         asked.is_ok_and(|output| output.status.success())
     }
 }

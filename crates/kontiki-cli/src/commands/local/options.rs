@@ -49,7 +49,12 @@ impl Options {
     /// Reads the options that a cluster has kept.
     pub fn load(layout: &Layout) -> Result<Self, Failure> {
         let path = layout.options_file();
-        let damaged = |error| Failure::bad_file(format!("{} is damaged ({error}); correct or remove it", path.display()));
+        let damaged = |error| {
+            Failure::bad_file(format!(
+                "{} is damaged ({error}); correct or remove it",
+                path.display()
+            ))
+        };
         match std::fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(damaged),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
@@ -57,7 +62,8 @@ impl Options {
         }
     }
 
-    /// Keeps the options. The file is replaced in one step, because other commands may be reading it.
+    /// Keeps the options. The file is replaced in one step, because other commands may be reading
+    /// it.
     pub fn save(&self, layout: &Layout) -> Result<(), Failure> {
         let path = layout.options_file();
         let draft = path.with_extension(format!("{}.new", std::process::id()));
@@ -65,7 +71,9 @@ impl Options {
             std::fs::write(&draft, serde_json::to_vec_pretty(self)?)?;
             std::fs::rename(&draft, &path)
         };
-        save().map_err(|error: io::Error| Failure::file(format!("writing {}", path.display()), &error))
+        save().map_err(|error: io::Error| {
+            Failure::file(format!("writing {}", path.display()), &error)
+        })
     }
 
     /// Returns these options, changed as `up` or `run` asks. `common` is what was typed after `--`.
@@ -98,23 +106,33 @@ impl Options {
 }
 
 impl ServerOptions {
-    /// Checks the words after `--`, if there are any. If the nodes run another program, it may know other flags.
+    /// Checks the words after `--`, if there are any. If the nodes run another program, it may know
+    /// other flags.
     pub fn typed(words: &[String], is_own_program: bool) -> Result<Option<Self>, Failure> {
         if words.is_empty() {
             return Ok(None);
         }
-        let working_dir = std::env::current_dir().map_err(|error| Failure::file("finding the working directory", &error))?;
+        let working_dir = std::env::current_dir()
+            .map_err(|error| Failure::file("finding the working directory", &error))?;
         let options = Self { words: words.to_vec(), working_dir };
 
         for (flags, remedy) in OWN_FLAGS {
             if let Some(flag) = flags.iter().find(|flag| options.has(flag)) {
-                return Err(Failure::usage(format!("a local cluster sets {flag} itself; {remedy}")));
+                return Err(Failure::usage(format!(
+                    "a local cluster sets {flag} itself; {remedy}"
+                )));
             }
         }
         if let Some(error) = options.parse().err().filter(|_| is_own_program) {
             let text = error.to_string();
-            let reason = text.lines().next().and_then(|line| line.strip_prefix("error: ")).unwrap_or("a node would not start");
-            return Err(Failure::usage(format!("after `--`: {reason}; `kontiki server --help` lists the options")));
+            let reason = text
+                .lines()
+                .next()
+                .and_then(|line| line.strip_prefix("error: "))
+                .unwrap_or("a node would not start");
+            return Err(Failure::usage(format!(
+                "after `--`: {reason}; `kontiki server --help` lists the options"
+            )));
         }
         Ok(Some(options))
     }
@@ -127,24 +145,43 @@ impl ServerOptions {
     /// Loads the secret or the certificate that the options name, if they do.
     pub fn credentials(&self) -> Result<Option<Credentials>, Failure> {
         let has_any = self.has("--secret-file") || self.has("--tls-cert");
-        let Some(mut args) = self.parse().ok().filter(|_| has_any).map(|parsed| parsed.credentials) else { return Ok(None) };
+        let Some(mut args) = self.parse().ok().filter(|_| has_any).map(|parsed| parsed.credentials)
+        else {
+            return Ok(None);
+        };
 
-        for path in [&mut args.secret_file, &mut args.tls_cert, &mut args.tls_key, &mut args.tls_ca].into_iter().flatten() {
+        for path in [&mut args.secret_file, &mut args.tls_cert, &mut args.tls_key, &mut args.tls_ca]
+            .into_iter()
+            .flatten()
+        {
             *path = self.working_dir.join(&*path).into();
         }
         CredentialSources::of_client(&args)?.load().map(Some)
     }
 
     fn parse(&self) -> Result<LowArgs, clap::Error> {
-        LowArgs::parse_typed(["kontiki", "server"].into_iter().chain(self.words.iter().map(String::as_str)))
+        LowArgs::parse_typed(
+            ["kontiki", "server"].into_iter().chain(self.words.iter().map(String::as_str)),
+        )
     }
 }
 
-/// Warns about server settings in the environment. They are meant for a server of the user's own, and do not reach the nodes.
+/// Warns about server settings in the environment. They are meant for a server of the user's own,
+/// and do not reach the nodes.
 pub fn warn_of_variables() {
-    let Ok(LowArgs { command: Command::Server(server), .. }) = ServerOptions::default().parse() else { return };
-    let names: Vec<_> = server.from_environment.iter().map(|name| format!("KONTIKI_{}", name.to_uppercase())).collect();
+    let Ok(LowArgs { command: Command::Server(server), .. }) = ServerOptions::default().parse()
+    else {
+        return;
+    };
+    let names: Vec<_> = server
+        .from_environment
+        .iter()
+        .map(|name| format!("KONTIKI_{}", name.to_uppercase()))
+        .collect();
     if !names.is_empty() {
-        say(&format!("kontiki: warning: the nodes ignore {}; give their options after `--`", names.join(", ")));
+        say(&format!(
+            "kontiki: warning: the nodes ignore {}; give their options after `--`",
+            names.join(", ")
+        ));
     }
 }

@@ -1,13 +1,14 @@
-//! The network between the nodes of a local cluster. Each node opens its connections to the others through the supervisor, which
-//! can hold the data back or delay it. That needs no root and no second loopback address, and the nodes keep their real addresses.
+//! The network between the nodes of a local cluster. Each node opens its connections to the others
+//! through the supervisor, which can hold the data back or delay it. That needs no root and no
+//! second loopback address, and the nodes keep their real addresses.
 //!
 //! ```text
 //!   node 1 ── [1, 2] ──> relay ── connects ──> node 2
 //!          <── OPEN or REFUSED ──
 //! ```
 //!
-//! **Invariant:** a stream arrives complete and in order, or it breaks at both ends. A cut link is silent, as on a real network:
-//! it even holds back the end of a connection.
+//! **Invariant:** a stream arrives complete and in order, or it breaks at both ends. A cut link is
+//! silent, as on a real network: it even holds back the end of a connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +24,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// The variable in which the supervisor gives a node its [`Route`]. Its prefix is not that of the settings.
+/// The variable in which the supervisor gives a node its [`Route`]. Its prefix is not that of the
+/// settings.
 pub const ROUTE_VARIABLE: &str = "_KONTIKI_LOCAL_ROUTE";
 
 const OPEN: u8 = 1;
@@ -32,7 +34,8 @@ const REFUSED: u8 = 0;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The maximum number of chunks in flight in one direction of a connection.
 const CHUNKS_MAX: usize = 256;
-/// How long a new connection has to name its two nodes. It is long because the node may be paused meanwhile.
+/// How long a new connection has to name its two nodes. It is long because the node may be paused
+/// meanwhile.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The faults on all links of one node.
@@ -52,7 +55,8 @@ struct Link {
 }
 
 impl Link {
-    /// Waits until data that was sent at this time arrives. A change of the faults also affects data in flight.
+    /// Waits until data that was sent at this time arrives. A change of the faults also affects
+    /// data in flight.
     async fn arrival(&mut self, sent: Instant) {
         loop {
             let delay = self.delay();
@@ -82,7 +86,11 @@ impl Link {
 }
 
 /// Relays connections to the `nodes` for ever. `faults` has one entry for each of them.
-pub async fn serve(listener: TcpListener, nodes: Vec<SocketAddr>, faults: watch::Receiver<Vec<Faults>>) {
+pub async fn serve(
+    listener: TcpListener,
+    nodes: Vec<SocketAddr>,
+    faults: watch::Receiver<Vec<Faults>>,
+) {
     loop {
         match listener.accept().await {
             Ok((near, _)) => drop(tokio::spawn(relay(near, nodes.clone(), faults.clone()))),
@@ -91,7 +99,11 @@ pub async fn serve(listener: TcpListener, nodes: Vec<SocketAddr>, faults: watch:
     }
 }
 
-async fn relay(mut near: TcpStream, nodes: Vec<SocketAddr>, faults: watch::Receiver<Vec<Faults>>) -> io::Result<()> {
+async fn relay(
+    mut near: TcpStream,
+    nodes: Vec<SocketAddr>,
+    faults: watch::Receiver<Vec<Faults>>,
+) -> io::Result<()> {
     let mut greeting = [0; 2];
     timeout(GREETING_TIMEOUT, near.read_exact(&mut greeting)).await??;
     let ends = greeting.map(usize::from);
@@ -110,7 +122,9 @@ async fn relay(mut near: TcpStream, nodes: Vec<SocketAddr>, faults: watch::Recei
         _ = near.read_u8() => return Ok(()),
     }
 
-    let Ok(mut far) = TcpStream::connect(nodes[ends[1]]).await else { return near.write_u8(REFUSED).await };
+    let Ok(mut far) = TcpStream::connect(nodes[ends[1]]).await else {
+        return near.write_u8(REFUSED).await;
+    };
     near.set_nodelay(true)?;
     far.set_nodelay(true)?;
     near.write_u8(OPEN).await?;
@@ -172,13 +186,15 @@ impl Dial for Route {
     }
 
     fn dial_from(&self, addr: String, first: usize) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
-        let peer = (0_u8..).zip(&self.nodes).find(|(index, node)| **node == addr && *index != self.own);
+        let peer =
+            (0_u8..).zip(&self.nodes).find(|(index, node)| **node == addr && *index != self.own);
         let Some((peer, _)) = peer else { return TcpDial.dial_from(addr, first) };
         let greeting = [self.own, peer];
         let relay = TcpDial.dial(self.relay.to_string());
 
         Box::pin(async move {
-            // A refusal tells a node that its peer has died, so the relay's own refusal must look different.
+            // A refusal tells a node that its peer has died, so the relay's own refusal must look
+            // different.
             let mut io = relay.await.map_err(io::Error::other)?;
             io.write_all(&greeting).await?;
             match io.read_u8().await? {
@@ -201,12 +217,17 @@ pub fn dial() -> Arc<dyn Dial> {
 mod tests {
     use super::*;
 
-    /// Returns a connection from node 0 to node 1 with both its ends, and the switch for the faults.
+    /// Returns a connection from node 0 to node 1 with both its ends, and the switch for the
+    /// faults.
     async fn connected() -> (Box<dyn Io>, TcpStream, watch::Sender<Vec<Faults>>, Route) {
         let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let peer = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let nodes = vec![relay.local_addr().expect("bound"), peer.local_addr().expect("bound")];
-        let route = Route { relay: nodes[0], nodes: nodes.iter().map(ToString::to_string).collect(), own: 0 };
+        let route = Route {
+            relay: nodes[0],
+            nodes: nodes.iter().map(ToString::to_string).collect(),
+            own: 0,
+        };
         let faults = watch::Sender::new(vec![Faults::default(); 2]);
         tokio::spawn(serve(relay, nodes, faults.subscribe()));
 
@@ -222,7 +243,10 @@ mod tests {
         near.write_all(b"held").await.expect("written");
         drop(near);
 
-        assert!(timeout(Duration::from_millis(200), far.read_u8()).await.is_err(), "something has crossed a cut link");
+        assert!(
+            timeout(Duration::from_millis(200), far.read_u8()).await.is_err(),
+            "something has crossed a cut link"
+        );
         faults.send_modify(|faults| faults[1].is_isolated = false);
         let mut arrived = String::new();
         far.read_to_string(&mut arrived).await.expect("read");
@@ -241,7 +265,8 @@ mod tests {
         assert_eq!(near.read_u8().await.expect("read"), 7);
         assert!(began.elapsed() >= Duration::from_millis(200));
 
-        let refusal = route.dial(route.nodes[1].clone()).await.err().expect("the peer no longer listens");
+        let refusal =
+            route.dial(route.nodes[1].clone()).await.err().expect("the peer no longer listens");
         assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

@@ -1,7 +1,8 @@
-//! The process that owns a local cluster. It runs the nodes, the relay between them and the console, and carries out one request
-//! at a time.
+//! The process that owns a local cluster. It runs the nodes, the relay between them and the
+//! console, and carries out one request at a time.
 //!
-//! **Invariant:** a request is answered only after it has taken effect. One that would change nothing is refused.
+//! **Invariant:** a request is answered only after it has taken effect. One that would change
+//! nothing is refused.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt as _;
@@ -52,11 +53,16 @@ impl Supervisor {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let relay = listener.local_addr()?;
             let faults = watch::Sender::new(vec![Faults::default(); NUMBERS.count()]);
-            tokio::spawn(relay::serve(listener, NUMBERS.map(|node| layout.grpc(node)).collect(), faults.subscribe()));
+            tokio::spawn(relay::serve(
+                listener,
+                NUMBERS.map(|node| layout.grpc(node)).collect(),
+                faults.subscribe(),
+            ));
 
             let addresses: Vec<_> = NUMBERS.map(|node| layout.grpc(node).to_string()).collect();
             let route = |node: u8| Route { relay, nodes: addresses.clone(), own: node - 1 };
-            let nodes = NUMBERS.map(|node| Node::new(layout, node, program.clone(), route(node))).collect();
+            let nodes =
+                NUMBERS.map(|node| Node::new(layout, node, program.clone(), route(node))).collect();
             let console = console::start(layout).await?;
             let calls = lock.listen().await?;
             Ok(Self { layout: layout.clone(), nodes, faults, console, calls, _lock: lock })
@@ -72,7 +78,9 @@ impl Supervisor {
                 () = sleep(LOOK_EVERY) => None,
             };
             self.note_exits();
-            let Some((request, caller)) = call.filter(|(_, caller)| !caller.is_gone()) else { continue };
+            let Some((request, caller)) = call.filter(|(_, caller)| !caller.is_gone()) else {
+                continue;
+            };
 
             let is_last = matches!(request, Request::Down);
             let done = self.carry_out(request).await;
@@ -94,7 +102,11 @@ impl Supervisor {
     fn note_exits(&mut self) {
         for node in &mut self.nodes {
             if let Some(status) = node.reap() {
-                say(&format!("node {} has ended ({status}); its log is {}", node.number, self.layout.log(node.number).display()));
+                say(&format!(
+                    "node {} has ended ({status}); its log is {}",
+                    node.number,
+                    self.layout.log(node.number).display()
+                ));
             }
         }
     }
@@ -102,9 +114,14 @@ impl Supervisor {
     fn state(&self) -> State {
         let faults = self.faults.borrow();
         let current = self.layout.all();
-        let nodes = self.nodes.iter().zip(faults.iter()).filter(|(node, _)| current.contains(&node.number));
         let nodes =
-            nodes.map(|(node, &faults)| NodeState { node: node.number, pid: node.pid(), is_paused: node.is_paused(), faults });
+            self.nodes.iter().zip(faults.iter()).filter(|(node, _)| current.contains(&node.number));
+        let nodes = nodes.map(|(node, &faults)| NodeState {
+            node: node.number,
+            pid: node.pid(),
+            is_paused: node.is_paused(),
+            faults,
+        });
         State { console: self.console, nodes: nodes.collect() }
     }
 
@@ -121,7 +138,10 @@ impl Supervisor {
                 let node = self.node(number)?;
                 refuse_if(node.pid().is_none(), format!("node {number} does not run"))?;
                 let trouble = stop_nodes(std::slice::from_mut(node)).await?;
-                Ok(trouble.into_iter().next().unwrap_or_else(|| format!("node {number} has stopped")))
+                Ok(trouble
+                    .into_iter()
+                    .next()
+                    .unwrap_or_else(|| format!("node {number} has stopped")))
             }
             Request::Retire(number) => {
                 let mut lines = stop_nodes(std::slice::from_mut(self.node(number)?)).await?;
@@ -131,13 +151,19 @@ impl Supervisor {
                 Ok(lines.join("\n"))
             }
             Request::Pause(number) => {
-                refuse_if(self.node(number)?.is_paused(), format!("node {number} is paused already"))?;
+                refuse_if(
+                    self.node(number)?.is_paused(),
+                    format!("node {number} is paused already"),
+                )?;
                 self.signal(number, Signal::SIGSTOP)?;
                 Ok(format!("node {number} is paused"))
             }
             Request::Resume(number) => {
                 let node = self.node(number)?;
-                refuse_if(node.pid().is_some() && !node.is_paused(), format!("node {number} is not paused"))?;
+                refuse_if(
+                    node.pid().is_some() && !node.is_paused(),
+                    format!("node {number} is not paused"),
+                )?;
                 self.signal(number, Signal::SIGCONT)?;
                 Ok(format!("node {number} continues"))
             }
@@ -166,7 +192,8 @@ impl Supervisor {
     fn signal(&mut self, number: u8, signal: Signal) -> Result<&mut Node, String> {
         let node = self.node(number)?;
         refuse_if(node.pid().is_none(), format!("node {number} does not run"))?;
-        node.signal(signal).map_err(|error| format!("sending {signal} to node {number} failed: {error}"))?;
+        node.signal(signal)
+            .map_err(|error| format!("sending {signal} to node {number} failed: {error}"))?;
         Ok(node)
     }
 
@@ -183,7 +210,8 @@ impl Supervisor {
 
         let node = self.node(number)?;
         let program = program.unwrap_or_else(|| node.program.clone());
-        node.start(program.clone(), &options).map_err(|error| format!("starting {} failed: {error}", program.display()))?;
+        node.start(program.clone(), &options)
+            .map_err(|error| format!("starting {} failed: {error}", program.display()))?;
         Ok(format!("node {number} was started as process {}", node.pid().unwrap_or_default()))
     }
 
@@ -193,7 +221,11 @@ impl Supervisor {
         let current = self.layout.all();
         refuse_if(current.len() == 1, "a single node has no links".to_owned())?;
         for node in self.nodes.iter().filter(|node| current.contains(&node.number)) {
-            let why = format!("node {} runs {}, which is too old for faults on links", node.number, node.program.display());
+            let why = format!(
+                "node {} runs {}, which is too old for faults on links",
+                node.number,
+                node.program.display()
+            );
             refuse_if(!node.uses_relay().await, why)?;
         }
         Ok(self.faults.borrow()[usize::from(number) - 1])
@@ -207,8 +239,12 @@ impl Supervisor {
         if let Some(number) = only {
             self.node(number)?;
         }
-        let named: Vec<NodeState> =
-            self.state().nodes.into_iter().filter(|one| only.is_none_or(|only| one.node == only)).collect();
+        let named: Vec<NodeState> = self
+            .state()
+            .nodes
+            .into_iter()
+            .filter(|one| only.is_none_or(|only| one.node == only))
+            .collect();
 
         let mut lines = Vec::new();
         for one in named.iter().filter(|one| one.faults != Faults::default()) {
@@ -220,8 +256,15 @@ impl Supervisor {
         }
 
         for NodeState { node, pid, is_paused, .. } in named {
-            lines.extend(pid.is_none().then(|| format!("node {node} still does not run; `start {node}` starts it")));
-            lines.extend(is_paused.then(|| format!("node {node} is still paused; `resume {node}` lets it continue")));
+            lines.extend(
+                pid.is_none()
+                    .then(|| format!("node {node} still does not run; `start {node}` starts it")),
+            );
+            lines.extend(
+                is_paused.then(|| {
+                    format!("node {node} is still paused; `resume {node}` lets it continue")
+                }),
+            );
         }
         Ok(lines.join("\n"))
     }
@@ -234,7 +277,8 @@ impl Supervisor {
     }
 }
 
-/// Stops nodes, and kills those that take too long. Returns a sentence for each node that did not stop cleanly.
+/// Stops nodes, and kills those that take too long. Returns a sentence for each node that did not
+/// stop cleanly.
 async fn stop_nodes(nodes: &mut [Node]) -> Result<Vec<String>, String> {
     for node in &mut *nodes {
         // An error shows below, as a node that does not exit.
@@ -246,14 +290,20 @@ async fn stop_nodes(nodes: &mut [Node]) -> Result<Vec<String>, String> {
     for node in nodes {
         match timeout_at(deadline, node.exited()).await {
             // A node that has only just started ends by the signal itself.
-            Ok(Some(status)) if !status.success() && status.signal() != Some(Signal::SIGTERM as i32) => {
+            Ok(Some(status))
+                if !status.success() && status.signal() != Some(Signal::SIGTERM as i32) =>
+            {
                 lines.push(format!("node {} did not stop cleanly ({status})", node.number));
             }
             Ok(_) => {}
             Err(_) => {
-                node.signal(Signal::SIGKILL).map_err(|error| format!("node {} cannot be stopped: {error}", node.number))?;
+                node.signal(Signal::SIGKILL)
+                    .map_err(|error| format!("node {} cannot be stopped: {error}", node.number))?;
                 node.exited().await;
-                lines.push(format!("node {} did not stop within {STOP_TIMEOUT:?}, and was killed", node.number));
+                lines.push(format!(
+                    "node {} did not stop within {STOP_TIMEOUT:?}, and was killed",
+                    node.number
+                ));
             }
         }
     }

@@ -1,5 +1,6 @@
-//! The writer: shows what faults do to a client. Each of its tasks adds 1 to a counter of its own, again and again. An add returns
-//! the new value, so every acknowledgement proves that no earlier write was lost or applied twice, and the data does not grow.
+//! The writer: shows what faults do to a client. Each of its tasks adds 1 to a counter of its own,
+//! again and again. An add returns the new value, so every acknowledgement proves that no earlier
+//! write was lost or applied twice, and the data does not grow.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -15,7 +16,8 @@ use uuid::Uuid;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Stop};
 
-/// The first letters of the counters' keys. With the default partitions, they fall into three, which have different leaders.
+/// The first letters of the counters' keys. With the default partitions, they fall into three,
+/// which have different leaders.
 const INITIALS: [char; 6] = ['0', '9', 'A', 'Z', 'a', 'z'];
 /// How long one write is retried.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,10 +52,15 @@ impl Ledger {
     fn check(&self, value: i64) -> Result<(), String> {
         let most = self.acknowledged + self.uncertain;
         if value < self.value {
-            return Err(format!("is {value}, but {} was acknowledged: a write was lost", self.value));
+            return Err(format!(
+                "is {value}, but {} was acknowledged: a write was lost",
+                self.value
+            ));
         }
         if value > most {
-            return Err(format!("is {value}, but only {most} writes were sent: a write was applied twice"));
+            return Err(format!(
+                "is {value}, but only {most} writes were sent: a write was applied twice"
+            ));
         }
         Ok(())
     }
@@ -72,7 +79,10 @@ struct Counter {
 
 impl Counter {
     fn wrong(&self, why: &str) -> Failure {
-        Failure::internal(format!("the counter `{}` {why}, unless another client has changed that key", self.key))
+        Failure::internal(format!(
+            "the counter `{}` {why}, unless another client has changed that key",
+            self.key
+        ))
     }
 
     async fn keep_adding(&self, client: &Client) -> Result<Infallible, Failure> {
@@ -90,7 +100,9 @@ impl Counter {
                 }
                 Err(error) => match error.kind() {
                     ErrorKind::Ambiguous | ErrorKind::Session => {}
-                    ErrorKind::Unavailable | ErrorKind::Overloaded => self.ledger.borrow_mut().uncertain -= 1,
+                    ErrorKind::Unavailable | ErrorKind::Overloaded => {
+                        self.ledger.borrow_mut().uncertain -= 1
+                    }
                     _ => return Err(error.into()),
                 },
             }
@@ -101,8 +113,10 @@ impl Counter {
     /// Reads the counter, checks it, and deletes it.
     async fn close(&self, client: &Client) -> Result<(), Failure> {
         let unread = |error| {
-            let message =
-                format!("no loss was seen, but the last writes could not be read back, so they are unchecked ({error})");
+            let message = format!(
+                "no loss was seen, but the last writes could not be read back, so they are \
+                 unchecked ({error})"
+            );
             Failure { exit: Exit::Unavailable, kind: "unavailable", message }
         };
         let row = client.get(self.key.clone()).await.map_err(unread)?;
@@ -121,11 +135,19 @@ fn acknowledged(counters: &[Counter]) -> i64 {
 }
 
 fn take_longest_wait(counters: &[Counter]) -> Duration {
-    counters.iter().map(|counter| counter.ledger.borrow_mut().take_longest_wait()).max().unwrap_or_default()
+    counters
+        .iter()
+        .map(|counter| counter.ledger.borrow_mut().take_longest_wait())
+        .max()
+        .unwrap_or_default()
 }
 
 /// Prints a line each second, and keeps the longest pause of all in `longest`.
-async fn keep_reporting(counters: &[Counter], longest: &mut Duration, output: Output) -> Result<Infallible, Stop> {
+async fn keep_reporting(
+    counters: &[Counter],
+    longest: &mut Duration,
+    output: Output,
+) -> Result<Infallible, Stop> {
     let began = Instant::now();
     loop {
         let before = acknowledged(counters);
@@ -140,17 +162,34 @@ async fn keep_reporting(counters: &[Counter], longest: &mut Duration, output: Ou
         let seconds = began.elapsed().as_secs();
         let pause_ms = pause.as_millis() as u64;
         output.print(
-            || format!("{seconds:>5} s {rate:>7} writes/s   longest pause {pause_ms:>5} ms   {total} acknowledged, no loss seen"),
-            || json!({ "seconds": seconds, "writes_per_second": rate, "pause_ms": pause_ms, "acknowledged": total }),
+            || {
+                format!(
+                    "{seconds:>5} s {rate:>7} writes/s   longest pause {pause_ms:>5} ms   {total} \
+                     acknowledged, no loss seen"
+                )
+            },
+            || {
+                json!({
+                    "seconds": seconds,
+                    "writes_per_second": rate,
+                    "pause_ms": pause_ms,
+                    "acknowledged": total,
+                })
+            },
         )?;
     }
 }
 
 /// Writes until `stop` completes, and then reads everything back.
-pub async fn run(client: &Client, output: Output, stop: impl Future<Output = ()>) -> Result<(), Stop> {
+pub async fn run(
+    client: &Client,
+    output: Output,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Stop> {
     let run = Uuid::new_v4().simple().to_string();
     let key = |initial| format!("{initial}-local-writer-{}", &run[..8]);
-    let counters = INITIALS.map(|initial| Counter { key: key(initial), ledger: RefCell::default() });
+    let counters =
+        INITIALS.map(|initial| Counter { key: key(initial), ledger: RefCell::default() });
 
     let patient = client.with_timeout(WRITE_TIMEOUT);
     let adding = select_all(counters.iter().map(|counter| Box::pin(counter.keep_adding(&patient))));
@@ -165,7 +204,12 @@ pub async fn run(client: &Client, output: Output, stop: impl Future<Output = ()>
     try_join_all(counters.iter().map(|counter| counter.close(client))).await?;
     let total = acknowledged(&counters);
     output.print(
-        || format!("all {total} acknowledged writes are there, and none was applied twice; the longest pause was {pause_ms} ms"),
+        || {
+            format!(
+                "all {total} acknowledged writes are there, and none was applied twice; the \
+                 longest pause was {pause_ms} ms"
+            )
+        },
         || json!({ "acknowledged": total, "lost": 0, "longest_pause_ms": pause_ms }),
     )
 }
@@ -177,7 +221,10 @@ mod tests {
     #[test]
     fn a_lost_and_a_repeated_write_are_told_from_an_uncertain_one() {
         // Five writes were acknowledged, one ended without an answer, and one is in flight.
-        let after = |value| Ledger { acknowledged: 5, uncertain: 2, value: 5, ..Ledger::default() }.acknowledge(value);
+        let after = |value| {
+            Ledger { acknowledged: 5, uncertain: 2, value: 5, ..Ledger::default() }
+                .acknowledge(value)
+        };
 
         assert!(after(5).is_err_and(|why| why.contains("lost")));
         assert_eq!(after(6), Ok(()));

@@ -20,8 +20,8 @@ pub enum Ended {
     Code(u8),
     /// The process was killed by this signal.
     Signal(Signal),
-    /// The process was killed by a real-time signal, which `nix` cannot represent. Holds the signal number if the system reveals
-    /// it.
+    /// The process was killed by a real-time signal, which `nix` cannot represent. Holds the signal
+    /// number if the system reveals it.
     RealTimeSignal(Option<u8>),
 }
 
@@ -30,7 +30,9 @@ impl From<Ended> for Stop {
         match ended {
             Ended::Code(code) => Self::Exited(code),
             Ended::Signal(signal) => Self::Signalled(signal),
-            Ended::RealTimeSignal(number) => Self::Exited(number.map_or(u8::MAX, |number| number.saturating_add(128))),
+            Ended::RealTimeSignal(number) => {
+                Self::Exited(number.map_or(u8::MAX, |number| number.saturating_add(128)))
+            }
         }
     }
 }
@@ -44,16 +46,27 @@ pub struct Child {
 }
 
 impl Child {
-    /// Starts a program with one additional environment variable, and with `blocked` as its signal mask. `std::process::Command`
-    /// is not used, because the child would inherit the signal mask of this process.
-    pub fn spawn(words: &[OsString], (name, value): (&str, String), blocked: &SigSet, has_group: bool) -> io::Result<Self> {
-        let words = words.iter().map(|word| CString::new(word.as_bytes())).collect::<Result<Vec<_>, _>>()?;
+    /// Starts a program with one additional environment variable, and with `blocked` as its signal
+    /// mask. `std::process::Command` is not used, because the child would inherit the signal mask
+    /// of this process.
+    pub fn spawn(
+        words: &[OsString],
+        (name, value): (&str, String),
+        blocked: &SigSet,
+        has_group: bool,
+    ) -> io::Result<Self> {
+        let words = words
+            .iter()
+            .map(|word| CString::new(word.as_bytes()))
+            .collect::<Result<Vec<_>, _>>()?;
         let program = words.first().ok_or(io::ErrorKind::InvalidInput)?;
         let inherited = std::env::vars_os().filter(|(other, _)| other != name && other != PARENT);
         let variables = inherited.chain([(name.into(), value.into())]);
-        let variables = variables.map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
+        let variables = variables
+            .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
         let variables = variables.collect::<Result<Vec<_>, _>>()?;
-        let mut flags = PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF;
+        let mut flags =
+            PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF;
         flags.set(PosixSpawnFlags::POSIX_SPAWN_SETPGROUP, has_group);
 
         let mut attributes = PosixSpawnAttr::init()?;
@@ -61,15 +74,22 @@ impl Child {
         attributes.set_pgroup(Pid::from_raw(0))?;
         attributes.set_sigmask(blocked)?;
 
-        // Reset SIGPIPE to its default action. The Rust runtime ignores it, and other programs do not expect to inherit that.
+        // Reset SIGPIPE to its default action. The Rust runtime ignores it, and other programs do
+        // not expect to inherit that.
         attributes.set_sigdefault(&Signal::SIGPIPE.into())?;
         let actions = PosixSpawnFileActions::init()?;
         let pid = match posix_spawnp(program, &actions, &attributes, &words, &variables) {
-            // Run a script without a `#!` line through the shell, as `flock` and `timeout` do. The shell repeats the `PATH`
-            // lookup.
+            // Run a script without a `#!` line through the shell, as `flock` and `timeout` do. The
+            // shell repeats the `PATH` lookup.
             Err(Errno::ENOEXEC) => {
                 let shell = [c"/bin/sh", c"-c", cr#"exec "$0" "$@""#].map(CString::from);
-                posix_spawnp(&shell[0], &actions, &attributes, &[&shell[..], &words[..]].concat(), &variables)
+                posix_spawnp(
+                    &shell[0],
+                    &actions,
+                    &attributes,
+                    &[&shell[..], &words[..]].concat(),
+                    &variables,
+                )
             }
             spawned => spawned,
         }?;
@@ -87,8 +107,8 @@ impl Child {
                     self.ended.get_or_insert(Ended::Code(u8::MAX));
                     return false;
                 }
-                // A real-time signal killed a child. `nix` cannot represent such signals, and its error does not identify
-                // the child.
+                // A real-time signal killed a child. `nix` cannot represent such signals, and its
+                // error does not identify the child.
                 Err(_) if !exists(self.pid) => (self.pid, Ended::RealTimeSignal(None)),
                 Err(_) => continue,
             };
@@ -98,19 +118,21 @@ impl Child {
         }
     }
 
-    /// Reaps one child that has exited. Inspects it first, because the number of a real-time signal is available only until
-    /// the child is reaped.
+    /// Reaps one child that has exited. Inspects it first, because the number of a real-time signal
+    /// is available only until the child is reaped.
     #[cfg(target_os = "linux")]
     fn reap_one(&mut self) -> nix::Result<WaitStatus> {
         use nix::sys::wait::{Id, waitid};
 
-        let inspect = |id| waitid(id, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
+        let inspect =
+            |id| waitid(id, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
         let pid = match inspect(Id::All) {
             Ok(WaitStatus::StillAlive) => return Ok(WaitStatus::StillAlive),
             Ok(status) => status.pid(),
             Err(_) => None,
         };
-        if pid.is_none() && self.ended.is_none() && inspect(Id::Pid(self.pid)) == Err(Errno::EINVAL) {
+        if pid.is_none() && self.ended.is_none() && inspect(Id::Pid(self.pid)) == Err(Errno::EINVAL)
+        {
             self.ended = Some(Ended::RealTimeSignal(fatal_signal(self.pid)));
         }
         waitpid(pid, Some(WaitPidFlag::WNOHANG))
@@ -123,23 +145,32 @@ impl Child {
     }
 }
 
-/// Returns the number of the signal that killed a child, which must not have been reaped yet. Linux hides the number if the child
-/// belongs to another user.
+/// Returns the number of the signal that killed a child, which must not have been reaped yet. Linux
+/// hides the number if the child belongs to another user.
 #[cfg(target_os = "linux")]
 fn fatal_signal(pid: Pid) -> Option<u8> {
-    // The wait status is field 52 in proc_pid_stat(5), and the first field after the name is field 3.
+    // The wait status is field 52 in proc_pid_stat(5), and the first field after the name is
+    // field 3.
     const WAIT_STATUS: usize = 52 - 3;
     if !has_own_proc() {
         return None;
     }
     let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let status: u32 = String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(WAIT_STATUS)?.parse().ok()?;
+    let status: u32 = String::from_utf8_lossy(&stat)
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(WAIT_STATUS)?
+        .parse()
+        .ok()?;
     Some((status & 0x7f) as u8).filter(|number| *number != 0)
 }
 
-/// Whether /proc belongs to the PID namespace of this process. The /proc of another namespace uses other ids.
+/// Whether /proc belongs to the PID namespace of this process. The /proc of another namespace uses
+/// other ids.
 fn has_own_proc() -> bool {
-    std::fs::read_link("/proc/self").is_ok_and(|link| link.to_str() == Some(&std::process::id().to_string()))
+    std::fs::read_link("/proc/self")
+        .is_ok_and(|link| link.to_str() == Some(&std::process::id().to_string()))
 }
 
 /// Whether a process exists. A negative id refers to a process group.
@@ -147,8 +178,8 @@ pub fn exists(pid: Pid) -> bool {
     nix::sys::signal::kill(pid, None) != Err(Errno::ESRCH)
 }
 
-/// Makes this process a subreaper, so that it adopts orphaned descendants and loses track of none. Returns whether the
-/// system supports that.
+/// Makes this process a subreaper, so that it adopts orphaned descendants and loses track of none.
+/// Returns whether the system supports that.
 #[cfg(target_os = "linux")]
 pub fn adopt_orphans() -> bool {
     nix::sys::prctl::set_child_subreaper(true).is_ok()
@@ -180,8 +211,13 @@ fn from_proc() -> Option<Vec<Process>> {
     if !has_own_proc() {
         return None;
     }
-    let pids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
-    Some(pids.filter_map(|pid| parse_stat(&std::fs::read(format!("/proc/{pid}/stat")).ok()?)).collect())
+    let pids = std::fs::read_dir("/proc")
+        .ok()?
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok());
+    Some(
+        pids.filter_map(|pid| parse_stat(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
+            .collect(),
+    )
 }
 
 /// Parses `PID (NAME) STATE PARENT GROUP ...`, where the name may contain any bytes.
@@ -191,8 +227,16 @@ fn parse_stat(stat: &[u8]) -> Option<Process> {
 }
 
 fn from_ps() -> Option<Vec<Process>> {
-    let listed = std::process::Command::new("/bin/ps").args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]).output().ok()?;
-    Some(String::from_utf8_lossy(&listed.stdout).lines().filter_map(|line| parse_ids(line.split_whitespace())).collect())
+    let listed = std::process::Command::new("/bin/ps")
+        .args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="])
+        .output()
+        .ok()?;
+    Some(
+        String::from_utf8_lossy(&listed.stdout)
+            .lines()
+            .filter_map(|line| parse_ids(line.split_whitespace()))
+            .collect(),
+    )
 }
 
 fn parse_ids<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<Process> {
@@ -200,7 +244,8 @@ fn parse_ids<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<Process> {
     Some(Process { pid: next()?, parent: next()?, group: next()? })
 }
 
-/// The processes that `is_root` selects, and all their descendants. Parents come before their children.
+/// The processes that `is_root` selects, and all their descendants. Parents come before their
+/// children.
 pub fn trees(table: Vec<Process>, is_root: impl Fn(&Process) -> bool) -> Vec<Process> {
     let (mut found, mut others): (Vec<_>, Vec<_>) = table.into_iter().partition(is_root);
     let mut next = 0;
@@ -216,7 +261,11 @@ mod tests {
     use super::*;
 
     fn process(pid: i32, parent: i32, group: i32) -> Process {
-        Process { pid: Pid::from_raw(pid), parent: Pid::from_raw(parent), group: Pid::from_raw(group) }
+        Process {
+            pid: Pid::from_raw(pid),
+            parent: Pid::from_raw(parent),
+            group: Pid::from_raw(group),
+        }
     }
 
     #[test]
@@ -227,13 +276,23 @@ mod tests {
 
     #[test]
     fn descendants_are_found_in_any_group_and_strangers_are_not() {
-        let table = vec![process(2, 9, 2), process(5, 1, 5), process(6, 5, 5), process(7, 1, 5), process(9, 6, 9)];
+        let table = vec![
+            process(2, 9, 2),
+            process(5, 1, 5),
+            process(6, 5, 5),
+            process(7, 1, 5),
+            process(9, 6, 9),
+        ];
         let found = trees(table, |process| process.parent.as_raw() == 5);
         assert_eq!(found, [process(6, 5, 5), process(9, 6, 9), process(2, 9, 2)]);
     }
 
     #[test]
     fn the_table_lists_this_process() {
-        assert!(table().contains(&Process { pid: Pid::this(), parent: Pid::parent(), group: nix::unistd::getpgrp() }));
+        assert!(table().contains(&Process {
+            pid: Pid::this(),
+            parent: Pid::parent(),
+            group: nix::unistd::getpgrp()
+        }));
     }
 }

@@ -1,4 +1,5 @@
-//! `node can-stop`: checks whether every partition would keep a quorum of caught-up replicas if the given nodes stopped.
+//! `node can-stop`: checks whether every partition would keep a quorum of caught-up replicas if the
+//! given nodes stopped.
 
 use kontiki::{ErrorKind, NodeId};
 use kontiki_client::Client;
@@ -10,9 +11,14 @@ use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::values::NodeName;
 
-/// Exits with 0 if the nodes can be stopped together, and with 1 if not. With `wait`, repeats the check until they can be
-/// stopped.
-pub async fn can_stop(client: &Client, output: Output, named: &[NodeName], wait: bool) -> Result<(), Stop> {
+/// Exits with 0 if the nodes can be stopped together, and with 1 if not. With `wait`, repeats the
+/// check until they can be stopped.
+pub async fn can_stop(
+    client: &Client,
+    output: Output,
+    named: &[NodeName],
+    wait: bool,
+) -> Result<(), Stop> {
     let map = client.refresh_map().await?;
     let nodes = &named.iter().map(|node| id_of(&map, node)).collect::<Result<Vec<_>, _>>()?;
     let mut last_said = None;
@@ -27,8 +33,18 @@ pub async fn can_stop(client: &Client, output: Output, named: &[NodeName], wait:
         last_said = Some(message);
     }
     output.print(
-        || format!("{} can be stopped: every partition keeps a majority that has caught up", names(nodes)),
-        || json!({ "nodes": nodes.iter().map(|node| node.0).collect::<Vec<_>>(), "can_stop": true }),
+        || {
+            format!(
+                "{} can be stopped: every partition keeps a majority that has caught up",
+                names(nodes)
+            )
+        },
+        || {
+            json!({
+                "nodes": nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
+                "can_stop": true,
+            })
+        },
     )
 }
 
@@ -40,7 +56,9 @@ fn names(nodes: &[NodeId]) -> String {
 async fn check(client: &Client, stopping: &[NodeId]) -> Result<Option<String>, Failure> {
     match client.can_stop(stopping).await {
         Ok(check) => Ok(check.obstacle().map(str::to_owned)),
-        Err(error) if error.kind() == ErrorKind::Invalid => Err(Failure::usage(error.message().to_owned())),
+        Err(error) if error.kind() == ErrorKind::Invalid => {
+            Err(Failure::usage(error.message().to_owned()))
+        }
         Err(error) => Err(error.into()),
     }
 }

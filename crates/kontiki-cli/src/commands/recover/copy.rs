@@ -13,8 +13,8 @@ use crate::log::say;
 
 /// The extension of RocksDB's immutable files, for which a hard link is as good as a copy.
 const UNCHANGING: &str = "sst";
-/// A folder that is not copied. It holds hard links to live SST files, and obsolete SST files that are being
-/// truncated gradually after a compaction.
+/// A folder that is not copied. It holds hard links to live SST files, and obsolete SST files that
+/// are being truncated gradually after a compaction.
 const LEAVING: &str = "leaving";
 /// The lock file, which is not copied either.
 const LOCK: &str = "LOCK";
@@ -26,18 +26,25 @@ const PAGE_BYTES: usize = 4096;
 /// Locks the directory of a stopped node until the result is dropped.
 pub fn lock(dir: &Path) -> Result<Option<File>, Failure> {
     if !dir.join("IDENTITY").exists() {
-        return Err(Failure::bad_file(format!("{} is not a Kontiki data directory: it has no IDENTITY", dir.display())));
+        return Err(Failure::bad_file(format!(
+            "{} is not a Kontiki data directory: it has no IDENTITY",
+            dir.display()
+        )));
     }
     let lock = dir.join(LOCK);
     match File::open(&lock) {
         Ok(file) => match file.try_lock_shared() {
             Ok(()) => Ok(Some(file)),
-            Err(TryLockError::WouldBlock) => {
-                Err(Failure::bad_file(format!("{} is in use by a node: stop it first", dir.display())))
+            Err(TryLockError::WouldBlock) => Err(Failure::bad_file(format!(
+                "{} is in use by a node: stop it first",
+                dir.display()
+            ))),
+            Err(TryLockError::Error(error)) => {
+                Err(Failure::file(format!("locking {}", lock.display()), &error))
             }
-            Err(TryLockError::Error(error)) => Err(Failure::file(format!("locking {}", lock.display()), &error)),
         },
-        // There is no lock file if no node has locked the directory yet, or if the directory was copied without that file.
+        // There is no lock file if no node has locked the directory yet, or if the directory was
+        // copied without that file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Failure::file(format!("opening {}", lock.display()), &error)),
     }
@@ -54,7 +61,8 @@ pub fn folder(from: &Path, to: &Path) -> Result<(), Failure> {
             continue;
         }
 
-        let linked = path.extension().is_some_and(|extension| extension == UNCHANGING) && fs::hard_link(&path, &copied).is_ok();
+        let linked = path.extension().is_some_and(|extension| extension == UNCHANGING)
+            && fs::hard_link(&path, &copied).is_ok();
         if !linked {
             fs::copy(&path, &copied).map_err(|error| failed(&path, &error))?;
         }
@@ -62,7 +70,8 @@ pub fn folder(from: &Path, to: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Copies the files of a folder, without its subfolders, as far as the disk can read them. A missing folder counts as empty.
+/// Copies the files of a folder, without its subfolders, as far as the disk can read them. A
+/// missing folder counts as empty.
 pub fn files_around_errors(from: &Path, to: &Path) -> Result<(), Failure> {
     fs::create_dir_all(to).map_err(|error| failed(to, &error))?;
     if !from.is_dir() {
@@ -71,7 +80,8 @@ pub fn files_around_errors(from: &Path, to: &Path) -> Result<(), Failure> {
 
     for entry in entries(from)?.iter().filter(|entry| entry.path().is_file()) {
         let bytes = read_around_errors(&entry.path())?;
-        fs::write(to.join(entry.file_name()), bytes).map_err(|error| failed(&entry.path(), &error))?;
+        fs::write(to.join(entry.file_name()), bytes)
+            .map_err(|error| failed(&entry.path(), &error))?;
     }
     Ok(())
 }
@@ -79,7 +89,9 @@ pub fn files_around_errors(from: &Path, to: &Path) -> Result<(), Failure> {
 /// Reads a file, with zeros in place of the pages that the disk cannot read.
 pub fn read_around_errors(path: &Path) -> Result<Vec<u8>, Failure> {
     // File systems with checksums report bad data as `EBADMSG` or `EIO`.
-    let is_bad_page = |error: &io::Error| matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EIO | Errno::EBADMSG));
+    let is_bad_page = |error: &io::Error| {
+        matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EIO | Errno::EBADMSG))
+    };
     let by_pages = || {
         let file = File::open(path)?;
         let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
@@ -94,7 +106,8 @@ pub fn read_around_errors(path: &Path) -> Result<Vec<u8>, Failure> {
         Ok(bytes)
     };
 
-    let read = fs::read(path).or_else(|error| if is_bad_page(&error) { by_pages() } else { Err(error) });
+    let read =
+        fs::read(path).or_else(|error| if is_bad_page(&error) { by_pages() } else { Err(error) });
     read.map_err(|error| Failure::file(format!("reading {}", path.display()), &error))
 }
 
@@ -112,14 +125,18 @@ pub fn remove(copied: &Path) -> Result<(), Failure> {
 fn entries(from: &Path) -> Result<Vec<DirEntry>, Failure> {
     let listed = fs::read_dir(from).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let mut entries = listed.map_err(|error| failed(from, &error))?;
-    entries.retain(|entry| [LEAVING, LOCK, LOST_AND_FOUND].iter().all(|name| entry.file_name() != *name));
+    entries.retain(|entry| {
+        [LEAVING, LOCK, LOST_AND_FOUND].iter().all(|name| entry.file_name() != *name)
+    });
     Ok(entries)
 }
 
 fn failed(what: &Path, error: &io::Error) -> Failure {
     let failure = Failure::file(format!("copying {}", what.display()), error);
     if Fault::is_out_of_space(error) {
-        return failure.with_advice("recovering needs room for a copy of the raft logs and for the new data: free space");
+        return failure.with_advice(
+            "recovering needs room for a copy of the raft logs and for the new data: free space",
+        );
     }
     failure
 }

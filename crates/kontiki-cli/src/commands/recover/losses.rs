@@ -1,5 +1,5 @@
-//! Lists the key ranges that damage has affected. The rows that are readable in such a range are kept, but a newer value or a
-//! deletion of any of them may be lost.
+//! Lists the key ranges that damage has affected. The rows that are readable in such a range are
+//! kept, but a newer value or a deletion of any of them may be lost.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,9 @@ use crate::commands::cluster::show_key;
 use crate::encoding::Encoding;
 use crate::output;
 
-const EXPLANATION: &str = "damage has affected these keys, both ends included: keys may be missing, and the rows that are kept may \
-                           have an older value or may have been deleted";
+const EXPLANATION: &str = "damage has affected these keys, both ends included: keys may be \
+                           missing, and the rows that are kept may have an older value or may have \
+                           been deleted";
 
 /// An affected range within one namespace.
 pub struct Loss {
@@ -32,7 +33,9 @@ impl Loss {
 
     /// Returns a user key that no affected key lies after, or `None` at the end of the namespace.
     fn last(&self) -> Option<&[u8]> {
-        let end = key::split_internal(&self.keys.end).map(|(_, user)| user).filter(|user| !user.is_empty())?;
+        let end = key::split_internal(&self.keys.end)
+            .map(|(_, user)| user)
+            .filter(|user| !user.is_empty())?;
         Some(end.strip_suffix(&[0]).unwrap_or(end))
     }
 }
@@ -40,7 +43,8 @@ impl Loss {
 /// Returns the affected ranges of the replicas that supply rows, in key order.
 pub fn list(survey: &Survey, policy: &Policy) -> Result<Vec<Loss>, Error> {
     let known = policy.namespaces().all().filter(|namespace| !namespace.is_reserved());
-    let mut names: BTreeMap<NamespaceId, String> = known.map(|namespace| (namespace.id, namespace.name.clone())).collect();
+    let mut names: BTreeMap<NamespaceId, String> =
+        known.map(|namespace| (namespace.id, namespace.name.clone())).collect();
     names.entry(NamespaceId::DEFAULT).or_insert_with(|| "default".to_owned());
 
     let mut losses = Vec::new();
@@ -74,11 +78,21 @@ fn count_rows(survey: &Survey, losses: &mut [Loss]) -> Result<(), Error> {
 
 /// Formats the ranges as a table, below a sentence that explains them.
 pub fn table(losses: &[Loss], encoding: Encoding) -> String {
-    let bound = |user: Option<&[u8]>, open: &str| user.map_or_else(|| open.to_owned(), |user| show_key(user, encoding));
+    let bound = |user: Option<&[u8]>, open: &str| {
+        user.map_or_else(|| open.to_owned(), |user| show_key(user, encoding))
+    };
     let rows = losses.iter().map(|loss| {
-        vec![loss.namespace.clone(), bound(loss.first(), "-inf"), bound(loss.last(), "+inf"), loss.rows_kept.to_string()]
+        vec![
+            loss.namespace.clone(),
+            bound(loss.first(), "-inf"),
+            bound(loss.last(), "+inf"),
+            loss.rows_kept.to_string(),
+        ]
     });
-    format!("{EXPLANATION}\n{}", output::table(Some(&["NAMESPACE", "FIRST KEY", "LAST KEY", "ROWS KEPT"]), rows))
+    format!(
+        "{EXPLANATION}\n{}",
+        output::table(Some(&["NAMESPACE", "FIRST KEY", "LAST KEY", "ROWS KEPT"]), rows)
+    )
 }
 
 /// Formats the ranges as JSON. A range that is open at one end lacks that field.

@@ -1,5 +1,5 @@
-//! Opens one surviving data directory: a plain copy if that is sound, and otherwise a directory that is built from whatever is
-//! still readable.
+//! Opens one surviving data directory: a plain copy if that is sound, and otherwise a directory
+//! that is built from whatever is still readable.
 
 use std::path::Path;
 
@@ -16,8 +16,8 @@ const ENGINE: &str = "data";
 /// The folder of a data directory that holds the Raft log.
 const LOG: &str = "log";
 
-/// Opens a copy of the directory `from`, which is made at `copied`. If the directory is damaged, also returns what that has cost.
-/// The directory is locked meanwhile, and is not modified.
+/// Opens a copy of the directory `from`, which is made at `copied`. If the directory is damaged,
+/// also returns what that has cost. The directory is locked meanwhile, and is not modified.
 pub fn open(from: &Path, copied: &Path) -> Result<(Survivor, Option<Salvaged>), Failure> {
     let _held = copy::lock(from)?;
     let as_source = |failure: Failure| {
@@ -57,7 +57,13 @@ fn salvage(from: &Path, copied: &Path) -> Result<(Survivor, Salvaged), Failure> 
     copy::files_around_errors(&from.join(LOG), &damaged.join(LOG))?;
 
     let tables = Tables::scan(&from.join(ENGINE))?;
-    let salvaged = Survivor::salvage(&Env::production(), copied, &damaged, &mut tables.records(), &tables.gaps)?;
+    let salvaged = Survivor::salvage(
+        &Env::production(),
+        copied,
+        &damaged,
+        &mut tables.records(),
+        &tables.gaps,
+    )?;
     copy::remove(&damaged)?;
     Ok(salvaged)
 }

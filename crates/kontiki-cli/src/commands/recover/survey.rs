@@ -1,14 +1,14 @@
-//! Opens the copies of the surviving data directories, replays their Raft logs, and chooses the replica from which each key is
-//! recovered.
+//! Opens the copies of the surviving data directories, replays their Raft logs, and chooses the
+//! replica from which each key is recovered.
 //!
 //! ```text
 //!   every replica: replay the entries known to be committed ── splits create children, whose logs are replayed too
 //!   choose ──> the chosen replicas, from right to left: replay the rest of the log ──> choose again, until nothing changes
 //! ```
 //!
-//! **Invariant:** entries that may be uncommitted are applied only by a replica that was chosen to supply rows, or that has the
-//! most up-to-date log of its partition. Otherwise a split whose entry a later leader has overwritten could take precedence over
-//! that leader's writes.
+//! **Invariant:** entries that may be uncommitted are applied only by a replica that was chosen to
+//! supply rows, or that has the most up-to-date log of its partition. Otherwise a split whose entry
+//! a later leader has overwritten could take precedence over that leader's writes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,10 @@ use std::path::{Path, PathBuf};
 use kontiki::access::{Mode, Policy, Rules};
 use kontiki::offline::{Decision, Partitioning, Replayed, Salvaged, Survivor, TxnId};
 use kontiki::pinned::Revision;
-use kontiki::{ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionId, Replication, Version, key};
+use kontiki::{
+    ClusterId, Descriptor, Error, KeyRange, NamespaceId, NodeId, PartitionId, Replication, Version,
+    key,
+};
 use kontiki_backup::shared::SavedRow;
 
 use super::choice::{self, Held, Piece};
@@ -33,7 +36,8 @@ pub struct Survey {
     pub pieces: Vec<Piece>,
     /// The error for each replica that could not be read.
     pub broken: BTreeMap<PartitionId, BTreeMap<NodeId, String>>,
-    /// The settings for splits and merges, or the defaults if no replica of the system partition survives.
+    /// The settings for splits and merges, or the defaults if no replica of the system partition
+    /// survives.
     pub partitioning: Partitioning,
     /// The replication factors, if a replica of the system partition survives.
     pub replication: Option<Replication>,
@@ -47,11 +51,14 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Copies the data directories into the folder `sources`, and chooses the replica from which each key is recovered.
+    /// Copies the data directories into the folder `sources`, and chooses the replica from which
+    /// each key is recovered.
     pub fn new(from: &[PathBuf], sources: &Path) -> Result<Self, Failure> {
         let mut salvaged = BTreeMap::new();
         let survivors = open(from, sources, &mut salvaged)?;
-        let Some(first) = survivors.values().next() else { return Err(Failure::usage("give at least one --from DIR")) };
+        let Some(first) = survivors.values().next() else {
+            return Err(Failure::usage("give at least one --from DIR"));
+        };
         let mut survey = Self {
             cluster: first.identity().cluster,
             cluster_name: first.identity().cluster_name.clone(),
@@ -77,18 +84,20 @@ impl Survey {
         survey.pieces = choice::pieces(&survey.held, &map);
 
         for piece in &survey.pieces {
-            // A transaction's commit decision is stored by the partition that holds its anchor key. Take only the decisions whose
-            // anchor key is in this range, because a replica that has missed a split is not authoritative for keys that have
-            // moved away.
+            // A transaction's commit decision is stored by the partition that holds its anchor key.
+            // Take only the decisions whose anchor key is in this range, because a replica that has
+            // missed a split is not authoritative for keys that have moved away.
             let Some(source) = &piece.source else { continue };
-            survey.decisions.extend(survey.survivors[&source.node].replay(source.now.id)?.decisions_in(&piece.keys));
+            survey.decisions.extend(
+                survey.survivors[&source.node].replay(source.now.id)?.decisions_in(&piece.keys),
+            );
         }
         Ok(survey)
     }
 
-    /// Replays the committed entries of each replica on `node` that the survey has not recorded yet, and records the replica.
-    /// Forgets replicas that no longer exist. `is_committed` means that only committed entries have been applied on this node so
-    /// far.
+    /// Replays the committed entries of each replica on `node` that the survey has not recorded
+    /// yet, and records the replica. Forgets replicas that no longer exist. `is_committed` means
+    /// that only committed entries have been applied on this node so far.
     fn look(&mut self, node: NodeId, is_committed: bool) -> Result<(), Error> {
         let survivor = &self.survivors[&node];
         loop {
@@ -96,8 +105,12 @@ impl Survey {
             self.held.retain(|held| held.node != node || there.contains(&held.now.id));
             let known: BTreeSet<PartitionId> =
                 self.held.iter().filter(|held| held.node == node).map(|held| held.now.id).collect();
-            let is_broken = |partition: &PartitionId| self.broken.get(partition).is_some_and(|nodes| nodes.contains_key(&node));
-            let Some(partition) = there.difference(&known).copied().find(|partition| !is_broken(partition)) else {
+            let is_broken = |partition: &PartitionId| {
+                self.broken.get(partition).is_some_and(|nodes| nodes.contains_key(&node))
+            };
+            let Some(partition) =
+                there.difference(&known).copied().find(|partition| !is_broken(partition))
+            else {
                 return Ok(());
             };
 
@@ -109,7 +122,8 @@ impl Survey {
                     }
                     let mut held = Held::new(node, found);
                     note(&mut held, &replayed);
-                    held.is_damaged |= self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
+                    held.is_damaged |=
+                        self.affected_on(node).iter().any(|keys| keys.overlaps(&held.now.range));
                     held.committed = is_committed.then(|| held.now.clone());
                     self.held.push(held);
                 }
@@ -122,12 +136,13 @@ impl Survey {
         }
     }
 
-    /// Replays the rest of the chosen replicas' logs, in descending key order, because whether a merge takes effect depends on
-    /// the last entries in the right-hand partition's log.
+    /// Replays the rest of the chosen replicas' logs, in descending key order, because whether a
+    /// merge takes effect depends on the last entries in the right-hand partition's log.
     fn replay_chosen(&mut self) -> Result<(), Failure> {
         let mut done = BTreeSet::new();
         loop {
-            let mut next: Vec<&Held> = choice::to_replay(&self.held).filter(|held| !done.contains(&held.name())).collect();
+            let mut next: Vec<&Held> =
+                choice::to_replay(&self.held).filter(|held| !done.contains(&held.name())).collect();
             next.sort_by_key(|held| Reverse(&held.now.range.start));
             let next: Vec<_> = next.into_iter().map(Held::name).collect();
             if next.is_empty() {
@@ -141,22 +156,30 @@ impl Survey {
     }
 
     fn replay(&mut self, node: NodeId, partition: PartitionId) -> Result<(), Error> {
-        let Some(at) = self.held.iter().position(|held| held.name() == (node, partition)) else { return Ok(()) };
+        let Some(at) = self.held.iter().position(|held| held.name() == (node, partition)) else {
+            return Ok(());
+        };
         let is_void = |right, seal| choice::is_given_up(&self.held, node, right, seal);
         let replayed = self.survivors[&node].replay_unless(partition, is_void)?;
         note(&mut self.held[at], &replayed);
         self.look(node, false)
     }
 
-    /// Reads the partition settings and split keys. Returns the partition map, which also lists partitions that have no
-    /// surviving replica.
+    /// Reads the partition settings and split keys. Returns the partition map, which also lists
+    /// partitions that have no surviving replica.
     fn read_system(&mut self) -> Result<Vec<Descriptor>, Failure> {
-        let Some(system) = choice::newest_log(self.held.iter().filter(|held| held.now.id == PartitionId::SYSTEM)) else {
-            say("kontiki: no replica of the system partition is left: partitions without a surviving replica cannot be listed");
+        let Some(system) =
+            choice::newest_log(self.held.iter().filter(|held| held.now.id == PartitionId::SYSTEM))
+        else {
+            say("kontiki: no replica of the system partition is left: partitions without a \
+                 surviving replica cannot be listed");
             return Ok(Vec::new());
         };
         if system.is_damaged {
-            say("kontiki: the system partition is damaged: check the split keys and the limits of partitions afterwards");
+            say(
+                "kontiki: the system partition is damaged: check the split keys and the limits of \
+                 partitions afterwards",
+            );
         }
 
         let replayed = self.survivors[&system.node].replay(PartitionId::SYSTEM)?;
@@ -169,12 +192,15 @@ impl Survey {
         self.salvaged.get(&node).map_or(&[], |salvaged| &salvaged.affected)
     }
 
-    /// Returns the ranges that damage has affected in the replicas that supply them. They are disjoint, and in key order.
+    /// Returns the ranges that damage has affected in the replicas that supply them. They are
+    /// disjoint, and in key order.
     pub fn affected(&self) -> Vec<KeyRange> {
         let mut all: Vec<KeyRange> = Vec::new();
         for piece in &self.pieces {
             let Some(source) = &piece.source else { continue };
-            for keys in self.affected_on(source.node).iter().filter(|keys| keys.overlaps(&piece.keys)) {
+            for keys in
+                self.affected_on(source.node).iter().filter(|keys| keys.overlaps(&piece.keys))
+            {
                 let keys = keys.intersect(&piece.keys);
                 match all.last_mut() {
                     Some(last) if last.end == keys.start => last.end = keys.end,
@@ -185,14 +211,19 @@ impl Survey {
         all
     }
 
-    /// Returns the newest access rules and namespace list found in any directory. If there are none, returns empty rules. Those
-    /// require authentication if credentials were given or if some directory's rules are unreadable.
+    /// Returns the newest access rules and namespace list found in any directory. If there are
+    /// none, returns empty rules. Those require authentication if credentials were given or if some
+    /// directory's rules are unreadable.
     pub fn policy(&self, has_credentials: bool) -> Policy {
-        let (read, unread): (Vec<_>, Vec<_>) = self.survivors.values().map(Survivor::policy).partition(Result::is_ok);
+        let (read, unread): (Vec<_>, Vec<_>) =
+            self.survivors.values().map(Survivor::policy).partition(Result::is_ok);
         for error in unread.iter().filter_map(|rules| rules.as_ref().err()) {
-            say(&format!("kontiki: users, grants or the names of namespaces may be missing: {error}"));
+            say(&format!(
+                "kontiki: users, grants or the names of namespaces may be missing: {error}"
+            ));
         }
-        let stored = read.into_iter().flatten().filter(|policy| *policy.rules() != Rules::default());
+        let stored =
+            read.into_iter().flatten().filter(|policy| *policy.rules() != Rules::default());
         let stored = stored.max_by_key(|policy| policy.rules().head.version);
         stored.unwrap_or_else(|| {
             Policy::new(Rules::empty(
@@ -220,31 +251,45 @@ impl Survey {
     /// The highest version that any replica has reached.
     pub fn clock(&self) -> Version {
         let decided = self.decisions.values().map(|decision| decision.version);
-        self.held.iter().filter(|held| !held.now.is_pinned()).map(|held| held.clock).chain(decided).max().unwrap_or_default()
+        self.held
+            .iter()
+            .filter(|held| !held.now.is_pinned())
+            .map(|held| held.clock)
+            .chain(decided)
+            .max()
+            .unwrap_or_default()
     }
 
-    /// Returns the pinned (etcd-compatible) namespaces, each with the highest revision that any of its replicas has reached.
+    /// Returns the pinned (etcd-compatible) namespaces, each with the highest revision that any of
+    /// its replicas has reached.
     pub fn pinned(&self) -> BTreeMap<NamespaceId, Revision> {
         let mut all: Vec<_> = self.held.iter().filter(|held| held.now.is_pinned()).collect();
         all.sort_by_key(|held| held.clock);
-        all.into_iter().map(|held| (key::namespace_of(&held.now.range.start), held.clock.0.cast_signed())).collect()
+        all.into_iter()
+            .map(|held| (key::namespace_of(&held.now.range.start), held.clock.0.cast_signed()))
+            .collect()
     }
 
     /// Iterates over all user rows in key order, except keys attached to a lease.
     pub fn rows(&self) -> impl Iterator<Item = Result<(NamespaceId, SavedRow), Error>> {
-        let taken =
-            self.pieces.iter().filter(|piece| !piece.is_system()).filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
+        let taken = self
+            .pieces
+            .iter()
+            .filter(|piece| !piece.is_system())
+            .filter_map(|piece| Some((piece.source.as_ref()?, &piece.keys)));
         taken.flat_map(|(source, keys)| {
             let namespace = key::namespace_of(&keys.start);
-            let rows: Box<dyn Iterator<Item = _>> = match self.survivors[&source.node].resolve(source.now.id, &self.decisions) {
-                Ok(resolved) if source.now.is_pinned() => {
-                    Box::new(resolved.pairs().map(move |pair| pair.map(|pair| (namespace, SavedRow::of_pair(pair)))))
-                }
-                Ok(resolved) => Box::new(
+            let rows: Box<dyn Iterator<Item = _>> = match self.survivors[&source.node]
+                .resolve(source.now.id, &self.decisions)
+            {
+                Ok(resolved) if source.now.is_pinned() => Box::new(
                     resolved
-                        .rows_of_all(keys)
-                        .map(|row| row.map(|(id, key, value, lifetime)| (id, SavedRow::of(key, value, lifetime)))),
+                        .pairs()
+                        .map(move |pair| pair.map(|pair| (namespace, SavedRow::of_pair(pair)))),
                 ),
+                Ok(resolved) => Box::new(resolved.rows_of_all(keys).map(|row| {
+                    row.map(|(id, key, value, lifetime)| (id, SavedRow::of(key, value, lifetime)))
+                })),
                 Err(error) => Box::new(std::iter::once(Err(error))),
             };
             rows.filter_map(|row| row.map(|(id, kept)| Some((id, kept?))).transpose())
@@ -260,11 +305,13 @@ fn note(held: &mut Held, replayed: &Replayed) {
 }
 
 fn of_node(error: Error, node: NodeId) -> Failure {
-    Failure::from(error).with_advice(format!("the log of {node} cannot be replayed: if it is damaged, leave that directory out"))
+    Failure::from(error).with_advice(format!(
+        "the log of {node} cannot be replayed: if it is damaged, leave that directory out"
+    ))
 }
 
-/// Copies and opens the data directories. They must belong to the same cluster, and to different nodes. The damaged ones are
-/// added to `salvaged`.
+/// Copies and opens the data directories. They must belong to the same cluster, and to different
+/// nodes. The damaged ones are added to `salvaged`.
 fn open(
     from: &[PathBuf],
     sources: &Path,
@@ -278,17 +325,25 @@ fn open(
         if identity.cluster == ClusterId::default() {
             let lost = format!("{} has lost the id and the name of its cluster", path.display());
             if from.len() > 1 {
-                return Err(Failure::bad_file(format!("{lost}; leave it out, or recover from it alone")));
+                return Err(Failure::bad_file(format!(
+                    "{lost}; leave it out, or recover from it alone"
+                )));
             }
-            say(&format!("kontiki: {lost}; the new cluster is named `{}` unless you give --cluster-name", identity.cluster_name));
+            say(&format!(
+                "kontiki: {lost}; the new cluster is named `{}` unless you give --cluster-name",
+                identity.cluster_name
+            ));
         }
 
-        if let Some(first) = survivors.values().next().filter(|first| first.identity().cluster != identity.cluster) {
+        if let Some(first) =
+            survivors.values().next().filter(|first| first.identity().cluster != identity.cluster)
+        {
             let dir = path.display();
             let own = identity.cluster;
             let other = first.identity().cluster;
             return Err(Failure::bad_file(format!(
-                "{dir} belongs to the cluster {own}, the directories before it to {other}; give the directories of one cluster"
+                "{dir} belongs to the cluster {own}, the directories before it to {other}; give \
+                 the directories of one cluster"
             )));
         }
 

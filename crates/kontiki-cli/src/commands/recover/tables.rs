@@ -1,14 +1,15 @@
-//! Reads what is left of a damaged RocksDB database, without RocksDB, which gives up a whole table or the whole database for one
-//! bad byte in an index, a footer or the manifest.
+//! Reads what is left of a damaged RocksDB database, without RocksDB, which gives up a whole table
+//! or the whole database for one bad byte in an index, a footer or the manifest.
 //!
 //! ```text
 //!   manifest ── live tables ── each table: the blocks that pass their checksums, and the gaps between them ── merge by key
 //! ```
 //!
-//! The reader knows only the formats that Kontiki's options produce. It lives in the program, so that a service which embeds a
-//! node does not compile its decoders.
+//! The reader knows only the formats that Kontiki's options produce. It lives in the program, so
+//! that a service which embeds a node does not compile its decoders.
 //!
-//! **Invariant:** outside of [`Tables::gaps`], the records are exactly those that the undamaged database would return.
+//! **Invariant:** outside of [`Tables::gaps`], the records are exactly those that the undamaged
+//! database would return.
 
 mod block;
 mod input;
@@ -30,15 +31,18 @@ use crate::failure::Failure;
 /// The readable part of a database.
 pub struct Tables {
     tables: Vec<Table>,
-    /// The ranges of engine keys in which records may be missing, so that older ones may show instead.
+    /// The ranges of engine keys in which records may be missing, so that older ones may show
+    /// instead.
     pub gaps: Vec<RangeInclusive<Vec<u8>>>,
 }
 
 impl Tables {
     /// Checks every block of the database in `folder`. Changes nothing.
     pub fn scan(folder: &Path) -> Result<Self, Failure> {
-        let names = names(folder).map_err(|error| Failure::file(format!("listing {}", folder.display()), &error))?;
-        let present: BTreeSet<u64> = names.iter().filter_map(|name| name.strip_suffix(".sst")?.parse().ok()).collect();
+        let names = names(folder)
+            .map_err(|error| Failure::file(format!("listing {}", folder.display()), &error))?;
+        let present: BTreeSet<u64> =
+            names.iter().filter_map(|name| name.strip_suffix(".sst")?.parse().ok()).collect();
         let manifest = match manifest_name(folder, &names) {
             Some(name) => Manifest::parse(&read_around_errors(&folder.join(name))?),
             None => Manifest::default(),
@@ -55,7 +59,8 @@ impl Tables {
         let mut tables = Vec::new();
         for number in live {
             let path = folder.join(format!("{number:06}.sst"));
-            let bytes = if present.contains(&number) { read_around_errors(&path)? } else { Vec::new() };
+            let bytes =
+                if present.contains(&number) { read_around_errors(&path)? } else { Vec::new() };
             tables.push(Table::scan(path, &bytes, manifest.tables.get(&number)));
         }
 
@@ -75,7 +80,9 @@ impl Tables {
 /// Lists a folder. A missing one is empty.
 fn names(folder: &Path) -> io::Result<Vec<String>> {
     match std::fs::read_dir(folder) {
-        Ok(entries) => entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+        Ok(entries) => {
+            entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
     }

@@ -8,7 +8,9 @@ use super::*;
 fn read(otlp: Option<&str>, ratio: Option<f64>, words: &str) -> (Option<TraceExport>, Vec<String>) {
     let given: BTreeMap<_, _> = words.split(' ').filter_map(|word| word.split_once('=')).collect();
     export(otlp.map(str::to_owned), ratio, &|name| {
-        given.get(name.trim_start_matches("OTEL_").trim_start_matches("EXPORTER_OTLP_")).map(|value| (*value).to_owned())
+        given
+            .get(name.trim_start_matches("OTEL_").trim_start_matches("EXPORTER_OTLP_"))
+            .map(|value| (*value).to_owned())
     })
 }
 
@@ -25,7 +27,11 @@ fn the_variables_start_the_export() {
         ("ENDPOINT=http://a SDK_DISABLED=1", true, 1),
     ] {
         let (export, warnings) = read(None, None, words);
-        assert_eq!((export.is_some(), warnings.len()), (is_started, warned), "{words}: {warnings:?}");
+        assert_eq!(
+            (export.is_some(), warnings.len()),
+            (is_started, warned),
+            "{words}: {warnings:?}"
+        );
     }
 }
 
@@ -53,13 +59,25 @@ fn the_sampler_gives_the_ratio() {
         ("always_off", None, 0),
         ("xray", Some(RATIO), 1),
     ] {
-        let (export, warnings) = read(None, None, &format!("ENDPOINT=http://a TRACES_SAMPLER={sampler}"));
-        assert_eq!((export.map(|export| export.ratio), warnings.len()), (expected, warned), "{sampler}");
+        let (export, warnings) =
+            read(None, None, &format!("ENDPOINT=http://a TRACES_SAMPLER={sampler}"));
+        assert_eq!(
+            (export.map(|export| export.ratio), warnings.len()),
+            (expected, warned),
+            "{sampler}"
+        );
     }
 }
 
 #[test]
 fn the_flags_override_the_variables() {
-    let (export, _) = read(Some("own:1"), Some(0.5), "ENDPOINT=https://a SDK_DISABLED=true TRACES_SAMPLER=always_off");
-    assert_eq!(export, Some(TraceExport { collector: Some("own:1".to_owned()), implies_grpc: false, ratio: 0.5 }));
+    let (export, _) = read(
+        Some("own:1"),
+        Some(0.5),
+        "ENDPOINT=https://a SDK_DISABLED=true TRACES_SAMPLER=always_off",
+    );
+    assert_eq!(
+        export,
+        Some(TraceExport { collector: Some("own:1".to_owned()), implies_grpc: false, ratio: 0.5 })
+    );
 }

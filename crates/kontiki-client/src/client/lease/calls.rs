@@ -16,11 +16,11 @@ use crate::client::keys::{internal, user};
 
 /// Leases.
 impl Client {
-    /// Grants a lease. It expires no sooner than `ttl` after its last renewal, and the client renews it every third of
-    /// `ttl`.
+    /// Grants a lease. It expires no sooner than `ttl` after its last renewal, and the client
+    /// renews it every third of `ttl`.
     ///
-    /// `at` is the home key, which selects the partition that stores the lease. That key is not read or written. Choose one
-    /// close to the keys that you will attach to the lease.
+    /// `at` is the home key, which selects the partition that stores the lease. That key is not
+    /// read or written. Choose one close to the keys that you will attach to the lease.
     ///
     /// ```
     /// # use kontiki_client::*;
@@ -40,14 +40,19 @@ impl Client {
         Ok(lease)
     }
 
-    /// Like [`Client::lease`], but the lease is granted by the first write that uses it, which saves a round trip.
+    /// Like [`Client::lease`], but the lease is granted by the first write that uses it, which
+    /// saves a round trip.
     pub fn new_lease(&self, at: impl AsRef<[u8]>, ttl: Duration) -> Lease {
         self.new_delayed_lease(at, ttl, Duration::ZERO)
     }
 
-    /// Like [`Client::new_lease`], but the cluster keeps the lease for `delay` longer than the holder considers it valid.
+    /// Like [`Client::new_lease`], but the cluster keeps the lease for `delay` longer than the
+    /// holder considers it valid.
     pub fn new_delayed_lease(&self, at: impl AsRef<[u8]>, ttl: Duration, delay: Duration) -> Lease {
-        let name = LeaseRef { id: LeaseId(self.router().new_lease_id()), at: key::internal(self.namespace, at.as_ref()) };
+        let name = LeaseRef {
+            id: LeaseId(self.router().new_lease_id()),
+            at: key::internal(self.namespace, at.as_ref()),
+        };
         Lease(Arc::new(LeaseInner {
             client: self.clone(),
             name,
@@ -59,7 +64,8 @@ impl Client {
         }))
     }
 
-    /// Revokes any lease, given its id and home key, and deletes its keys. Returns whether the lease existed.
+    /// Revokes any lease, given its id and home key, and deletes its keys. Returns whether the
+    /// lease existed.
     #[doc(alias = "lease_revoke", alias = "revoke_lease")]
     pub async fn end_lease(&self, id: LeaseId, at: impl AsRef<[u8]>) -> Result<bool, Error> {
         let batch = WriteBatch::new().end(id, at.as_ref());
@@ -85,14 +91,17 @@ impl Client {
         Ok(self.list_leases(Listing::Only(id)).await?.into_iter().find(|lease| lease.ttl_ms > 0))
     }
 
-    /// Returns when a key expires, or `None` if it does not exist. The result reflects every write acknowledged before the call.
-    /// For a leased key, [`Client::lease_status`] returns the time that the lease has left.
+    /// Returns when a key expires, or `None` if it does not exist. The result reflects every write
+    /// acknowledged before the call. For a leased key, [`Client::lease_status`] returns the time
+    /// that the lease has left.
     ///
     /// ```
     /// # use kontiki_client::*;
     /// # use std::time::Duration;
     /// # async fn example(client: Client) -> Result<(), Error> {
-    /// client.write(WriteBatch::new().put_for(Duration::from_secs(60), "session/7", "Anna")).await?;
+    /// client
+    ///     .write(WriteBatch::new().put_for(Duration::from_secs(60), "session/7", "Anna"))
+    ///     .await?;
     /// assert!(matches!(client.ttl("session/7").await?, Some(Ttl::Remaining(_))));
     /// # Ok(()) }
     /// ```
@@ -105,20 +114,31 @@ impl Client {
     /// Returns one page of leases, as the gRPC services return it.
     #[doc(hidden)]
     pub async fn list_leases(&self, listing: Listing) -> Result<Vec<LeaseStatus>, Error> {
-        self.router().leases(&KeyRange::namespace(self.namespace), listing, self.call()).await.map_err(|error| self.failed(error))
+        self.router()
+            .leases(&KeyRange::namespace(self.namespace), listing, self.call())
+            .await
+            .map_err(|error| self.failed(error))
     }
 
-    /// Renews leases, or with `only_look` just queries them. Their home keys must be internal keys. Returns the TTL of each lease
-    /// in ms, or 0 for a lease that no longer exists.
+    /// Renews leases, or with `only_look` just queries them. Their home keys must be internal keys.
+    /// Returns the TTL of each lease in ms, or 0 for a lease that no longer exists.
     #[doc(hidden)]
-    pub async fn renew_leases(&self, leases: &[LeaseRef], only_look: bool) -> Result<Vec<u64>, Error> {
-        self.router().renew_all(leases, only_look, self.call()).await.map_err(|error| self.failed(error))
+    pub async fn renew_leases(
+        &self,
+        leases: &[LeaseRef],
+        only_look: bool,
+    ) -> Result<Vec<u64>, Error> {
+        self.router()
+            .renew_all(leases, only_look, self.call())
+            .await
+            .map_err(|error| self.failed(error))
     }
 
-    /// Returns the keys in `[start, end)` that have a TTL or a lease, in key order, as of `version`.
+    /// Returns the keys in `[start, end)` that have a TTL or a lease, in key order, as of
+    /// `version`.
     ///
-    /// In a partition that has ever had such keys, this examines every key in the range. Pass only the range of one scan
-    /// page at a time.
+    /// In a partition that has ever had such keys, this examines every key in the range. Pass only
+    /// the range of one scan page at a time.
     #[doc(hidden)]
     pub async fn lifetimes(
         &self,
@@ -151,8 +171,10 @@ impl Client {
         if range.is_empty() {
             return Ok((Vec::new(), None));
         }
-        let ((page, resume), subrange) =
-            router.lifetimes(&range, version, self.call()).await.map_err(|error| self.failed(error))?;
+        let ((page, resume), subrange) = router
+            .lifetimes(&range, version, self.call())
+            .await
+            .map_err(|error| self.failed(error))?;
         Ok((page, resume.or_else(|| (subrange.end != range.end).then(|| user(&subrange.end)))))
     }
 }

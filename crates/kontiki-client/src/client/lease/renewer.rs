@@ -1,5 +1,6 @@
-//! Renews the leases of a client. A single task sends one request per partition for all leases that are due. It runs on the
-//! threads of the embedded node if that has its own, and otherwise on the runtime of the client's connections.
+//! Renews the leases of a client. A single task sends one request per partition for all leases that
+//! are due. It runs on the threads of the embedded node if that has its own, and otherwise on the
+//! runtime of the client's connections.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,12 +21,14 @@ use super::{LeaseInner, LeaseState};
 use crate::client::Client;
 use crate::router::Failure;
 
-/// The minimum interval between two rounds of renewals. Leases that become due in between share a request.
+/// The minimum interval between two rounds of renewals. Leases that become due in between share a
+/// request.
 const ROUND_EVERY: Duration = Duration::from_millis(50);
-/// The minimum timeout of one renewal attempt. It covers a round trip of 300 ms to the leader, and another to its followers.
+/// The minimum timeout of one renewal attempt. It covers a round trip of 300 ms to the leader, and
+/// another to its followers.
 const ATTEMPT_MIN: Duration = Duration::from_millis(750);
-/// Dropped leases are purged from the schedule only once it has this many entries. In a smaller schedule, they stay until their
-/// renewal is due.
+/// Dropped leases are purged from the schedule only once it has this many entries. In a smaller
+/// schedule, they stay until their renewal is due.
 const PURGE_ENTRIES_MIN: usize = 1024;
 
 /// The renewal schedule of one client, and the task that runs it. Cheap to clone.
@@ -43,7 +46,8 @@ struct Inner {
 /// The own threads of an embedded node.
 struct NodeThreads {
     runtime: Handle,
-    /// The runtime lasts while it has users, so renewals continue through other nodes after this one has stopped.
+    /// The runtime lasts while it has users, so renewals continue through other nodes after this
+    /// one has stopped.
     users: TaskTracker,
     /// A client whose connections belong to that runtime.
     client: Client,
@@ -67,7 +71,8 @@ struct Schedule {
 }
 
 impl Renewer {
-    /// Schedules a renewal for a third of the TTL after `sent`, minus a jitter of up to a tenth of that interval.
+    /// Schedules a renewal for a third of the TTL after `sent`, minus a jitter of up to a tenth of
+    /// that interval.
     pub(super) fn add(&self, lease: &Arc<LeaseInner>, sent: Instant) {
         let third = lease.ttl / 3;
         self.add_at(lease, sent + third - third / 1000 * (lease.name.id.0 % 100) as u32);
@@ -117,7 +122,8 @@ impl Renewer {
         })
     }
 
-    /// Renews leases as they become due, and returns when none is left. The requests go `through` another client, if one is given.
+    /// Renews leases as they become due, and returns when none is left. The requests go `through`
+    /// another client, if one is given.
     async fn run(self, through: Option<Client>) {
         let through = through.as_ref();
         let mut calls = FuturesUnordered::new();
@@ -137,14 +143,18 @@ impl Renewer {
                 () = self.0.sooner.notified() => {}
                 () = sleep_until(next.unwrap_or(earliest)), if next.is_some() => {
                     earliest = Instant::now() + ROUND_EVERY;
-                    calls.extend(self.take_due(through).into_iter().map(|leases| self.renew(leases, through)));
+                    calls.extend(
+                        self.take_due(through)
+                            .into_iter()
+                            .map(|leases| self.renew(leases, through)),
+                    );
                 }
             }
         }
     }
 
-    /// Removes the leases that are due for renewal from the schedule. Groups them by partition, and by the caller on whose behalf
-    /// they are renewed.
+    /// Removes the leases that are due for renewal from the schedule. Groups them by partition, and
+    /// by the caller on whose behalf they are renewed.
     fn take_due(&self, through: Option<&Client>) -> Vec<Vec<Arc<LeaseInner>>> {
         let due = {
             let mut schedule = self.0.schedule.lock();
@@ -152,15 +162,25 @@ impl Renewer {
             std::mem::replace(&mut schedule.due, later)
         };
         let mut by_caller: Vec<Vec<Arc<LeaseInner>>> = Vec::new();
-        for lease in due.values().filter_map(Weak::upgrade).filter(|lease| *lease.state.borrow() != LeaseState::Ended) {
-            let shares = |one: &LeaseInner| !one.was_refused.load(Relaxed) && one.client.on_behalf == lease.client.on_behalf;
+        for lease in due
+            .values()
+            .filter_map(Weak::upgrade)
+            .filter(|lease| *lease.state.borrow() != LeaseState::Ended)
+        {
+            let shares = |one: &LeaseInner| {
+                !one.was_refused.load(Relaxed) && one.client.on_behalf == lease.client.on_behalf
+            };
             match by_caller.iter_mut().find(|leases| shares(&lease) && shares(&leases[0])) {
                 Some(leases) => leases.push(lease),
                 None => by_caller.push(vec![lease]),
             }
         }
         let by_partition = |leases: Vec<Arc<LeaseInner>>| {
-            through.unwrap_or(&leases[0].client).clone().router().group_leases(leases, |lease| &lease.name)
+            through
+                .unwrap_or(&leases[0].client)
+                .clone()
+                .router()
+                .group_leases(leases, |lease| &lease.name)
         };
         by_caller.into_iter().flat_map(by_partition).collect()
     }
@@ -174,7 +194,9 @@ impl Renewer {
         let leases: Vec<_> = leases.into_iter().map(|lease| Arc::downgrade(&lease)).collect();
         let call = client.call().with_attempts_of(ATTEMPT_MIN.max(shortest / 6));
         let answer = through.unwrap_or(&client).router().renew_together(&names, false, call).await;
-        for (at, lease) in leases.iter().enumerate().filter_map(|(at, lease)| Some((at, lease.upgrade()?))) {
+        for (at, lease) in
+            leases.iter().enumerate().filter_map(|(at, lease)| Some((at, lease.upgrade()?)))
+        {
             match &answer {
                 Ok((sent, ttls)) if ttls.get(at) != Some(&0) => {
                     lease.was_refused.store(false, Relaxed);
@@ -184,9 +206,11 @@ impl Renewer {
                 Ok(_) | Err(Failure::Call(CallError::Reject(Reject::OtherCluster { .. }))) => {
                     lease.state.send_replace(LeaseState::Ended);
                 }
-                // The renewal was rejected again. Keep trying at the normal interval, because a revoked permission may be
-                // restored before the lease expires.
-                Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_))) if lease.was_refused.swap(true, Relaxed) => {
+                // The renewal was rejected again. Keep trying at the normal interval, because a
+                // revoked permission may be restored before the lease expires.
+                Err(Failure::Call(CallError::Reject(_) | CallError::Denied(_)))
+                    if lease.was_refused.swap(true, Relaxed) =>
+                {
                     self.add(&lease, Instant::now());
                 }
                 Err(_) => self.add_at(&lease, Instant::now()),

@@ -1,13 +1,17 @@
 //! Lets a read-only transaction end although others keep writing what it reads.
 //!
-//! A *read barrier* is a write without operations, whose conditions lock keys. The snapshot at its version shows those keys as
-//! they were at the moment of its commit, so a run that reads no other keys needs no validation. Any other snapshot could contain
-//! a write and lack an earlier one of another partition, because versions do not follow real time.
+//! A *read barrier* is a write without operations, whose conditions lock keys. The snapshot at its
+//! version shows those keys as they were at the moment of its commit, so a run that reads no other
+//! keys needs no validation. Any other snapshot could contain a write and lack an earlier one of
+//! another partition, because versions do not follow real time.
 
 use std::collections::BTreeMap;
 
 use kontiki_types::txn::{Spans, Txn, barrier_condition};
-use kontiki_types::{ClockKind, Condition, Epoch, Error, ErrorKind, KeyRange, PartitionMap, ReadLevel, Version, Write, key};
+use kontiki_types::{
+    ClockKind, Condition, Epoch, Error, ErrorKind, KeyRange, PartitionMap, ReadLevel, Version,
+    Write, key,
+};
 
 use crate::client::Client;
 
@@ -15,7 +19,8 @@ use crate::client::Client;
 const CONFLICTS_MIN: u32 = 2;
 /// The same for a closure that a conflict has interrupted, and that may have been about to write.
 const INTERRUPTIONS_MIN: u32 = 4;
-/// After this many barriers, the next locks whole partitions. Its snapshot hides more writes, so it is the last resort.
+/// After this many barriers, the next locks whole partitions. Its snapshot hides more writes, so it
+/// is the last resort.
 const NARROW_BARRIERS_MAX: u32 = 2;
 
 /// A version, and the keys for which it shows the state of one moment.
@@ -57,10 +62,16 @@ pub(super) struct Barriers {
 
 impl Barriers {
     /// Records a run. `is_late` says that the transaction has no time for many more.
-    pub(super) fn note_conflict(&mut self, reads: impl Iterator<Item = KeyRange>, has_finished: bool, is_late: bool) {
+    pub(super) fn note_conflict(
+        &mut self,
+        reads: impl Iterator<Item = KeyRange>,
+        has_finished: bool,
+        is_late: bool,
+    ) {
         self.reads = reads.chain(self.reads.ranges().iter().cloned()).collect();
         self.conflicts += 1;
-        self.is_due |= is_late || self.conflicts >= if has_finished { CONFLICTS_MIN } else { INTERRUPTIONS_MIN };
+        self.is_due |= is_late
+            || self.conflicts >= if has_finished { CONFLICTS_MIN } else { INTERRUPTIONS_MIN };
         self.is_wide = self.committed >= if is_late { 1 } else { NARROW_BARRIERS_MAX };
     }
 
@@ -78,12 +89,15 @@ impl Barriers {
         let namespace = KeyRange::namespace(client.namespace);
         let first = map.lookup(&self.reads.ranges().first()?.start)?;
         if first.clock == ClockKind::Counter {
-            // A pinned namespace has one partition and no write intents, so each of its versions is the state of one moment.
+            // A pinned namespace has one partition and no write intents, so each of its versions is
+            // the state of one moment.
             let version = client.clock("", ReadLevel::Linearizable).await.ok()?.value;
             return Some(Snapshot { version, keys: Spans::from_iter([namespace]) });
         }
 
-        for width in self.is_wide.then_some(Width::Partition).into_iter().chain([Width::Reads, Width::Hull]) {
+        for width in
+            self.is_wide.then_some(Width::Partition).into_iter().chain([Width::Reads, Width::Hull])
+        {
             match commit(&client, self.ranges(&map, &namespace, width)?).await {
                 Ok(snapshot) => {
                     self.committed += 1;
@@ -102,7 +116,12 @@ impl Barriers {
     }
 
     /// Returns the ranges to lock. Each lies in one partition.
-    fn ranges(&self, map: &PartitionMap, namespace: &KeyRange, width: Width) -> Option<Vec<KeyRange>> {
+    fn ranges(
+        &self,
+        map: &PartitionMap,
+        namespace: &KeyRange,
+        width: Width,
+    ) -> Option<Vec<KeyRange>> {
         let mut by_partition = BTreeMap::<usize, Vec<KeyRange>>::new();
         for read in self.reads.ranges() {
             for (at, piece) in map.cut(read)? {
@@ -112,7 +131,9 @@ impl Barriers {
 
         let widened = by_partition.into_iter().flat_map(|(at, reads)| match width {
             Width::Reads => reads,
-            Width::Hull => vec![KeyRange::new(reads[0].start.clone(), reads[reads.len() - 1].end.clone())],
+            Width::Hull => {
+                vec![KeyRange::new(reads[0].start.clone(), reads[reads.len() - 1].end.clone())]
+            }
             Width::Partition => vec![map.partitions[at].range.intersect(namespace)],
         });
         Some(widened.collect())
@@ -126,11 +147,16 @@ async fn commit(client: &Client, ranges: Vec<KeyRange>) -> Result<Snapshot, Erro
         let key = if is_key { range.start.clone() } else { key::successor(&range.start) };
         conditions.push(barrier_condition(key));
         if !range.is_one_key() {
-            conditions.push(Condition::Unchanged { start: range.start.clone(), end: range.end.clone(), since: Version::MAX });
+            conditions.push(Condition::Unchanged {
+                start: range.start.clone(),
+                end: range.end.clone(),
+                since: Version::MAX,
+            });
         }
     }
 
     let write = Write { epoch: Epoch::default(), request: None, conditions, ops: Vec::new() };
-    let (_, reply) = client.commit(Txn { otherwise: Some(Vec::new()), ..write.into() }).await?.value;
+    let (_, reply) =
+        client.commit(Txn { otherwise: Some(Vec::new()), ..write.into() }).await?.value;
     Ok(Snapshot { version: reply.version, keys: ranges.into_iter().collect() })
 }

@@ -1,30 +1,34 @@
-//! Buffers the writes of a transaction, overlays them on its reads, and builds the write that commits them. All keys are internal
-//! keys (with the namespace prefix), except the keys in returned rows.
+//! Buffers the writes of a transaction, overlays them on its reads, and builds the write that
+//! commits them. All keys are internal keys (with the namespace prefix), except the keys in
+//! returned rows.
 //!
-//! **Invariant:** a successful commit leaves each key as a read at the end of the transaction would have seen it.
+//! **Invariant:** a successful commit leaves each key as a read at the end of the transaction would
+//! have seen it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kontiki_types::{Condition, Epoch, KeyRange, Level, Op, Reject, Row, Version, Write, counter, limits};
+use kontiki_types::{
+    Condition, Epoch, KeyRange, Level, Op, Reject, Row, Version, Write, counter, limits,
+};
 
 use crate::client::keys::user;
 
 #[derive(Default)]
 pub(super) struct Buffer {
-    /// The writes from `Transaction::put` and `Transaction::delete` whose keys no later batch touches. They apply after `ops`.
-    /// `None` is a delete.
+    /// The writes from `Transaction::put` and `Transaction::delete` whose keys no later batch
+    /// touches. They apply after `ops`. `None` is a delete.
     plain: BTreeMap<Bytes, Option<Bytes>>,
     /// All other operations, in order, except for appends.
     ops: Vec<Op<Bytes>>,
-    /// For each key, the positions in `ops` that determine its value: at most one put or delete, followed by any counter
-    /// increments.
+    /// For each key, the positions in `ops` that determine its value: at most one put or delete,
+    /// followed by any counter increments.
     positions: BTreeMap<Bytes, Vec<usize>>,
     /// The ranges that `ops` deletes.
     cleared: Vec<KeyRange>,
-    /// The append operations. They come first in the commit, so that the caller knows their positions, which become part of the
-    /// new keys.
+    /// The append operations. They come first in the commit, so that the caller knows their
+    /// positions, which become part of the new keys.
     appends: Vec<Op<Bytes>>,
     /// The caller's conditions.
     pub(super) conditions: Vec<Condition<Bytes>>,
@@ -47,11 +51,17 @@ impl Buffer {
     pub(super) fn extend(&mut self, batch: Write<Bytes>) {
         self.conditions.extend(batch.conditions);
         for op in batch.ops {
-            // Move only the entries of `plain` that this operation touches into `ops`, ahead of it. The others stay in `plain`,
-            // where later writes can still replace them.
+            // Move only the entries of `plain` that this operation touches into `ops`, ahead of it.
+            // The others stay in `plain`, where later writes can still replace them.
             let range = op.span();
-            let affected = self.plain.range::<Bytes, _>(&range.start..).take_while(|(key, _)| range.contains(key));
-            for earlier in affected.map(|(key, value)| plain_op((key.clone(), value.clone()))).collect::<Vec<_>>() {
+            let affected = self
+                .plain
+                .range::<Bytes, _>(&range.start..)
+                .take_while(|(key, _)| range.contains(key));
+            for earlier in affected
+                .map(|(key, value)| plain_op((key.clone(), value.clone())))
+                .collect::<Vec<_>>()
+            {
                 self.plain.remove(earlier.key());
                 self.push(earlier);
             }
@@ -61,10 +71,15 @@ impl Buffer {
 
     fn push(&mut self, op: Op<Bytes>) {
         match &op {
-            Op::Put { key, .. } | Op::PutFor { key, .. } | Op::PutKeepingTtl { key, .. } | Op::Delete { key } => {
+            Op::Put { key, .. }
+            | Op::PutFor { key, .. }
+            | Op::PutKeepingTtl { key, .. }
+            | Op::Delete { key } => {
                 self.positions.insert(key.clone(), vec![self.ops.len()]);
             }
-            Op::Add { key, .. } | Op::Touch { key, .. } => self.positions.entry(key.clone()).or_default().push(self.ops.len()),
+            Op::Add { key, .. } | Op::Touch { key, .. } => {
+                self.positions.entry(key.clone()).or_default().push(self.ops.len())
+            }
             Op::DeleteRange { .. } => {
                 let range = op.span();
                 self.positions.retain(|key, _| !range.contains(key));
@@ -80,14 +95,16 @@ impl Buffer {
         self.positions.get(key).into_iter().flatten().map(|position| &self.ops[*position])
     }
 
-    /// Returns whether a buffered write overwrites or deletes the key, so that the transaction does not see its stored row.
+    /// Returns whether a buffered write overwrites or deletes the key, so that the transaction does
+    /// not see its stored row.
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         self.plain.contains_key(key)
             || self.cleared.iter().any(|range| range.contains(key))
             || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. } | Op::Touch { .. }))
     }
 
-    /// Returns an upper bound on the number of stored rows in a range that the buffered writes delete.
+    /// Returns an upper bound on the number of stored rows in a range that the buffered writes
+    /// delete.
     pub(super) fn deleted_in(&self, range: &KeyRange) -> usize {
         if self.cleared.iter().any(|cleared| cleared.overlaps(range)) {
             return usize::MAX;
@@ -97,27 +114,50 @@ impl Buffer {
 
     pub(super) fn keys_in(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let from = (Bound::Included(&range.start), Bound::Unbounded);
-        let plain = self.plain.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key));
-        plain.chain(self.positions.range::<Bytes, _>(from).map(|(key, _)| key).take_while(|key| range.contains(key)))
+        let plain = self
+            .plain
+            .range::<Bytes, _>(from)
+            .map(|(key, _)| key)
+            .take_while(|key| range.contains(key));
+        plain.chain(
+            self.positions
+                .range::<Bytes, _>(from)
+                .map(|(key, _)| key)
+                .take_while(|key| range.contains(key)),
+        )
     }
 
-    /// Returns the row that the transaction sees after its buffered writes are applied to `stored`. Fails if a buffered counter
-    /// increment cannot be applied to the key.
-    pub(super) fn row(&self, key: &Bytes, stored: Option<Row>, keys_only: bool) -> Result<Option<Row>, Reject> {
-        let own =
-            |value: Bytes| Row { key: user(key), value: if keys_only { Bytes::new() } else { value }, version: Version::ZERO };
+    /// Returns the row that the transaction sees after its buffered writes are applied to `stored`.
+    /// Fails if a buffered counter increment cannot be applied to the key.
+    pub(super) fn row(
+        &self,
+        key: &Bytes,
+        stored: Option<Row>,
+        keys_only: bool,
+    ) -> Result<Option<Row>, Reject> {
+        let own = |value: Bytes| Row {
+            key: user(key),
+            value: if keys_only { Bytes::new() } else { value },
+            version: Version::ZERO,
+        };
         if let Some(value) = self.plain.get(key) {
             return Ok(value.clone().map(own));
         }
         let mut row = stored.filter(|_| !self.hides(key));
         for op in self.ops_of(key) {
             let value = match op {
-                Op::Put { value, .. } | Op::PutFor { value, .. } | Op::PutKeepingTtl { value, .. } => Some(value.clone()),
+                Op::Put { value, .. }
+                | Op::PutFor { value, .. }
+                | Op::PutKeepingTtl { value, .. } => Some(value.clone()),
                 Op::Touch { .. } => row.as_ref().map(|row| row.value.clone()),
                 Op::Add { .. } if keys_only => Some(Bytes::new()),
                 Op::Add { increment, .. } => {
                     let sum = counter::add(row.as_ref().map(|row| &row.value[..]), increment);
-                    Some(sum.map_err(|reason| counter::reject(user(key), reason))?.to_string().into())
+                    Some(
+                        sum.map_err(|reason| counter::reject(user(key), reason))?
+                            .to_string()
+                            .into(),
+                    )
                 }
                 _ => None,
             };
@@ -126,13 +166,23 @@ impl Buffer {
         Ok(row)
     }
 
-    /// Returns the rows that the transaction sees in a range, in ascending order. `stored` has internal keys.
-    pub(super) fn rows(&self, range: &KeyRange, stored: Vec<Row>, keys_only: bool) -> Result<Vec<Row>, Reject> {
+    /// Returns the rows that the transaction sees in a range, in ascending order. `stored` has
+    /// internal keys.
+    pub(super) fn rows(
+        &self,
+        range: &KeyRange,
+        stored: Vec<Row>,
+        keys_only: bool,
+    ) -> Result<Vec<Row>, Reject> {
         let mut created: BTreeSet<_> = self.keys_in(range).collect();
         let mut rows = Vec::with_capacity(stored.len());
         for Row { key, value, version } in stored {
             created.remove(&key);
-            rows.extend(self.row(&key, Some(Row { key: user(&key), value, version }), keys_only)?);
+            rows.extend(self.row(
+                &key,
+                Some(Row { key: user(&key), value, version }),
+                keys_only,
+            )?);
         }
         for key in created {
             rows.extend(self.row(key, None, keys_only)?);
@@ -143,21 +193,25 @@ impl Buffer {
 
     /// Returns the write that commits the transaction. The caller's conditions follow `reads`.
     pub(super) fn into_write(self, reads: Vec<Condition<Bytes>>, level: Level) -> Write<Bytes> {
-        let Self { plain, mut ops, positions, cleared, appends, conditions: required, mistake: _ } = self;
+        let Self { plain, mut ops, positions, cleared, appends, conditions: required, mistake: _ } =
+            self;
         let mut conditions = reads;
         conditions.extend(required);
-        // If a write has only plain puts and deletes, an older leader truncates an oversized range delete instead of rejecting the
-        // write. To get a rejection, add a range condition that always holds: the cluster rejects a condition whose range exceeds
-        // the same size limit. That condition counts only stored keys, so also drop the transaction's own puts that a range
-        // delete would remove.
-        if level < Level::WHOLE_BATCHES && !cleared.is_empty() && ops.iter().chain(&appends).all(Op::is_plain) {
-            let last: Vec<_> = positions.values().flatten().map(|position| ops[*position].clone()).collect();
+        // If a write has only plain puts and deletes, an older leader truncates an oversized range
+        // delete instead of rejecting the write. To get a rejection, add a range condition that
+        // always holds: the cluster rejects a condition whose range exceeds the same size limit.
+        // That condition counts only stored keys, so also drop the transaction's own puts that a
+        // range delete would remove.
+        if level < Level::WHOLE_BATCHES
+            && !cleared.is_empty()
+            && ops.iter().chain(&appends).all(Op::is_plain)
+        {
+            let last: Vec<_> =
+                positions.values().flatten().map(|position| ops[*position].clone()).collect();
             ops.retain(|op| matches!(op, Op::DeleteRange { .. }));
             ops.extend(last);
-            conditions.extend(cleared.into_iter().map(|KeyRange { start, end }| Condition::Unchanged {
-                start,
-                end,
-                since: Version::MAX,
+            conditions.extend(cleared.into_iter().map(|KeyRange { start, end }| {
+                Condition::Unchanged { start, end, since: Version::MAX }
             }));
         }
         let ops = appends.into_iter().chain(ops).chain(plain.into_iter().map(plain_op)).collect();
@@ -165,7 +219,10 @@ impl Buffer {
     }
 }
 
-const _: () = assert!(limits::CONDITION_RANGE_KEYS_MAX <= limits::DELETE_RANGE_KEYS_MAX, "`into_write` relies on this");
+const _: () = assert!(
+    limits::CONDITION_RANGE_KEYS_MAX <= limits::DELETE_RANGE_KEYS_MAX,
+    "`into_write` relies on this"
+);
 
 fn plain_op((key, value): (Bytes, Option<Bytes>)) -> Op<Bytes> {
     match value {

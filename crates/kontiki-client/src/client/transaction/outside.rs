@@ -1,8 +1,9 @@
 //! Notices the calls that a closure makes through the client, instead of through its transaction.
 //!
-//! If it writes in this way to a key that it has read, the transaction conflicts with itself, and every run would repeat the
-//! write. The closure runs again, and a repetition of that write is refused before it is sent. A closure whose runs converge
-//! succeeds, such as one that creates the keys that it finds missing. Other tasks and connections count as concurrent writers.
+//! If it writes in this way to a key that it has read, the transaction conflicts with itself, and
+//! every run would repeat the write. The closure runs again, and a repetition of that write is
+//! refused before it is sent. A closure whose runs converge succeeds, such as one that creates the
+//! keys that it finds missing. Other tasks and connections count as concurrent writers.
 
 use std::sync::Arc;
 
@@ -16,8 +17,9 @@ use super::Transaction;
 use crate::client::keys::user;
 use crate::client::{Client, Shared};
 
-/// How often a closure may create other keys instead of reading the one that it created last. A concurrent write can cause such
-/// a move, but a closure that invents a key in every run would never end.
+/// How often a closure may create other keys instead of reading the one that it created last. A
+/// concurrent write can cause such a move, but a closure that invents a key in every run would
+/// never end.
 const MOVES_MAX: u32 = 8;
 
 tokio::task_local! {
@@ -25,7 +27,8 @@ tokio::task_local! {
     static RUNNING: Option<Arc<Outside>>;
 }
 
-/// The calls that the closure of one transaction makes outside of that transaction. All keys are internal keys.
+/// The calls that the closure of one transaction makes outside of that transaction. All keys are
+/// internal keys.
 pub(super) struct Outside {
     connection: Arc<Shared>,
     /// The transaction in whose closure this one runs. This one's reads are outside calls for it.
@@ -37,8 +40,9 @@ pub(super) struct Outside {
 struct State {
     /// The writes of the current run.
     written: Vec<(KeyRange, Version, Kind)>,
-    /// The writes of the current run that may or may not have been applied, such as those that the closure has stopped waiting for.
-    /// Each has the keys that it [updates], and the highest version that the client had seen before.
+    /// The writes of the current run that may or may not have been applied, such as those that the
+    /// closure has stopped waiting for. Each has the keys that it [updates], and the highest
+    /// version that the client had seen before.
     unsettled: Vec<(Vec<KeyRange>, Version)>,
     /// Whether the closure has used the client since its last read through the transaction.
     has_called: bool,
@@ -55,7 +59,8 @@ struct State {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Delete,
-    /// Part of a write that requires a key to be absent and creates that key, so that it cannot be applied twice.
+    /// Part of a write that requires a key to be absent and creates that key, so that it cannot be
+    /// applied twice.
     Create,
     Update,
 }
@@ -79,7 +84,8 @@ pub(super) struct Run {
     overwrites: Vec<Overwrite>,
     pub(super) has_outside_writes: bool,
     has_writes: bool,
-    /// Whether a conflict leaves the run partly applied, because it discards the run's writes to other keys.
+    /// Whether a conflict leaves the run partly applied, because it discards the run's writes to
+    /// other keys.
     is_partial: bool,
     /// Whether the run has not read what the last put of the earlier runs has overwritten.
     has_moved: bool,
@@ -88,11 +94,18 @@ pub(super) struct Run {
 impl Outside {
     pub(super) fn new(client: &Client) -> Arc<Self> {
         let enclosing = RUNNING.try_with(Option::clone).ok().flatten();
-        Arc::new(Self { connection: Arc::clone(&client.shared), enclosing, state: Mutex::default() })
+        Arc::new(Self {
+            connection: Arc::clone(&client.shared),
+            enclosing,
+            state: Mutex::default(),
+        })
     }
 
     /// Reports the calls of a future to `innermost`, and to the transactions that enclose it.
-    pub(super) fn watch<F: Future>(innermost: Option<Arc<Self>>, future: F) -> TaskLocalFuture<Option<Arc<Self>>, F> {
+    pub(super) fn watch<F: Future>(
+        innermost: Option<Arc<Self>>,
+        future: F,
+    ) -> TaskLocalFuture<Option<Arc<Self>>, F> {
         RUNNING.scope(innermost, future)
     }
 
@@ -119,18 +132,31 @@ impl Outside {
         let mut overwrites = Vec::new();
         for (span, version, kind) in std::mem::take(&mut state.written) {
             let reads = tx.reads_in(&span).filter(|read| read.since < version);
-            overwrites.extend(reads.map(|read| Overwrite { read: read.range.clone(), span: span.clone(), kind }));
+            overwrites.extend(reads.map(|read| Overwrite {
+                read: read.range.clone(),
+                span: span.clone(),
+                kind,
+            }));
         }
 
-        // An outside write to a key that the transaction writes too plays a rival. It is no misplaced part of the work.
+        // An outside write to a key that the transaction writes too plays a rival. It is no
+        // misplaced part of the work.
         let is_rival = overwrites.iter().any(|one| tx.writes.keys_in(&one.read).next().is_some());
         let has_writes = tx.writes.len() > 0;
-        let has_moved = state.puts.last().is_some_and(|last| tx.reads_in(&last.read).next().is_none());
-        Run { overwrites, has_outside_writes, has_writes, is_partial: has_writes && !is_rival, has_moved }
+        let has_moved =
+            state.puts.last().is_some_and(|last| tx.reads_in(&last.read).next().is_none());
+        Run {
+            overwrites,
+            has_outside_writes,
+            has_writes,
+            is_partial: has_writes && !is_rival,
+            has_moved,
+        }
     }
 
-    /// Fails if the closure has swallowed a refusal. Also fails if its own earlier write has made it conclude that nothing is
-    /// left to do, because it would then report success with half of its writes applied.
+    /// Fails if the closure has swallowed a refusal. Also fails if its own earlier write has made
+    /// it conclude that nothing is left to do, because it would then report success with half of
+    /// its writes applied.
     pub(super) fn check_commit(&self, run: &Run) -> Result<(), Error> {
         let state = self.state.lock();
         let partial = state.partial.as_ref().filter(|_| !run.has_writes);
@@ -140,15 +166,21 @@ impl Outside {
     /// Records a run that has ended in a conflict. Fails if further runs would not converge.
     pub(super) fn note_conflict(&self, run: Run) -> Result<(), Error> {
         let Some(first) = run.overwrites.first() else { return Ok(()) };
-        tracing::warn!("a transaction conflicts with a write that its own closure has made outside of the transaction");
+        tracing::warn!(
+            "a transaction conflicts with a write that its own closure has made outside of the \
+             transaction"
+        );
 
         let mut state = self.state.lock();
         if run.is_partial {
             state.partial = Some(first.read.clone());
         }
 
-        let puts: Vec<_> = run.overwrites.into_iter().filter(|one| one.kind != Kind::Delete).collect();
-        if let Some(repeated) = puts.iter().find(|put| state.puts.iter().any(|earlier| earlier.span == put.span)) {
+        let puts: Vec<_> =
+            run.overwrites.into_iter().filter(|one| one.kind != Kind::Delete).collect();
+        if let Some(repeated) =
+            puts.iter().find(|put| state.puts.iter().any(|earlier| earlier.span == put.span))
+        {
             return Err(mistake(&repeated.read));
         }
 
@@ -174,7 +206,8 @@ impl Client {
         is_running
     }
 
-    /// Refuses a write that would repeat one with which a running transaction has already conflicted.
+    /// Refuses a write that would repeat one with which a running transaction has already
+    /// conflicted.
     pub(in crate::client) fn check_outside_write(&self, txn: &Txn) -> Result<(), Error> {
         let mut refusal = None;
         self.each_running(|state| {
@@ -183,7 +216,8 @@ impl Client {
             }
 
             let updates = updates(txn);
-            let is_repeated = |put: &&Overwrite| updates.iter().any(|span| put.protected().overlaps(span));
+            let is_repeated =
+                |put: &&Overwrite| updates.iter().any(|span| put.protected().overlaps(span));
             if let Some(read) = state.puts.iter().find(is_repeated).map(|put| put.read.clone()) {
                 refusal = Some(mistake(&read));
                 state.refused = Some(read);
@@ -192,7 +226,8 @@ impl Client {
         refusal.map_or(Ok(()), Err)
     }
 
-    /// Reports a write that is about to be sent. It counts as applied until [`Client::settle_outside_write`] is called.
+    /// Reports a write that is about to be sent. It counts as applied until
+    /// [`Client::settle_outside_write`] is called.
     pub(in crate::client) fn begin_outside_write(&self, txn: &Txn) {
         self.each_running(|state| {
             if changes_keys(txn) {
@@ -213,11 +248,18 @@ impl Client {
     }
 
     /// Reports an applied write to the transactions whose closures have made it.
-    pub(in crate::client) fn note_outside_write(&self, txn: &Txn, branch: Branch, reply: &WriteReply) {
+    pub(in crate::client) fn note_outside_write(
+        &self,
+        txn: &Txn,
+        branch: Branch,
+        reply: &WriteReply,
+    ) {
         self.settle_outside_write(txn);
         self.each_running(|state| {
-            let ops = txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
-            let kind_of_puts = if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
+            let ops =
+                txn.otherwise.as_ref().filter(|_| branch == Branch::Else).unwrap_or(&txn.write.ops);
+            let kind_of_puts =
+                if branch == Branch::Then && creates(txn) { Kind::Create } else { Kind::Update };
 
             for (op, result) in ops.iter().zip(&reply.results) {
                 let kind = match (op, result) {
@@ -240,7 +282,8 @@ impl Client {
     fn each_running(&self, mut visit: impl FnMut(&mut State)) {
         // This fails if no closure is running, which is the usual case.
         let _ = RUNNING.try_with(|innermost| {
-            let all = std::iter::successors(innermost.as_ref(), |outside| outside.enclosing.as_ref());
+            let all =
+                std::iter::successors(innermost.as_ref(), |outside| outside.enclosing.as_ref());
             all.filter(|outside| Arc::ptr_eq(&outside.connection, &self.shared))
                 .for_each(|outside| visit(&mut outside.state.lock()));
         });
@@ -269,16 +312,20 @@ fn creates(txn: &Txn) -> bool {
         Condition::VersionIs { version, .. } => *version == Version::ZERO,
         _ => false,
     };
-    let is_created = |condition: &Condition<Bytes>| txn.write.ops.iter().any(|op| is_put(op) && op.key() == condition.key());
+    let is_created = |condition: &Condition<Bytes>| {
+        txn.write.ops.iter().any(|op| is_put(op) && op.key() == condition.key())
+    };
     txn.write.conditions.iter().filter(requires_absence).any(is_created)
 }
 
 fn mistake(read: &KeyRange) -> Error {
-    let what = if *read == KeyRange::of_key(&read.start) { "the key" } else { "the range that starts at" };
+    let what =
+        if *read == KeyRange::of_key(&read.start) { "the key" } else { "the range that starts at" };
     let why = format!(
-        "the closure of a transaction has read {what} `{}`, and then written to it outside of the transaction; that write was \
-         applied, but the transaction was not; write through the transaction instead, with `tx.put`, `tx.delete` or `tx.also`, \
-         or with a table's `put_in` or `delete_in`",
+        "the closure of a transaction has read {what} `{}`, and then written to it outside of the \
+         transaction; that write was applied, but the transaction was not; write through the \
+         transaction instead, with `tx.put`, `tx.delete` or `tx.also`, or with a table's `put_in` \
+         or `delete_in`",
         key::display(&user(&read.start))
     );
     Reject::invalid(why).into()

@@ -1,4 +1,5 @@
-//! Decides after each run of a closure whether its outcome stands, or whether and when the closure runs again.
+//! Decides after each run of a closure whether its outcome stands, or whether and when the closure
+//! runs again.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use super::outside::Outside;
 use crate::client::Client;
 use crate::router::{Taking, Turns};
 
-/// The longest check of a closure's error. The closure may have given up because the cluster does not answer.
+/// The longest check of a closure's error. The closure may have given up because the cluster does
+/// not answer.
 const ERROR_CHECK_MAX: Duration = Duration::from_secs(1);
 /// A failed validation does not say which read has changed. Up to this many suspects are named.
 const SUSPECTS_MAX: usize = 4;
@@ -23,7 +25,8 @@ const SUSPECTS_MAX: usize = 4;
 #[derive(Default)]
 pub(super) struct Retries {
     conflicts: u32,
-    /// Whether the last run had writes. A run that a conflict interrupts before its first write leaves this as it is.
+    /// Whether the last run had writes. A run that a conflict interrupts before its first write
+    /// leaves this as it is.
     is_writer: bool,
     /// Whether the latest transactions of this closure have only read.
     is_known_reader: bool,
@@ -43,16 +46,20 @@ impl Transaction {
         Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, retries))
     }
 
-    /// Commits or checks the run. If the closure's result or error stands, this breaks with the version of the commit, if any.
-    /// After a conflict, it waits until the closure may run again.
-    pub(super) async fn end_run(&mut self, is_ok: bool) -> Result<ControlFlow<Option<Version>>, Error> {
+    /// Commits or checks the run. If the closure's result or error stands, this breaks with the
+    /// version of the commit, if any. After a conflict, it waits until the closure may run again.
+    pub(super) async fn end_run(
+        &mut self,
+        is_ok: bool,
+    ) -> Result<ControlFlow<Option<Version>>, Error> {
         let run = self.outside.end_run(self);
         let has_outside_writes = run.has_outside_writes;
         let has_finished = self.conflict.is_none();
         let is_own_error = has_finished && !is_ok;
         let is_reader = is_own_error || self.only_reads();
 
-        // An error stands unchecked if another run could repeat a write that the closure has made outside of the transaction.
+        // An error stands unchecked if another run could repeat a write that the closure has made
+        // outside of the transaction.
         if is_own_error && has_outside_writes {
             return Ok(ControlFlow::Break(None));
         }
@@ -77,36 +84,48 @@ impl Transaction {
         // The conflict may then mean only that the follower has lagged.
         let has_trusted_follower = self.confirmed.has_trusted_follower();
 
-        // Start another run only if it is likely to finish: if the deadline passes during the commit, the outcome is ambiguous.
-        // A call limits its timeout, which the client does not.
+        // Start another run only if it is likely to finish: if the deadline passes during the
+        // commit, the outcome is ambiguous. A call limits its timeout, which the client does not.
         let reserve = self.client.call().left() / 10;
         let left = self.call.left();
         let needed = self.call.elapsed().saturating_sub(self.turns.waited()) + reserve;
         if needed >= left {
             let message = format!(
-                "other writes changed what the transaction read, in each of {} runs within {:?}{}; read fewer keys, allow more \
-                 time, do not call the client between two reads, or use a scan, which reads one version and never conflicts",
+                "other writes changed what the transaction read, in each of {} runs within {:?}{}; \
+                 read fewer keys, allow more time, do not call the client between two reads, or \
+                 use a scan, which reads one version and never conflicts",
                 retries.conflicts,
                 self.client.timeout,
                 last_changed(&suspects)
             );
             let error_stands = is_own_error && !has_trusted_follower;
-            return if error_stands { Ok(ControlFlow::Break(None)) } else { Err(Error::new(ErrorKind::Conflict, message)) };
+            return if error_stands {
+                Ok(ControlFlow::Break(None))
+            } else {
+                Err(Error::new(ErrorKind::Conflict, message))
+            };
         }
 
         if !suits_snapshot {
             retries.barriers = Barriers::default();
         } else if !has_trusted_follower {
-            retries.barriers.note_conflict(self.read_set().cloned(), has_finished, left < reserve * 9);
+            retries.barriers.note_conflict(
+                self.read_set().cloned(),
+                has_finished,
+                left < reserve * 9,
+            );
         }
 
-        // Plain writes take no turns, so a writer that pays a round trip for each read would always lose to them. Every second run
-        // still confirms each read, so that a closure ends that depends on a write which it has learned of elsewhere.
+        // Plain writes take no turns, so a writer that pays a round trip for each read would always
+        // lose to them. Every second run still confirms each read, so that a closure ends that
+        // depends on a write which it has learned of elsewhere.
         retries.is_writer = !is_reader || (retries.is_writer && !has_finished);
-        let may_trust_followers = retries.is_writer && !has_outside_writes && !retries.barriers.is_due();
+        let may_trust_followers =
+            retries.is_writer && !has_outside_writes && !retries.barriers.is_due();
         retries.trusts_followers = may_trust_followers && !retries.trusts_followers;
 
-        // After the first conflict, the turn paces the next run. A further one may show a rival that takes no turns.
+        // After the first conflict, the turn paces the next run. A further one may show a rival
+        // that takes no turns.
         let was_reader = !retries.is_writer && (has_finished || retries.is_known_reader);
         let mut changed = suspects.first().filter(|_| suspects.len() == 1).cloned();
         if retries.conflicts > 1 && !retries.barriers.is_due() {
@@ -118,21 +137,36 @@ impl Transaction {
         }
 
         let turns = self.next_turns(changed, &retries, was_reader);
-        *self = Self::new(self.client.clone(), self.call.part(), Arc::clone(&self.outside), turns, retries);
+        *self = Self::new(
+            self.client.clone(),
+            self.call.part(),
+            Arc::clone(&self.outside),
+            turns,
+            retries,
+        );
         Ok(ControlFlow::Continue(()))
     }
 
     /// Decides which turns the next run takes, after a conflict on the key `changed`.
-    fn next_turns(&self, changed: Option<Bytes>, retries: &Retries, was_reader: bool) -> Arc<Turns> {
-        // One change of a key that many only read, such as a setting, is no reason for them to wait for each other.
+    fn next_turns(
+        &self,
+        changed: Option<Bytes>,
+        retries: &Retries,
+        was_reader: bool,
+    ) -> Arc<Turns> {
+        // One change of a key that many only read, such as a setting, is no reason for them to wait
+        // for each other.
         let mut contender = self.turns.contender.clone();
         if let Some(key) = changed
-            && (retries.conflicts > 1 || self.written.contains(&key) || self.scans.since(&key).is_some())
+            && (retries.conflicts > 1
+                || self.written.contains(&key)
+                || self.scans.since(&key).is_some())
         {
             contender.note_conflict(key);
         }
 
-        // A reader has barriers instead. A writer that has lost even with its turn is quickest if it stays at its follower.
+        // A reader has barriers instead. A writer that has lost even with its turn is quickest if
+        // it stays at its follower.
         let taking = if was_reader {
             Taking::Never
         } else if retries.trusts_followers && retries.conflicts > 1 {
@@ -143,7 +177,8 @@ impl Transaction {
         Turns::new(contender, retries.conflicts, taking)
     }
 
-    /// Looks briefly for a conflict that may have caused the closure's error. If the check fails, that error stands.
+    /// Looks briefly for a conflict that may have caused the closure's error. If the check fails,
+    /// that error stands.
     async fn check_error(&mut self) {
         let _ = timeout(ERROR_CHECK_MAX.min(self.call.left() / 2), self.check_reads(true)).await;
     }
@@ -151,7 +186,11 @@ impl Transaction {
 
 /// Names the keys of the last conflict, as a clause of its message.
 fn last_changed(suspects: &[Bytes]) -> String {
-    let named: Vec<_> = suspects.iter().take(SUSPECTS_MAX).map(|key| format!("`{}`", key::display_user(key))).collect();
+    let named: Vec<_> = suspects
+        .iter()
+        .take(SUSPECTS_MAX)
+        .map(|key| format!("`{}`", key::display_user(key)))
+        .collect();
     match suspects.len() {
         0 => String::new(),
         1 => format!(", last at {}", named[0]),

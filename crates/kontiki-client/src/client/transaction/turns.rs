@@ -1,4 +1,5 @@
-//! The reads of a run that takes turns on busy keys. Others wait during a turn, so it should contain few round trips.
+//! The reads of a run that takes turns on busy keys. Others wait during a turn, so it should
+//! contain few round trips.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use kontiki_types::{Row, Version};
 
 use super::Transaction;
 
-/// A get of a busy key repeats at most this many earlier reads, each of a value of at most this size.
+/// A get of a busy key repeats at most this many earlier reads, each of a value of at most this
+/// size.
 const REPEATED_MAX: usize = 8;
 const REPEATED_VALUE_BYTES_MAX: usize = 4096;
 
@@ -17,8 +19,8 @@ impl Transaction {
         self.snapshot.is_none() && self.turns.expects(keys)
     }
 
-    /// Returns the keys to read again together with a busy key. Its row will be newer than the earlier reads, and those that are
-    /// repeated at the same version need no validation.
+    /// Returns the keys to read again together with a busy key. Its row will be newer than the
+    /// earlier reads, and those that are repeated at the same version need no validation.
     pub(super) fn reads_to_repeat(&self, busy: &[Bytes]) -> Vec<Bytes> {
         let [key] = busy else { return Vec::new() };
         if self.keys.len() > REPEATED_MAX {
@@ -28,12 +30,23 @@ impl Transaction {
         let view = self.client.router().view();
         let Some(home) = view.map.lookup(key) else { return Vec::new() };
 
-        let is_small = |row: &Option<Row>| row.as_ref().is_some_and(|row| row.value.len() <= REPEATED_VALUE_BYTES_MAX);
-        self.keys.iter().filter(|(key, (row, _))| home.range.contains(key) && is_small(row)).map(|(key, _)| key.clone()).collect()
+        let is_small = |row: &Option<Row>| {
+            row.as_ref().is_some_and(|row| row.value.len() <= REPEATED_VALUE_BYTES_MAX)
+        };
+        self.keys
+            .iter()
+            .filter(|(key, (row, _))| home.range.contains(key) && is_small(row))
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     /// Compares repeated reads with their first results.
-    pub(super) fn compare_repeated(&mut self, keys: &[Bytes], rows: Vec<Option<Row>>, clocks: Vec<Version>) {
+    pub(super) fn compare_repeated(
+        &mut self,
+        keys: &[Bytes],
+        rows: Vec<Option<Row>>,
+        clocks: Vec<Version>,
+    ) {
         for ((key, again), clock) in keys.iter().zip(rows).zip(clocks) {
             let Some((Some(row), read)) = self.keys.get_mut(key) else { continue };
             if again.is_some_and(|again| again.version == row.version) {
@@ -48,7 +61,8 @@ impl Transaction {
     pub(super) async fn find_changed(&self, suspects: &[Bytes]) -> Option<Bytes> {
         let suspects: BTreeSet<_> = suspects.iter().collect();
         let reads = self.keys.values().map(|(_, read)| read).chain(self.scans.reads());
-        let mut reads: Vec<_> = reads.filter(|read| suspects.contains(&read.range.start)).cloned().collect();
+        let mut reads: Vec<_> =
+            reads.filter(|read| suspects.contains(&read.range.start)).cloned().collect();
 
         let client = self.in_time();
         while reads.len() > 1 {

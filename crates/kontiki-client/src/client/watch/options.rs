@@ -16,8 +16,8 @@ pub(super) enum Start {
     Version(Version),
 }
 
-/// A builder that describes a watch. By default, the watch delivers every put and delete from now on, in version order
-/// and with whole transactions.
+/// A builder that describes a watch. By default, the watch delivers every put and delete from now
+/// on, in version order and with whole transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "options do nothing until they are given to Client::watch"]
 pub struct WatchOptions {
@@ -37,7 +37,15 @@ impl WatchOptions {
     }
 
     pub(crate) fn between(start: Bytes, end: Bytes) -> Self {
-        Self { start, end, from: Start::Now, rows_first: false, in_order: true, may_reload: false, filters: Filters::default() }
+        Self {
+            start,
+            end,
+            from: Start::Now,
+            rows_first: false,
+            in_order: true,
+            may_reload: false,
+            filters: Filters::default(),
+        }
     }
 
     /// Watches all keys.
@@ -69,43 +77,48 @@ impl WatchOptions {
         Self { from: Start::Version(version), ..self }
     }
 
-    /// Starts with an initial snapshot: all rows of the range at one version. The snapshot is skipped when resuming after a
-    /// resume token or a version.
+    /// Starts with an initial snapshot: all rows of the range at one version. The snapshot is
+    /// skipped when resuming after a resume token or a version.
     ///
-    /// If the history after the watch's position is no longer retained, the watch restarts with a new snapshot instead of
-    /// failing.
+    /// If the history after the watch's position is no longer retained, the watch restarts with a
+    /// new snapshot instead of failing.
     #[doc(alias = "initial_snapshot", alias = "initial_scan")]
     pub fn rows_first(self) -> Self {
         Self { rows_first: true, ..self }
     }
 
-    /// Delivers events in version order across the whole range, with all writes of one version in the same update. The
-    /// initial snapshot is delivered in key order.
+    /// Delivers events in version order across the whole range, with all writes of one version in
+    /// the same update. The initial snapshot is delivered in key order.
     ///
     /// This is the default, and the opposite of [`WatchOptions::unordered`].
     pub fn in_order(self) -> Self {
         Self { in_order: true, ..self }
     }
 
-    /// Delivers each partition's events without waiting for the others, even while some are unavailable. Only the events of the
-    /// same key are then in order, and a transaction may be spread over several updates.
+    /// Delivers each partition's events without waiting for the others, even while some are
+    /// unavailable. Only the events of the same key are then in order, and a transaction may be
+    /// spread over several updates.
     ///
-    /// Use it if the keys are independent of each other, as in a cache, or if the events only wake you up.
+    /// Use it if the keys are independent of each other, as in a cache, or if the events only wake
+    /// you up.
     pub fn unordered(self) -> Self {
         Self { in_order: false, ..self }
     }
 
-    /// Combines `rows_first` and `in_order` for a caller that keeps a consistent copy, and does not need every event.
+    /// Combines `rows_first` and `in_order` for a caller that keeps a consistent copy, and does not
+    /// need every event.
     ///
-    /// If the watch would have to sort a backlog that is larger than both 16 MiB and its last snapshot, it restarts with a new
-    /// snapshot. It may buffer that much.
+    /// If the watch would have to sort a backlog that is larger than both 16 MiB and its last
+    /// snapshot, it restarts with a new snapshot. It may buffer that much.
     pub fn in_order_or_reload(self) -> Self {
         Self { rows_first: true, in_order: true, may_reload: true, ..self }
     }
 
-    /// Allows a watch that is lagging to skip values that have been overwritten. The latest value is always delivered.
+    /// Allows a watch that is lagging to skip values that have been overwritten. The latest value
+    /// is always delivered.
     ///
-    /// An ordered watch skips only within an update. With [`WatchOptions::unordered`], the nodes do not even read those values.
+    /// An ordered watch skips only within an update. With [`WatchOptions::unordered`], the nodes do
+    /// not even read those values.
     #[doc(alias = "coalesce")]
     pub fn newest_only(mut self) -> Self {
         self.filters.newest_only = true;
@@ -137,12 +150,14 @@ impl WatchOptions {
         self
     }
 
-    /// Builds the options from a gRPC watch request that is not addressed to a particular partition.
+    /// Builds the options from a gRPC watch request that is not addressed to a particular
+    /// partition.
     #[doc(hidden)]
     pub fn from_request(create: &v1::CreateWatch) -> Result<Self, Reject> {
         if create.until_version != 0 {
             return Err(Reject::invalid(
-                "until_version needs a route; leave it out, and cancel the watch when its mark reaches that version",
+                "until_version needs a route; leave it out, and cancel the watch when its mark \
+                 reaches that version",
             ));
         }
         if create.in_order && create.unordered {
@@ -150,7 +165,9 @@ impl WatchOptions {
         }
         let from = match &create.from {
             None => Start::Now,
-            Some(create_watch::From::Mark(resume_token)) => Start::ResumeToken(Mark::from_bytes(resume_token)?),
+            Some(create_watch::From::Mark(resume_token)) => {
+                Start::ResumeToken(Mark::from_bytes(resume_token)?)
+            }
             Some(create_watch::From::AfterVersion(version)) => Start::Version(Version(*version)),
         };
         let (start, end) = convert::watch::bounds(create)?;
@@ -174,8 +191,14 @@ impl WatchOptions {
     pub(super) fn check(&self) -> Result<(), Reject> {
         let Filters { without_puts, without_deletes, .. } = self.filters;
         let wrong = [
-            (without_puts && without_deletes, "it leaves out puts and deletions, and would deliver nothing"),
-            (without_puts && self.rows_first, "it asks for an initial snapshot, which consists of puts, and leaves puts out"),
+            (
+                without_puts && without_deletes,
+                "it leaves out puts and deletions, and would deliver nothing",
+            ),
+            (
+                without_puts && self.rows_first,
+                "it asks for an initial snapshot, which consists of puts, and leaves puts out",
+            ),
         ];
         let why = wrong.into_iter().find(|(is_so, _)| *is_so);
         why.map_or(Ok(()), |(_, why)| Err(contradiction(why)))

@@ -1,8 +1,10 @@
-//! Sorts events by version. Events arrive out of order from several partitions and from stored history.
+//! Sorts events by version. Events arrive out of order from several partitions and from stored
+//! history.
 //!
-//! The buffer is bounded. While it is full, the watch reads only from the partitions that are furthest behind. That suffices if
-//! each partition sends its events in version order. Otherwise the newer half is dropped, and the watch requests events only up
-//! to the highest version that was kept, until all partitions have reached that version.
+//! The buffer is bounded. While it is full, the watch reads only from the partitions that are
+//! furthest behind. That suffices if each partition sends its events in version order. Otherwise
+//! the newer half is dropped, and the watch requests events only up to the highest version that was
+//! kept, until all partitions have reached that version.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +16,12 @@ use kontiki_types::watch::{Event, Frontier};
 use kontiki_types::{KeyRange, Version};
 use tokio::time::Instant;
 
-/// The size at which the buffer is full. Each partition may add one more page, or the events of one version.
+/// The size at which the buffer is full. Each partition may add one more page, or the events of one
+/// version.
 const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// While the buffers of one client exceed this together, each is full at the size of one update. A node runs thousands of its
-/// callers' watches through one client, and an unavailable partition holds back all of them.
+/// While the buffers of one client exceed this together, each is full at the size of one update. A
+/// node runs thousands of its callers' watches through one client, and an unavailable partition
+/// holds back all of them.
 const CLIENT_HELD_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// A bounded buffer that releases events in version order.
@@ -26,14 +30,15 @@ pub(super) struct Sorter {
     bytes: usize,
     /// The sum of `bytes` over the client's sorters.
     client_bytes: Arc<AtomicUsize>,
-    /// The position at which an unordered watch has left off, until `released` has passed all of it.
+    /// The position at which an unordered watch has left off, until `released` has passed all of
+    /// it.
     head_start: Option<Frontier>,
     /// All events up to this version have been released.
     pub(super) released: Version,
     /// The highest version that the watch requests.
     pub(super) until: Version,
-    /// An instant and a version such that no write acknowledged before the instant has a higher version. Once that version is
-    /// released, the instant becomes `complete_at`.
+    /// An instant and a version such that no write acknowledged before the instant has a higher
+    /// version. Once that version is released, the instant becomes `complete_at`.
     pending_complete_at: Option<(Instant, Version)>,
     /// Every write acknowledged before this instant has been released.
     pub(super) complete_at: Option<Instant>,
@@ -58,7 +63,8 @@ impl Sorter {
         let bytes: usize = events.iter().map(Event::size_bytes).sum();
         self.bytes += bytes;
         self.client_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.held.extend(events.into_iter().map(|event| ((event.version, event.key.clone()), event)));
+        self.held
+            .extend(events.into_iter().map(|event| ((event.version, event.key.clone()), event)));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -67,7 +73,8 @@ impl Sorter {
 
     pub(super) fn is_full(&self) -> bool {
         self.bytes > HELD_BYTES_MAX
-            || (self.bytes > UPDATE_BYTES_MAX && self.client_bytes.load(Ordering::Relaxed) > CLIENT_HELD_BYTES_MAX)
+            || (self.bytes > UPDATE_BYTES_MAX
+                && self.client_bytes.load(Ordering::Relaxed) > CLIENT_HELD_BYTES_MAX)
     }
 
     /// Returns `position`, raised wherever the watch had a head start on it.
@@ -82,7 +89,8 @@ impl Sorter {
         self.bytes
     }
 
-    /// Returns whether it lowered `until` and dropped the events above it, which must then be requested again.
+    /// Returns whether it lowered `until` and dropped the events above it, which must then be
+    /// requested again.
     pub(super) fn drop_newer_half(&mut self) -> bool {
         let until = self.version_at(self.bytes.min(HELD_BYTES_MAX) / 2);
         if self.take_above(until).is_empty() {
@@ -93,8 +101,8 @@ impl Sorter {
         true
     }
 
-    /// Returns the version that all partitions must reach before the whole buffer can be released, and the transactions
-    /// that a head start has cut are whole.
+    /// Returns the version that all partitions must reach before the whole buffer can be released,
+    /// and the transactions that a head start has cut are whole.
     pub(super) fn wanted(&self) -> Option<Version> {
         if self.until < Version::MAX {
             return Some(self.until);
@@ -103,15 +111,21 @@ impl Sorter {
         newest.max(self.head_start.as_ref().map(Frontier::highest))
     }
 
-    /// Releases the events for one update, up to version `reached`. The events of one version are never split between updates.
-    /// The caller guarantees that all partitions have delivered every write acknowledged before `complete_at`.
+    /// Releases the events for one update, up to version `reached`. The events of one version are
+    /// never split between updates. The caller guarantees that all partitions have delivered every
+    /// write acknowledged before `complete_at`.
     pub(super) fn release(&mut self, reached: Version, complete_at: Option<Instant>) -> Vec<Event> {
-        self.pending_complete_at = self.pending_complete_at.or_else(|| Some((complete_at?, self.wanted().unwrap_or_default())));
+        self.pending_complete_at = self
+            .pending_complete_at
+            .or_else(|| Some((complete_at?, self.wanted().unwrap_or_default())));
         let mut events: Vec<Event> = Vec::new();
         let mut bytes = 0;
         self.released = self.released.max(reached);
         while let Some(first) = self.held.first_entry().filter(|first| first.key().0 <= reached) {
-            if let Some(last) = events.last().filter(|last| bytes >= UPDATE_BYTES_MAX && last.version < first.key().0) {
+            if let Some(last) = events
+                .last()
+                .filter(|last| bytes >= UPDATE_BYTES_MAX && last.version < first.key().0)
+            {
                 self.released = last.version;
                 break;
             }
@@ -120,7 +134,9 @@ impl Sorter {
         }
         self.shrink(bytes);
         self.head_start.take_if(|head_start| head_start.highest() <= self.released);
-        if let Some((at, _)) = self.pending_complete_at.take_if(|(_, version)| *version <= self.released) {
+        if let Some((at, _)) =
+            self.pending_complete_at.take_if(|(_, version)| *version <= self.released)
+        {
             self.complete_at = Some(at);
         }
         events
@@ -174,8 +190,14 @@ mod tests {
         let now = Instant::now();
         let large = UPDATE_BYTES_MAX;
         sorter.hold(vec![event(1, 9, 1), event(1, 5, large), event(2, 5, large), event(2, 7, 1)]);
-        assert_eq!((versions(&sorter.release(Version(8), Some(now))), sorter.released), (vec![5, 5], Version(5)));
-        assert_eq!((versions(&sorter.release(Version(8), Some(now))), sorter.released), (vec![7], Version(8)));
+        assert_eq!(
+            (versions(&sorter.release(Version(8), Some(now))), sorter.released),
+            (vec![5, 5], Version(5))
+        );
+        assert_eq!(
+            (versions(&sorter.release(Version(8), Some(now))), sorter.released),
+            (vec![7], Version(8))
+        );
         assert_eq!((sorter.complete_at, sorter.wanted()), (None, Some(Version(9))));
         assert_eq!(versions(&sorter.release(Version(9), Some(now))), [9]);
         assert_eq!((sorter.complete_at, sorter.bytes), (Some(now), 0));
@@ -201,7 +223,8 @@ mod tests {
             sorter
         };
         let small = holding(&event(0, 1, 1));
-        let mut sorters: Vec<_> = (0..CLIENT_HELD_BYTES_MAX / (HELD_BYTES_MAX / 2)).map(|_| holding(&large)).collect();
+        let mut sorters: Vec<_> =
+            (0..CLIENT_HELD_BYTES_MAX / (HELD_BYTES_MAX / 2)).map(|_| holding(&large)).collect();
         assert!(sorters.iter().all(Sorter::is_full) && !small.is_full());
 
         sorters[0].release(Version(1), None);

@@ -1,5 +1,5 @@
-//! Finds the version after which a watch of new writes starts. The search begins when the watch is created, because the writes
-//! before its first poll would otherwise be lost.
+//! Finds the version after which a watch of new writes starts. The search begins when the watch is
+//! created, because the writes before its first poll would otherwise be lost.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ impl Starting {
     /// `start` is the range's first user key.
     pub(super) fn new(client: &Client, range: &KeyRange, start: &Bytes) -> Self {
         let early_writes = Arc::new(client.router().new_watches.add(range.clone()));
-        let (client, range, start, followed) = (client.clone(), range.clone(), start.clone(), Arc::clone(&early_writes));
+        let (client, range, start, followed) =
+            (client.clone(), range.clone(), start.clone(), Arc::clone(&early_writes));
         let search = async move {
             limits::check_watched(&range)?;
             client.router().await_floor(&mut client.call()).await?;
@@ -34,33 +35,56 @@ impl Starting {
             followed.close();
             found
         };
-        let search = Handle::try_current().ok().map(|runtime| AbortOnDropHandle::new(runtime.spawn(search.boxed())));
+        let search = Handle::try_current()
+            .ok()
+            .map(|runtime| AbortOnDropHandle::new(runtime.spawn(search.boxed())));
         Self { early_writes, search }
     }
 
-    /// Returns the version. An unfinished search is repeated, because its runtime may never run again.
-    pub(super) async fn version(self, client: &Client, range: &KeyRange, start: &Bytes) -> Result<Version, CallError> {
+    /// Returns the version. An unfinished search is repeated, because its runtime may never run
+    /// again.
+    pub(super) async fn version(
+        self,
+        client: &Client,
+        range: &KeyRange,
+        start: &Bytes,
+    ) -> Result<Version, CallError> {
         let Self { early_writes, search } = self;
         let found = match search.and_then(|search| unconstrained(search).now_or_never()) {
             Some(Ok(found)) => found?,
             Some(Err(_)) | None => now(client, range, start).await?,
         };
-        let unanswered =
-            |_| CallError::unavailable("a write to the watched keys, sent before the watch could start, has not ended");
-        Ok(found.min(timeout(client.timeout, early_writes.preceding_version()).await.map_err(unanswered)?))
+        let unanswered = |_| {
+            CallError::unavailable(
+                "a write to the watched keys, sent before the watch could start, has not ended",
+            )
+        };
+        Ok(found.min(
+            timeout(client.timeout, early_writes.preceding_version()).await.map_err(unanswered)?,
+        ))
     }
 }
 
-/// Returns a version that is at or above all acknowledged writes to `range`, and below all future ones.
-pub(super) async fn now(client: &Client, range: &KeyRange, start: &[u8]) -> Result<Version, CallError> {
+/// Returns a version that is at or above all acknowledged writes to `range`, and below all future
+/// ones.
+pub(super) async fn now(
+    client: &Client,
+    range: &KeyRange,
+    start: &[u8],
+) -> Result<Version, CallError> {
     let router = client.router();
     let now = router.common_version(range, &ReadLevel::Linearizable, client.call()).await?;
     if now > Version::ZERO {
         return Ok(now);
     }
-    // A snapshot at version zero is not kept readable, so advance the partition's clock with an empty write.
+    // A snapshot at version zero is not kept readable, so advance the partition's clock with an
+    // empty write.
     let nothing = WriteBatch::moving_clock_at(start).into_write(client.namespace);
-    match router.write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut client.call()).await.map_err(Failure::into_call) {
+    match router
+        .write(&mut nothing.into(), Version::ZERO, Extent::Any, &mut client.call())
+        .await
+        .map_err(Failure::into_call)
+    {
         Err(CallError::Ambiguous(unknown)) => return Err(CallError::unavailable(unknown.reason)),
         written => written?,
     };

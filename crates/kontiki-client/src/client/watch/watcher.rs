@@ -1,7 +1,8 @@
 //! Runs one watch across all partitions of its range.
 //!
-//! **Invariant:** the position (`Frontier`) of a `Piece` advances only when its events have been delivered or buffered in the
-//! sorter. The stream from a partition can therefore be dropped at any time and reopened at that position.
+//! **Invariant:** the position (`Frontier`) of a `Piece` advances only when its events have been
+//! delivered or buffered in the sorter. The stream from a partition can therefore be dropped at any
+//! time and reopened at that position.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,10 @@ use futures::{FutureExt as _, StreamExt as _};
 use kontiki_types::namespace::Held;
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::watch::{Event, Filters, Frontier, Mark, Subscription};
-use kontiki_types::{CallError, ClusterId, Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Reject, Version, limits};
+use kontiki_types::{
+    CallError, ClusterId, Error, ErrorKind, KeyRange, PartitionId, ReadLevel, Reject, Version,
+    limits,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::demand::{Demand, REPEAT_AFTER};
@@ -35,7 +39,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// A bound that no write reaches. A replica sorts the history of a subscription that has a bound.
 const IN_ORDER_UNTIL: Version = Version(Version::MAX.0 - 1);
 
-/// Like `Update`, but instead of an age it has `complete_at`: every write acknowledged before that instant has been delivered.
+/// Like `Update`, but instead of an age it has `complete_at`: every write acknowledged before that
+/// instant has been delivered.
 pub(super) struct RawUpdate {
     pub(super) events: Vec<Event>,
     pub(super) resume_token: Mark,
@@ -61,7 +66,8 @@ impl Piece {
 #[derive(Clone)]
 enum Phase {
     Begin,
-    /// The history after the resume token is no longer retained or is too long, so a new snapshot is needed.
+    /// The history after the resume token is no longer retained or is too long, so a new snapshot
+    /// is needed.
     Restart,
     /// Read the initial snapshot from this key on. The flag is set for its first page.
     Rows(Bytes, bool),
@@ -81,15 +87,16 @@ pub(super) struct Watcher {
     starting: Option<Starting>,
     /// The pieces cover the range without gaps or overlaps, in key order.
     pieces: Vec<Piece>,
-    /// One partition stream for each piece that has not reached the sorter's version limit, `until`. If there are no streams, the
-    /// range must be divided into pieces again.
+    /// One partition stream for each piece that has not reached the sorter's version limit,
+    /// `until`. If there are no streams, the range must be divided into pieces again.
     streams: FuturesUnordered<BoxFuture<'static, StreamOutcome>>,
     /// The streams of an ordered watch that are not being read, each with the index of its piece.
     paused: Vec<(usize, Box<PartitionStream>)>,
     sorter: Option<Sorter>,
     /// The size of the latest initial snapshot.
     snapshot_bytes: usize,
-    /// When the caller asked for the next update. If its own pauses counted, a slow caller would get only empty updates.
+    /// When the caller asked for the next update. If its own pauses counted, a slow caller would
+    /// get only empty updates.
     asked_at: Instant,
     /// Whether the watch had caught up at the last update.
     had_age: bool,
@@ -140,28 +147,36 @@ impl Watcher {
             match step {
                 Ok(Some(update)) => return Ok(update),
                 Ok(None) => {}
-                Err(CallError::Reject(Reject::VersionTooOld { .. })) if self.options.rows_first => self.phase = Phase::Restart,
+                Err(CallError::Reject(Reject::VersionTooOld { .. })) if self.options.rows_first => {
+                    self.phase = Phase::Restart
+                }
                 Err(error) if is_transient(&self.client, &error) => sleep(RETRY_AFTER).await,
                 Err(error) => return Err(self.client.failed(error)),
             }
         }
     }
 
-    /// Rejects a resume token or a version from another namespace, such as a former namespace of the same name.
+    /// Rejects a resume token or a version from another namespace, such as a former namespace of
+    /// the same name.
     fn check_namespace(&self) -> Result<(), Error> {
         let after = match &self.options.from {
             Start::Now => None,
             Start::Version(version) => Some(*version),
             Start::ResumeToken(resume_token) => {
-                let checked = resume_token.check_namespace(self.client.namespace).map_err(Error::from);
+                let checked =
+                    resume_token.check_namespace(self.client.namespace).map_err(Error::from);
                 checked.map_err(|error| Error::new(ErrorKind::HistoryChanged, error.message()))?;
                 resume_token.bare_version()
             }
         };
-        let Some(after) = after.filter(|after| Held::After(*after).check(self.client.named_at).is_err()) else { return Ok(()) };
+        let Some(after) =
+            after.filter(|after| Held::After(*after).check(self.client.named_at).is_err())
+        else {
+            return Ok(());
+        };
         let message = format!(
-            "the watch resumes after version {after}, when another namespace had this name; discard that mark or version, and the \
-             data that goes with it"
+            "the watch resumes after version {after}, when another namespace had this name; \
+             discard that mark or version, and the data that goes with it"
         );
         Err(Error::new(ErrorKind::HistoryChanged, message))
     }
@@ -170,18 +185,25 @@ impl Watcher {
         self.options.check()?;
         limits::check_watched(&self.range)?;
         self.client.router().await_floor(&mut self.client.call()).await?;
-        self.cluster = self.client.cluster().ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
+        self.cluster = self
+            .client
+            .cluster()
+            .ok_or_else(|| CallError::unavailable("no node has reported its cluster id yet"))?;
         match self.options.from.clone() {
             Start::Now => {
                 let Some(starting) = self.starting.take() else {
                     self.restart().await?;
                     return self.rows(self.range.start.clone(), true).await;
                 };
-                let version = starting.version(&self.client, &self.range, &self.options.start).await?;
+                let version =
+                    starting.version(&self.client, &self.range, &self.options.start).await?;
                 self.start_at(Frontier::even(version), Phase::Events);
             }
             Start::Version(version) => {
-                self.client.router().check_reached(&self.range.start, version, self.client.call()).await?;
+                self.client
+                    .router()
+                    .check_reached(&self.range.start, version, self.client.call())
+                    .await?;
                 self.start_at(Frontier::even(version), Phase::Events);
             }
             Start::ResumeToken(resume_token) => self.resume(resume_token)?,
@@ -196,7 +218,9 @@ impl Watcher {
             return Err(Reject::OtherCluster { asked, here: self.cluster });
         }
         if rows_from.as_ref().is_some_and(|from| !self.range.contains(from)) {
-            return Err(Reject::invalid("the mark is from a watch of other keys; watch the same ones, or start a new watch"));
+            return Err(Reject::invalid(
+                "the mark is from a watch of other keys; watch the same ones, or start a new watch",
+            ));
         }
         self.start_at(frontier, rows_from.map_or(Phase::Events, |from| Phase::Rows(from, false)));
         Ok(())
@@ -214,7 +238,8 @@ impl Watcher {
 
     fn start_at(&mut self, reached: Frontier, phase: Phase) {
         let client_bytes = &self.client.shared.held_event_bytes;
-        self.sorter = self.options.needs_sorting().then(|| Sorter::new(&reached, Arc::clone(client_bytes)));
+        self.sorter =
+            self.options.needs_sorting().then(|| Sorter::new(&reached, Arc::clone(client_bytes)));
         self.pieces = vec![Piece::new(self.range.clone(), reached, None)];
         self.close_streams();
         self.snapshot_bytes = 0;
@@ -231,8 +256,12 @@ impl Watcher {
             bytes_max: limits::SCAN_PAGE_BYTES_MAX,
         };
         let level = ReadLevel::Snapshot(self.frontier().lowest());
-        let (served, subrange) =
-            self.client.router().page(&scan, &level, self.client.call()).await.map_err(Failure::into_call)?;
+        let (served, subrange) = self
+            .client
+            .router()
+            .page(&scan, &level, self.client.call())
+            .await
+            .map_err(Failure::into_call)?;
         self.client.observe(served.partition, served.seen(&level));
         let ReadData::Page { rows, resume } = served.reply.data else {
             return Err(CallError::unavailable("the node answered with something other than rows"));
@@ -240,12 +269,16 @@ impl Watcher {
         let next = resume.unwrap_or(subrange.end);
         self.phase = if next == self.range.end { Phase::Events } else { Phase::Rows(next, false) };
 
-        let events: Vec<_> = rows.into_iter().map(|row| Event::new(user(&row.key), Some(row.value), row.version)).collect();
+        let events: Vec<_> = rows
+            .into_iter()
+            .map(|row| Event::new(user(&row.key), Some(row.value), row.version))
+            .collect();
         self.snapshot_bytes += events.iter().map(Event::size_bytes).sum::<usize>();
         Ok(self.deliver(events, restarts))
     }
 
-    /// Processes one batch of events from a partition, and returns an update for the caller if one is due.
+    /// Processes one batch of events from a partition, and returns an update for the caller if one
+    /// is due.
     async fn events(&mut self) -> Result<Option<RawUpdate>, CallError> {
         if let Some(update) = self.release(Vec::new()) {
             return Ok(Some(update));
@@ -282,8 +315,10 @@ impl Watcher {
             return Ok(self.deliver_if_due(events));
         };
 
-        // A single partition's events need no buffer if they are whole versions in order, as they are outside of a backlog.
-        let are_sorted = || piece.reached.as_even().is_some() && events.is_sorted_by_key(|event| event.version);
+        // A single partition's events need no buffer if they are whole versions in order, as they
+        // are outside of a backlog.
+        let are_sorted =
+            || piece.reached.as_even().is_some() && events.is_sorted_by_key(|event| event.version);
         if partitions == 1 && sorter.is_empty() && are_sorted() {
             self.follow(at, partition_stream);
             return Ok(self.release(events));
@@ -292,7 +327,12 @@ impl Watcher {
         let is_in_key_order = piece.reached.highest().0 - piece.reached.lowest().0 > 1;
         sorter.hold(events);
         if has_advanced {
-            piece.demand.note_progress(piece.reached.highest(), sorter.wanted().unwrap_or_default(), partitions, Instant::now());
+            piece.demand.note_progress(
+                piece.reached.highest(),
+                sorter.wanted().unwrap_or_default(),
+                partitions,
+                Instant::now(),
+            );
         }
         self.paused.push((at, partition_stream));
         if is_in_key_order {
@@ -301,27 +341,37 @@ impl Watcher {
         Ok(None)
     }
 
-    /// Makes room in a full sorter while a partition sends history in key order, so that nothing can be released.
+    /// Makes room in a full sorter while a partition sends history in key order, so that nothing
+    /// can be released.
     fn bound_sorter(&mut self) {
         let Some(sorter) = self.sorter.as_mut().filter(|sorter| sorter.is_full()) else { return };
         if self.options.may_reload {
-            // A smaller backlog is no reason to reload, or the writes during each reload could cause the next one.
+            // A smaller backlog is no reason to reload, or the writes during each reload could
+            // cause the next one.
             if sorter.size_bytes() > self.snapshot_bytes {
                 self.phase = Phase::Restart;
             }
         } else if sorter.drop_newer_half() {
             for piece in &mut self.pieces {
-                piece.reached = sorter.with_head_start(&piece.range, piece.reached.at_most(&piece.range, sorter.until));
+                piece.reached = sorter.with_head_start(
+                    &piece.range,
+                    piece.reached.at_most(&piece.range, sorter.until),
+                );
                 piece.complete_at = None;
             }
             self.close_streams();
         }
     }
 
-    /// Reads on from the paused streams. If the sorter is full, reads only from those that hold the others back.
+    /// Reads on from the paused streams. If the sorter is full, reads only from those that hold the
+    /// others back.
     fn resume_streams(&mut self) {
         let is_full = self.sorter.as_ref().is_some_and(Sorter::is_full);
-        let lowest = if is_full { self.pieces.iter().map(|piece| piece.reached.lowest()).min() } else { None };
+        let lowest = if is_full {
+            self.pieces.iter().map(|piece| piece.reached.lowest()).min()
+        } else {
+            None
+        };
         for (at, partition_stream) in std::mem::take(&mut self.paused) {
             if lowest.is_some_and(|lowest| self.pieces[at].reached.lowest() > lowest) {
                 self.paused.push((at, partition_stream));
@@ -336,8 +386,8 @@ impl Watcher {
         self.paused.clear();
     }
 
-    /// For an ordered watch: delivers the events up to the version that all partitions have reached. `unbuffered` are those that
-    /// have bypassed the empty sorter.
+    /// For an ordered watch: delivers the events up to the version that all partitions have
+    /// reached. `unbuffered` are those that have bypassed the empty sorter.
     fn release(&mut self, unbuffered: Vec<Event>) -> Option<RawUpdate> {
         let sorter = self.sorter.as_mut()?;
         let reached = self.pieces.iter().map(|piece| piece.reached.lowest()).min()?;
@@ -347,10 +397,15 @@ impl Watcher {
             self.close_streams();
         }
         let events = if released.is_empty() { unbuffered } else { released };
-        self.deliver_if_due(if self.options.filters.newest_only { without_overwritten(events) } else { events })
+        self.deliver_if_due(if self.options.filters.newest_only {
+            without_overwritten(events)
+        } else {
+            events
+        })
     }
 
-    /// Advances the clocks of the partitions that hold events back, as far as they are due. Returns when the next one is due.
+    /// Advances the clocks of the partitions that hold events back, as far as they are due. Returns
+    /// when the next one is due.
     fn demand_progress(&mut self) -> Option<Instant> {
         let sorter = self.sorter.as_ref().filter(|_| self.pieces.len() > 1)?;
         let wanted = sorter.wanted()?;
@@ -362,17 +417,24 @@ impl Watcher {
             if piece.demand.take(wanted, now) {
                 let client = self.client.with_timeout(ADVANCE_TIMEOUT);
                 let key = piece.range.start.clone();
-                tokio::spawn(async move { client.router().advance_at(&key, wanted, client.call()).await.is_ok() });
+                tokio::spawn(async move {
+                    client.router().advance_at(&key, wanted, client.call()).await.is_ok()
+                });
             }
         }
         if sorter.is_full() && self.passed_backlog_at.is_none_or(|at| now - at >= REPEAT_AFTER) {
-            // Move idle partitions past the whole backlog. Otherwise each demand would release only one buffer of it.
+            // Move idle partitions past the whole backlog. Otherwise each demand would release only
+            // one buffer of it.
             self.passed_backlog_at = Some(now);
             let client = self.client.with_timeout(ADVANCE_TIMEOUT);
             let range = self.range.clone();
-            tokio::spawn(
-                async move { client.router().common_version(&range, &ReadLevel::Linearizable, client.call()).await.is_ok() },
-            );
+            tokio::spawn(async move {
+                client
+                    .router()
+                    .common_version(&range, &ReadLevel::Linearizable, client.call())
+                    .await
+                    .is_ok()
+            });
         }
         self.pieces.iter().filter(|piece| is_behind(piece)).map(|piece| piece.demand.due_at).min()
     }
@@ -381,26 +443,42 @@ impl Watcher {
     fn open_streams(&mut self) {
         let frontier = self.frontier();
         let complete_at = complete_at(&self.pieces);
-        let ranges = self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
-        self.pieces =
-            ranges.into_iter().map(|(_, range)| Piece::new(range.clone(), frontier.within(&range), complete_at)).collect();
+        let ranges =
+            self.client.map().cut(&self.range).unwrap_or_else(|| vec![(0, self.range.clone())]);
+        self.pieces = ranges
+            .into_iter()
+            .map(|(_, range)| Piece::new(range.clone(), frontier.within(&range), complete_at))
+            .collect();
 
         let is_ordered = self.sorter.is_some();
         let reports_progress = is_ordered && self.pieces.len() > 1;
-        // An update may end at any version, so an ordered watch needs the values that a replica would skip.
-        let filters = Filters { newest_only: self.options.filters.newest_only && !is_ordered, ..self.options.filters };
+        // An update may end at any version, so an ordered watch needs the values that a replica
+        // would skip.
+        let filters = Filters {
+            newest_only: self.options.filters.newest_only && !is_ordered,
+            ..self.options.filters
+        };
         let wants_order = is_ordered && !self.options.may_reload;
         let until = if wants_order { self.until().min(IN_ORDER_UNTIL) } else { Version::MAX };
         self.close_streams();
         for at in 0..self.pieces.len() {
             let Piece { range, reached, .. } = &self.pieces[at];
-            let asked = Subscription { range: range.clone(), after: reached.clone(), until, filters, reports_progress };
+            let asked = Subscription {
+                range: range.clone(),
+                after: reached.clone(),
+                until,
+                filters,
+                reports_progress,
+            };
             self.follow(at, Box::new(PartitionStream::new(asked)));
         }
     }
 
     fn follow(&mut self, at: usize, mut partition_stream: Box<PartitionStream>) {
-        if self.sorter.is_some() && self.until() < Version::MAX && self.pieces[at].reached.lowest() >= self.until() {
+        if self.sorter.is_some()
+            && self.until() < Version::MAX
+            && self.pieces[at].reached.lowest() >= self.until()
+        {
             return;
         }
         let client = self.client.clone();
@@ -408,7 +486,9 @@ impl Watcher {
             loop {
                 match client.router().follow(&mut partition_stream, || client.call()).await {
                     // Retry here, so that an unavailable partition does not block the others.
-                    Err(Failure::Call(error)) if is_transient(&client, &error) => sleep(RETRY_AFTER).await,
+                    Err(Failure::Call(error)) if is_transient(&client, &error) => {
+                        sleep(RETRY_AFTER).await
+                    }
                     followed => return (at, partition_stream, followed),
                 }
             }
@@ -423,7 +503,9 @@ impl Watcher {
     fn frontier(&self) -> Frontier {
         match &self.pieces[..] {
             [only] => only.reached.clone(),
-            pieces => Frontier::of(pieces.iter().flat_map(|piece| piece.reached.pieces(&piece.range))),
+            pieces => {
+                Frontier::of(pieces.iter().flat_map(|piece| piece.reached.pieces(&piece.range)))
+            }
         }
     }
 
@@ -443,10 +525,12 @@ impl Watcher {
             Some(sorter) => sorter.with_head_start(&self.range, Frontier::even(sorter.released)),
             None => self.frontier(),
         };
-        let rows_from = if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
+        let rows_from =
+            if let Phase::Rows(from, _) = &self.phase { Some(from.clone()) } else { None };
         let complete_at = self.complete_at();
         self.had_age = complete_at.is_some();
-        let resume_token = Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
+        let resume_token =
+            Mark::new(self.cluster, frontier, rows_from).of_namespace(self.client.namespace);
         RawUpdate { events, resume_token, complete_at, restarts }
     }
 }
@@ -466,7 +550,9 @@ fn without_overwritten(mut events: Vec<Event>) -> Vec<Event> {
 }
 
 /// Returns whether an error is transient, so that the watch continues.
-/// This is wider than `Error::is_transient`, because a watch has no deadline and outlasts any fault of a node.
+/// This is wider than `Error::is_transient`, because a watch has no deadline and outlasts any fault
+/// of a node.
 fn is_transient(client: &Client, error: &CallError) -> bool {
-    !matches!(error, CallError::Reject(_) | CallError::Denied(_)) && !client.router().peers.is_over()
+    !matches!(error, CallError::Reject(_) | CallError::Denied(_))
+        && !client.router().peers.is_over()
 }

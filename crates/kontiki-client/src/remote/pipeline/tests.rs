@@ -1,5 +1,5 @@
-//! Tests one stream without a network: which calls are batched, which are returned unsent, and how each call ends when the
-//! stream ends.
+//! Tests one stream without a network: which calls are batched, which are returned unsent, and how
+//! each call ends when the stream ends.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -36,7 +36,13 @@ fn call(call_stream: &Arc<CallStream>, name: u64, bytes: usize) -> BoxFuture<'st
     let since = Instant::now();
     async move {
         call_stream
-            .submit(question(name), CallContext::default(), bytes, (Duration::MAX, since + Duration::from_secs(1)), || ())
+            .submit(
+                question(name),
+                CallContext::default(),
+                bytes,
+                (Duration::MAX, since + Duration::from_secs(1)),
+                || (),
+            )
             .await
     }
     .boxed()
@@ -52,7 +58,11 @@ fn ask(call_stream: &Arc<CallStream>, name: u64, bytes: usize) -> BoxFuture<'sta
 /// Returns the calls in the next outgoing message, or `None` if no message is ready.
 fn sent(outgoing: &mut Outgoing) -> Option<Vec<u64>> {
     // The first poll only yields, so that other callers can add their calls.
-    let message = outgoing.next().now_or_never().or_else(|| outgoing.next().now_or_never())?.expect("it has not ended");
+    let message = outgoing
+        .next()
+        .now_or_never()
+        .or_else(|| outgoing.next().now_or_never())?
+        .expect("it has not ended");
     Some(message.calls.iter().map(|call| name_of(call.request.as_ref())).collect())
 }
 
@@ -85,7 +95,11 @@ async fn a_message_and_the_calls_in_flight_have_their_bounds() {
     let half = STREAM_PACK_BYTES_MAX / 2;
     let _large: Vec<_> = (0..3).map(|name| ask(&call_stream, name, half)).collect();
     let _small: Vec<_> = (3..2000).map(|name| ask(&call_stream, name, BYTES)).collect();
-    assert_eq!(sent(&mut outgoing), Some(vec![0]), "two halves and their frames are more than one message");
+    assert_eq!(
+        sent(&mut outgoing),
+        Some(vec![0]),
+        "two halves and their frames are more than one message"
+    );
     assert_eq!(sent(&mut outgoing), Some(vec![1]));
     assert_eq!(sent(&mut outgoing).expect("the rest").len(), STREAM_CALLS_MAX - 2);
     assert_eq!(sent(&mut outgoing), None, "as many are under way as may be");
@@ -97,7 +111,8 @@ async fn a_message_and_the_calls_in_flight_have_their_bounds() {
 async fn what_the_node_would_leave_unread_goes_by_itself() {
     let (call_stream, mut outgoing) = call_stream();
     let in_flight = (STREAM_BYTES_MAX / STREAM_PACK_BYTES_MAX) as u64;
-    let _large: Vec<_> = (1..=in_flight).map(|name| ask(&call_stream, name, STREAM_PACK_BYTES_MAX)).collect();
+    let _large: Vec<_> =
+        (1..=in_flight).map(|name| ask(&call_stream, name, STREAM_PACK_BYTES_MAX)).collect();
     while sent(&mut outgoing).is_some() {}
     assert!(matches!(call(&call_stream, 77, 1).await, Submitted::Unsent(_)));
     call_stream.dispatch(vec![answer(1)]);
@@ -109,7 +124,8 @@ async fn what_the_node_would_leave_unread_goes_by_itself() {
 #[tokio::test(start_paused = true)]
 async fn calls_that_never_end_do_not_hold_up_the_others_for_long() {
     let (call_stream, mut outgoing) = call_stream();
-    let _slow: Vec<_> = (0..STREAM_CALLS_MAX as u64).map(|name| ask(&call_stream, name, BYTES)).collect();
+    let _slow: Vec<_> =
+        (0..STREAM_CALLS_MAX as u64).map(|name| ask(&call_stream, name, BYTES)).collect();
     assert_eq!(sent(&mut outgoing).expect("they leave").len(), STREAM_CALLS_MAX);
     let waits = ask(&call_stream, ELSEWHERE, BYTES);
     let _alike = ask(&call_stream, 2000, BYTES);
@@ -181,19 +197,30 @@ async fn the_end_of_a_stream_speaks_for_what_was_sent_and_the_rest_comes_back() 
         let Submitted::Sent(Err(status)) = gone.await else { panic!("it was sent") };
         match error::from_status(&status, true) {
             CallError::Ambiguous(_) => assert!(in_doubt),
-            CallError::Retry(Retry::Unavailable { .. }) => assert!(!in_doubt, "it was not looked at, and the node said so"),
+            CallError::Retry(Retry::Unavailable { .. }) => {
+                assert!(!in_doubt, "it was not looked at, and the node said so")
+            }
             other => panic!("{other}"),
         }
         let Submitted::Unsent(question) = kept.await else { panic!("it never left") };
         assert_eq!(name_of(Some(&question)), 2);
-        assert!(matches!(call(&call_stream, 3, BYTES).await, Submitted::Unsent(_)), "nothing more is taken");
+        assert!(
+            matches!(call(&call_stream, 3, BYTES).await, Submitted::Unsent(_)),
+            "nothing more is taken"
+        );
         assert!(outgoing.next().now_or_never().expect("at once").is_none());
     }
 }
 
 #[test]
 fn no_code_of_a_broken_stream_says_that_a_write_was_not_applied() {
-    let codes = [Code::ResourceExhausted, Code::OutOfRange, Code::PermissionDenied, Code::Unimplemented, Code::Cancelled];
+    let codes = [
+        Code::ResourceExhausted,
+        Code::OutOfRange,
+        Code::PermissionDenied,
+        Code::Unimplemented,
+        Code::Cancelled,
+    ];
     for code in codes {
         let error = error::from_status(&broken(Status::new(code, "reset")), true);
         assert!(matches!(error, CallError::Ambiguous(_)), "{code:?}: {error}");

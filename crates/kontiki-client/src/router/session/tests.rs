@@ -28,7 +28,8 @@ async fn callers_who_come_together_open_one_session() {
         })
     };
     let (a, b, c) = tokio::join!(begin(), begin(), begin());
-    let mut numbers: Vec<_> = [&a, &b, &c].map(|t| t.as_ref().expect("opened").request_id().sequence).into();
+    let mut numbers: Vec<_> =
+        [&a, &b, &c].map(|t| t.as_ref().expect("opened").request_id().sequence).into();
     numbers.sort_unstable();
     assert_eq!((numbers, opened.into_inner()), (vec![1, 2, 3], 1));
 }
@@ -37,11 +38,16 @@ async fn callers_who_come_together_open_one_session() {
 async fn an_opening_that_fails_is_told_and_the_next_caller_opens() {
     let sessions = Sessions::default();
     let error = sessions
-        .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Err(CallError::unavailable("no")))
+        .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || {
+            Err(CallError::unavailable("no"))
+        })
         .await
         .expect_err("not opened");
     assert!(error.to_string().contains("no"));
-    let ticket = sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(5))).await.expect("opened");
+    let ticket = sessions
+        .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(5)))
+        .await
+        .expect("opened");
     assert_eq!(ticket.session(), id(5));
 }
 
@@ -53,7 +59,10 @@ async fn acknowledged_below_is_the_oldest_that_is_still_waited_for() {
     let second = begin().await.expect("2");
     assert_eq!(second.request_id().acknowledged_below, 1);
     drop(first);
-    assert_eq!(second.request_id(), RequestId { session: id(1), sequence: 2, acknowledged_below: 2 });
+    assert_eq!(
+        second.request_id(),
+        RequestId { session: id(1), sequence: 2, acknowledged_below: 2 }
+    );
     drop(second);
     assert_eq!(begin().await.expect("3").request_id().acknowledged_below, 3);
 }
@@ -63,7 +72,12 @@ async fn a_full_session_makes_callers_wait_for_the_oldest() {
     let sessions = Arc::new(Sessions::default());
     let mut held = Vec::new();
     for _ in 0..SESSION_REPLIES_MAX {
-        held.push(sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1))).await.expect("room"));
+        held.push(
+            sessions
+                .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1)))
+                .await
+                .expect("room"),
+        );
     }
     let waiting = tokio::spawn({
         let sessions = Arc::clone(&sessions);
@@ -87,12 +101,20 @@ async fn a_retired_session_is_replaced_and_its_waiters_move_on() {
     let sessions = Arc::new(Sessions::default());
     let mut held = Vec::new();
     for _ in 0..SESSION_REPLIES_MAX {
-        held.push(sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1))).await.expect("room"));
+        held.push(
+            sessions
+                .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(1)))
+                .await
+                .expect("room"),
+        );
     }
     let waiting = tokio::spawn({
         let sessions = Arc::clone(&sessions);
         async move {
-            sessions.begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(9))).await.map(|ticket| ticket.request_id())
+            sessions
+                .begin((P, NamespaceId::DEFAULT), REPLY_BYTES_MIN, async || Ok(id(9)))
+                .await
+                .map(|ticket| ticket.request_id())
         }
     });
     tokio::task::yield_now().await;
@@ -109,10 +131,15 @@ async fn writes_that_are_not_polled_keep_no_other_write_waiting() {
     let sessions = Sessions::default();
     let place = (P, NamespaceId::DEFAULT);
     let begin = async |opened| {
-        let begun = timeout(2 * FULL_FOR_MAX, sessions.begin(place, REPLY_BYTES_MIN, async || Ok(id(opened))));
+        let begun = timeout(
+            2 * FULL_FOR_MAX,
+            sessions.begin(place, REPLY_BYTES_MIN, async || Ok(id(opened))),
+        );
         begun.await.expect("in time").expect("a number")
     };
-    let mut opening = std::pin::pin!(sessions.begin(place, REPLY_BYTES_MIN, async || std::future::pending().await));
+    let mut opening = std::pin::pin!(
+        sessions.begin(place, REPLY_BYTES_MIN, async || std::future::pending().await)
+    );
     assert!(futures::FutureExt::now_or_never(&mut opening).is_none());
     let paused = begin(1).await;
     for _ in 1..SESSION_REPLIES_MAX {
@@ -121,7 +148,10 @@ async fn writes_that_are_not_polled_keep_no_other_write_waiting() {
     let since = Instant::now();
     let mut all_paused = vec![begin(2).await];
     assert!(since.elapsed() < FULL_FOR_MAX && all_paused[0].session() == id(2));
-    assert_eq!(paused.request_id(), RequestId { session: id(1), sequence: 1, acknowledged_below: 1 });
+    assert_eq!(
+        paused.request_id(),
+        RequestId { session: id(1), sequence: 1, acknowledged_below: 1 }
+    );
     for _ in 1..SESSION_REPLIES_MAX {
         all_paused.push(begin(3).await);
     }
@@ -149,7 +179,9 @@ struct Caller<'a> {
 impl Caller<'_> {
     fn poll(&mut self) -> Option<Ticket> {
         let waker = Waker::from(self.wake_ups.clone());
-        let Poll::Ready(ticket) = self.begin.as_mut().poll(&mut Context::from_waker(&waker)) else { return None };
+        let Poll::Ready(ticket) = self.begin.as_mut().poll(&mut Context::from_waker(&waker)) else {
+            return None;
+        };
         Some(ticket.expect("a number"))
     }
 
@@ -166,7 +198,11 @@ async fn crowd(sessions: &Sessions, count: usize) -> (Vec<Ticket>, Vec<Caller<'_
     }
 
     let wait = |_| {
-        let begin = Box::pin(tokio::task::unconstrained(sessions.begin(PLACE, REPLY_BYTES_MIN, async || Ok(id(2)))));
+        let begin = Box::pin(tokio::task::unconstrained(sessions.begin(
+            PLACE,
+            REPLY_BYTES_MIN,
+            async || Ok(id(2)),
+        )));
         let mut caller = Caller { begin, wake_ups: Arc::default() };
         assert!(caller.poll().is_none());
         caller
@@ -184,7 +220,10 @@ async fn each_caller_of_a_burst_is_woken_once_and_in_order() {
         assert_eq!(caller.wake_ups(), 0, "it cannot proceed yet");
         held.pop_front();
         assert_eq!(caller.wake_ups(), 1);
-        assert!(sessions.try_begin(PLACE, REPLY_BYTES_MIN).is_none(), "a newcomer does not overtake it");
+        assert!(
+            sessions.try_begin(PLACE, REPLY_BYTES_MIN).is_none(),
+            "a newcomer does not overtake it"
+        );
 
         let ticket = caller.poll().expect("its turn");
         assert_eq!(ticket.request_id().sequence, sequence);
@@ -223,15 +262,21 @@ async fn waiting_callers_that_are_not_polled_take_no_numbers() {
     drop(held);
 
     let since = Instant::now();
-    let ticket = sessions.begin(PLACE, REPLY_BYTES_MIN, async || Ok(id(2))).await.expect("a number");
+    let ticket =
+        sessions.begin(PLACE, REPLY_BYTES_MIN, async || Ok(id(2))).await.expect("a number");
     assert!(since.elapsed() < 2 * RESERVED_FOR);
-    assert_eq!((ticket.session(), ticket.request_id().sequence), (id(1), SESSION_REPLIES_MAX as u64 + 1));
+    assert_eq!(
+        (ticket.session(), ticket.request_id().sequence),
+        (id(1), SESSION_REPLIES_MAX as u64 + 1)
+    );
     assert!(paused[0].poll().is_some(), "a paused caller keeps its place");
 }
 
 proptest! {
     #[test]
-    fn the_unacknowledged_replies_fit_into_the_session(steps in proptest::collection::vec((any::<u8>(), 0..=8192_u64), 1..300)) {
+    fn the_unacknowledged_replies_fit_into_the_session(
+        steps in proptest::collection::vec((any::<u8>(), 0..=8192_u64), 1..300)
+    ) {
         let mut sequences = Sequences::new(SESSION_REPLIES_MAX as u64);
         let mut sizes = BTreeMap::new();
         let mut open = Vec::new();
@@ -250,7 +295,9 @@ proptest! {
     }
 
     #[test]
-    fn numbers_are_never_given_twice_and_the_span_is_bounded(steps in proptest::collection::vec((any::<bool>(), any::<u8>()), 1..300)) {
+    fn numbers_are_never_given_twice_and_the_span_is_bounded(
+        steps in proptest::collection::vec((any::<bool>(), any::<u8>()), 1..300)
+    ) {
         let mut sequences = Sequences::new(8);
         let mut given = BTreeSet::new();
         let mut open: Vec<u64> = Vec::new();

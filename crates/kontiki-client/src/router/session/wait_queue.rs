@@ -1,7 +1,8 @@
 //! A FIFO queue of callers that wait for units of something scarce.
 //!
-//! A free unit wakes one caller, and is reserved for it. The caller takes the unit only when it is polled, and the reservation
-//! lapses if that does not happen soon. A semaphore would leave the unit with a caller that is never polled again.
+//! A free unit wakes one caller, and is reserved for it. The caller takes the unit only when it is
+//! polled, and the reservation lapses if that does not happen soon. A semaphore would leave the
+//! unit with a caller that is never polled again.
 
 use std::collections::BTreeMap;
 use std::task::Waker;
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a unit stays reserved for a woken caller. The queue has no timer, so a lapse is noticed at its next use.
+/// How long a unit stays reserved for a woken caller. The queue has no timer, so a lapse is noticed
+/// at its next use.
 pub(super) const RESERVED_FOR: Duration = Duration::from_millis(100);
 
 /// A caller's position in the order of arrival.
@@ -36,16 +38,19 @@ impl WaitQueue {
         self.last_place
     }
 
-    /// Returns whether the caller may take one of the `free` units now. Otherwise it waits at its place.
+    /// Returns whether the caller may take one of the `free` units now. Otherwise it waits at its
+    /// place.
     pub(super) fn take_turn(&mut self, place: Place, free: usize, waker: &Waker) -> bool {
-        // A caller whose reservation has lapsed may use that of a later one. On a busy runtime, all callers come late.
+        // A caller whose reservation has lapsed may use that of a later one. On a busy runtime, all
+        // callers come late.
         self.woken.remove(&place);
         let was_woken = place <= self.woken_through;
         let is_first = self.waiting.first_key_value().is_none_or(|(first, _)| place <= *first);
         // The callers ahead may all be paused, so the one that notices a lapse gets the unit.
         let has_lapsed = self.forget_lapsed();
 
-        let has_turn = if was_woken { free > 0 } else { free > self.woken.len() && (is_first || has_lapsed) };
+        let has_turn =
+            if was_woken { free > 0 } else { free > self.woken.len() && (is_first || has_lapsed) };
         if has_turn {
             self.waiting.remove(&place);
         } else {
@@ -63,7 +68,8 @@ impl WaitQueue {
         !self.waiting.is_empty()
     }
 
-    /// Reserves the `free` units for the first callers, and returns the wakers of those that had no reservation yet.
+    /// Reserves the `free` units for the first callers, and returns the wakers of those that had no
+    /// reservation yet.
     pub(super) fn reserve(&mut self, free: usize) -> Vec<Waker> {
         self.forget_lapsed();
 
@@ -78,10 +84,13 @@ impl WaitQueue {
         wakers
     }
 
-    /// Ends the reservations that were not used in time, and returns whether there were any. Their callers keep their places.
+    /// Ends the reservations that were not used in time, and returns whether there were any. Their
+    /// callers keep their places.
     fn forget_lapsed(&mut self) -> bool {
         let before = self.woken.len();
-        while let Some(first) = self.woken.first_entry().filter(|first| first.get().elapsed() >= RESERVED_FOR) {
+        while let Some(first) =
+            self.woken.first_entry().filter(|first| first.get().elapsed() >= RESERVED_FOR)
+        {
             first.remove();
         }
         self.woken.len() < before

@@ -42,7 +42,10 @@ impl Endpoint for Node {
                 let request = write.request.expect("every write has an id");
                 state.asked.push(Asked::Write { node: id, request: Some(request), timeout });
                 let content = Write { request: None, epoch: Default::default(), ..write.clone() };
-                let known = state.contents.entry((request.session, request.sequence)).or_insert_with(|| content.clone());
+                let known = state
+                    .contents
+                    .entry((request.session, request.sequence))
+                    .or_insert_with(|| content.clone());
                 assert_eq!(known, &content, "one number stands for one content, for ever");
                 assert!(request.acknowledged_below <= request.sequence);
                 // Faults apply only at a node that would accept the write.
@@ -85,7 +88,8 @@ impl Endpoint for Node {
         let opened = self.answer(move |id, state| {
             let partition = state.enter(id, route, true)?;
             partition.clock += 1;
-            let session = SessionId { partition: route.partition, opened: Version(partition.clock) };
+            let session =
+                SessionId { partition: route.partition, opened: Version(partition.clock) };
             partition.sessions.insert(session, Remembered::default());
             state.sessions_opened += 1;
             Ok(session)
@@ -102,8 +106,11 @@ impl Endpoint for Node {
         let answer = self.answer(move |node, state| {
             let asked = Asked::Read { node, partition: route.partition, level: level.clone() };
             state.asked.push(asked);
-            let leader = state.partitions.get(&route.partition).and_then(|partition| partition.leader);
-            let like = leader.filter(|_| is_follower && !state.redirecting.contains(&node)).unwrap_or(node);
+            let leader =
+                state.partitions.get(&route.partition).and_then(|partition| partition.leader);
+            let like = leader
+                .filter(|_| is_follower && !state.redirecting.contains(&node))
+                .unwrap_or(node);
             state.read(like, route, &level, &read)
         });
         match latency {
@@ -166,12 +173,17 @@ impl Endpoint for Node {
     }
 
     fn contact(&self) -> Contact {
-        if self.cluster.state().stopped.contains(&self.id) { Contact::Over } else { Contact::Answers }
+        if self.cluster.state().stopped.contains(&self.id) {
+            Contact::Over
+        } else {
+            Contact::Answers
+        }
     }
 
     fn transfer_leader(&self, partition: PartitionId, to: NodeId, _: Duration) -> Answer<()> {
         self.answer(move |id, state| {
-            let epoch = state.partitions.get(&partition).map(|p| p.descriptor.epoch).unwrap_or_default();
+            let epoch =
+                state.partitions.get(&partition).map(|p| p.descriptor.epoch).unwrap_or_default();
             state.enter(id, Route { partition, epoch }, true)?.leader = Some(to);
             Ok(())
         })

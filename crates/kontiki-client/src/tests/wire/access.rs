@@ -1,4 +1,5 @@
-//! The `Access` service of the fake cluster, which a client asks before it deletes a range of several partitions.
+//! The `Access` service of the fake cluster, which a client asks before it deletes a range of
+//! several partitions.
 
 use futures::stream::BoxStream;
 use kontiki_proto::v1;
@@ -19,7 +20,10 @@ fn unused<T>() -> Answer<T> {
 impl Access for Open {
     type AuditStream = BoxStream<'static, Result<v1::AuditResponse, Status>>;
 
-    async fn check_write(&self, _: Request<v1::CheckWriteRequest>) -> Answer<v1::CheckWriteResponse> {
+    async fn check_write(
+        &self,
+        _: Request<v1::CheckWriteRequest>,
+    ) -> Answer<v1::CheckWriteResponse> {
         Ok(Response::new(Default::default()))
     }
 
@@ -27,11 +31,17 @@ impl Access for Open {
         unused()
     }
 
-    async fn change(&self, _: Request<v1::ChangeAccessRequest>) -> Answer<v1::ChangeAccessResponse> {
+    async fn change(
+        &self,
+        _: Request<v1::ChangeAccessRequest>,
+    ) -> Answer<v1::ChangeAccessResponse> {
         unused()
     }
 
-    async fn await_rules(&self, _: Request<v1::AwaitRulesRequest>) -> Answer<v1::AwaitRulesResponse> {
+    async fn await_rules(
+        &self,
+        _: Request<v1::AwaitRulesRequest>,
+    ) -> Answer<v1::AwaitRulesResponse> {
         unused()
     }
 
@@ -39,7 +49,10 @@ impl Access for Open {
         unused()
     }
 
-    async fn revoked_keys(&self, _: Request<v1::RevokedKeysRequest>) -> Answer<v1::RevokedKeysResponse> {
+    async fn revoked_keys(
+        &self,
+        _: Request<v1::RevokedKeysRequest>,
+    ) -> Answer<v1::RevokedKeysResponse> {
         unused()
     }
 
@@ -51,7 +64,10 @@ impl Access for Open {
         unused()
     }
 
-    async fn change_logins(&self, _: Request<v1::ChangeLoginsRequest>) -> Answer<v1::ChangeAccessResponse> {
+    async fn change_logins(
+        &self,
+        _: Request<v1::ChangeLoginsRequest>,
+    ) -> Answer<v1::ChangeAccessResponse> {
         unused()
     }
 }

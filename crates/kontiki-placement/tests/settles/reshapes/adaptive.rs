@@ -1,5 +1,5 @@
-//! Tests the adaptive limits, with the settings of a new cluster. A partition must be split only if that helps, and neighbours
-//! must be merged once the split no longer helps.
+//! Tests the adaptive limits, with the settings of a new cluster. A partition must be split only if
+//! that helps, and neighbours must be merged once the split no longer helps.
 
 use kontiki_placement::{Step, plan};
 use kontiki_types::partitioning::{BoundaryReason, Capacity, SplitLimit};
@@ -48,7 +48,8 @@ impl World {
         self
     }
 
-    /// Lets the smoothed values catch up, executes the plan to its end, and returns the number of partitions.
+    /// Lets the smoothed values catch up, executes the plan to its end, and returns the number of
+    /// partitions.
     #[track_caller]
     fn partitions(&mut self) -> usize {
         self.plan(&self.all_figures(), LOOKS);
@@ -63,8 +64,16 @@ impl World {
     }
 
     fn fullest_percent(&self) -> u64 {
-        let held = |node| self.view.map.partitions.iter().filter(move |descriptor| descriptor.replica_on(node).is_some());
-        self.most_percent(|node| held(node).filter_map(|descriptor| self.figures(descriptor).stored_bytes).sum())
+        let held = |node| {
+            self.view
+                .map
+                .partitions
+                .iter()
+                .filter(move |descriptor| descriptor.replica_on(node).is_some())
+        };
+        self.most_percent(|node| {
+            held(node).filter_map(|descriptor| self.figures(descriptor).stored_bytes).sum()
+        })
     }
 
     /// Fills the store to ten GB in small steps, at all keys at once or in key order.
@@ -92,7 +101,11 @@ fn ten_gb_on_five_nodes_are_a_few_partitions_and_balanced() {
         let mut world = World::adaptive(5, &[]);
         world.grow(is_in_order);
         assert!(world.partitions() <= 4 && world.fullest_percent() < 150, "{:?}", world.view.map);
-        assert!(world.reasons.iter().all(|reason| *reason == BoundaryReason::Balance), "{:?}", world.reasons);
+        assert!(
+            world.reasons.iter().all(|reason| *reason == BoundaryReason::Balance),
+            "{:?}",
+            world.reasons
+        );
     }
 }
 
@@ -118,7 +131,10 @@ fn the_ceiling_counts_old_versions_and_follows_the_smallest_disk() {
         assert_eq!(world.reasons, vec![BoundaryReason::Size; count - 1]);
         count
     };
-    assert_eq!([partitions(15, 0, 1000), partitions(17, 0, 1000), partitions(2, 15, 1000)], [1, 2, 2]);
+    assert_eq!(
+        [partitions(15, 0, 1000), partitions(17, 0, 1000), partitions(2, 15, 1000)],
+        [1, 2, 2]
+    );
     assert_eq!(partitions(15, 0, 40), 4, "an eighth of the disk is 5 GiB");
     assert_eq!(partitions(1, 0, 1), 2, "the ceiling is at least 512 MiB");
 }
@@ -135,8 +151,17 @@ fn explicit_limits_and_lower_levels_keep_their_meaning() {
     assert_eq!(partitions(|_| {}), 1);
     assert_eq!(partitions(|world| world.view.settings.split_size = SplitLimit::At(GIB)), 4);
     assert_eq!(partitions(|world| world.loads = even(CORE_US / 2)), 1);
-    assert!(partitions(|world| (world.loads, world.view.settings.split_load) = (even(CORE_US / 2), SplitLimit::At(400))) > 1);
-    assert_eq!(partitions(|world| (world.leases, world.view.settings.split_size) = (even(800), SplitLimit::Off)), 1);
+    assert!(
+        partitions(|world| (world.loads, world.view.settings.split_load) =
+            (even(CORE_US / 2), SplitLimit::At(400)))
+            > 1
+    );
+    assert_eq!(
+        partitions(
+            |world| (world.leases, world.view.settings.split_size) = (even(800), SplitLimit::Off)
+        ),
+        1
+    );
 }
 
 #[test]
@@ -160,7 +185,10 @@ fn a_busy_apply_is_split_also_on_one_host_if_a_core_is_idle() {
         world.partitions();
         world.reasons
     };
-    assert_eq!([reasons(4, 550_000), reasons(4, 650_000), reasons(2, 650_000)], [vec![], vec![BoundaryReason::Apply], vec![]]);
+    assert_eq!(
+        [reasons(4, 550_000), reasons(4, 650_000), reasons(2, 650_000)],
+        [vec![], vec![BoundaryReason::Apply], vec![]]
+    );
 }
 
 #[test]
@@ -190,7 +218,8 @@ fn many_partitions_merge_down_under_load_except_at_a_requested_key() {
 fn the_result_of_a_merge_need_not_be_observed_again_and_one_pair_is_merged_at_a_time() {
     let mut world = World::adaptive(3, &many_cuts());
     world.plan(&world.all_figures(), 1);
-    // From now on, no leader reports a peak load, as is the case after a merge or a leader transfer.
+    // From now on, no leader reports a peak load, as is the case after a merge or a leader
+    // transfer.
     while let Some(step) = {
         let mut figures = world.all_figures();
         figures.values_mut().for_each(|figures| {
@@ -220,8 +249,11 @@ fn the_system_partition_keeps_its_leader_while_merges_are_due() {
         system.id = PartitionId::SYSTEM;
         system.range = KeyRange::new(Bytes::new(), system.range.start.clone());
         world.view.map.partitions.insert(0, system);
-        world.view.leaders = world.view.map.partitions.iter().map(|descriptor| (descriptor.id, NodeId(2))).collect();
-        let Some(Step::TransferLeader { partition, .. }) = world.plan(&figures, 0) else { panic!("one node leads all") };
+        world.view.leaders =
+            world.view.map.partitions.iter().map(|descriptor| (descriptor.id, NodeId(2))).collect();
+        let Some(Step::TransferLeader { partition, .. }) = world.plan(&figures, 0) else {
+            panic!("one node leads all")
+        };
         partition
     };
     assert_eq!(moved_first(false), PartitionId::SYSTEM);
@@ -291,7 +323,8 @@ fn a_postponed_merge_lets_the_next_pair_go_first() {
 fn a_world() -> impl Strategy<Value = World> {
     let cuts = subsequence(Vec::from_iter(1..KEYS), 0..24);
     let machines = prop::collection::vec((1..=8_u32, 64..400_u64, 0..=100_u64), 3..=6);
-    let leases = amounts(300).prop_map(|all| all.into_iter().map(|amount| amount / 10).collect::<Vec<_>>());
+    let leases =
+        amounts(300).prop_map(|all| all.into_iter().map(|amount| amount / 10).collect::<Vec<_>>());
     let figures = (amounts(GIB), amounts(GIB / 4), amounts(100_000), amounts(40_000), leases);
     (cuts, machines, figures).prop_map(|(cuts, machines, figures)| {
         let mut world = World::adaptive(machines.len() as u64, &cuts);
@@ -305,14 +338,28 @@ fn a_world() -> impl Strategy<Value = World> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 200,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn adaptive_limits_settle_and_fluctuating_loads_move_nothing(mut world in a_world(), percents in prop::collection::vec(80..=125_u64, 32)) {
+    fn adaptive_limits_settle_and_fluctuating_loads_move_nothing(
+        mut world in a_world(),
+        percents in prop::collection::vec(80..=125_u64, 32)
+    ) {
         world.settle()?;
         let mut figures = world.all_figures();
-        let is_within_limits = |(bytes, leases, has_cut): (Option<u64>, u64, bool)| (bytes <= Some(16 * GIB) || !has_cut) && leases <= 50;
-        prop_assert!(figures.values().map(|one| (one.stored_bytes, one.lease_percent, one.stored_cut.is_some())).all(is_within_limits));
+        let is_within_limits = |(bytes, leases, has_cut): (Option<u64>, u64, bool)| {
+            (bytes <= Some(16 * GIB) || !has_cut) && leases <= 50
+        };
+        prop_assert!(
+            figures
+                .values()
+                .map(|one| (one.stored_bytes, one.lease_percent, one.stored_cut.is_some()))
+                .all(is_within_limits)
+        );
         for (figures, percent) in figures.values_mut().zip(percents.iter().cycle()) {
             figures.calls_us = figures.calls_us * percent / 100;
             figures.apply_us = figures.apply_us * percent / 100;
@@ -324,7 +371,9 @@ proptest! {
     }
 
     #[test]
-    fn ten_gb_on_five_nodes_are_balanced_from_any_split_keys(cuts in subsequence(Vec::from_iter(1..KEYS), 0..32)) {
+    fn ten_gb_on_five_nodes_are_balanced_from_any_split_keys(
+        cuts in subsequence(Vec::from_iter(1..KEYS), 0..32)
+    ) {
         let mut world = World::adaptive(5, &cuts);
         world.sizes = even(TEN_GB);
         world.settle()?;
@@ -333,13 +382,25 @@ proptest! {
     }
 
     #[test]
-    fn zipfian_load_that_saturates_a_leader_is_spread(ranks in Just(Vec::from_iter(1..=u64::from(KEYS))).prop_shuffle(), percent in 62..300_u64) {
+    fn zipfian_load_that_saturates_a_leader_is_spread(
+        ranks in Just(Vec::from_iter(1..=u64::from(KEYS))).prop_shuffle(),
+        percent in 62..300_u64
+    ) {
         let mut world = World::adaptive(3, &[]);
         let sum: f64 = ranks.iter().map(|rank| 1.0 / *rank as f64).sum();
-        world.loads = ranks.iter().map(|rank| ((4 * CORE_US * percent / 100) as f64 / sum / *rank as f64) as u64).collect();
+        world.loads = ranks
+            .iter()
+            .map(|rank| ((4 * CORE_US * percent / 100) as f64 / sum / *rank as f64) as u64)
+            .collect();
         world.settle()?;
         let figures = world.all_figures();
-        let led = |node| figures.iter().filter(|(id, _)| world.view.leaders[*id] == node).map(|(_, one)| one.load_us).sum();
+        let led = |node| {
+            figures
+                .iter()
+                .filter(|(id, _)| world.view.leaders[*id] == node)
+                .map(|(_, one)| one.load_us)
+                .sum()
+        };
         prop_assert!(world.most_percent(led) < 150 && figures.len() <= 16, "{figures:?}");
         world.loads = even(0);
         prop_assert_eq!(world.partitions(), 1, "the reason is gone");

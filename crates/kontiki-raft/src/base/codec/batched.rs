@@ -1,5 +1,5 @@
-//! Messages that batch requests or replies of many groups. The envelope identifies the two nodes, and each item in
-//! the batch identifies its two replicas.
+//! Messages that batch requests or replies of many groups. The envelope identifies the two nodes,
+//! and each item in the batch identifies its two replicas.
 //!
 //! | kind | payload | attachments |
 //! |---|---|---|
@@ -27,8 +27,8 @@ pub(crate) struct Append {
 /// The sequence number of an append, and its reply.
 pub(crate) type NumberedReply = (u64, Result<AppendReply, TransportError>);
 
-/// A node's reply about one replica: `None` if the node does not have the replica, otherwise the replica's vote, if it has
-/// voted.
+/// A node's reply about one replica: `None` if the node does not have the replica, otherwise the
+/// replica's vote, if it has voted.
 pub(crate) type Voted = Option<Option<Vote>>;
 
 /// A leader's reply to a follower that has linearizable reads waiting.
@@ -43,29 +43,49 @@ pub(crate) struct LeaderIndex {
 
 pub(crate) fn encode_appends(appends: &[Append]) -> (Bytes, Vec<Bytes>) {
     let mut bodies = Vec::with_capacity(appends.len());
-    let wire = appends.iter().map(|append| (append.number, append.address, WireAppend::new(&append.request, &mut bodies)));
+    let wire = appends.iter().map(|append| {
+        (append.number, append.address, WireAppend::new(&append.request, &mut bodies))
+    });
     (bytes(&wire.collect::<Vec<_>>()), bodies)
 }
 
 pub(crate) fn decode_appends(envelope: &Envelope) -> Result<Vec<Append>, TransportError> {
-    let wire: Vec<(u64, Address, WireAppend)> = encoding::decode(&envelope.payload).map_err(|error| refused("appends", error))?;
+    let wire: Vec<(u64, Address, WireAppend)> =
+        encoding::decode(&envelope.payload).map_err(|error| refused("appends", error))?;
     check_bodies(wire.iter().map(|(.., append)| append.heads.len()).sum(), envelope)?;
-    // Copy small bodies. In the log cache of a rarely written group, a shared slice would keep the whole message in memory.
-    let own = |body: &Bytes| if body.len() < limits::SHARED_BYTES_MAX { Bytes::copy_from_slice(body) } else { body.clone() };
+    // Copy small bodies. In the log cache of a rarely written group, a shared slice would keep the
+    // whole message in memory.
+    let own = |body: &Bytes| {
+        if body.len() < limits::SHARED_BYTES_MAX {
+            Bytes::copy_from_slice(body)
+        } else {
+            body.clone()
+        }
+    };
     let mut bodies = envelope.attachments.iter().map(own);
-    wire.into_iter().map(|(number, address, append)| Ok(Append { number, address, request: append.with(&mut bodies)? })).collect()
+    wire.into_iter()
+        .map(|(number, address, append)| {
+            Ok(Append { number, address, request: append.with(&mut bodies)? })
+        })
+        .collect()
 }
 
 pub(crate) fn encode_answers(answers: &[NumberedReply]) -> Bytes {
-    let wire =
-        answers.iter().map(|(number, answer)| (number, answer.as_ref().map(WireAppendReply::from).map_err(ToString::to_string)));
+    let wire = answers.iter().map(|(number, answer)| {
+        (number, answer.as_ref().map(WireAppendReply::from).map_err(ToString::to_string))
+    });
     bytes(&wire.collect::<Vec<_>>())
 }
 
 pub(crate) fn decode_answers(payload: &[u8]) -> Result<Vec<NumberedReply>, TransportError> {
     let wire: Vec<(u64, Result<WireAppendReply, String>)> =
         encoding::decode(payload).map_err(|error| refused("append replies", error))?;
-    Ok(wire.into_iter().map(|(number, answer)| (number, answer.map(Into::into).map_err(TransportError::Unreachable))).collect())
+    Ok(wire
+        .into_iter()
+        .map(|(number, answer)| {
+            (number, answer.map(Into::into).map_err(TransportError::Unreachable))
+        })
+        .collect())
 }
 
 pub(crate) fn encode_addresses(addresses: &[Address]) -> Bytes {
@@ -82,27 +102,43 @@ pub(crate) fn encode_votes(votes: impl Iterator<Item = Voted>) -> Bytes {
 
 /// Decodes a list of votes. Fails unless it has `asked` items, one for each replica in the request.
 pub(crate) fn decode_votes(payload: &[u8], asked: usize) -> Result<Vec<Voted>, TransportError> {
-    let wire: Vec<Option<Option<WireVote>>> = encoding::decode(payload).map_err(|error| refused("votes", error))?;
+    let wire: Vec<Option<Option<WireVote>>> =
+        encoding::decode(payload).map_err(|error| refused("votes", error))?;
     if wire.len() != asked {
-        return Err(refused("votes", format!("{asked} replicas were asked, {} have answered", wire.len())));
+        return Err(refused(
+            "votes",
+            format!("{asked} replicas were asked, {} have answered", wire.len()),
+        ));
     }
     Ok(wire.into_iter().map(|held| held.map(|vote| vote.map(Vote::from))).collect())
 }
 
 pub(crate) fn encode_indexes(indexes: &[Option<LeaderIndex>], rules_version: u64) -> Bytes {
-    let wire = |index: LeaderIndex| (WireVote::from(&index.vote), WireLogId::from(&index.committed), index.next);
+    let wire = |index: LeaderIndex| {
+        (WireVote::from(&index.vote), WireLogId::from(&index.committed), index.next)
+    };
     bytes(&(indexes.iter().map(|index| index.map(wire)).collect::<Vec<_>>(), rules_version))
 }
 
-/// Decodes a list of read indexes, and the version of the access rules on the replying node. Fails unless the list has `asked`
-/// items, one for each replica in the request.
-pub(crate) fn decode_indexes(payload: &[u8], asked: usize) -> Result<(Vec<Option<LeaderIndex>>, u64), TransportError> {
+/// Decodes a list of read indexes, and the version of the access rules on the replying node. Fails
+/// unless the list has `asked` items, one for each replica in the request.
+pub(crate) fn decode_indexes(
+    payload: &[u8],
+    asked: usize,
+) -> Result<(Vec<Option<LeaderIndex>>, u64), TransportError> {
     type Wire = (WireVote, WireLogId, u64);
     let (wire, rules_version): (Vec<Option<Wire>>, u64) =
         encoding::decode(payload).map_err(|error| refused("read indexes", error))?;
     if wire.len() != asked {
-        return Err(refused("read indexes", format!("{asked} replicas were asked, {} have answered", wire.len())));
+        return Err(refused(
+            "read indexes",
+            format!("{asked} replicas were asked, {} have answered", wire.len()),
+        ));
     }
-    let index = |(vote, committed, next): Wire| LeaderIndex { vote: vote.into(), committed: committed.into(), next };
+    let index = |(vote, committed, next): Wire| LeaderIndex {
+        vote: vote.into(),
+        committed: committed.into(),
+        next,
+    };
     Ok((wire.into_iter().map(|wire| wire.map(index)).collect(), rules_version))
 }

@@ -24,7 +24,8 @@ fn golden_bytes() {
     assert_eq!(hex(&encode_vote(&vote)), "01030201");
     let stored = StoredMembership::new(Some(log_id(1, 1, 0)), membership());
     assert_eq!(hex(&encode_stored_membership(&stored)), "010101010002010102010202010a0214");
-    let entry = Entry::new(log_id(258, 2, 9), EntryPayload::Normal(Payload(Bytes::from_static(b"cmd"))));
+    let entry =
+        Entry::new(log_id(258, 2, 9), EntryPayload::Normal(Payload(Bytes::from_static(b"cmd"))));
     let (head, body) = encode_entry(&entry);
     assert_eq!(hex(&head), "010100000000000001020000000000000002");
     assert_eq!(body, Bytes::from_static(b"cmd"));
@@ -32,8 +33,11 @@ fn golden_bytes() {
 
 #[test]
 fn entries_round_trip_and_share_the_body() {
-    let payloads =
-        [EntryPayload::Blank, EntryPayload::Normal(Payload(Bytes::from_static(b"x"))), EntryPayload::Membership(membership())];
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Normal(Payload(Bytes::from_static(b"x"))),
+        EntryPayload::Membership(membership()),
+    ];
     for payload in payloads {
         let entry = Entry::new(log_id(7, 3, 5), payload);
         let (head, body) = encode_entry(&entry);
@@ -46,7 +50,9 @@ fn entries_round_trip_and_share_the_body() {
 
 #[test]
 fn bad_entries_are_faults_that_name_the_index() {
-    for bytes in [&b""[..], &[1, 1], &[9; 18], &[1, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]] {
+    for bytes in
+        [&b""[..], &[1, 1], &[9; 18], &[1, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]]
+    {
         let fault = decode_entry(42, &Bytes::copy_from_slice(bytes)).expect_err("bad");
         assert!(fault.to_string().contains("log entry 42"), "{fault}");
     }
@@ -57,7 +63,10 @@ fn messages_round_trip() {
     let request = AppendRequest {
         vote: Vote { leader_id: LeaderId { term: 3, node_id: 2 }, committed: true },
         prev_log_id: Some(log_id(2, 1, 8)),
-        entries: vec![Entry::new(log_id(3, 2, 9), EntryPayload::Normal(Payload(Bytes::from_static(b"cmd"))))],
+        entries: vec![Entry::new(
+            log_id(3, 2, 9),
+            EntryPayload::Normal(Payload(Bytes::from_static(b"cmd"))),
+        )],
         leader_commit: None,
     };
     let (payload, attachments) = encode_append(&request);
@@ -67,9 +76,14 @@ fn messages_round_trip() {
         node: kontiki_types::NodeId(1),
         store: kontiki_types::StoreId::default(),
         incarnation: kontiki_types::Incarnation::UNKNOWN,
-        lineage: std::sync::Arc::new(kontiki_types::Lineage::of(kontiki_types::Incarnation::UNKNOWN)),
+        lineage: std::sync::Arc::new(kontiki_types::Lineage::of(
+            kontiki_types::Incarnation::UNKNOWN,
+        )),
         members: std::sync::Arc::new(crate::testing::Acquaintance::default()),
-        level: kontiki_types::ClusterLevel::new(kontiki_types::Level::NEWEST, kontiki_types::Level::NEWEST),
+        level: kontiki_types::ClusterLevel::new(
+            kontiki_types::Level::NEWEST,
+            kontiki_types::Level::NEWEST,
+        ),
     };
     let partition = kontiki_types::PartitionId(2);
     let replica = kontiki_types::ReplicaId(3);
@@ -81,7 +95,10 @@ fn messages_round_trip() {
     assert_eq!(back.prev_log_id, request.prev_log_id);
     assert_eq!(back.entries, request.entries);
     message.attachments.clear();
-    assert!(matches!(decode_append(&message), Err(TransportError::Rejected { .. })), "a missing body is refused");
+    assert!(
+        matches!(decode_append(&message), Err(TransportError::Rejected { .. })),
+        "a missing body is refused"
+    );
 
     for reply in [
         Ok(Some(log_id(1, 2, 3))),
@@ -97,21 +114,37 @@ fn messages_round_trip() {
     for from in [None, Some(request.vote)] {
         let mut sent = vote.clone();
         sent.leadership_transfer_from = from;
-        assert_eq!(decode_vote_request(&encode_vote_request(&sent)).expect("decodes"), (vote.clone(), from.is_some()));
+        assert_eq!(
+            decode_vote_request(&encode_vote_request(&sent)).expect("decodes"),
+            (vote.clone(), from.is_some())
+        );
     }
 }
 
 #[test]
 fn a_membership_with_an_empty_set_of_voters_is_refused() {
-    assert!(Membership::try_from(WireMembership { configs: vec![vec![1]], nodes: vec![(1, 10)] }).is_ok());
-    assert!(Membership::try_from(WireMembership { configs: vec![vec![1], vec![]], nodes: vec![(1, 10)] }).is_err());
+    assert!(
+        Membership::try_from(WireMembership { configs: vec![vec![1]], nodes: vec![(1, 10)] })
+            .is_ok()
+    );
+    assert!(
+        Membership::try_from(WireMembership {
+            configs: vec![vec![1], vec![]],
+            nodes: vec![(1, 10)]
+        })
+        .is_err()
+    );
 }
 
 #[test]
 fn golden_bytes_of_batched_messages() {
     use kontiki_types::{PartitionId, ReplicaId};
 
-    let address = crate::base::transport::Address { partition: PartitionId(4), from: ReplicaId(5), to: ReplicaId(6) };
+    let address = crate::base::transport::Address {
+        partition: PartitionId(4),
+        from: ReplicaId(5),
+        to: ReplicaId(6),
+    };
     let vote = Vote { leader_id: LeaderId { term: 3, node_id: 2 }, committed: true };
     let entries = vec![Entry::new(log_id(3, 2, 0), EntryPayload::Blank)];
     let request = AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };

@@ -1,4 +1,5 @@
-//! Tests every way in which a message can fail the identity check, and whether the sender or the receiver is blamed.
+//! Tests every way in which a message can fail the identity check, and whether the sender or the
+//! receiver is blamed.
 
 use std::collections::HashMap;
 
@@ -82,23 +83,47 @@ fn refusal(known: Member, message: &Envelope) -> Option<(Refusal, String)> {
 fn what_fits_passes_also_where_little_is_known() {
     assert_eq!(refusal(known(), &message()), None);
     assert_eq!(refusal(Member::default(), &message()), None, "nothing is known of the sender yet");
-    let stranger = Envelope { to_store: StoreId::default(), to_incarnation: Incarnation::UNKNOWN, ..message() };
+    let stranger = Envelope {
+        to_store: StoreId::default(),
+        to_incarnation: Incarnation::UNKNOWN,
+        ..message()
+    };
     assert_eq!(refusal(known(), &stranger), None, "the sender knows nothing of this node yet");
     let restarted = Envelope { from_incarnation: Incarnation { starts: 4, nonce: 1 }, ..message() };
     assert_eq!(refusal(known(), &restarted), None, "it has restarted since the map was written");
     let stale = Envelope { to_incarnation: Incarnation { starts: 4, nonce: 1 }, ..message() };
     assert_eq!(refusal(known(), &stale), None, "the sender's map is older than this start");
-    let counted_on = Envelope { from_incarnation: Incarnation { starts: 2, nonce: 30 }, ..message() };
-    assert_eq!(refusal(known(), &counted_on), None, "the start that is known, which has been counted on");
+    let counted_on =
+        Envelope { from_incarnation: Incarnation { starts: 2, nonce: 30 }, ..message() };
+    assert_eq!(
+        refusal(known(), &counted_on),
+        None,
+        "the start that is known, which has been counted on"
+    );
     assert_eq!(refusal(Member { state: NodeState::Leaving, ..known() }, &message()), None);
 }
 
 #[test]
 fn what_does_not_fit_is_refused_and_names_the_wrong_end() {
     let cases = [
-        (known(), Envelope { cluster: ClusterId([8; 16]), ..message() }, Refusal::Misdelivered, "of cluster"),
-        (known(), Envelope { to_node: NodeId(3), ..message() }, Refusal::Misdelivered, "meant for n3"),
-        (known(), Envelope { to_store: StoreId([9; 16]), ..message() }, Refusal::ReceiverReplaced, "meant for store"),
+        (
+            known(),
+            Envelope { cluster: ClusterId([8; 16]), ..message() },
+            Refusal::Misdelivered,
+            "of cluster",
+        ),
+        (
+            known(),
+            Envelope { to_node: NodeId(3), ..message() },
+            Refusal::Misdelivered,
+            "meant for n3",
+        ),
+        (
+            known(),
+            Envelope { to_store: StoreId([9; 16]), ..message() },
+            Refusal::ReceiverReplaced,
+            "meant for store",
+        ),
         (
             known(),
             Envelope { to_incarnation: Incarnation { starts: 6, nonce: 1 }, ..message() },
@@ -112,8 +137,18 @@ fn what_does_not_fit_is_refused_and_names_the_wrong_end() {
             "an older copy",
         ),
         (known(), Envelope { format: 99, ..message() }, Refusal::Malformed, "message format 99"),
-        (known(), Envelope { from_store: StoreId([9; 16]), ..message() }, Refusal::SenderReplaced, "registered with store"),
-        (known(), Envelope { from_store: StoreId::default(), ..message() }, Refusal::SenderReplaced, "registered with store"),
+        (
+            known(),
+            Envelope { from_store: StoreId([9; 16]), ..message() },
+            Refusal::SenderReplaced,
+            "registered with store",
+        ),
+        (
+            known(),
+            Envelope { from_store: StoreId::default(), ..message() },
+            Refusal::SenderReplaced,
+            "registered with store",
+        ),
         (
             known(),
             Envelope { from_incarnation: Incarnation::UNKNOWN, ..message() },
@@ -138,12 +173,23 @@ fn what_does_not_fit_is_refused_and_names_the_wrong_end() {
             Refusal::SenderTooOld,
             "n2 runs a program that knows level 1",
         ),
-        (Member { state: NodeState::Lost, ..known() }, message(), Refusal::SenderRemoved, "n2 is lost"),
-        (Member { state: NodeState::Gone, ..known() }, message(), Refusal::SenderRemoved, "n2 is gone"),
+        (
+            Member { state: NodeState::Lost, ..known() },
+            message(),
+            Refusal::SenderRemoved,
+            "n2 is lost",
+        ),
+        (
+            Member { state: NodeState::Gone, ..known() },
+            message(),
+            Refusal::SenderRemoved,
+            "n2 is gone",
+        ),
     ];
 
     for (known, message, expected, words) in cases {
-        let (refusal, why) = refusal(known, &message).unwrap_or_else(|| panic!("{words}: not refused"));
+        let (refusal, why) =
+            refusal(known, &message).unwrap_or_else(|| panic!("{words}: not refused"));
         assert_eq!(refusal, expected, "{why}");
         assert!(why.contains(words), "{why}");
     }
@@ -154,9 +200,15 @@ fn being_called_a_misfit_is_a_question_and_nothing_more() {
     let (identity, members) = receiver(known());
     let forged = Envelope { to_incarnation: Incarnation { starts: 99, nonce: 1 }, ..message() };
     assert!(identity.check(&forged).is_err());
-    assert!(matches!(&members.suspected.lock()[..], [Suspicion::Misfit { by: NodeId(2), why }] if why.contains("start 99")));
+    assert!(matches!(
+        &members.suspected.lock()[..],
+        [Suspicion::Misfit { by: NodeId(2), why }] if why.contains("start 99")
+    ));
     assert_eq!(identity.check(&message()), Ok(()), "it goes on taking messages");
-    identity.note_refused(NodeId(2), &TransportError::refused(Refusal::SenderOutdated, "you are an older copy"));
+    identity.note_refused(
+        NodeId(2),
+        &TransportError::refused(Refusal::SenderOutdated, "you are an older copy"),
+    );
     identity.note_refused(NodeId(2), &TransportError::refused(Refusal::Misdelivered, "an address"));
     identity.note_refused(NodeId(2), &TransportError::Unreachable("down".into()));
     assert_eq!(members.suspected.lock().len(), 2, "only what speaks of us");
@@ -166,9 +218,16 @@ fn being_called_a_misfit_is_a_question_and_nothing_more() {
 fn an_older_copy_with_a_higher_number_is_told_by_what_it_descends_from() {
     let (identity, _) = receiver(known());
     let lineage = Lineage::of(START).next(60).next(70);
-    let identity = Identity { incarnation: lineage.newest(), lineage: Arc::new(lineage), ..identity };
-    let meant_for = |starts, nonce| Envelope { to_incarnation: Incarnation { starts, nonce }, ..message() };
+    let identity =
+        Identity { incarnation: lineage.newest(), lineage: Arc::new(lineage), ..identity };
+    let meant_for =
+        |starts, nonce| Envelope { to_incarnation: Incarnation { starts, nonce }, ..message() };
     identity.check(&meant_for(6, 60)).expect("the sender has not heard of the last start");
-    let refused = identity.check(&meant_for(6, 61)).expect_err("another start followed the one that this descends from");
-    assert!(matches!(refused, TransportError::Rejected { refusal: Refusal::ReceiverReplaced, .. }), "{refused}");
+    let refused = identity
+        .check(&meant_for(6, 61))
+        .expect_err("another start followed the one that this descends from");
+    assert!(
+        matches!(refused, TransportError::Rejected { refusal: Refusal::ReceiverReplaced, .. }),
+        "{refused}"
+    );
 }

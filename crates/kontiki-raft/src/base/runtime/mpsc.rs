@@ -1,5 +1,6 @@
-//! The queue between two openraft tasks. It usually holds one message, and both sides run on the worker. A ring buffer
-//! under an uncontended lock reuses the same few cache lines, whereas tokio's queue moves through blocks of 32 messages.
+//! The queue between two openraft tasks. It usually holds one message, and both sides run on the
+//! worker. A ring buffer under an uncontended lock reuses the same few cache lines, whereas tokio's
+//! queue moves through blocks of 32 messages.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -7,7 +8,9 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use openraft::async_runtime::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError};
+use openraft::async_runtime::{
+    Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError,
+};
 use parking_lot::Mutex;
 
 pub(crate) struct Queue;
@@ -32,8 +35,14 @@ impl Mpsc for Queue {
     type WeakSender<T: openraft::OptionalSend> = WeakSender<T>;
 
     fn channel<T: openraft::OptionalSend>(capacity: usize) -> (Sender<T>, Receiver<T>) {
-        let state =
-            State { messages: VecDeque::new(), capacity, senders: 1, has_receiver: true, receiving: None, sending: Vec::new() };
+        let state = State {
+            messages: VecDeque::new(),
+            capacity,
+            senders: 1,
+            has_receiver: true,
+            receiving: None,
+            sending: Vec::new(),
+        };
         let state = Arc::new(Mutex::new(state));
         (Sender(state.clone()), Receiver(state))
     }
@@ -104,14 +113,19 @@ impl<T> Clone for WeakSender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// Takes the next message. If the queue is empty, registers `waker` to be woken by the next message.
+    /// Takes the next message. If the queue is empty, registers `waker` to be woken by the next
+    /// message.
     fn take(&self, waker: Option<&Waker>) -> Result<T, TryRecvError> {
         let mut state = self.0.lock();
         let Some(message) = state.messages.pop_front() else {
             if let Some(waker) = waker {
                 super::register(&mut state.receiving, waker);
             }
-            return Err(if state.senders == 0 { TryRecvError::Disconnected } else { TryRecvError::Empty });
+            return Err(if state.senders == 0 {
+                TryRecvError::Disconnected
+            } else {
+                TryRecvError::Empty
+            });
         };
         let sending = std::mem::take(&mut state.sending);
         drop(state);
@@ -134,8 +148,8 @@ impl<T: Send> MpscReceiver<T> for Receiver<T> {
 }
 
 impl<T> Drop for Receiver<T> {
-    /// Drops the queued messages, so their callers learn that no reply will come. A message may contain a sender, so the
-    /// lock is released first.
+    /// Drops the queued messages, so their callers learn that no reply will come. A message may
+    /// contain a sender, so the lock is released first.
     fn drop(&mut self) {
         let mut state = self.0.lock();
         state.has_receiver = false;

@@ -1,5 +1,6 @@
-//! Watch channels for openraft. A Raft core publishes up to ten values each time it runs, usually with no task waiting.
-//! Tokio's watch takes eight locks per update to spread waiters over threads. This implementation takes one.
+//! Watch channels for openraft. A Raft core publishes up to ten values each time it runs, usually
+//! with no task waiting. Tokio's watch takes eight locks per update to spread waiters over threads.
+//! This implementation takes one.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use openraft::{OptionalSend, OptionalSync};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use slab::Slab;
 
-/// The list of waiting receivers is not shrunk below this capacity, because openraft clones and drops a receiver for each append.
+/// The list of waiting receivers is not shrunk below this capacity, because openraft clones and
+/// drops a receiver for each append.
 const SLOTS_KEPT: usize = 8;
 
 pub(crate) struct Watched;
@@ -37,7 +39,8 @@ pub(crate) struct Receiver<T> {
 impl<T> Shared<T> {
     fn wake_all(&self) {
         // Wake outside the lock, because waking may drop a task that owns a receiver.
-        let waiting: Vec<Waker> = self.waiting.lock().iter_mut().filter_map(|(_, waker)| waker.take()).collect();
+        let waiting: Vec<Waker> =
+            self.waiting.lock().iter_mut().filter_map(|(_, waker)| waker.take()).collect();
         waiting.into_iter().for_each(Waker::wake);
     }
 
@@ -60,8 +63,13 @@ impl Watch for Watched {
     type Ref<'a, T: OptionalSend + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(value: T) -> (Sender<T>, Receiver<T>) {
-        let shared =
-            Shared { value: value.into(), version: 0.into(), senders: 1.into(), receivers: 0.into(), waiting: Mutex::default() };
+        let shared = Shared {
+            value: value.into(),
+            version: 0.into(),
+            senders: 1.into(),
+            receivers: 0.into(),
+            waiting: Mutex::default(),
+        };
         let shared = Arc::new(shared);
         (Sender(shared.clone()), shared.receiver(0))
     }
@@ -117,9 +125,11 @@ impl<T> Drop for Sender<T> {
 impl<T: Send + Sync> WatchReceiver<Watched, T> for Receiver<T> {
     fn changed(&mut self) -> impl Future<Output = Result<(), RecvError>> + Send {
         poll_fn(|context| {
-            // A sender takes this lock after its change, so either this code sees the change or the sender sees the waker.
+            // A sender takes this lock after its change, so either this code sees the change or the
+            // sender sees the waker.
             let mut waiting = self.shared.waiting.lock();
-            // Read `senders` before `version`, so that the last value sent before the channel closed is not missed.
+            // Read `senders` before `version`, so that the last value sent before the channel
+            // closed is not missed.
             let is_closed = self.shared.senders.load(Ordering::Acquire) == 0;
             let version = self.shared.version.load(Ordering::Acquire);
             if std::mem::replace(&mut self.seen, version) != version {
@@ -158,7 +168,9 @@ impl<T> Drop for Receiver<T> {
             let mut waiting = self.shared.waiting.lock();
             waiting.remove(place);
             // Shrink the slab, because a sender iterates over vacant slots too.
-            if waiting.capacity() > SLOTS_KEPT && (waiting.len().is_power_of_two() || waiting.is_empty()) {
+            if waiting.capacity() > SLOTS_KEPT
+                && (waiting.len().is_power_of_two() || waiting.is_empty())
+            {
                 waiting.shrink_to_fit();
             }
         }

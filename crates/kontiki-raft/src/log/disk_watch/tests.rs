@@ -12,7 +12,8 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::testing::Threads;
 
-/// An executor that never runs its work, so that disk probes never finish and cannot affect the test.
+/// An executor that never runs its work, so that disk probes never finish and cannot affect the
+/// test.
 struct NoProbes;
 
 impl Exec for NoProbes {
@@ -25,8 +26,13 @@ impl Exec for NoProbes {
     }
 }
 
-/// Runs checks until one finds a hang, for at most a minute, and returns the elapsed time and the hang.
-fn first_hang(watch: &Arc<DiskWatch>, log_reads: &CallAges, mut between: impl FnMut(u32)) -> Option<(Duration, String)> {
+/// Runs checks until one finds a hang, for at most a minute, and returns the elapsed time and the
+/// hang.
+fn first_hang(
+    watch: &Arc<DiskWatch>,
+    log_reads: &CallAges,
+    mut between: impl FnMut(u32),
+) -> Option<(Duration, String)> {
     let engine: Arc<dyn Engine> = MemoryEngine::new();
     (0..600).find_map(|check| {
         between(check);
@@ -38,17 +44,23 @@ fn first_hang(watch: &Arc<DiskWatch>, log_reads: &CallAges, mut between: impl Fn
 async fn a_flush_hangs_only_while_it_makes_no_progress_and_sooner_if_batches_wait() {
     let watch = DiskWatch::new(Arc::new(NoProbes));
     let no_reads = CallAges::default();
-    assert_eq!(first_hang(&watch, &no_reads, |check| watch.note_flush(Some((check / 50).into()))), None);
-    let (after, said) = first_hang(&watch, &no_reads, |_| watch.note_flush(Some(100))).expect("it hangs");
+    assert_eq!(
+        first_hang(&watch, &no_reads, |check| watch.note_flush(Some((check / 50).into()))),
+        None
+    );
+    let (after, said) =
+        first_hang(&watch, &no_reads, |_| watch.note_flush(Some(100))).expect("it hangs");
     assert!(after == HELD_BACK_MAX && said.contains("a flush"), "{after:?}: {said}");
     assert_eq!(first_hang(&watch, &no_reads, |_| watch.note_flush(None)), None);
 
     let _waiting = watch.held_back.begin();
-    let (after, said) = first_hang(&watch, &no_reads, |_| watch.note_flush(Some(100))).expect("it hangs");
+    let (after, said) =
+        first_hang(&watch, &no_reads, |_| watch.note_flush(Some(100))).expect("it hangs");
     assert!(after == FLUSH_HANGS_AFTER && said.contains("a flush"), "{after:?}: {said}");
 }
 
-/// If set, the next read signals that it has begun and then blocks until the second channel is closed.
+/// If set, the next read signals that it has begun and then blocks until the second channel is
+/// closed.
 type Gate = Arc<Mutex<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>>;
 
 struct Gated<T>(T, Gate);
@@ -97,7 +109,8 @@ async fn one_read_of_the_log_that_does_not_return_is_a_hang() {
     let disk = Arc::new(Gated(SimulatedDisk::new(1), gate.clone()));
     let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     let (mut log, _) = Log::open(disk, StoreId::default(), options).expect("opens");
-    log.write(&[Record::Entry { group, index: 1, head: Bytes::new(), body: "entry".into() }]).expect("written");
+    log.write(&[Record::Entry { group, index: 1, head: Bytes::new(), body: "entry".into() }])
+        .expect("written");
     log.sync().expect("synced");
 
     let (begun, has_begun) = oneshot::channel();
@@ -106,7 +119,8 @@ async fn one_read_of_the_log_that_does_not_return_is_a_hang() {
     let watch = DiskWatch::new(Arc::new(NoProbes));
     let reader = log.reader();
     let hanging = log.reader();
-    let reading = tokio::spawn(Threads.blocking(Box::new(move || drop(hanging.read(group, 1..2, 0)))));
+    let reading =
+        tokio::spawn(Threads.blocking(Box::new(move || drop(hanging.read(group, 1..2, 0)))));
     has_begun.await.expect("the read begins");
     let (after, said) = first_hang(&watch, reader.disk_reads(), |_| {}).expect("it hangs");
     assert!(after == HANGS_AFTER && said.contains("raft log"), "{after:?}: {said}");

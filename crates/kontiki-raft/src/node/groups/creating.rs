@@ -1,5 +1,6 @@
-//! Locks that prevent a group from being opened twice on the same log. There is one lock per partition, because starting a
-//! replica after a split must not wait for the engine flush of an unrelated replica that is being created.
+//! Locks that prevent a group from being opened twice on the same log. There is one lock per
+//! partition, because starting a replica after a split must not wait for the engine flush of an
+//! unrelated replica that is being created.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -16,7 +17,10 @@ pub(super) struct Creating {
 
 impl Creating {
     /// Locks one partition. Hold the guards while its replica is created, opened or removed.
-    pub(super) async fn lock(&self, partition: PartitionId) -> (RwLockReadGuard<'_, ()>, OwnedMutexGuard<()>) {
+    pub(super) async fn lock(
+        &self,
+        partition: PartitionId,
+    ) -> (RwLockReadGuard<'_, ()>, OwnedMutexGuard<()>) {
         let all = self.all.read().await;
         let own = {
             let mut each = self.each.lock();

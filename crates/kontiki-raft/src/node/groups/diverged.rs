@@ -1,10 +1,13 @@
-//! Stops a replica that has [diverged](crate::replica::divergence), and keeps it stopped across restarts.
+//! Stops a replica that has [diverged](crate::replica::divergence), and keeps it stopped across
+//! restarts.
 //!
-//! An empty file in the log's directory marks the replica. It needs no space on a full disk, and its name is hidden because all
-//! releases ignore hidden files there. If the mark is lost, the leader's next message stops the replica again.
+//! An empty file in the log's directory marks the replica. It needs no space on a full disk, and
+//! its name is hidden because all releases ignore hidden files there. If the mark is lost, the
+//! leader's next message stops the replica again.
 //!
-//! **Invariant:** the replica's data and log stay, even if the cluster removes it, until an operator releases it by requesting a
-//! check or by deleting the mark. They may hold the only copy of acknowledged writes.
+//! **Invariant:** the replica's data and log stay, even if the cluster removes it, until an
+//! operator releases it by requesting a check or by deleting the mark. They may hold the only copy
+//! of acknowledged writes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,8 +38,14 @@ fn mark_of(group: &Group) -> String {
 
 /// Returns the marks in the log's directory. Blocking.
 pub(super) fn read_marks(disk: &dyn Disk) -> Result<BTreeMap<String, Mark>, Fault> {
-    let names = disk.list().map_err(|error| Fault::io(format!("listing the raft log's directory {}", disk.place("")), error))?;
-    Ok(names.into_iter().filter(|name| name.starts_with(MARK_PREFIX)).map(|name| (name, Mark::Written)).collect())
+    let names = disk.list().map_err(|error| {
+        Fault::io(format!("listing the raft log's directory {}", disk.place("")), error)
+    })?;
+    Ok(names
+        .into_iter()
+        .filter(|name| name.starts_with(MARK_PREFIX))
+        .map(|name| (name, Mark::Written))
+        .collect())
 }
 
 fn write_mark(disk: &dyn Disk, name: &str) -> io::Result<()> {
@@ -58,7 +67,11 @@ impl Groups {
             return;
         }
         let partition = group.partition();
-        tracing::error!(%partition, why, "the replica has diverged from the majority; it is stopped, and its data is kept");
+        tracing::error!(
+            %partition,
+            why,
+            "the replica has diverged from the majority; it is stopped, and its data is kept"
+        );
 
         let mark = mark_of(group);
         let marks = self.diverged_marks.clone();
@@ -79,12 +92,17 @@ impl Groups {
                 io::Result::Ok(())
             });
             if let ((), Some(Err(error))) = futures::join!(group.shutdown(), close_and_mark) {
-                tracing::warn!(%partition, %error, "after a restart, the diverged replica will stop only once it has a leader");
+                tracing::warn!(
+                    %partition,
+                    %error,
+                    "after a restart, the diverged replica will stop only once it has a leader"
+                );
             }
         });
     }
 
-    /// If a replica has diverged and must not be deleted yet, returns the name of its mark in the log's directory.
+    /// If a replica has diverged and must not be deleted yet, returns the name of its mark in the
+    /// log's directory.
     pub fn kept_by(&self, group: &Group) -> Option<String> {
         let mark = group.has_diverged().then(|| mark_of(group))?;
         (self.diverged_marks.lock().get(&mark) != Some(&Mark::Released)).then_some(mark)
@@ -104,8 +122,14 @@ impl Groups {
         }
 
         let disk = self.config.disk.clone();
-        let Some(Ok(present)) = run_blocking(self.exec(), move || read_marks(disk.as_ref())).await else { return };
-        written.keys().filter(|mark| !present.contains_key(*mark)).for_each(|mark| self.release(mark));
+        let Some(Ok(present)) = run_blocking(self.exec(), move || read_marks(disk.as_ref())).await
+        else {
+            return;
+        };
+        written
+            .keys()
+            .filter(|mark| !present.contains_key(*mark))
+            .for_each(|mark| self.release(mark));
     }
 
     fn release(&self, mark: &str) {
@@ -126,11 +150,17 @@ impl Groups {
         run_blocking(self.exec(), move || reader.close()).await;
     }
 
-    /// Deletes the marks of a partition whose replica was removed. One that stays behind is harmless, because replica ids are
-    /// never reused.
+    /// Deletes the marks of a partition whose replica was removed. One that stays behind is
+    /// harmless, because replica ids are never reused.
     pub(super) async fn remove_marks(&self, partition: PartitionId) {
         let prefix = format!("{MARK_PREFIX}{partition}-");
-        let marks: Vec<_> = self.diverged_marks.lock().keys().filter(|mark| mark.starts_with(&prefix)).cloned().collect();
+        let marks: Vec<_> = self
+            .diverged_marks
+            .lock()
+            .keys()
+            .filter(|mark| mark.starts_with(&prefix))
+            .cloned()
+            .collect();
         for mark in marks {
             self.diverged_marks.lock().remove(&mark);
             let disk = self.config.disk.clone();

@@ -11,7 +11,8 @@ use crate::log::exec::try_blocking;
 use crate::log::writer::Completion;
 
 impl Groups {
-    /// Records the free space of the log's disk, of which `reserve_bytes` should stay free. The log shrinks if the rest is small.
+    /// Records the free space of the log's disk, of which `reserve_bytes` should stay free. The log
+    /// shrinks if the rest is small.
     pub fn note_free_space(&self, free_bytes: u64, reserve_bytes: u64) {
         let log_bytes = self.reader.size_bytes();
         self.log_room.lock().note_disk(free_bytes, reserve_bytes, log_bytes);
@@ -19,7 +20,9 @@ impl Groups {
 
     /// Returns the time until the log's size must be checked again.
     pub(crate) fn trim_interval(&self) -> Duration {
-        Duration::from_millis(self.config().retention.every_ms.min(self.log_room.lock().interval_ms_max()))
+        Duration::from_millis(
+            self.config().retention.every_ms.min(self.log_room.lock().interval_ms_max()),
+        )
     }
 
     /// Fits the segments to the room on the disk, and returns the retention that fits it.
@@ -29,14 +32,20 @@ impl Groups {
             tracing::warn!(%fault, "the raft log could not give back disk space");
         }
         let retention = &self.config().retention;
-        LogRetention { node_bytes: retention.node_bytes.min(self.log_room.lock().log_bytes_max()), ..retention.clone() }
+        LogRetention {
+            node_bytes: retention.node_bytes.min(self.log_room.lock().log_bytes_max()),
+            ..retention.clone()
+        }
     }
 
     async fn fit_segments(&self) -> Result<(), Fault> {
         let preallocation = self.queue.preallocation.clone();
         let log_bytes = self.reader.size_bytes();
         if preallocation.take_met_quota() {
-            tracing::warn!(log_bytes, "a disk quota is reached, so the raft log shrinks, and then grows back slowly");
+            tracing::warn!(
+                log_bytes,
+                "a disk quota is reached, so the raft log shrinks, and then grows back slowly"
+            );
             self.log_room.lock().note_quota(log_bytes, Instant::now());
         }
         self.log_room.lock().relax_quota(Instant::now());

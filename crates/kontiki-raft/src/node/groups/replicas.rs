@@ -1,5 +1,5 @@
-//! Creates, starts and removes replicas on this node. A replica is never opened twice on the same log, and the id of a
-//! removed replica is never reused.
+//! Creates, starts and removes replicas on this node. A replica is never opened twice on the same
+//! log, and the id of a removed replica is never reused.
 
 use std::sync::Arc;
 
@@ -26,25 +26,33 @@ use crate::snapshot::check_view::CheckView;
 use crate::snapshot::registry::Outgoing;
 
 impl Groups {
-    /// Opens this node's replica of a partition, creating it if it is new. Does nothing if it is open. The new
-    /// replica's record is durable before the replica may vote.
+    /// Opens this node's replica of a partition, creating it if it is new. Does nothing if it is
+    /// open. The new replica's record is durable before the replica may vote.
     pub async fn create(&self, descriptor: Descriptor) -> Result<Group, Fault> {
         let Some(replica) = descriptor.replica_on(self.config.node) else {
             if let Some(group) = self.get(descriptor.id) {
                 return Ok(group);
             }
-            return Err(Fault::Invariant(format!("{} has no replica on {}", descriptor.id, self.config.node)));
+            return Err(Fault::Invariant(format!(
+                "{} has no replica on {}",
+                descriptor.id, self.config.node
+            )));
         };
         let id = replica.id;
         self.create_empty(descriptor, id).await
     }
 
-    /// Opens this node's replica of a partition, or creates an empty replica with this id, which waits for a leader to
-    /// catch it up. Does nothing if the replica is already open.
+    /// Opens this node's replica of a partition, or creates an empty replica with this id, which
+    /// waits for a leader to catch it up. Does nothing if the replica is already open.
     ///
-    /// Fails if this node has a different replica of the partition, if this replica or a newer one was removed from this
-    /// node ([`Groups::destroy`]), or if the range overlaps that of another partition on this node.
-    pub(crate) async fn create_empty(&self, descriptor: Descriptor, replica: ReplicaId) -> Result<Group, Fault> {
+    /// Fails if this node has a different replica of the partition, if this replica or a newer one
+    /// was removed from this node ([`Groups::destroy`]), or if the range overlaps that of another
+    /// partition on this node.
+    pub(crate) async fn create_empty(
+        &self,
+        descriptor: Descriptor,
+        replica: ReplicaId,
+    ) -> Result<Group, Fault> {
         let partition = descriptor.id;
         let _one_at_a_time = self.lock_after_split(partition).await;
         if let Some(group) = self.get(partition) {
@@ -64,7 +72,8 @@ impl Groups {
                 Some(machine) => machine,
                 None => Machine::create(engine.clone(), descriptor, replica)?,
             };
-            // Flush even if the replica already existed, because it may come from an attempt whose flush failed.
+            // Flush even if the replica already existed, because it may come from an attempt whose
+            // flush failed.
             engine.flush()?;
             Ok(machine)
         });
@@ -75,15 +84,21 @@ impl Groups {
         self.start(machine).await
     }
 
-    /// Deletes a removed replica's log records before a newer replica of the same partition is created. The log identifies groups
-    /// only by partition. If the log failed during the removal, the new replica would otherwise inherit the entries and the vote
-    /// of the old one.
-    async fn forget_predecessor(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
+    /// Deletes a removed replica's log records before a newer replica of the same partition is
+    /// created. The log identifies groups only by partition. If the log failed during the removal,
+    /// the new replica would otherwise inherit the entries and the vote of the old one.
+    async fn forget_predecessor(
+        &self,
+        partition: PartitionId,
+        replica: ReplicaId,
+    ) -> Result<(), Fault> {
         let engine = self.engine().clone();
         let look = move || {
-            let succeeds = Machine::tombstone(engine.as_ref(), partition)?.is_some_and(|removed| removed < replica)
+            let succeeds = Machine::tombstone(engine.as_ref(), partition)?
+                .is_some_and(|removed| removed < replica)
                 && !Machine::list(engine.as_ref())?.contains(&partition);
-            // The removal must be durable first, so that the old replica cannot reappear without its vote after a crash.
+            // The removal must be durable first, so that the old replica cannot reappear without
+            // its vote after a crash.
             if succeeds { engine.flush().map(|_| true) } else { Ok(false) }
         };
         if try_blocking(self.exec(), "looking for a removed replica", look).await? {
@@ -98,25 +113,38 @@ impl Groups {
         self.queue.push_and_wait(vec![Record::Forget { group }]).await
     }
 
-    fn same_replica(&self, held: ReplicaId, wanted: ReplicaId, partition: PartitionId) -> Result<(), Fault> {
+    fn same_replica(
+        &self,
+        held: ReplicaId,
+        wanted: ReplicaId,
+        partition: PartitionId,
+    ) -> Result<(), Fault> {
         if held == wanted {
             return Ok(());
         }
         let node = self.config.node;
         Err(Fault::Invariant(format!(
-            "{node} holds replica {held} of {partition}, and {wanted} was to be opened there; remove {held} first"
+            "{node} holds replica {held} of {partition}, and {wanted} was to be opened there; \
+             remove {held} first"
         )))
     }
 
-    /// Permanently removes a replica from this node, with its data, votes and entries. Only a tombstone remains. The
-    /// removal is durable on return, and idempotent. Fails if this node has a different replica of the partition.
+    /// Permanently removes a replica from this node, with its data, votes and entries. Only a
+    /// tombstone remains. The removal is durable on return, and idempotent. Fails if this node has
+    /// a different replica of the partition.
     pub async fn destroy(&self, partition: PartitionId, replica: ReplicaId) -> Result<(), Fault> {
         self.remove(partition, replica, true).await
     }
 
-    /// Removes a replica. If `with_data` is false, it only cleans up after a replica that a merge has already removed from the
-    /// engine. If the engine has since lost the unflushed merge, the replica is kept so that the merge can be replayed.
-    pub(super) async fn remove(&self, partition: PartitionId, replica: ReplicaId, with_data: bool) -> Result<(), Fault> {
+    /// Removes a replica. If `with_data` is false, it only cleans up after a replica that a merge
+    /// has already removed from the engine. If the engine has since lost the unflushed merge, the
+    /// replica is kept so that the merge can be replayed.
+    pub(super) async fn remove(
+        &self,
+        partition: PartitionId,
+        replica: ReplicaId,
+        with_data: bool,
+    ) -> Result<(), Fault> {
         let _one_at_a_time = self.creating.lock(partition).await;
         if !with_data && self.open_machine(partition).await?.is_some() {
             return Ok(());
@@ -143,8 +171,11 @@ impl Groups {
             }
             let gone = Machine::destroy(engine.as_ref(), partition)?;
 
-            // After a rollback to a release up to 0.1.11, records of another history would make compactions drop live ones.
-            if let Some(descriptor) = gone.as_ref().filter(|_| !is_sound && engine.damage().is_none()) {
+            // After a rollback to a release up to 0.1.11, records of another history would make
+            // compactions drop live ones.
+            if let Some(descriptor) =
+                gone.as_ref().filter(|_| !is_sound && engine.damage().is_none())
+            {
                 engine.horizons().request_compaction(&descriptor.range);
             }
             Ok(gone)
@@ -163,23 +194,25 @@ impl Groups {
 
         self.broken.lock().remove(&partition);
 
-        // Delete the log last, because a replica's votes are needed for as long as its data exists. After a crash in
-        // between, the next start finishes the removal ([`Groups::open`]).
+        // Delete the log last, because a replica's votes are needed for as long as its data exists.
+        // After a crash in between, the next start finishes the removal ([`Groups::open`]).
         self.forget(partition).await
     }
 
-    /// Returns whether a replica of the partition was removed from this node. If so, a new replica is never created
-    /// automatically, only on an explicit request.
+    /// Returns whether a replica of the partition was removed from this node. If so, a new replica
+    /// is never created automatically, only on an explicit request.
     pub fn was_removed(&self, partition: PartitionId) -> Result<bool, Fault> {
         Ok(Machine::tombstone(self.engine().as_ref(), partition)?.is_some())
     }
 
     /// Deletes the log records of removed replicas, in case a crash interrupted their removal.
     pub(super) async fn forget_removed(&self, held: &[PartitionId]) -> Result<(), Fault> {
-        let left: Vec<PartitionId> = self.recovered.lock().keys().copied().filter(|group| !held.contains(group)).collect();
+        let left: Vec<PartitionId> =
+            self.recovered.lock().keys().copied().filter(|group| !held.contains(group)).collect();
         for group in left {
             let engine = self.engine().clone();
-            let look = move || Machine::tombstone(engine.as_ref(), group).map(|found| found.is_some());
+            let look =
+                move || Machine::tombstone(engine.as_ref(), group).map(|found| found.is_some());
             if try_blocking(self.exec(), "looking for a removed replica", look).await? {
                 self.forget(group).await?;
             }
@@ -202,12 +235,14 @@ impl Groups {
             None => GroupLog::open(partition, queue, reader, None)?,
         };
         let group = self.worker.enter(self.boxed_start(machine, log)).await?;
-        // Discard the recovered state only after success, because a retry after a fault needs the votes and entries.
+        // Discard the recovered state only after success, because a retry after a fault needs the
+        // votes and entries.
         self.recovered.lock().remove(&partition);
         Ok(group)
     }
 
-    /// Boxes the future of `start_on`, so that openraft is not compiled again in each crate that creates a replica.
+    /// Boxes the future of `start_on`, so that openraft is not compiled again in each crate that
+    /// creates a replica.
     #[inline(never)]
     fn boxed_start(&self, machine: Machine, log: GroupLog) -> BoxFuture<'_, Result<Group, Fault>> {
         Box::pin(self.start_on(machine, log))
@@ -249,9 +284,13 @@ impl Groups {
         });
 
         let from = ReplicaIdentity { identity: self.identity.clone(), partition, replica };
-        let snapshots =
-            SnapshotSending { shared: self.snapshots.clone(), outgoing: outgoing.clone(), exec: self.config.exec.clone() };
-        let freshness = Freshness::new(from.clone(), self.config.transport.clone(), applied.clone());
+        let snapshots = SnapshotSending {
+            shared: self.snapshots.clone(),
+            outgoing: outgoing.clone(),
+            exec: self.config.exec.clone(),
+        };
+        let freshness =
+            Freshness::new(from.clone(), self.config.transport.clone(), applied.clone());
         let factory = Factory::new(
             from,
             self.config.transport.clone(),
@@ -263,8 +302,11 @@ impl Groups {
 
         let acknowledged = factory.acknowledged();
         let abstention = factory.abstention();
-        let raft = Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine).await;
-        let raft = raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
+        let raft =
+            Raft::new(replica.0, self.raft_config.clone(), factory, log.clone(), state_machine)
+                .await;
+        let raft =
+            raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
         let wall_ms = self.config.wall_ms.clone();
         let quiescence = Quiescence::new(raft.clone(), &self.config.options);
         let group = Group::start(group::Parts {
@@ -295,8 +337,8 @@ impl Groups {
         self.stop_if_marked(&group).await;
         match group.corruption() {
             Some(_) if group.has_diverged() => {}
-            // Log replay has reached the result of a replica check that stops this replica. The stopped replica stays registered
-            // on this node until it is removed.
+            // Log replay has reached the result of a replica check that stops this replica. The
+            // stopped replica stays registered on this node until it is removed.
             Some(_) => group.shutdown().await,
             None => self.campaign_after_split(&group).await,
         }
@@ -313,29 +355,45 @@ impl Groups {
 
         // The node is shutting down and has already stopped the other replicas.
         group.shutdown().await;
-        Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other("this node is stopping")))
+        Err(Fault::io(
+            format!("opening the replica of {partition}"),
+            std::io::Error::other("this node is stopping"),
+        ))
     }
 }
 
-/// Checks that the log is consistent with the applied position. Entries are applied only after they are durable in this
-/// log. A log that ends before the applied position has therefore lost its tail, possibly with entries that this replica
-/// acknowledged, and the replica must not vote or acknowledge any more.
+/// Checks that the log is consistent with the applied position. Entries are applied only after they
+/// are durable in this log. A log that ends before the applied position has therefore lost its
+/// tail, possibly with entries that this replica acknowledged, and the replica must not vote or
+/// acknowledge any more.
 ///
-/// The exception is state from a snapshot or a split, which does not pass through the log. Its position is stored, and the
-/// log may end before that position as long as nothing has been applied beyond it.
+/// The exception is state from a snapshot or a split, which does not pass through the log. Its
+/// position is stored, and the log may end before that position as long as nothing has been applied
+/// beyond it.
 ///
-/// If the log begins after the next entry to apply, either the log has lost its beginning or the engine has lost flushed
-/// data.
+/// If the log begins after the next entry to apply, either the log has lost its beginning or the
+/// engine has lost flushed data.
 fn check_log_reaches(machine: &Machine, log: &GroupLog) -> Result<(), Fault> {
     let applied = machine.position().map(|_| machine.applied_index());
     let first = log.first_index();
     let last = log.last_index();
-    let show = |index: Option<u64>| index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"));
-    let advice = "put them back, or replace this node by a new one (the other replicas have the data)";
+    let show = |index: Option<u64>| {
+        index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"))
+    };
+    let advice =
+        "put them back, or replace this node by a new one (the other replicas have the data)";
     let detail = if applied > last && machine.floor() != applied {
-        format!("it ends at {}, but {} was applied here: its newest files are missing; {advice}", show(last), show(applied))
+        format!(
+            "it ends at {}, but {} was applied here: its newest files are missing; {advice}",
+            show(last),
+            show(applied)
+        )
     } else if first > applied.map_or(0, |applied| applied + 1) {
-        format!("it begins at entry {first}, but {} was applied here: files of the engine are missing; {advice}", show(applied))
+        format!(
+            "it begins at entry {first}, but {} was applied here: files of the engine are missing; \
+             {advice}",
+            show(applied)
+        )
     } else {
         return Ok(());
     };

@@ -26,7 +26,11 @@ type Answers = BoxStream<'static, Result<Envelope, TransportError>>;
 
 impl Leader {
     fn new(known: Option<ProbeReply>, answers: usize) -> Arc<Self> {
-        Arc::new(Self { known, asked: AtomicUsize::new(0), let_go: Arc::new(Semaphore::new(answers)) })
+        Arc::new(Self {
+            known,
+            asked: AtomicUsize::new(0),
+            let_go: Arc::new(Semaphore::new(answers)),
+        })
     }
 
     fn asked(&self) -> usize {
@@ -45,12 +49,21 @@ impl Leader {
             members: Arc::new(Acquaintance::default()),
             level: ClusterLevel::new(Level::NEWEST, Level::NEWEST),
         };
-        Freshness::new(ReplicaIdentity { identity, partition: PartitionId(2), replica: ReplicaId(2) }, self.clone(), applied)
+        Freshness::new(
+            ReplicaIdentity { identity, partition: PartitionId(2), replica: ReplicaId(2) },
+            self.clone(),
+            applied,
+        )
     }
 }
 
 impl Transport for Leader {
-    fn call(&self, _: NodeId, question: Envelope, _: Duration) -> BoxFuture<'static, Result<Envelope, TransportError>> {
+    fn call(
+        &self,
+        _: NodeId,
+        question: Envelope,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Envelope, TransportError>> {
         self.asked.fetch_add(1, Ordering::SeqCst);
         let known = self.known;
         let let_go = self.let_go.clone();
@@ -92,7 +105,10 @@ impl Transport for Leader {
 #[test]
 fn a_new_leader_is_not_fresh_before_an_entry_of_its_own_term_is_applied() {
     let led_ago = Some(Duration::from_millis(3));
-    assert_eq!([None, Some(6), Some(7)].map(|applied| of_leader(applied, 7, led_ago)), [None, None, led_ago]);
+    assert_eq!(
+        [None, Some(6), Some(7)].map(|applied| of_leader(applied, 7, led_ago)),
+        [None, None, led_ago]
+    );
     assert_eq!(of_leader(Some(7), 7, None), None, "no majority has confirmed yet");
 }
 
@@ -155,6 +171,10 @@ fn what_a_leader_says_travels() {
     for known in [None, Some(ProbeReply { next: 57, confirmed_us: 40_000 })] {
         assert_eq!(decode(&encode(known)), Ok(known));
     }
-    assert_eq!(encode(Some(ProbeReply { next: 57, confirmed_us: 200 })).as_ref(), [1, 1, 57, 200], "the bytes stay as they are");
+    assert_eq!(
+        encode(Some(ProbeReply { next: 57, confirmed_us: 200 })).as_ref(),
+        [1, 1, 57, 200],
+        "the bytes stay as they are"
+    );
     decode(&[9, 9]).expect_err("another format");
 }

@@ -1,4 +1,5 @@
-//! Lets the proposer wait for a place in its [`Window`], and lets a leadership transfer wait until nothing is in flight.
+//! Lets the proposer wait for a place in its [`Window`], and lets a leadership transfer wait until
+//! nothing is in flight.
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ pub(super) struct InFlight {
     window: Mutex<Window>,
     latency: Latency,
     round_ended: Notify,
-    /// Each round holds this lock shared, and a pause holds it exclusively. The lock is granted in FIFO order, so a steady stream
-    /// of rounds cannot starve a pause.
+    /// Each round holds this lock shared, and a pause holds it exclusively. The lock is granted in
+    /// FIFO order, so a steady stream of rounds cannot starve a pause.
     gate: Arc<RwLock<()>>,
 }
 

@@ -1,9 +1,10 @@
-//! Batches the reads on a node's followers into rounds. A round sends one request per leader node for the reads of all
-//! groups. The next round accumulates while one is in flight.
+//! Batches the reads on a node's followers into rounds. A round sends one request per leader node
+//! for the reads of all groups. The next round accumulates while one is in flight.
 //!
 //! **Invariant:** a read gets only the reply to a request that was sent after the read began.
 //!
-//! **Invariant:** an unresponsive peer delays the reads that wait for other peers by at most [`SLOW_ROUND_AFTER`].
+//! **Invariant:** an unresponsive peer delays the reads that wait for other peers by at most
+//! [`SLOW_ROUND_AFTER`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ struct Read {
     reply: oneshot::Sender<Reply>,
 }
 
-/// The queue in which reads wait for the next round. Cheap to clone. Its task exits when all clones are dropped.
+/// The queue in which reads wait for the next round. Cheap to clone. Its task exits when all clones
+/// are dropped.
 #[derive(Clone)]
 pub(super) struct FollowerRounds {
     queue: mpsc::Sender<(NodeId, Read)>,
@@ -43,9 +45,15 @@ impl FollowerRounds {
     }
 
     /// Adds a read to the next round, or returns why that is not possible.
-    pub(super) fn join(&self, leader: NodeId, address: Address) -> Result<oneshot::Receiver<Reply>, &'static str> {
+    pub(super) fn join(
+        &self,
+        leader: NodeId,
+        address: Address,
+    ) -> Result<oneshot::Receiver<Reply>, &'static str> {
         let (reply, replied) = oneshot::channel();
-        self.queue.try_send((leader, Read { address, reply })).map_err(|_| "too many reads are waiting")?;
+        self.queue
+            .try_send((leader, Read { address, reply }))
+            .map_err(|_| "too many reads are waiting")?;
         Ok(replied)
     }
 }
@@ -56,8 +64,10 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<(NodeId, Read)>) {
     while queue.recv_many(&mut reads, limits::READS_QUEUED_MAX).await > 0 {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
         reads.drain(..).for_each(|(leader, read)| by_leader.entry(leader).or_default().push(read));
-        let mut requests: FuturesUnordered<_> =
-            by_leader.into_iter().map(|(leader, reads)| ask(peers.clone(), leader, reads)).collect();
+        let mut requests: FuturesUnordered<_> = by_leader
+            .into_iter()
+            .map(|(leader, reads)| ask(peers.clone(), leader, reads))
+            .collect();
         late.as_mut().reset(Instant::now() + SLOW_ROUND_AFTER);
         tokio::select! {
             biased;
@@ -73,8 +83,12 @@ async fn ask(peers: Arc<Peers>, leader: NodeId, mut reads: Vec<Read>) {
     reads.sort_by_key(|read| read.address.partition);
     let mut addresses: Vec<_> = reads.iter().map(|read| read.address).collect();
     addresses.dedup();
-    let reply = peers.call(leader, Address::NODE, kind::READ_INDEXES, batched::encode_addresses(&addresses)).await;
-    let Ok((indexes, rules_version)) = reply.and_then(|payload| batched::decode_indexes(&payload, addresses.len())) else {
+    let reply = peers
+        .call(leader, Address::NODE, kind::READ_INDEXES, batched::encode_addresses(&addresses))
+        .await;
+    let Ok((indexes, rules_version)) =
+        reply.and_then(|payload| batched::decode_indexes(&payload, addresses.len()))
+    else {
         return;
     };
     let mut reads = reads.into_iter().peekable();

@@ -1,11 +1,11 @@
-//! Batches the leadership checks of a node into rounds. A round sends one request per peer for the reads of all groups. The
-//! next round accumulates while one is in flight.
+//! Batches the leadership checks of a node into rounds. A round sends one request per peer for the
+//! reads of all groups. The next round accumulates while one is in flight.
 //!
-//! If the fastest peer of the previous round completes a majority in every group, only that peer is contacted. The other
-//! peers are contacted only if it fails or is late.
+//! If the fastest peer of the previous round completes a majority in every group, only that peer is
+//! contacted. The other peers are contacted only if it fails or is late.
 //!
-//! **Invariant:** an unresponsive peer or group delays the reads of other groups by at most twice [`SLOW_ROUND_AFTER`]: once
-//! before their round and once during it.
+//! **Invariant:** an unresponsive peer or group delays the reads of other groups by at most
+//! twice [`SLOW_ROUND_AFTER`]: once before their round and once during it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ const RACE_EVERY: u64 = 32;
 
 type Read = (Arc<ReadIndex>, oneshot::Sender<Outcome>);
 
-/// The queues in which reads wait for the next round. Cheap to clone. Their tasks exit when all clones are dropped.
+/// The queues in which reads wait for the next round. Cheap to clone. Their tasks exit when all
+/// clones are dropped.
 #[derive(Clone)]
 pub(crate) struct Rounds {
     as_leader: mpsc::Sender<Read>,
@@ -46,7 +47,10 @@ impl Rounds {
     }
 
     /// Adds a read to the next round.
-    pub(super) fn join(&self, index: Arc<ReadIndex>) -> Result<oneshot::Receiver<Outcome>, CallError> {
+    pub(super) fn join(
+        &self,
+        index: Arc<ReadIndex>,
+    ) -> Result<oneshot::Receiver<Outcome>, CallError> {
         let (answer, outcome) = oneshot::channel();
         if let Err(mpsc::error::TrySendError::Full(_)) = self.as_leader.try_send((index, answer)) {
             return Err(overloaded());
@@ -69,7 +73,9 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
             continue;
         }
 
-        round.ask(quickest.filter(|peer| !number.is_multiple_of(RACE_EVERY) && round.suffices(*peer)));
+        round.ask(
+            quickest.filter(|peer| !number.is_multiple_of(RACE_EVERY) && round.suffices(*peer)),
+        );
         late.as_mut().reset(round.since + SLOW_ROUND_AFTER);
         tokio::select! {
             biased;
@@ -88,7 +94,8 @@ async fn run(peers: Arc<Peers>, mut queue: mpsc::Receiver<Read>) {
     }
 }
 
-/// The request to one peer: the addresses of its replicas, and for each the position of its group's check in the round's list.
+/// The request to one peer: the addresses of its replicas, and for each the position of its group's
+/// check in the round's list.
 #[derive(Default)]
 struct Question {
     addresses: Vec<Address>,
@@ -113,8 +120,10 @@ impl Round {
         reads.sort_by_key(|(index, _)| index.partition);
         let mut reads = reads.drain(..).peekable();
         while let Some((index, first)) = reads.next() {
-            // Group the reads by `ReadIndex` instance rather than by partition, because a reopened replica has a new instance.
-            let more = std::iter::from_fn(|| reads.next_if(|(other, _)| Arc::ptr_eq(other, &index)));
+            // Group the reads by `ReadIndex` instance rather than by partition, because a reopened
+            // replica has a new instance.
+            let more =
+                std::iter::from_fn(|| reads.next_if(|(other, _)| Arc::ptr_eq(other, &index)));
             let waiting = std::iter::once(first).chain(more.map(|(_, read)| read)).collect();
             let Some(check) = Check::begin(index, waiting) else { continue };
             for (node, address) in check.voters() {
@@ -131,11 +140,16 @@ impl Round {
         self.checks.iter().any(Check::is_open)
     }
 
-    /// Returns whether this one peer, together with the leader, forms a quorum in every group that is being checked.
+    /// Returns whether this one peer, together with the leader, forms a quorum in every group that
+    /// is being checked.
     fn suffices(&self, peer: NodeId) -> bool {
         self.unasked.get(&peer).is_some_and(|Question { addresses, .. }| {
             addresses.len() == self.checks.len()
-                && self.checks.iter().zip(addresses).all(|(check, address)| check.is_quorum(&[address.to.0]))
+                && self
+                    .checks
+                    .iter()
+                    .zip(addresses)
+                    .all(|(check, address)| check.is_quorum(&[address.to.0]))
         })
     }
 
@@ -160,7 +174,8 @@ impl Round {
             && let Some((node, question, votes)) = self.answers.next().await
         {
             self.quickest = self.quickest.or(votes.iter().all(Option::is_some).then_some(node));
-            for ((address, at), theirs) in question.addresses.iter().zip(question.checks).zip(votes) {
+            for ((address, at), theirs) in question.addresses.iter().zip(question.checks).zip(votes)
+            {
                 if let Some(theirs) = theirs {
                     self.checks[at].note((address.to, node), theirs, self.since);
                 }

@@ -23,12 +23,18 @@ fn stored_bytes_stay_as_they_are() {
     assert_eq!(keys.in_lane(lane_of(b"123456789"), PUSHED, &[]), "q/.queue/jobs/38/");
     assert_eq!(keys.hint(7, b"123456789"), "q/.queue/jobs/38-wake/\0\0\0\0\0\0\0\x07123456789");
     let filed = keys.filed(b"k", Place { due_ms: 7, number: 8 });
-    assert_eq!(filed, "q/.queue/jobs/29-key/\0\x01k\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x08");
+    assert_eq!(
+        filed,
+        "q/.queue/jobs/29-key/\0\x01k\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x08"
+    );
 
     let plain = "\x01\0\0\0\x01\0\x01k\0\x02nobody";
     let pushed = read(WriteBatch::appended("q/.queue/jobs/29/", Version(5), 2), plain).unwrap();
     assert_eq!((pushed.job.number, pushed.dead_value()), (0x0500_021d, plain.into()));
-    assert_eq!(keys.running(&pushed.job, "w"), "q/.queue/jobs/29-busy/\0\0\0\0\0\0\0\0\0\0\0\0\x05\0\x02\x1d\0\x01wk");
+    assert_eq!(
+        keys.running(&pushed.job, "w"),
+        "q/.queue/jobs/29-busy/\0\0\0\0\0\0\0\0\0\0\0\0\x05\0\x02\x1d\0\x01wk"
+    );
     let values: [(u64, &[u8]); 2] = [
         (7, b"\x02\0\0\0\0\0\0\0\0\x07\x01\0\0\0\x01\0\x01k\0\x02nobody"),
         (NEVER, b"\x02\0\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\x01\0\x01k\0\0"),
@@ -40,13 +46,22 @@ fn stored_bytes_stay_as_they_are() {
 
     let value = new_value(Some(Schedule { delay_ms: 7, at_ms: 8 }), b"k", b"body").unwrap();
     assert_eq!(value, "\x03\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\x01\0\0\0\0\0\x01k\0\0body");
-    let scheduled = read(WriteBatch::appended("q/.queue/jobs/29.", Version::from_ms(5), 2), value).unwrap();
+    let scheduled =
+        read(WriteBatch::appended("q/.queue/jobs/29.", Version::from_ms(5), 2), value).unwrap();
     assert_eq!(scheduled.place, Place { due_ms: 12, number: 0x0500_0000_025d });
 
-    let old =
-        |kind: &str, index| WriteBatch::appended(format!("q/.queue/delayed/00000000500/{kind}/"), Version::from_ms(5), index);
+    let old = |kind: &str, index| {
+        WriteBatch::appended(
+            format!("q/.queue/delayed/00000000500/{kind}/"),
+            Version::from_ms(5),
+            index,
+        )
+    };
     let (adopted, timer) = adopter::read(&keys, &row(old("waiting", 3), plain)).unwrap().unwrap();
-    assert_eq!((adopted.place, timer), (Place { due_ms: 505, number: 500 << 88 | 0x0500_0000_035d }, old("timer", 2)));
+    assert_eq!(
+        (adopted.place, timer),
+        (Place { due_ms: 505, number: 500 << 88 | 0x0500_0000_035d }, old("timer", 2))
+    );
 }
 
 proptest! {
@@ -54,7 +69,8 @@ proptest! {
     fn a_job_is_read_as_it_was_written(
         failures: u32, losses: u8, pause_ms: u32, number: u128, order_key: Vec<u8>, error in ".{0,600}", body: Vec<u8>,
     ) {
-        let inbox = WriteBatch::appended(keys().in_lane(lane_of(&order_key), PUSHED, &[]), Version(5), 2);
+        let inbox =
+            WriteBatch::appended(keys().in_lane(lane_of(&order_key), PUSHED, &[]), Version(5), 2);
         let pushed = read(inbox, encode(&[], failures, &order_key, &error, &body)).unwrap();
         let value = Stored { losses, ..pushed }.filed_value(pause_ms.into());
         let filed = read(keys().filed(&order_key, Place::started(number)), value.clone()).unwrap();
@@ -75,7 +91,10 @@ proptest! {
         value in prop::collection::vec(0..4u8, 0..32),
     ) {
         let row = row([&keys().below(&prefix)[..], &suffix].concat().into(), value);
-        for error in [Stored::read(&keys(), &row).err(), adopter::read(&keys(), &row).err()].into_iter().flatten() {
+        for error in [Stored::read(&keys(), &row).err(), adopter::read(&keys(), &row).err()]
+            .into_iter()
+            .flatten()
+        {
             prop_assert!(error.to_string().contains(&prefix));
         }
     }

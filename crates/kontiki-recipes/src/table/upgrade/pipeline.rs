@@ -1,8 +1,9 @@
-//! Rewrites rows that have no other writer, in large pages and without transactions. The next page is read and changed while the
-//! previous one commits.
+//! Rewrites rows that have no other writer, in large pages and without transactions. The next page
+//! is read and changed while the previous one commits.
 //!
-//! **Invariant:** a page commits only if its range, the record and the position are unchanged, and its new unique values are free.
-//! Any failure ends the pipeline, and leaves that page to the upgrade's transactions, which also name the cause.
+//! **Invariant:** a page commits only if its range, the record and the position are unchanged, and
+//! its new unique values are free. Any failure ends the pipeline, and leaves that page to the
+//! upgrade's transactions, which also name the cause.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -20,7 +21,8 @@ use crate::table::read::{Fetcher, Source};
 use crate::table::schema::Schema;
 
 const PAGE_ROWS_MAX: u64 = 1024;
-/// A page ends early at these sizes, which leave room for its last row within the limits of a write.
+/// A page ends early at these sizes, which leave room for its last row within the limits of a
+/// write.
 const PAGE_EDITS_MAX: usize = 4096;
 const PAGE_BYTES_MAX: usize = limits::REQUEST_BYTES_MAX / 2;
 
@@ -48,9 +50,16 @@ impl Upgrade<'_> {
     /// Continues from a position among the rows, until the last row is done.
     pub(super) async fn pipeline(&mut self, mut position: Position) -> Result<(), Error> {
         let table = self.table;
-        let record = table.client.get(table.schema_key.clone()).await?.ok_or_else(|| unsuitable("the record is gone"))?;
+        let record = table
+            .client
+            .get(table.schema_key.clone())
+            .await?
+            .ok_or_else(|| unsuitable("the record is gone"))?;
         let admitted = table.admit_record(&record, self.version)?;
-        if admitted.is_changed || admitted.schema.contended.is_some() || !self.has_begun(&admitted.schema) {
+        if admitted.is_changed
+            || admitted.schema.contended.is_some()
+            || !self.has_begun(&admitted.schema)
+        {
             return Err(unsuitable("the record has changed"));
         }
 
@@ -83,7 +92,8 @@ impl Upgrade<'_> {
 
         let start = position.next.clone();
         let page = self.page(start.clone(), self.table.rows.range().1, PAGE_ROWS_MAX).await?;
-        let Changes { rows, edits, left_from } = self.change_rows(page.rows, &position.changed_until)?;
+        let Changes { rows, edits, left_from } =
+            self.change_rows(page.rows, &position.changed_until)?;
         let end = left_from.unwrap_or(page.next);
 
         let expiring = self.table.client.lifetimes(start.clone(), end.clone(), page.version);
@@ -111,7 +121,8 @@ impl Upgrade<'_> {
 
             let (value, edits) = self.change_row(&row, changed_until)?;
             // A unique entry appears in a condition and in an operation.
-            bytes += edits.iter().map(|edit| 2 * edit.entry_key.len() + row.key.len()).sum::<usize>();
+            bytes +=
+                edits.iter().map(|edit| 2 * edit.entry_key.len() + row.key.len()).sum::<usize>();
             changes.edits.extend(edits);
             if value != row.value {
                 bytes += row.key.len() + value.len();
@@ -121,8 +132,8 @@ impl Upgrade<'_> {
         Ok(changes)
     }
 
-    /// Returns the changes of the index entries. An entry that points to its row stays as long as that row is unchanged, so it
-    /// needs no condition.
+    /// Returns the changes of the index entries. An entry that points to its row stays as long as
+    /// that row is unchanged, so it needs no condition.
     async fn entries(&self, schema: &Schema, edits: Vec<Edit>) -> Result<WriteBatch, Error> {
         let table = self.table;
         let mut batch = WriteBatch::new();
@@ -148,7 +159,8 @@ impl Upgrade<'_> {
             }
         }
 
-        // Conditions see only the state before the write, so they would miss a duplicate within the page.
+        // Conditions see only the state before the write, so they would miss a duplicate within the
+        // page.
         let mut claimed = BTreeSet::new();
         for edit in added {
             if edit.index.is_unique && !claimed.insert(edit.entry_key.clone()) {

@@ -1,5 +1,8 @@
 //! Reads the process's resource usage from Linux's `/proc`, which involves no disk I/O.
-#![cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only the port for etcd's clients reports these figures"))]
+#![cfg_attr(
+    not(feature = "etcd"),
+    allow(dead_code, reason = "only the port for etcd's clients reports these figures")
+)]
 
 use std::fs;
 
@@ -22,11 +25,17 @@ impl Process {
     pub(crate) fn now() -> Option<Self> {
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let stat = fs::read_to_string("/proc/self/stat").ok()?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
-        // The user time and the system time are the 12th and the 13th field after the program's name, which may contain spaces.
+        let resident = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))?
+            .split_whitespace()
+            .next()?;
+        // The user time and the system time are the 12th and the 13th field after the program's
+        // name, which may contain spaces.
         let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
         let ticks = times.map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()?;
-        // Newer kernels report the number of entries as the size of `/proc/self/fd`, which saves listing the entries.
+        // Newer kernels report the number of entries as the size of `/proc/self/fd`, which saves
+        // listing the entries.
         let open_files = match fs::metadata("/proc/self/fd").ok()?.len() {
             0 => fs::read_dir("/proc/self/fd").ok()?.count() as u64,
             count => count,

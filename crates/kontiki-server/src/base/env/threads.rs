@@ -2,11 +2,12 @@
 //!
 //! ```text
 //!   owner thread:  builds the runtime ── waits until its last user has ended ── drops it
-//!   users:         the start, the running node until it has closed its directory, and lease renewals
+//!   users:         the start, the running node until it has closed its directory, and lease
+//!                  renewals
 //! ```
 //!
-//! **Invariant:** the shutdown of the host's runtime waits for a node that is ending. The process usually exits next, and RocksDB
-//! may abort a process that exits while the engine is in use.
+//! **Invariant:** the shutdown of the host's runtime waits for a node that is ending. The process
+//! usually exits next, and RocksDB may abort a process that exits while the engine is in use.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -28,8 +29,9 @@ const END_TIMEOUT: Duration = Duration::from_secs(15);
 /// Where a node runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Threads {
-    /// On as many own threads as the host's runtime has workers, until that runtime shuts down. A current-thread runtime is shared
-    /// instead: its clock can be paused, and would then skip to each call's timeout while another thread works on the call.
+    /// On as many own threads as the host's runtime has workers, until that runtime shuts down. A
+    /// current-thread runtime is shared instead: its clock can be paused, and would then skip to
+    /// each call's timeout while another thread works on the call.
     #[default]
     LikeHost,
     /// On this many own threads, whatever becomes of the host's runtime.
@@ -49,16 +51,21 @@ pub(crate) struct OwnRuntime {
 }
 
 impl Threads {
-    /// Starts the runtime, and returns it with the token of its first user. Returns `None` if the node shares the host's runtime.
+    /// Starts the runtime, and returns it with the token of its first user. Returns `None` if the
+    /// node shares the host's runtime.
     pub(crate) async fn start(self) -> Result<Option<(OwnRuntime, TaskTrackerToken)>, Error> {
         let host = Handle::current();
         let count = match self {
             Self::Shared => return Ok(None),
-            Self::LikeHost if host.runtime_flavor() == RuntimeFlavor::CurrentThread => return Ok(None),
+            Self::LikeHost if host.runtime_flavor() == RuntimeFlavor::CurrentThread => {
+                return Ok(None);
+            }
             Self::LikeHost => host.metrics().num_workers(),
             Self::Own(count @ 1..=THREADS_MAX) => count,
             Self::Own(count) => {
-                let message = format!("threads is {count}; give 1 to {THREADS_MAX}, or call `share_runtime` instead");
+                let message = format!(
+                    "threads is {count}; give 1 to {THREADS_MAX}, or call `share_runtime` instead"
+                );
                 return Err(Error::new(ErrorKind::Config, message));
             }
         };
@@ -88,10 +95,18 @@ impl Threads {
         };
 
         let refused = |error: std::io::Error| {
-            let remedy = "raise the process's limits on threads and open files, or call `share_runtime`";
-            Error::with_source(ErrorKind::Config, format!("{count} threads cannot be started: {error}; {remedy}"), error)
+            let remedy =
+                "raise the process's limits on threads and open files, or call `share_runtime`";
+            Error::with_source(
+                ErrorKind::Config,
+                format!("{count} threads cannot be started: {error}; {remedy}"),
+                error,
+            )
         };
-        std::thread::Builder::new().name("kontiki-owner".to_owned()).spawn(owner).map_err(refused)?;
+        std::thread::Builder::new()
+            .name("kontiki-owner".to_owned())
+            .spawn(owner)
+            .map_err(refused)?;
         if self == Self::LikeHost {
             host.spawn(EndsWithHost { host_gone, ended: ended.clone() }.stay());
         }
@@ -101,22 +116,27 @@ impl Threads {
     }
 }
 
-/// Builds a runtime whose threads log to `logs`. The calling thread must have no subscriber of its own.
+/// Builds a runtime whose threads log to `logs`. The calling thread must have no subscriber of its
+/// own.
 fn build(count: usize, logs: Dispatch) -> std::io::Result<Runtime> {
     thread_local! {
         static LOGS: Cell<Option<DefaultGuard>> = const { Cell::new(None) };
     }
     let mut builder = Builder::new_multi_thread();
-    // Only a thread-local subscriber is passed on. The host may still set a global one, and while any thread has a local one,
-    // `tracing` hides the current span from the code of all subscribers. Dispatchers can be compared only by their debug text.
+    // Only a thread-local subscriber is passed on. The host may still set a global one, and while
+    // any thread has a local one, `tracing` hides the current span from the code of all
+    // subscribers. Dispatchers can be compared only by their debug text.
     let is_global = format!("{logs:?}") == format!("{:?}", Dispatch::default());
     if !is_global && !logs.is::<NoSubscriber>() {
-        builder.on_thread_start(move || LOGS.set(Some(dispatcher::set_default(&logs)))).on_thread_stop(|| LOGS.set(None));
+        builder
+            .on_thread_start(move || LOGS.set(Some(dispatcher::set_default(&logs))))
+            .on_thread_stop(|| LOGS.set(None));
     }
     builder.worker_threads(count).thread_name("kontiki-node").enable_all().build()
 }
 
-/// When the host's runtime drops this value, it cancels `host_gone` and blocks until the node has `ended`.
+/// When the host's runtime drops this value, it cancels `host_gone` and blocks until the node has
+/// `ended`.
 struct EndsWithHost {
     host_gone: CancellationToken,
     ended: CancellationToken,
@@ -138,7 +158,8 @@ impl Drop for EndsWithHost {
     }
 }
 
-/// Makes the shutdown of the caller's runtime wait until a node has `ended`. Outside a runtime, the caller itself waits.
+/// Makes the shutdown of the caller's runtime wait until a node has `ended`. Outside a runtime, the
+/// caller itself waits.
 pub(crate) fn finish_before_exit(ended: CancellationToken) {
     let waiting = EndsWithHost { host_gone: CancellationToken::new(), ended };
     if let Ok(host) = Handle::try_current() {

@@ -1,4 +1,5 @@
-//! Says who may call this node: in the log, and as a problem while other machines need no credentials.
+//! Says who may call this node: in the log, and as a problem while other machines need no
+//! credentials.
 
 use kontiki_types::NodeId;
 use kontiki_types::access::Mode;
@@ -11,21 +12,29 @@ use crate::state::{Access, Problems};
 pub(crate) struct Exposure {
     /// The first one that serves everybody while the node is open.
     pub addr: Option<String>,
-    /// The first one that serves everybody until etcd's authentication is enabled, even if the node is closed.
+    /// The first one that serves everybody until etcd's authentication is enabled, even if the node
+    /// is closed.
     pub open_etcd: Option<String>,
 }
 
 impl Exposure {
     fn problem(&self, access: &Access, node: NodeId) -> Option<Problem> {
         let (addr, remedy) = match (&self.addr, &self.open_etcd) {
-            (Some(addr), _) if !access.is_closed() && !access.has_tls() => {
-                (addr, "restart each node with a secret or certificates as well, then run `kontiki access close`")
+            (Some(addr), _) if !access.is_closed() && !access.has_tls() => (
+                addr,
+                "restart each node with a secret or certificates as well, then run \
+                 `kontiki access close`",
+            ),
+            (Some(addr), _) if !access.is_closed() => {
+                (addr, "give the clients credentials, then run `kontiki access close`")
             }
-            (Some(addr), _) if !access.is_closed() => (addr, "give the clients credentials, then run `kontiki access close`"),
-            (_, Some(addr)) if !access.has_logins() => (addr, "run `etcdctl auth enable`, or leave out --etcd-open"),
+            (_, Some(addr)) if !access.has_logins() => {
+                (addr, "run `etcdctl auth enable`, or leave out --etcd-open")
+            }
             _ => return None,
         };
-        let summary = format!("{node} serves other machines on {addr} without asking for credentials");
+        let summary =
+            format!("{node} serves other machines on {addr} without asking for credentials");
         Some(Problem::new(code::NODE_OPEN, Severity::Warning, summary, remedy).on(node))
     }
 }
@@ -51,8 +60,8 @@ fn describe(access: &Access) -> &'static str {
     if access.policy().rules().head.mode == Mode::Closed {
         "the node is closed: callers need a key"
     } else if access.is_closed() {
-        "the node is closed, because it has credentials: callers and other members need a key, although its cluster was open \
-         (docs/operate/security.md#close-a-running-cluster)"
+        "the node is closed, because it has credentials: callers and other members need a key, \
+         although its cluster was open (docs/operate/security.md#close-a-running-cluster)"
     } else if access.is_protected() {
         "etcd's authentication protects its keys and the administration; other namespaces are open"
     } else if access.has_tls() {

@@ -5,8 +5,8 @@
 //!   a ping, or a forwarded call, names a newer version ── Peer.Rules, from all ┴─> adopt ──> the file ACCESS
 //! ```
 //!
-//! Rules versions are piggybacked on the pings that go to all members twice a second, so a cluster without rules sends no extra
-//! messages.
+//! Rules versions are piggybacked on the pings that go to all members twice a second, so a cluster
+//! without rules sends no extra messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,33 +41,50 @@ pub(crate) fn hear(access: &Access, answer: &v1::PingResponse, since: Instant) {
     }
     if answer.rules_version > access.version() {
         access.note_behind();
-    } else if let Some(at) = answer.rules_age_ms.and_then(|age_ms| since.checked_sub(Duration::from_millis(age_ms))) {
+    } else if let Some(at) =
+        answer.rules_age_ms.and_then(|age_ms| since.checked_sub(Duration::from_millis(age_ms)))
+    {
         access.confirm(at);
     }
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, dir: Arc<dyn DataDir>, exposure: Exposure) {
+pub(crate) async fn run(
+    this: ThisNode,
+    peers: Arc<Peers>,
+    dir: Arc<dyn DataDir>,
+    exposure: Exposure,
+) {
     let access = &this.access;
     let report = exposure::report(access, &this.problems, this.node, exposure);
-    tokio::join!(follow(&this), fetch(&this, &peers), keep(&this, &dir), report, warn(access, this.node));
+    tokio::join!(
+        follow(&this),
+        fetch(&this, &peers),
+        keep(&this, &dir),
+        report,
+        warn(access, this.node)
+    );
 }
 
-/// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked on a disk.
+/// Reloads the rules when the system partition changes. `reconcile` does so too, but may be blocked
+/// on a disk.
 async fn follow(this: &ThisNode) {
     let mut changes = this.system.changes();
     while changes.changed().await.is_ok() {
-        if let Some(system) =
-            this.replicas.get(PartitionId::SYSTEM).filter(|_| !this.access.is_unused() || this.access.tenants().is_used())
+        if let Some(system) = this
+            .replicas
+            .get(PartitionId::SYSTEM)
+            .filter(|_| !this.access.is_unused() || this.access.tenants().is_used())
         {
-            // An unreadable replica is reported elsewhere, and pings still trigger a fetch of the rules.
+            // An unreadable replica is reported elsewhere, and pings still trigger a fetch of the
+            // rules.
             let _ = this.system.read(&system).await;
         }
     }
 }
 
-/// Fetches the rules from the other members when this node is behind. An unresponsive member delays nothing, because the request
-/// to it runs concurrently with later fetches.
+/// Fetches the rules from the other members when this node is behind. An unresponsive member delays
+/// nothing, because the request to it runs concurrently with later fetches.
 async fn fetch(this: &ThisNode, peers: &Peers) {
     let mut asked = Vec::new();
     let mut answers = FuturesUnordered::new();
@@ -96,9 +113,13 @@ async fn fetch_from(this: &ThisNode, peers: &Peers, node: NodeId) -> NodeId {
         // Decode inline, not on the blocking pool, because a revocation must not wait for a disk.
         Ok(bytes) => match Policy::decode(&bytes) {
             Ok(policy) => this.access.adopt(policy),
-            Err(error) => tracing::warn!(%node, %error, "the access rules of a member cannot be read"),
+            Err(error) => {
+                tracing::warn!(%node, %error, "the access rules of a member cannot be read")
+            }
         },
-        Err(error) => tracing::debug!(%node, %error, "a member could not be asked for its access rules"),
+        Err(error) => {
+            tracing::debug!(%node, %error, "a member could not be asked for its access rules")
+        }
     }
     node
 }
@@ -115,11 +136,19 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
         let policy = Arc::clone(&access.policy());
         let dir = dir.clone();
         let version = policy.rules().head.version;
-        let Ok(kept) = this.disk.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await else { return };
+        let Ok(kept) =
+            this.disk.blocking(move || directory::rules::keep(dir.as_ref(), &policy)).await
+        else {
+            return;
+        };
         match &kept {
             Ok(()) => access.note_stored(version),
             Err(error) if !has_failed => {
-                tracing::warn!(%error, "the new access rules are in force, but could not be stored for a restart; retrying")
+                tracing::warn!(
+                    %error,
+                    "the new access rules are in force, but could not be stored for a restart; \
+                     retrying"
+                )
             }
             Err(_) => {}
         }
@@ -130,8 +159,8 @@ async fn keep(this: &ThisNode, dir: &Arc<dyn DataDir>) {
     }
 }
 
-/// Logs each new warning from the TLS layer. The text of a certificate expiry warning changes daily, and hourly shortly before
-/// the expiry.
+/// Logs each new warning from the TLS layer. The text of a certificate expiry warning changes
+/// daily, and hourly shortly before the expiry.
 async fn warn(access: &Access, node: NodeId) {
     let mut logged = None;
     while access.has_tls() {

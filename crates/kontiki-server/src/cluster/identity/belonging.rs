@@ -1,6 +1,7 @@
-//! Decides which cluster a node belongs to. [`decide`] is a pure function of what the node holds and of what the nodes at its
-//! members' addresses answer. The node asks before it opens its data (`start::joining`), while it waits for a new cluster
-//! (`founding`), and for as long as it runs (`rivals`).
+//! Decides which cluster a node belongs to. [`decide`] is a pure function of what the node holds
+//! and of what the nodes at its members' addresses answer. The node asks before it opens its data
+//! (`start::joining`), while it waits for a new cluster (`founding`), and for as long as it runs
+//! (`rivals`).
 //!
 //! ```text
 //!   it holds nothing
@@ -14,7 +15,8 @@
 //!       another cluster has the same members (a rival) ──────────────────────────> reported; the operator chooses
 //! ```
 //!
-//! **Invariant:** no cluster is created while a member is silent, because that member may hold the data of an existing one.
+//! **Invariant:** no cluster is created while a member is silent, because that member may hold the
+//! data of an existing one.
 
 mod answer;
 #[cfg(test)]
@@ -33,7 +35,8 @@ pub(crate) enum Holding<'a> {
     Nothing(&'a Applicant),
     /// A directory with an identity, which the starting node has not opened yet.
     Unopened(&'a Unopened),
-    /// The node's own answer. It must be from before the others were asked, so that of two copies at least one stops.
+    /// The node's own answer. It must be from before the others were asked, so that of two copies
+    /// at least one stops.
     Data(&'a Answer),
 }
 
@@ -45,9 +48,11 @@ pub(crate) struct Applicant {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub members: Vec<(NodeId, String)>,
-    /// The members that would hold the system partition. Empty as long as this node is not ready to create a cluster.
+    /// The members that would hold the system partition. Empty as long as this node is not ready to
+    /// create a cluster.
     pub voters: Vec<NodeId>,
-    /// Whether the list has no ids. It may then have grown, so that the existing cluster was created from another.
+    /// Whether the list has no ids. It may then have grown, so that the existing cluster was
+    /// created from another.
     pub is_list_plain: bool,
 }
 
@@ -55,9 +60,11 @@ pub(crate) struct Applicant {
 pub(crate) struct Unopened {
     pub cluster: ClusterId,
     pub store: StoreId,
-    /// Whether the directory remembers other members. It then finds its cluster whatever runs at the addresses in the options.
+    /// Whether the directory remembers other members. It then finds its cluster whatever runs at
+    /// the addresses in the options.
     pub has_peers: bool,
-    /// Whether empty members may report another cluster id, which they give up once this node serves.
+    /// Whether empty members may report another cluster id, which they give up once this node
+    /// serves.
     pub expects_applicants: bool,
 }
 
@@ -79,7 +86,8 @@ pub(crate) enum Decision<'a> {
     },
     /// Stop, because this is a second process on one store.
     StopAsCopy(&'a Answer),
-    /// Do not start, because the options name a node of another cluster, and this node would serve alone.
+    /// Do not start, because the options name a node of another cluster, and this node would serve
+    /// alone.
     StopAsMisdirected(&'a Answer),
 }
 
@@ -88,8 +96,9 @@ impl Decision<'_> {
     pub(crate) fn why_stop(&self) -> Option<String> {
         match self {
             Self::StopAsCopy(Answer { addr, .. }) => Some(format!(
-                "the node at {addr} runs on a copy of this data directory, or on its original; keep one of the two; move the other \
-                 away, because it may hold writes of its own, and start that machine with an empty directory; {SNAPSHOT_RECIPES}"
+                "the node at {addr} runs on a copy of this data directory, or on its original; \
+                 keep one of the two; move the other away, because it may hold writes of its own, \
+                 and start that machine with an empty directory; {SNAPSHOT_RECIPES}"
             )),
             _ => None,
         }
@@ -106,40 +115,57 @@ pub(crate) fn decide<'a>(holding: Holding<'_>, others: &'a [Answer]) -> Decision
 }
 
 fn as_applicant<'a>(own: &Applicant, others: &'a [Answer]) -> Decision<'a> {
-    let addr_of = |id: NodeId| own.members.iter().find(|member| member.0 == id).map(|(_, addr)| canonical(addr));
-    let (peers, foreign): (Vec<_>, Vec<_>) = others.iter().partition(|other| may_be_same(other.cluster, own.cluster));
+    let addr_of = |id: NodeId| {
+        own.members.iter().find(|member| member.0 == id).map(|(_, addr)| canonical(addr))
+    };
+    let (peers, foreign): (Vec<_>, Vec<_>) =
+        others.iter().partition(|other| may_be_same(other.cluster, own.cluster));
     if peers.iter().any(|peer| peer.stage == Stage::HasMap && !peer.vacant.contains(&own.id)) {
         return Decision::Replace;
     }
 
     let has_name = |other: &Answer| other.cluster_name == own.cluster_name;
-    if own.is_list_plain && foreign.iter().any(|other| other.stage == Stage::HasMap && has_name(other)) {
+    if own.is_list_plain
+        && foreign.iter().any(|other| other.stage == Stage::HasMap && has_name(other))
+    {
         return Decision::Join;
     }
 
     // A restore may have changed the name.
     let own_addr = addr_of(own.id).unwrap_or_default();
-    let restored = foreign.into_iter().filter(|other| began_alone(other.cluster) && (has_name(other) || other.lacks(&own_addr)));
+    let restored = foreign
+        .into_iter()
+        .filter(|other| began_alone(other.cluster) && (has_name(other) || other.lacks(&own_addr)));
     if let Some(largest) = restored.max_by_key(|other| other.members.len()) {
         return Decision::JoinRestored(largest);
     }
 
-    // Only the first voter writes the first entry. If there are entries while its directory is new, it has lost its disk.
-    let begun = if own.voters.iter().min() == Some(&own.id) { Stage::HasEntries } else { Stage::HadMap };
+    // Only the first voter writes the first entry. If there are entries while its directory is new,
+    // it has lost its disk.
+    let begun =
+        if own.voters.iter().min() == Some(&own.id) { Stage::HasEntries } else { Stage::HadMap };
     if !own.voters.contains(&own.id) || peers.iter().any(|peer| peer.stage >= Stage::HadMap) {
         return Decision::Wait;
     }
 
-    let is_willing = |peer: &&Answer| peer.stage < begun && !peer.is_too_old && addr_of(peer.id).as_ref() == Some(&peer.addr);
-    if peers.into_iter().filter(is_willing).count() + 1 == own.members.len() { Decision::Create } else { Decision::Wait }
+    let is_willing = |peer: &&Answer| {
+        peer.stage < begun && !peer.is_too_old && addr_of(peer.id).as_ref() == Some(&peer.addr)
+    };
+    if peers.into_iter().filter(is_willing).count() + 1 == own.members.len() {
+        Decision::Create
+    } else {
+        Decision::Wait
+    }
 }
 
 fn before_opening<'a>(own: &Unopened, others: &'a [Answer]) -> Decision<'a> {
-    let others = || others.iter().filter(|other| !own.expects_applicants || other.stage > Stage::Waiting);
+    let others =
+        || others.iter().filter(|other| !own.expects_applicants || other.stage > Stage::Waiting);
     if let Some(original) = others().find(|other| other.serves_from(Some(own.store))) {
         return Decision::StopAsCopy(original);
     }
-    let strangers: Vec<_> = others().filter(|other| !may_be_same(other.cluster, own.cluster)).collect();
+    let strangers: Vec<_> =
+        others().filter(|other| !may_be_same(other.cluster, own.cluster)).collect();
     if let Some(stranger) = strangers.first().filter(|_| !own.has_peers) {
         return Decision::StopAsMisdirected(stranger);
     }

@@ -1,7 +1,8 @@
-//! Creates the cluster. Every member opens its replica of the system partition once it knows that there is no cluster yet, and
-//! the first voter initialises the Raft group. The group's leader then writes the partition map and the node entries in one
-//! write, at the newest cluster level that all members know, on condition that no cluster exists. However often this is interrupted
-//! or repeated, it yields exactly one map.
+//! Creates the cluster. Every member opens its replica of the system partition once it knows that
+//! there is no cluster yet, and the first voter initialises the Raft group. The group's leader then
+//! writes the partition map and the node entries in one write, at the newest cluster level that all
+//! members know, on condition that no cluster exists. However often this is interrupted or
+//! repeated, it yields exactly one map.
 //!
 //! ```text
 //!   all members: ask the others (`founding`), open p1 ──> first voter: initialise
@@ -19,8 +20,8 @@ use kontiki_types::partition::initial_partitions;
 use kontiki_types::partitioning::PartitionSettings;
 use kontiki_types::read::ReadData;
 use kontiki_types::{
-    Bytes, CallError, Condition, Descriptor, Level, NamespaceId, NodeId, NodeInfo, Op, PartitionId, Read, ReadLevel, encoding,
-    key,
+    Bytes, CallError, Condition, Descriptor, Level, NamespaceId, NodeId, NodeInfo, Op, PartitionId,
+    Read, ReadLevel, encoding, key,
 };
 use tokio::time::sleep;
 
@@ -39,13 +40,19 @@ const OPEN_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long one attempt may wait for a quorum.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the partitions of a new cluster. If there are more members than replicas per partition, each partition is placed
-/// on a subset of the members, and the system partition on the first members.
-fn founding_partitions(split_keys: &[Bytes], members: &[(NodeId, String)], replicas: u32) -> Vec<Descriptor> {
+/// Returns the partitions of a new cluster. If there are more members than replicas per partition,
+/// each partition is placed on a subset of the members, and the system partition on the first
+/// members.
+fn founding_partitions(
+    split_keys: &[Bytes],
+    members: &[(NodeId, String)],
+    replicas: u32,
+) -> Vec<Descriptor> {
     let nodes: Vec<_> = members.iter().map(|(id, _)| *id).collect();
     let most = (replicas as usize).saturating_sub(1) | (replicas as usize & 1);
     let place_replicas = |descriptor: Descriptor| {
-        let on: Vec<_> = descriptor.replicas.iter().map(|replica| replica.node).take(most.max(1)).collect();
+        let on: Vec<_> =
+            descriptor.replicas.iter().map(|replica| replica.node).take(most.max(1)).collect();
         Descriptor::new(descriptor.id, descriptor.range, &on)
     };
     initial_partitions(split_keys, &nodes).into_iter().map(place_replicas).collect()
@@ -57,11 +64,13 @@ pub(crate) struct Plan {
     pub members: Vec<(NodeId, String)>,
     /// The split keys.
     pub split_keys: Vec<Bytes>,
-    /// Whether the split keys were taken over from a former cluster. It is then unknown which of them a user requested.
+    /// Whether the split keys were taken over from a former cluster. It is then unknown which of
+    /// them a user requested.
     pub inherits_split_keys: bool,
     /// The target number of replicas per partition.
     pub replicas: u32,
-    /// Whether placement gathers leaders. They then start on one node where possible, which saves the transfers.
+    /// Whether placement gathers leaders. They then start on one node where possible, which saves
+    /// the transfers.
     pub gathers_leaders: bool,
     pub terms: founding::Terms,
 }
@@ -71,37 +80,50 @@ impl Plan {
     fn partitions(&self) -> Vec<Descriptor> {
         let mut partitions = founding_partitions(&self.split_keys, &self.members, self.replicas);
         let nodes: Vec<_> = self.members.iter().map(|(id, _)| *id).collect();
-        for descriptor in partitions.iter_mut().filter(|of| self.gathers_leaders && of.replicas.len() == nodes.len()) {
+        for descriptor in partitions
+            .iter_mut()
+            .filter(|of| self.gathers_leaders && of.replicas.len() == nodes.len())
+        {
             *descriptor = Descriptor::new(descriptor.id, descriptor.range.clone(), &nodes);
         }
         partitions
     }
 
-    /// Returns the descriptor of the system partition. All members must compute the same one, so it depends only on their
-    /// ids and the number of replicas.
+    /// Returns the descriptor of the system partition. All members must compute the same one, so it
+    /// depends only on their ids and the number of replicas.
     fn system(&self) -> Option<Descriptor> {
         let all = founding_partitions(&[], &self.members, self.replicas);
         all.into_iter().find(|descriptor| descriptor.id == PartitionId::SYSTEM)
     }
 }
 
-/// Creates the cluster together with the other founding members, or resumes doing so. Returns once this node has a map.
-/// `opens` is true if this directory has never had a replica of the system partition.
+/// Creates the cluster together with the other founding members, or resumes doing so. Returns once
+/// this node has a map. `opens` is true if this directory has never had a replica of the system
+/// partition.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens: bool) {
     // A member that is not a voter of the system partition only waits to learn the cluster's id.
-    let system = plan.system().filter(|system| opens && (system.replica_on(this.node).is_some() || this.own.is_id_provisional()));
-    let mut nodes: Vec<_> =
-        plan.members.iter().map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() }).collect();
-    // A node that resumes the creation has not asked its peers, and knows only that every member supports the floor.
+    let system = plan.system().filter(|system| {
+        opens && (system.replica_on(this.node).is_some() || this.own.is_id_provisional())
+    });
+    let mut nodes: Vec<_> = plan
+        .members
+        .iter()
+        .map(|(id, addr)| NodeInfo { id: *id, addr: addr.clone(), ..NodeInfo::default() })
+        .collect();
+    // A node that resumes the creation has not asked its peers, and knows only that every member
+    // supports the floor.
     let mut level = if nodes.len() == 1 { this.level.known() } else { Level::OLDEST };
     if let Some(system) = system {
         let voters: Vec<_> = system.replicas.iter().map(|replica| replica.node).collect();
         let known = tokio::select! {
-            known = founding::is_to_begin(&this, &dir, &plan.members, &voters, &plan.terms) => known,
+            known = founding::is_to_begin(&this, &dir, &plan.members, &voters, &plan.terms) => {
+                known
+            }
             () = this.stopping.cancelled() => return,
         };
         let Some(known) = known else { return };
-        level = known.values().map(|status| status.known_level).fold(this.level.known(), Level::min);
+        level =
+            known.values().map(|status| status.known_level).fold(this.level.known(), Level::min);
         for node in nodes.iter_mut().filter(|node| voters.contains(&node.id)) {
             if let Some(known) = known.get(&node.id) {
                 *node = NodeInfo { addr: std::mem::take(&mut node.addr), ..known.node.clone() };
@@ -123,10 +145,14 @@ pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, plan: Plan, opens
     found_cluster(&this, &plan, &nodes, level).await;
 }
 
-/// Writes the first map as soon as this node leads the system partition, unless a map exists. Returns once this node has a
-/// map.
+/// Writes the first map as soon as this node leads the system partition, unless a map exists.
+/// Returns once this node has a map.
 async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo], level: Level) {
-    let Some(mut leadership) = this.replicas.get(PartitionId::SYSTEM).map(|system| system.leadership()) else { return };
+    let Some(mut leadership) =
+        this.replicas.get(PartitionId::SYSTEM).map(|system| system.leadership())
+    else {
+        return;
+    };
     if nodes.len() == 1 {
         // A single node elects itself at once, so it need not lose a whole pause below.
         let _ = tokio::time::timeout(RETRY_EVERY, leadership.wait_for(Option::is_some)).await;
@@ -137,12 +163,15 @@ async fn found_cluster(this: &ThisNode, plan: &Plan, nodes: &[NodeInfo], level: 
         if let Some(system) = this.replicas.get(PartitionId::SYSTEM).filter(Group::is_leader) {
             match write_first_map(this, &system, plan, nodes, level).await {
                 Ok(()) => tracing::debug!(node = %this.node, "the cluster has a map"),
-                Err(error) => tracing::info!(node = %this.node, %error, "the first map is not written yet"),
+                Err(error) => {
+                    tracing::info!(node = %this.node, %error, "the first map is not written yet")
+                }
             }
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            // Check leadership again and retry a failed write. After a successful write, the map arrives by itself.
+            // Check leadership again and retry a failed write. After a successful write, the map
+            // arrives by itself.
             () = sleep(RETRY_EVERY) => {}
             () = this.stopping.cancelled() => return,
         }
@@ -164,7 +193,11 @@ async fn write_first_map(
     }
 
     let identity = this.own.identity();
-    let record = ClusterRecord { id: identity.cluster, name: identity.cluster_name.clone(), replicas: plan.replicas };
+    let record = ClusterRecord {
+        id: identity.cluster,
+        name: identity.cluster_name.clone(),
+        replicas: plan.replicas,
+    };
     let mut ops = vec![Op::Put { key: key.clone(), value: encoding::encode(&record).into() }];
     ops.extend(plan.partitions().iter().map(put_descriptor));
     ops.extend(nodes.iter().map(put_node));
@@ -186,7 +219,10 @@ fn merging_by_default(split_keys: &[Bytes]) -> impl Iterator<Item = Op<Bytes>> {
     let mut settings = PartitionSettings::default();
     settings.merge = true;
     let (_, put_settings) = Partitioning::default().put_settings(&settings);
-    split_keys.iter().map(|split_key| put_cut(&key::internal(NamespaceId::DEFAULT, split_key))).chain([put_settings])
+    split_keys
+        .iter()
+        .map(|split_key| put_cut(&key::internal(NamespaceId::DEFAULT, split_key)))
+        .chain([put_settings])
 }
 
 #[cfg(test)]
@@ -199,7 +235,11 @@ mod tests {
         let split_keys: Vec<Bytes> = vec!["b".into(), "c".into(), "d".into()];
         let on = |replicas| -> Vec<Vec<u64>> {
             let all = founding_partitions(&split_keys, &members, replicas);
-            all.iter().map(|descriptor| descriptor.replicas.iter().map(|replica| replica.node.0).collect()).collect()
+            all.iter()
+                .map(|descriptor| {
+                    descriptor.replicas.iter().map(|replica| replica.node.0).collect()
+                })
+                .collect()
         };
         assert_eq!(on(3), [[1, 2, 3], [1, 2, 3], [2, 3, 4], [3, 4, 5], [4, 5, 1]]);
         assert_eq!(on(4), on(3));

@@ -1,5 +1,6 @@
-//! Keeps a node from creating a cluster at an address where a living one expects a member. The node's options may name no member
-//! of that cluster, as when it has grown from this node. But its members keep pinging the address.
+//! Keeps a node from creating a cluster at an address where a living one expects a member. The
+//! node's options may name no member of that cluster, as when it has grown from this node. But its
+//! members keep pinging the address.
 //!
 //! ```text
 //!   no ping from another cluster, or that cluster has another name ──> this node may create one
@@ -28,7 +29,8 @@ pub(super) enum Expected {
     By(Box<Answer>),
 }
 
-/// Asks the recent senders of foreign pings about their clusters. `cluster_name` is that of the options, and may be empty.
+/// Asks the recent senders of foreign pings about their clusters. `cluster_name` is that of the
+/// options, and may be empty.
 pub(super) async fn look(this: &ThisNode, cluster_name: &str) -> Expected {
     let senders = this.peers.foreign.senders();
     let answers = ask_all(&this.network.dial, &this.peers.foreign.addrs(), REQUEST_TIMEOUT).await;
@@ -46,16 +48,24 @@ pub(super) async fn look(this: &ThisNode, cluster_name: &str) -> Expected {
     expected
 }
 
-/// Stops this node, which has not opened a replica yet, so that its next start joins the cluster of `member`.
+/// Stops this node, which has not opened a replica yet, so that its next start joins the cluster of
+/// `member`.
 pub(super) async fn join(this: &ThisNode, dir: Arc<dyn DataDir>, member: Answer) {
     let Answer { addr, cluster, cluster_name, members, .. } = member;
     let why = format!(
-        "the cluster `{cluster_name}` of {addr} expects a member at this address, so no new cluster is created: start this node \
-         again, and it joins that one; for a separate cluster, empty the data directory, and choose another port or cluster name"
+        "the cluster `{cluster_name}` of {addr} expects a member at this address, so no new \
+         cluster is created: start this node again, and it joins that one; for a separate cluster, \
+         empty the data directory, and choose another port or cluster name"
     );
 
     let members = [addr].into_iter().chain(members.into_keys()).collect();
-    let next = Readmitted { node: this.node, store: this.own.identity().store, cluster, cluster_name, members };
+    let next = Readmitted {
+        node: this.node,
+        store: this.own.identity().store,
+        cluster,
+        cluster_name,
+        members,
+    };
     match this.disk.blocking(move || next.keep(dir.as_ref())).await.map_err(Into::into).flatten() {
         Ok(()) => this.standing.exclude(Cause::StartsAgain, why),
         Err(error) => this.standing.exclude(Cause::Lost, error.to_string()),

@@ -1,19 +1,20 @@
-//! Waits until it is known whether a new cluster is being created. A new directory looks the same as one whose disk was lost. If the
-//! cluster already exists, an empty directory under a registered id has forgotten its votes and entries, and could help
-//! elect a leader that lacks acknowledged writes. Only the other members' answers distinguish the two cases (`belonging`).
+//! Waits until it is known whether a new cluster is being created. A new directory looks the same
+//! as one whose disk was lost. If the cluster already exists, an empty directory under a registered
+//! id has forgotten its votes and entries, and could help elect a leader that lacks acknowledged
+//! writes. Only the other members' answers distinguish the two cases (`belonging`).
 //!
-//! So all members must answer, and no other cluster may expect a member here (`expected`). The check runs only for a directory
-//! that has no replica of the system partition yet.
+//! So all members must answer, and no other cluster may expect a member here (`expected`). The
+//! check runs only for a directory that has no replica of the system partition yet.
 //!
-//! The members also agree on the cluster's id here (`directory::cluster_ids`). Each starts with an id derived from the options.
-//! The first voter chooses the final id, which is unique. Every
-//! other member adopts a unique id as soon as any member reports one. It keeps the derived id if the first voter has opened its
-//! replica under that id, as version 0.1.0 could.
+//! The members also agree on the cluster's id here (`directory::cluster_ids`). Each starts with an
+//! id derived from the options. The first voter chooses the final id, which is unique. Every other
+//! member adopts a unique id as soon as any member reports one. It keeps the derived id if the
+//! first voter has opened its replica under that id, as version 0.1.0 could.
 //!
 //! **Invariant:** a node stores the cluster's final id before it opens a replica or accepts a map.
 //!
-//! **Invariant:** once the map is known, only the map can allow a new directory to vote, because it lists the data directories
-//! (store ids) that a quorum has registered.
+//! **Invariant:** once the map is known, only the map can allow a new directory to vote, because it
+//! lists the data directories (store ids) that a quorum has registered.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,7 +30,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::base::env::DataDir;
 use crate::base::remote::remote;
-use crate::cluster::identity::belonging::{self, Answer, Applicant, Decision, Holding, Stage, decide};
+use crate::cluster::identity::belonging::{
+    self, Answer, Applicant, Decision, Holding, Stage, decide,
+};
 use crate::cluster::identity::expected::{self, Expected};
 use crate::cluster::identity::restored;
 use crate::cluster::members::floor;
@@ -57,8 +60,8 @@ type MemberReport = (NodeId, Result<(Answer, NodeStatus, PartitionMap), CallErro
 
 /// What the options say about the circumstances in which a cluster may be created.
 pub(crate) struct Terms {
-    /// Whether the members were given without ids. If so, the node also joins an existing cluster that was created from a
-    /// different member list.
+    /// Whether the members were given without ids. If so, the node also joins an existing cluster
+    /// that was created from a different member list.
     pub is_list_plain: bool,
     /// Empty if the options give none.
     pub cluster_name: String,
@@ -66,9 +69,10 @@ pub(crate) struct Terms {
     pub listens_for: Duration,
 }
 
-/// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters` are the `members` that
-/// hold the system partition. If the cluster is to be created and this node is a voter, returns the other members. Returns `None`
-/// if the cluster exists and this node has received its map, or must restart to join it.
+/// Waits until it is known whether the cluster has yet to be created, and what its id is. `voters`
+/// are the `members` that hold the system partition. If the cluster is to be created and this node
+/// is a voter, returns the other members. Returns `None` if the cluster exists and this node has
+/// received its map, or must restart to join it.
 pub(crate) async fn is_to_begin(
     this: &ThisNode,
     dir: &Arc<dyn DataDir>,
@@ -87,7 +91,8 @@ pub(crate) async fn is_to_begin(
     };
 
     let (report_sender, mut report_receiver) = mpsc::channel(others.len().max(1));
-    let mut asking: FuturesUnordered<_> = others.iter().map(|other| ask(&this.network, other, &report_sender)).collect();
+    let mut asking: FuturesUnordered<_> =
+        others.iter().map(|other| ask(&this.network, other, &report_sender)).collect();
     let first_voter = voters.iter().min().copied();
     let mut founding = Founding {
         this,
@@ -116,7 +121,11 @@ pub(crate) async fn is_to_begin(
                 // The other voters may be pinged by the very cluster that is being created.
                 let is_first = first_voter == Some(this.node);
                 let has_listened = Instant::now() >= listens_until;
-                match if is_first { expected::look(this, &terms.cluster_name).await } else { Expected::ByNobody } {
+                match if is_first {
+                    expected::look(this, &terms.cluster_name).await
+                } else {
+                    Expected::ByNobody
+                } {
                     Expected::By(member) => {
                         expected::join(this, dir.clone(), *member).await;
                         return None;
@@ -125,7 +134,9 @@ pub(crate) async fn is_to_begin(
                         unknown = Some(sender);
                         wake_at = Instant::now() + LOOK_AGAIN_AFTER;
                     }
-                    Expected::ByNobody if !has_listened => wake_at = listens_until.min(Instant::now() + LOOK_AGAIN_AFTER),
+                    Expected::ByNobody if !has_listened => {
+                        wake_at = listens_until.min(Instant::now() + LOOK_AGAIN_AFTER)
+                    }
                     Expected::ByNobody if founding.settle_id().await => {
                         this.standing.note(Event::Founding(None));
                         return Some(founding.peers);
@@ -150,7 +161,12 @@ pub(crate) async fn is_to_begin(
             () = sleep_until(wake_at) => {}
         }
     };
-    restored::give_way(this, dir.clone(), &format!("another member {found}: start this node again, and it joins that one")).await;
+    restored::give_way(
+        this,
+        dir.clone(),
+        &format!("another member {found}: start this node again, and it joins that one"),
+    )
+    .await;
     None
 }
 
@@ -166,7 +182,8 @@ struct Founding<'a> {
     peers: BTreeMap<NodeId, NodeStatus>,
     /// The members that run, but whose credentials do not match this node's, with the reason.
     denials: BTreeMap<NodeId, String>,
-    /// Whether the first voter has started the cluster under the id derived from the options, instead of a unique one.
+    /// Whether the first voter has started the cluster under the id derived from the options,
+    /// instead of a unique one.
     keeps_derived_id: bool,
 }
 
@@ -193,42 +210,59 @@ impl Founding<'_> {
                 this.map.hear(&map);
             }
         } else if status.node.id == asked {
-            let has_decided = stage == Stage::HasEntries || (stage == Stage::Opened && self.first_voter == Some(asked));
+            let has_decided = stage == Stage::HasEntries
+                || (stage == Stage::Opened && self.first_voter == Some(asked));
             self.keeps_derived_id |= is_derived(status.cluster) && has_decided;
             self.peers.insert(asked, status);
         }
     }
 
-    /// Says what keeps the cluster from being created. `unknown` is a node of another cluster that pings this one.
-    fn obstacle(&self, others: &[&(NodeId, String)], unknown: Option<ForeignSender>) -> Option<String> {
+    /// Says what keeps the cluster from being created. `unknown` is a node of another cluster that
+    /// pings this one.
+    fn obstacle(
+        &self,
+        others: &[&(NodeId, String)],
+        unknown: Option<ForeignSender>,
+    ) -> Option<String> {
         if let Some(ForeignSender { cluster, host, .. }) = unknown {
             return Some(format!(
-                "a node on {host} expects a member of the cluster {cluster} at this address, so no new cluster is created; \
-                 empty the data directory, and start this node with `join` and the address of a member, or on another port"
+                "a node on {host} expects a member of the cluster {cluster} at this address, so no \
+                 new cluster is created; empty the data directory, and start this node with `join` \
+                 and the address of a member, or on another port"
             ));
         }
         if let Some(old) = self.peers.values().find(|status| status.known_level < Level::OLDEST) {
             return Some(format!("no cluster is created: {}", floor::too_old(old)));
         }
 
-        if let Some((addr, why)) = others.iter().find_map(|(id, addr)| Some((addr, self.denials.get(id)?))) {
+        if let Some((addr, why)) =
+            others.iter().find_map(|(id, addr)| Some((addr, self.denials.get(id)?)))
+        {
             return Some(format!(
-                "a cluster is created only once all its members answer; {addr} runs with other credentials than this node, \
-                 so give all members the same secret or authority ({why})"
+                "a cluster is created only once all its members answer; {addr} runs with other \
+                 credentials than this node, so give all members the same secret or authority \
+                 ({why})"
             ));
         }
 
-        let missing: Vec<_> =
-            others.iter().filter(|(id, _)| !self.peers.contains_key(id)).map(|(_, addr)| addr.as_str()).collect();
+        let missing: Vec<_> = others
+            .iter()
+            .filter(|(id, _)| !self.peers.contains_key(id))
+            .map(|(_, addr)| addr.as_str())
+            .collect();
         let missing = (!missing.is_empty()).then(|| missing.join(", "))?;
-        Some(format!("a cluster is created only once all its members answer; start {missing} with the same members and name"))
+        Some(format!(
+            "a cluster is created only once all its members answer; start {missing} with the same \
+             members and name"
+        ))
     }
 
     /// Returns whether this node has the cluster's final id. The first voter chooses it.
     async fn settle_id(&self) -> bool {
         let this = self.this;
         if !this.own.is_id_provisional() {
-            // If a map has been received from another member, it is about to be published, so keep waiting.
+            // If a map has been received from another member, it is about to be published, so keep
+            // waiting.
             return this.map.heard().borrow().partitions.is_empty();
         }
         if self.first_voter != Some(this.node) {
@@ -259,7 +293,11 @@ impl Founding<'_> {
 
 /// Polls one member, and sends its responses to `report_sender`. Of the failures, it sends only
 /// those that begin or end a series of denials.
-async fn ask(network: &Network, (id, addr): &(NodeId, String), report_sender: &mpsc::Sender<MemberReport>) -> Infallible {
+async fn ask(
+    network: &Network,
+    (id, addr): &(NodeId, String),
+    report_sender: &mpsc::Sender<MemberReport>,
+) -> Infallible {
     // The member may start at any moment, so no request may be delayed by the circuit breaker.
     let options = ClientOptions { breaker_failures: u32::MAX, ..ClientOptions::default() };
     let member = remote(&network.dial, addr, None, &options).ok();
@@ -269,7 +307,8 @@ async fn ask(network: &Network, (id, addr): &(NodeId, String), report_sender: &m
             let response = belonging::try_ask(member, REQUEST_TIMEOUT).await;
             let is_denied = matches!(response, Err(CallError::Denied(_)));
             if response.is_ok() || is_denied != was_denied {
-                let response = response.map(|(status, map)| (Answer::new(addr, &status, &map), status, map));
+                let response =
+                    response.map(|(status, map)| (Answer::new(addr, &status, &map), status, map));
                 // The receiver outlives this future.
                 let _ = report_sender.send((*id, response)).await;
             }

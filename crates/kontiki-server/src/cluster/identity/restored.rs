@@ -1,5 +1,5 @@
-//! Rebuilds a lost cluster from one restored data directory: the other members start empty, with their usual options, and join
-//! the restored node.
+//! Rebuilds a lost cluster from one restored data directory: the other members start empty, with
+//! their usual options, and join the restored node.
 //!
 //! ```text
 //!   the restored node (always n1) ── reserves an id for each other member: an entry in the map without a store
@@ -37,7 +37,8 @@ pub(crate) fn addr_of(members: &[(NodeId, String)], member: NodeId) -> &str {
     members.iter().find(|(id, _)| *id == member).map_or("", |(_, addr)| addr.as_str())
 }
 
-/// Stops this member, which has not opened a replica yet, and resets its data directory so that it counts as new.
+/// Stops this member, which has not opened a replica yet, and resets its data directory so that it
+/// counts as new.
 pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) {
     let identity = this.own.identity().clone();
     let forget = move || identity.forget(dir.as_ref());
@@ -48,7 +49,8 @@ pub(crate) async fn give_way(this: &ThisNode, dir: Arc<dyn DataDir>, why: &str) 
     }
 }
 
-/// Reserves the ids of the other members, if this is a restored node that is still alone. `own` is its id in `members`.
+/// Reserves the ids of the other members, if this is a restored node that is still alone. `own` is
+/// its id in `members`.
 pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: NodeId) {
     if !this.own.identity().is_restored() || members.len() < 2 {
         return;
@@ -59,7 +61,11 @@ pub(crate) async fn invite(this: ThisNode, members: Vec<(NodeId, String)>, own: 
     }
 }
 
-async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeId) -> Result<(), CallError> {
+async fn try_to_invite(
+    this: &ThisNode,
+    members: &[(NodeId, String)],
+    own: NodeId,
+) -> Result<(), CallError> {
     let map = this.map.current();
     let seen = match &map.nodes[..] {
         [] => return Err(CallError::unavailable("the map is not known yet")),
@@ -67,45 +73,63 @@ async fn try_to_invite(this: &ThisNode, members: &[(NodeId, String)], own: NodeI
         _ => return Ok(()),
     };
 
-    // Check for another restored node again, because nodes that start at the same moment cannot see each other until they serve.
+    // Check for another restored node again, because nodes that start at the same moment cannot see
+    // each other until they serve.
     let cluster = this.own.identity().cluster;
     let cluster_name = this.own.identity().cluster_name.clone();
     let mut answers = ask_all(&this.network.dial, &others(members, own), REQUEST_TIMEOUT).await;
     answers.retain(|other| other.cluster != cluster && other.stage == Stage::HasMap);
 
-    let if_empty = Applicant { id: own, cluster, cluster_name, members: members.to_vec(), ..Applicant::default() };
+    let if_empty = Applicant {
+        id: own,
+        cluster,
+        cluster_name,
+        members: members.to_vec(),
+        ..Applicant::default()
+    };
     if let Decision::JoinRestored(other) = decide(Holding::Nothing(&if_empty), &answers) {
         let addr = &other.addr;
-        this.standing.exclude(Cause::Lost, format!(
-            "the member at {addr} has a restored cluster of its own; restore the backup on one member only, and start the others \
-             with empty data directories"
-        ));
+        this.standing.exclude(
+            Cause::Lost,
+            format!(
+                "the member at {addr} has a restored cluster of its own; restore the backup on one \
+                 member only, and start the others with empty data directories"
+            ),
+        );
         return Ok(());
     }
 
     let system = leading(&this.replicas, PartitionId::SYSTEM)?;
     let reserved = reserved(members, own, this.node);
     let absent = reserved.iter().map(|node| node.id).chain([map.next_node()]);
-    let conditions = absent.map(|id| Condition::Absent { key: system::node_key(id) }).chain([node_is(seen)]).collect();
+    let conditions = absent
+        .map(|id| Condition::Absent { key: system::node_key(id) })
+        .chain([node_is(seen)])
+        .collect();
 
     // The map may still have the address under which the directory was restored.
     let moved = NodeInfo { addr: this.own.info().addr, ..seen.clone() };
     let ops = reserved.iter().chain([&moved]).map(put_node).collect();
-    let change = format!("reserve node numbers for the members at {}", others(members, own).join(", "));
+    let change =
+        format!("reserve node numbers for the members at {}", others(members, own).join(", "));
     audit::write(this, &system, (&this.node.to_string(), &change), conditions, ops).await
 }
 
-/// Returns the node entries to reserve for `members`. The restored node's actual id is `restored`, and its id in the options is
-/// `own`.
+/// Returns the node entries to reserve for `members`. The restored node's actual id is `restored`,
+/// and its id in the options is `own`.
 fn reserved(members: &[(NodeId, String)], own: NodeId, restored: NodeId) -> Vec<NodeInfo> {
     let is_exchanged = members.iter().any(|(id, _)| *id == restored);
     let entry = |(id, addr): &(NodeId, String)| {
-        let entry = NodeInfo { id: if *id == restored { own } else { *id }, addr: addr.clone(), ..NodeInfo::default() };
+        let entry = NodeInfo {
+            id: if *id == restored { own } else { *id },
+            addr: addr.clone(),
+            ..NodeInfo::default()
+        };
         if *id != own {
             return Some(entry);
         }
-        // Keep the unused id in the map as `Gone`, because a node refuses to start if its options list an id that the cluster
-        // never had.
+        // Keep the unused id in the map as `Gone`, because a node refuses to start if its options
+        // list an id that the cluster never had.
         (!is_exchanged).then_some(NodeInfo { state: NodeState::Gone, ..entry })
     };
     members.iter().filter_map(entry).collect()
@@ -118,8 +142,12 @@ mod tests {
     #[test]
     fn members_keep_their_numbers_except_the_restored_one_and_the_first() {
         let reserved = |ids: [u64; 3], own| {
-            let entries = reserved(&ids.map(|id| (NodeId(id), format!("host{id}"))), NodeId(own), NodeId(1));
-            entries.iter().map(|node| format!("{} {} {}", node.id, node.addr, node.state)).collect::<Vec<_>>()
+            let entries =
+                reserved(&ids.map(|id| (NodeId(id), format!("host{id}"))), NodeId(own), NodeId(1));
+            entries
+                .iter()
+                .map(|node| format!("{} {} {}", node.id, node.addr, node.state))
+                .collect::<Vec<_>>()
         };
         assert_eq!(reserved([1, 2, 3], 1), ["n2 host2 active", "n3 host3 active"]);
         assert_eq!(reserved([1, 2, 3], 2), ["n2 host1 active", "n3 host3 active"]);

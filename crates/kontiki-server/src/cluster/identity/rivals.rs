@@ -1,6 +1,7 @@
-//! Keeps asking who runs at the addresses of this node's options and of its cluster's members, and who pings it from another
-//! cluster, and acts on [`decide`]. A node that starts without its volume while it is cut off can create a second cluster, and a
-//! copied directory can be started twice. Neither need be visible when a node starts.
+//! Keeps asking who runs at the addresses of this node's options and of its cluster's members, and
+//! who pings it from another cluster, and acts on [`decide`]. A node that starts without its volume
+//! while it is cut off can create a second cluster, and a copied directory can be started twice.
+//! Neither need be visible when a node starts.
 //!
 //! A member that answers pings has proved its identity, so a healthy cluster asks nothing.
 
@@ -45,21 +46,34 @@ async fn look(this: &ThisNode, configured: &[String]) {
     let map = this.map.current();
     let pinged = this.peers.answered();
     let members = || map.nodes.iter().filter(|node| node.state.is_member() && node.id != this.node);
-    let proven: Vec<_> = members().filter(|node| pinged.get(&node.id) == Some(&true)).map(|node| node.addr.clone()).collect();
-    let doubtful: BTreeSet<_> =
-        members().map(|node| &node.addr).chain(configured).filter(|addr| !proven.contains(addr)).cloned().collect();
+    let proven: Vec<_> = members()
+        .filter(|node| pinged.get(&node.id) == Some(&true))
+        .map(|node| node.addr.clone())
+        .collect();
+    let doubtful: BTreeSet<_> = members()
+        .map(|node| &node.addr)
+        .chain(configured)
+        .filter(|addr| !proven.contains(addr))
+        .cloned()
+        .collect();
     let mut unlisted = this.peers.foreign.addrs();
     unlisted.retain(|addr| !doubtful.contains(addr));
-    let own =
-        (!doubtful.is_empty() || !unlisted.is_empty()).then(|| Answer::new(&this.own.info().addr, &status::now(this), &map));
-    let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else { return this.problems.note("rivals", None) };
+    let own = (!doubtful.is_empty() || !unlisted.is_empty())
+        .then(|| Answer::new(&this.own.info().addr, &status::now(this), &map));
+    let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else {
+        return this.problems.note("rivals", None);
+    };
 
     let mut others = ask_all(&this.network.dial, &Vec::from_iter(doubtful), REQUEST_TIMEOUT).await;
     let senders = ask_all(&this.network.dial, &unlisted, REQUEST_TIMEOUT).await;
-    others.extend(senders.into_iter().filter(|sender| sender.cluster != own.cluster && sender.claims(&own)));
+    others.extend(
+        senders.into_iter().filter(|sender| sender.cluster != own.cluster && sender.claims(&own)),
+    );
 
     match decide(Holding::Data(&own), &others) {
-        Decision::Serve { rivals, strangers } => this.problems.note("rivals", problems(&own, &rivals, &strangers)),
+        Decision::Serve { rivals, strangers } => {
+            this.problems.note("rivals", problems(&own, &rivals, &strangers))
+        }
         stop => {
             if let Some(why) = stop.why_stop() {
                 this.standing.exclude(Cause::Rejected, why.clone());
@@ -72,16 +86,28 @@ async fn look(this: &ThisNode, configured: &[String]) {
 fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Problem> {
     let of_rivals = (!rivals.is_empty()).then(|| {
         let addrs = rivals.iter().map(|rival| rival.addr.as_str()).collect::<Vec<_>>().join(", ");
-        let summary =
-            format!("the members form two clusters with different data: this one ({}), and another at {addrs}", own.cluster);
-        let remedy = "choose one; stop the nodes of the other, move their data directories away, and start them with the volumes \
-                      that they had in the chosen cluster; if those are lost, and the chosen cluster lists no-majority, follow that \
+        let summary = format!(
+            "the members form two clusters with different data: this one ({}), and another at \
+             {addrs}",
+            own.cluster
+        );
+        let remedy = "choose one; stop the nodes of the other, move their data directories away, \
+                      and start them with the volumes that they had in the chosen cluster; if \
+                      those are lost, and the chosen cluster lists no-majority, follow that \
                       problem's remedy; otherwise start them with empty directories";
         Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy)
     });
     let of_stranger = |stranger: &&Answer| {
-        let summary = format!("{} is listed as a member, but is in the unrelated cluster {}", stranger.addr, stranger.cluster);
-        Problem::new(code::FOREIGN_NODE, Severity::Warning, summary, "correct --members or --join, or stop that node")
+        let summary = format!(
+            "{} is listed as a member, but is in the unrelated cluster {}",
+            stranger.addr, stranger.cluster
+        );
+        Problem::new(
+            code::FOREIGN_NODE,
+            Severity::Warning,
+            summary,
+            "correct --members or --join, or stop that node",
+        )
     };
     of_rivals.into_iter().chain(strangers.iter().map(of_stranger)).collect()
 }

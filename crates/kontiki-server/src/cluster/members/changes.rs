@@ -1,6 +1,7 @@
-//! Administrative changes to the cluster: joining, decommissioning or removing a node, and moving replicas manually. Each change
-//! is decided by the leader of the system partition or of the affected partition. Each change is one conditional write, which
-//! fails if the state behind the decision has changed. All changes are idempotent.
+//! Administrative changes to the cluster: joining, decommissioning or removing a node, and moving
+//! replicas manually. Each change is decided by the leader of the system partition or of the
+//! affected partition. Each change is one conditional write, which fails if the state behind the
+//! decision has changed. All changes are idempotent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,11 +14,16 @@ use kontiki_storage::system;
 use kontiki_storage::system::access::{head_is, put_head};
 use kontiki_storage::system::membership::set_readmitted;
 use kontiki_types::limits::{NODES_EVER_MAX, NODES_MAX};
-use kontiki_types::{Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId, address, key};
+use kontiki_types::{
+    Bytes, CallError, Condition, NodeId, NodeInfo, NodeState, PartitionMap, Reject, ReplicaId,
+    address, key,
+};
 use tokio::time::timeout;
 
 use crate::cluster::members::{given_up, level, readmission, replication};
-use crate::cluster::system::survey::{is_empty, led, newest_descriptors, stopped, stranger, who_has};
+use crate::cluster::system::survey::{
+    is_empty, led, newest_descriptors, stopped, stranger, who_has,
+};
 use crate::cluster::system::system_write::{leading, node_is, put_node, write};
 use crate::cluster::system::{audit, system_write};
 use crate::directory::cluster_ids::began_alone;
@@ -29,15 +35,23 @@ use crate::state::{Access, MapCopy, Network, status};
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Executes one change for `user`. This node must lead the partition that the change concerns.
-pub(crate) async fn change_cluster(this: &ThisNode, user: &str, asked: ClusterChange) -> Result<Option<Joined>, CallError> {
+pub(crate) async fn change_cluster(
+    this: &ThisNode,
+    user: &str,
+    asked: ClusterChange,
+) -> Result<Option<Joined>, CallError> {
     let group = leading(&this.replicas, asked.partition())?;
     match asked {
         ClusterChange::Join(join) => take_in(this, &group, user, join).await.map(Some),
         ClusterChange::Replicas { partition: _, conf, add, remove } => {
             change_replicas(&this.map, &group, conf, &add, &remove).await.map(|()| None)
         }
-        ClusterChange::Decommission(node) => decommission(this, &group, user, node).await.map(|()| None),
-        ClusterChange::Remove { node, force } => remove(this, &group, user, node, force).await.map(|()| None),
+        ClusterChange::Decommission(node) => {
+            decommission(this, &group, user, node).await.map(|()| None)
+        }
+        ClusterChange::Remove { node, force } => {
+            remove(this, &group, user, node, force).await.map(|()| None)
+        }
     }
 }
 
@@ -50,18 +64,27 @@ async fn map(this: &ThisNode, system: &Group) -> Result<PartitionMap, CallError>
     Ok(map)
 }
 
-async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Result<Joined, CallError> {
+async fn take_in(
+    this: &ThisNode,
+    system: &Group,
+    user: &str,
+    join: Join,
+) -> Result<Joined, CallError> {
     let identity = this.own.identity();
     if join.cluster_name != identity.cluster_name {
         let asked = &join.cluster_name;
         let own = &identity.cluster_name;
-        return Err(Reject::invalid(format!("this is cluster `{own}`, not `{asked}`; correct the name or the address")).into());
+        return Err(Reject::invalid(format!(
+            "this is cluster `{own}`, not `{asked}`; correct the name or the address"
+        ))
+        .into());
     }
 
     let known = map(this, system).await?;
     if join.level < known.level {
         return Err(Reject::invalid(format!(
-            "its program knows level {}, and the cluster is at level {}, which no older program can read; start a newer version",
+            "its program knows level {}, and the cluster is at level {}, which no older program \
+             can read; start a newer version",
             join.level, known.level
         ))
         .into());
@@ -87,10 +110,19 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
         return Ok(joined(same.id, known.nodes.clone()));
     }
 
-    if let Some(reserved) = reserved_at(&known, &join.addr).filter(|_| began_alone(identity.cluster)) {
+    if let Some(reserved) =
+        reserved_at(&known, &join.addr).filter(|_| began_alone(identity.cluster))
+    {
         let new = NodeInfo { store: Some(join.store), zone: join.zone, ..reserved.clone() };
         let change = format!("add node {} at {}", new.id, key::display(new.addr.as_bytes()));
-        audit::write(this, system, (user, &change), vec![node_is(reserved), level::still(&known)], vec![put_node(&new)]).await?;
+        audit::write(
+            this,
+            system,
+            (user, &change),
+            vec![node_is(reserved), level::still(&known)],
+            vec![put_node(&new)],
+        )
+        .await?;
         tracing::info!(node = %new.id, addr = new.addr, "a node has joined");
         return Ok(joined(new.id, known.nodes.clone()));
     }
@@ -103,15 +135,24 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
 
     let replaced = replaced(this, &known, &join).await?;
     let id = known.next_node();
-    let new = NodeInfo { id, store: Some(join.store), addr: join.addr, zone: join.zone, ..NodeInfo::default() };
-    let mut conditions = vec![Condition::Absent { key: system::node_key(id) }, level::still(&known)];
+    let new = NodeInfo {
+        id,
+        store: Some(join.store),
+        addr: join.addr,
+        zone: join.zone,
+        ..NodeInfo::default()
+    };
+    let mut conditions =
+        vec![Condition::Absent { key: system::node_key(id) }, level::still(&known)];
     let mut ops = vec![put_node(&new)];
     ops.extend(readmission::ended(&this.system.read(system).await?, &new.addr));
 
     if !replaced.is_empty() {
         conditions.extend(as_seen(&known));
     }
-    ops.extend(replaced.iter().map(|old| put_node(&NodeInfo { state: NodeState::Lost, ..old.clone() })));
+    ops.extend(
+        replaced.iter().map(|old| put_node(&NodeInfo { state: NodeState::Lost, ..old.clone() })),
+    );
 
     let instead: String = replaced.iter().map(|old| format!(" in place of {}", old.id)).collect();
     let change = format!("add node {id} at {}{instead}", key::display(new.addr.as_bytes()));
@@ -119,25 +160,35 @@ async fn take_in(this: &ThisNode, system: &Group, user: &str, join: Join) -> Res
     tracing::info!(node = %id, addr = new.addr, "a node has joined");
 
     for old in &replaced {
-        tracing::warn!(node = %old.id, by = %id, "the disk of a node was replaced: it is removed, and its replicas are rebuilt");
+        tracing::warn!(
+            node = %old.id,
+            by = %id,
+            "the disk of a node was replaced: it is removed, and its replicas are rebuilt"
+        );
     }
     Ok(joined(id, known.nodes.into_iter().chain([new]).collect()))
 }
 
-/// Returns the node entry that a restored node has reserved in the map for the member at `addr`. Such an entry has neither a
-/// store id nor a replica.
+/// Returns the node entry that a restored node has reserved in the map for the member at `addr`.
+/// Such an entry has neither a store id nor a replica.
 fn reserved_at<'a>(known: &'a PartitionMap, addr: &str) -> Option<&'a NodeInfo> {
     let is_there = |info: &NodeInfo| address::same(&info.addr, addr);
-    let entry = known.nodes.iter().find(|info| info.store.is_none() && info.state == NodeState::Active && is_there(info))?;
+    let entry = known
+        .nodes
+        .iter()
+        .find(|info| info.store.is_none() && info.state == NodeState::Active && is_there(info))?;
     is_empty(known, entry.id).then_some(entry)
 }
 
-/// Checks that the cluster has room for one more node. Nodes in the state `Gone` count only towards a much higher limit, because
-/// they accumulate over years of disk replacements.
+/// Checks that the cluster has room for one more node. Nodes in the state `Gone` count only towards
+/// a much higher limit, because they accumulate over years of disk replacements.
 fn check_places(known: &PartitionMap) -> Result<(), Reject> {
     let there = known.nodes.iter().filter(|info| info.state != NodeState::Gone).count();
     if there >= NODES_MAX {
-        let why = format!("the cluster has {there} nodes, the limit is {NODES_MAX}; decommission or remove one first");
+        let why = format!(
+            "the cluster has {there} nodes, the limit is {NODES_MAX}; decommission or remove one \
+             first"
+        );
         return Err(Reject::invalid(why));
     }
     Ok(())
@@ -148,20 +199,24 @@ fn check_ids(known: &PartitionMap) -> Result<(), Reject> {
     let ever = known.nodes.len();
     if ever >= NODES_EVER_MAX {
         let why = format!(
-            "the cluster has used {ever} node ids, the limit is {NODES_EVER_MAX}, and none is reused; restore a backup into a new cluster"
+            "the cluster has used {ever} node ids, the limit is {NODES_EVER_MAX}, and none is \
+             reused; restore a backup into a new cluster"
         );
         return Err(Reject::invalid(why));
     }
     Ok(())
 }
 
-/// Frees the place of a member that is silent and holds no replicas, such as a crashed instance of a bad release. It chooses the
-/// one that has run the least, and readmits it in case it does return. Returns `false` if there is no such member.
+/// Frees the place of a member that is silent and holds no replicas, such as a crashed instance of
+/// a bad release. It chooses the one that has run the least, and readmits it in case it does
+/// return. Returns `false` if there is no such member.
 async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<bool, CallError> {
     let seen = view(&this.leaders, known.clone())?;
     let Now { view, answer } = now(this, seen.clone()).await;
     let is_silent = |node| !seen.alive.contains(&node) && !answer.contains(&node);
-    let unused = known.nodes.iter().filter(|info| info.state.is_member() && is_silent(info.id) && is_empty(&view.map, info.id));
+    let unused = known.nodes.iter().filter(|info| {
+        info.state.is_member() && is_silent(info.id) && is_empty(&view.map, info.id)
+    });
     let Some(old) = unused.min_by_key(|info| info.incarnation.starts) else { return Ok(false) };
     can_remove(&view, old.id, false).map_err(|refusal| refused(&this.access, &view, &refusal))?;
 
@@ -170,55 +225,90 @@ async fn evict(this: &ThisNode, system: &Group, known: &PartitionMap) -> Result<
         ops.push(set_readmitted(old.id, true));
     }
 
-    let change = format!("remove the silent and empty node {}, because the cluster has {NODES_MAX} nodes", old.id);
+    let change = format!(
+        "remove the silent and empty node {}, because the cluster has {NODES_MAX} nodes",
+        old.id
+    );
     audit::write(this, system, (&this.node.to_string(), &change), vec![node_is(old)], ops).await?;
     Ok(true)
 }
 
-/// Returns whether a member answers at its listed address, but not at the address `addr` that it now advertises. The address of a
-/// sole member concerns only its clients.
-pub(crate) async fn would_cut_off(network: &Network, known: &PartitionMap, node: &NodeInfo, addr: &str) -> bool {
+/// Returns whether a member answers at its listed address, but not at the address `addr` that it
+/// now advertises. The address of a sole member concerns only its clients.
+pub(crate) async fn would_cut_off(
+    network: &Network,
+    known: &PartitionMap,
+    node: &NodeInfo,
+    addr: &str,
+) -> bool {
     let has_peers = known.nodes.iter().any(|other| other.id != node.id && other.state.is_member());
     let moved = NodeInfo { addr: addr.to_owned(), ..node.clone() };
-    has_peers && node.addr != addr && probe(network, &moved).await.is_none() && probe(network, node).await.is_some()
+    has_peers
+        && node.addr != addr
+        && probe(network, &moved).await.is_none()
+        && probe(network, node).await.is_some()
 }
 
 /// Records a member's new address.
-async fn move_to(this: &ThisNode, system: &Group, known: &PartitionMap, node: &NodeInfo, addr: &str) -> Result<(), CallError> {
+async fn move_to(
+    this: &ThisNode,
+    system: &Group,
+    known: &PartitionMap,
+    node: &NodeInfo,
+    addr: &str,
+) -> Result<(), CallError> {
     let moved = NodeInfo { addr: addr.to_owned(), ..node.clone() };
     // If the node itself answers there, it is the other member's entry that is out of date.
     if let Some(other) = who_has(known, addr, node.id)
         && probe(&this.network, &moved).await.is_none()
     {
         let why = format!(
-            "{addr} is the address of {}: messages for one would reach the other; give {} an address of its own, or remove {} first, if it \
-             will not come back",
+            "{addr} is the address of {}: messages for one would reach the other; give {} an \
+             address of its own, or remove {} first, if it will not come back",
             other.id, node.id, other.id
         );
         return Err(Reject::invalid(why).into());
     }
-    // If the node still responds at the old address and does not advertise the new one, the same directory has been started
-    // twice.
+    // If the node still responds at the old address and does not advertise the new one, the same
+    // directory has been started twice.
     if answer(this, node).await.is_some_and(|status| status.node.addr != addr) {
-        let why = format!("{} runs at {} already, with the same store; stop one of the two", node.id, node.addr);
+        let why = format!(
+            "{} runs at {} already, with the same store; stop one of the two",
+            node.id, node.addr
+        );
         return Err(Reject::invalid(why).into());
     }
     if would_cut_off(&this.network, known, node, addr).await {
-        let why = format!("{} answers at {}, but not at {addr}; correct the address that it advertises", node.id, node.addr);
+        let why = format!(
+            "{} answers at {}, but not at {addr}; correct the address that it advertises",
+            node.id, node.addr
+        );
         return Err(Reject::invalid(why).into());
     }
     write(system, vec![node_is(node)], vec![put_node(&moved)]).await?;
-    tracing::info!(node = %node.id, from = node.addr, to = addr, "a node has moved to another address");
+    tracing::info!(
+        node = %node.id,
+        from = node.addr,
+        to = addr,
+        "a node has moved to another address"
+    );
     Ok(())
 }
 
-/// Returns the members that the joining node replaces: the one whose id it claims to have had, and the one at its address. Fails
-/// if such a member is alive. Also fails if a partition needs the member's data for a quorum, because the member's disk may
-/// merely be unmounted, or if nothing listens at the joining node's address, because it may advertise that one by mistake.
-async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<Vec<NodeInfo>, CallError> {
+/// Returns the members that the joining node replaces: the one whose id it claims to have had, and
+/// the one at its address. Fails if such a member is alive. Also fails if a partition needs the
+/// member's data for a quorum, because the member's disk may merely be unmounted, or if nothing
+/// listens at the joining node's address, because it may advertise that one by mistake.
+async fn replaced(
+    this: &ThisNode,
+    known: &PartitionMap,
+    join: &Join,
+) -> Result<Vec<NodeInfo>, CallError> {
     let members = known.nodes.iter().filter(|info| info.state.is_member());
-    let replaced: Vec<_> =
-        members.filter(|info| address::same(&info.addr, &join.addr) || Some(info.id) == join.former).cloned().collect();
+    let replaced: Vec<_> = members
+        .filter(|info| address::same(&info.addr, &join.addr) || Some(info.id) == join.former)
+        .cloned()
+        .collect();
     if replaced.is_empty() {
         return Ok(replaced);
     }
@@ -231,19 +321,24 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
     for old in &replaced {
         if answer.contains(&old.id) {
             let why = format!(
-                "{} is running at {} with its own disk; give the new node an address of its own, or start {} with its own data \
-                 directory",
+                "{} is running at {} with its own disk; give the new node an address of its own, \
+                 or start {} with its own data directory",
                 old.id, old.addr, old.id
             );
             return Err(Reject::invalid(why).into());
         }
 
-        // Removal is permanent, and an unreachable node may be back in a moment, so the caller should retry.
+        // Removal is permanent, and an unreachable node may be back in a moment, so the caller
+        // should retry.
         let why = match can_remove(&view, old.id, false) {
             Ok(()) if seen.alive.contains(&old.id) => "that node answered a moment ago".to_owned(),
             Ok(()) => continue,
             Err(only @ Refusal::OnlyReplica { .. }) => {
-                return Err(Reject::invalid(in_its_place(old, &given_up::explain(&this.access, &view, &only))).into());
+                return Err(Reject::invalid(in_its_place(
+                    old,
+                    &given_up::explain(&this.access, &view, &only),
+                ))
+                .into());
             }
             Err(refusal) => given_up::explain(&this.access, &view, &refusal),
         };
@@ -251,15 +346,20 @@ async fn replaced(this: &ThisNode, known: &PartitionMap, join: &Join) -> Result<
     }
 
     if !listens {
-        let why = format!("it accepts no connections at {}; correct the address that it advertises", join.addr);
+        let why = format!(
+            "it accepts no connections at {}; correct the address that it advertises",
+            join.addr
+        );
         return Err(CallError::unavailable(in_its_place(&replaced[0], &why)));
     }
     Ok(replaced)
 }
 
-/// Returns whether a process listens at an address. A joining node accepts connections, but answers no requests yet.
+/// Returns whether a process listens at an address. A joining node accepts connections, but answers
+/// no requests yet.
 async fn accepts_connections(network: &Network, addr: &str) -> bool {
-    let dialled = timeout(network.allow(PROBE_TIMEOUT, 1), network.bare_dial.dial(addr.to_owned())).await;
+    let dialled =
+        timeout(network.allow(PROBE_TIMEOUT, 1), network.bare_dial.dial(addr.to_owned())).await;
     matches!(dialled, Ok(Ok(_)))
 }
 
@@ -267,7 +367,8 @@ fn in_its_place(old: &NodeInfo, but: &dyn std::fmt::Display) -> String {
     format!("the new node would take the place of {}, but {but}", old.id)
 }
 
-/// Returns a node's status, if it responds at the address and with the store id that the map lists for it.
+/// Returns a node's status, if it responds at the address and with the store id that the map lists
+/// for it.
 pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatus> {
     if node.id == this.node {
         return Some(status::now(this));
@@ -277,7 +378,8 @@ pub(crate) async fn answer(this: &ThisNode, node: &NodeInfo) -> Option<NodeStatu
 
 /// Like [`answer`], but uses the address even if the node is this one.
 async fn probe(network: &Network, node: &NodeInfo) -> Option<NodeStatus> {
-    let status = network.member_at(&node.addr).ok()?.status(network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
+    let status =
+        network.member_at(&node.addr).ok()?.status(network.allow(PROBE_TIMEOUT, 3)).await.ok()?;
     stranger(node, &status).is_none().then_some(status)
 }
 
@@ -302,9 +404,16 @@ async fn change_replicas(
     for node in add {
         match known.node(*node).map(|info| info.state) {
             Some(NodeState::Active) => {}
-            Some(state) => return Err(Reject::invalid(format!("{node} is {state}; it gets no new replica")).into()),
+            Some(state) => {
+                return Err(
+                    Reject::invalid(format!("{node} is {state}; it gets no new replica")).into()
+                );
+            }
             None => {
-                return Err(Reject::invalid(format!("there is no node {node}; `kontiki node list` lists the nodes")).into());
+                return Err(Reject::invalid(format!(
+                    "there is no node {node}; `kontiki node list` lists the nodes"
+                ))
+                .into());
             }
         }
     }
@@ -315,22 +424,26 @@ async fn change_replicas(
     group.set_descriptor(next).await
 }
 
-/// Returns the placement driver's latest view of the cluster, with its node entries replaced by those of `known`.
+/// Returns the placement driver's latest view of the cluster, with its node entries replaced by
+/// those of `known`.
 fn view(leaders: &Leaders, known: PartitionMap) -> Result<View, CallError> {
-    let seen = leaders.view().ok_or_else(|| CallError::unavailable("this node has only just become leader; ask again"))?;
+    let seen = leaders.view().ok_or_else(|| {
+        CallError::unavailable("this node has only just become leader; ask again")
+    })?;
     Ok(View { map: PartitionMap { nodes: known.nodes, ..seen.map.clone() }, ..seen })
 }
 
 /// The result of polling all members concurrently.
 struct Now {
-    /// The placement driver's latest view, updated with the currently healthy nodes, the current leaders, and the voters
-    /// that they report.
+    /// The placement driver's latest view, updated with the currently healthy nodes, the current
+    /// leaders, and the voters that they report.
     view: View,
     /// All nodes that responded, healthy or not.
     answer: BTreeSet<NodeId>,
 }
 
-/// Polls all members, because the placement driver's view may be slightly stale and removing a node cannot be undone.
+/// Polls all members, because the placement driver's view may be slightly stale and removing a node
+/// cannot be undone.
 async fn now(this: &ThisNode, mut view: View) -> Now {
     let members = view.map.nodes.iter().filter(|info| info.state.is_member());
     let answers = join_all(members.map(|info| answer(this, info))).await;
@@ -339,7 +452,10 @@ async fn now(this: &ThisNode, mut view: View) -> Now {
     view.dead = &view.dead - &view.alive;
     let led = led(sound());
     view.leaders = led.iter().map(|(partition, (leader, _))| (*partition, *leader)).collect();
-    view.voters = led.into_iter().map(|(partition, (_, status))| (partition, status.voters.clone())).collect();
+    view.voters = led
+        .into_iter()
+        .map(|(partition, (_, status))| (partition, status.voters.clone()))
+        .collect();
     let mut newest = newest_descriptors(sound());
     for known in &mut view.map.partitions {
         if let Some(newer) = newest.remove(&known.id).filter(|newer| newer.epoch > known.epoch) {
@@ -353,29 +469,45 @@ async fn now(this: &ThisNode, mut view: View) -> Now {
 fn refused(access: &Access, view: &View, refusal: &Refusal) -> CallError {
     let why = given_up::explain(access, view, refusal);
     match refusal {
-        // Most likely an election or a replica change is in progress. The client retries automatically.
+        // Most likely an election or a replica change is in progress. The client retries
+        // automatically.
         Refusal::NoLeader { .. } | Refusal::Changing { .. } => CallError::unavailable(why),
         _ => Reject::invalid(why).into(),
     }
 }
 
-async fn decommission(this: &ThisNode, system: &Group, user: &str, node: NodeId) -> Result<(), CallError> {
+async fn decommission(
+    this: &ThisNode,
+    system: &Group,
+    user: &str,
+    node: NodeId,
+) -> Result<(), CallError> {
     let known = map(this, system).await?;
-    // Poll again, so that a node that has just joined counts as a target for replicas. The replication factors may have just
-    // changed too.
+    // Poll again, so that a node that has just joined counts as a target for replicas. The
+    // replication factors may have just changed too.
     let factors = this.system.read(system).await?.replication;
-    let Now { view, .. } = now(this, replication::with_factors(view(&this.leaders, known.clone())?, &factors)).await;
+    let Now { view, .. } =
+        now(this, replication::with_factors(view(&this.leaders, known.clone())?, &factors)).await;
     if let Err(refusal) = can_decommission(&view, node) {
         let members = known.nodes.iter().filter(|info| info.state.is_member());
         let all = View { alive: members.map(|info| info.id).collect(), ..view };
         can_decommission(&all, node).map_err(|refusal| refused(&this.access, &all, &refusal))?;
-        // The only obstacle is nodes that did not respond, which may be transient. The client retries automatically.
-        return Err(CallError::unavailable(format!("{refusal}; or start the nodes that do not answer")));
+        // The only obstacle is nodes that did not respond, which may be transient. The client
+        // retries automatically.
+        return Err(CallError::unavailable(format!(
+            "{refusal}; or start the nodes that do not answer"
+        )));
     }
     set_state(this, system, &known, node, NodeState::Leaving, Some((user, "decommission"))).await
 }
 
-async fn remove(this: &ThisNode, system: &Group, user: &str, node: NodeId, force: bool) -> Result<(), CallError> {
+async fn remove(
+    this: &ThisNode,
+    system: &Group,
+    user: &str,
+    node: NodeId,
+    force: bool,
+) -> Result<(), CallError> {
     let known = map(this, system).await?;
     let Now { mut view, answer } = now(this, view(&this.leaders, known.clone())?).await;
     if answer.contains(&node) {
@@ -387,8 +519,9 @@ async fn remove(this: &ThisNode, system: &Group, user: &str, node: NodeId, force
     set_state(this, system, &known, node, NodeState::Lost, Some((user, "remove"))).await
 }
 
-/// Advances a node's state towards `Gone`, never back. The decision depended on the other nodes, so the write fails if any of
-/// their entries has changed meanwhile. `asked` holds the user and the action name for the audit log.
+/// Advances a node's state towards `Gone`, never back. The decision depended on the other nodes, so
+/// the write fails if any of their entries has changed meanwhile. `asked` holds the user and the
+/// action name for the audit log.
 async fn set_state(
     this: &ThisNode,
     system: &Group,
@@ -399,16 +532,19 @@ async fn set_state(
 ) -> Result<(), CallError> {
     let Some(seen) = known.node(node) else { return Ok(()) };
 
-    // The condition on the node itself is added separately, because a node in the state `Lost` is no longer a member.
+    // The condition on the node itself is added separately, because a node in the state `Lost` is
+    // no longer a member.
     let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != node);
     let mut conditions: Vec<_> = others.chain([seen]).map(node_is).collect();
-    let mut ops = Vec::from_iter((seen.state < state).then(|| put_node(&NodeInfo { state, ..seen.clone() })));
+    let mut ops =
+        Vec::from_iter((seen.state < state).then(|| put_node(&NodeInfo { state, ..seen.clone() })));
 
     // Revoke the node's certificate keys, even if it has already been decommissioned or replaced.
     if state == NodeState::Lost {
         let mut head = this.access.policy().rules().head.clone();
         conditions.push(head_is(&head));
-        if head.revoke(node, |other| known.node(other).is_some_and(|other| other.state.is_member())) {
+        if head.revoke(node, |other| known.node(other).is_some_and(|other| other.state.is_member()))
+        {
             head.version += 1;
             ops.push(put_head(&head));
         }
@@ -422,7 +558,10 @@ async fn set_state(
     }
 
     match asked {
-        Some((user, verb)) => audit::write(this, system, (user, &format!("{verb} node {node}")), conditions, ops).await?,
+        Some((user, verb)) => {
+            audit::write(this, system, (user, &format!("{verb} node {node}")), conditions, ops)
+                .await?
+        }
         None => write(system, conditions, ops).await?,
     }
     tracing::info!(%node, state = %state.max(seen.state), "the node's state has changed");
@@ -434,7 +573,11 @@ fn as_seen(known: &PartitionMap) -> impl Iterator<Item = Condition<Bytes>> {
 }
 
 /// Records that a node no longer holds any replicas.
-pub(crate) async fn mark_gone(this: &ThisNode, system: &Group, node: NodeId) -> Result<(), CallError> {
+pub(crate) async fn mark_gone(
+    this: &ThisNode,
+    system: &Group,
+    node: NodeId,
+) -> Result<(), CallError> {
     set_state(this, system, &map(this, system).await?, node, NodeState::Gone, None).await
 }
 
@@ -455,7 +598,8 @@ mod tests {
     fn nodes_that_are_gone_leave_room_for_others_but_their_numbers_are_used_up() {
         let has_room = |known: &PartitionMap| check_ids(known).and_then(|()| check_places(known));
         assert_eq!(has_room(&cluster_of(NODES_MAX - 1, 3 * NODES_MAX)), Ok(()));
-        let refused = |there, gone| has_room(&cluster_of(there, gone)).expect_err("no room").to_string();
+        let refused =
+            |there, gone| has_room(&cluster_of(there, gone)).expect_err("no room").to_string();
         let full = refused(NODES_MAX, 1);
         assert!(full.contains("has 64 nodes, the limit is 64"), "{full}");
         let used_up = refused(3, NODES_EVER_MAX - 3);

@@ -1,4 +1,5 @@
-//! Keeps a node from serving until its cluster has reached the floor (`Level::OLDEST`), so that no other code checks an older level.
+//! Keeps a node from serving until its cluster has reached the floor (`Level::OLDEST`), so that no
+//! other code checks an older level.
 //!
 //! ```text
 //!   an older data directory opens as it is ── replays its log, votes, reports its status, lets members be removed
@@ -7,8 +8,9 @@
 //!        └─ a member is too old ─────────> the node stops
 //! ```
 //!
-//! **Invariant:** until the level has risen, the node stores nothing that keeps its former program from opening the directory.
-//! Marking the directory at the start would lock that program out, and could stop a cluster that was healthy.
+//! **Invariant:** until the level has risen, the node stores nothing that keeps its former program
+//! from opening the directory. Marking the directory at the start would lock that program out, and
+//! could stop a cluster that was healthy.
 
 use std::time::Duration;
 
@@ -43,8 +45,9 @@ pub(crate) fn too_old(status: &NodeStatus) -> String {
     let NodeStatus { node, version, known_level, .. } = status;
     let floor = Level::OLDEST;
     format!(
-        "{} at {} (version {version}) knows only cluster level {known_level}, and this version needs {floor}; stop all nodes and \
-         start them with this version, or upgrade one release at a time, without a level_max, until the cluster is at level {floor}",
+        "{} at {} (version {version}) knows only cluster level {known_level}, and this version \
+         needs {floor}; stop all nodes and start them with this version, or upgrade one release at \
+         a time, without a level_max, until the cluster is at level {floor}",
         node.id, node.addr
     )
 }
@@ -59,19 +62,25 @@ pub(crate) async fn admit(this: &ThisNode, within: Duration) -> Result<(), CallE
     Err(CallError::unavailable(this.standing.fault().unwrap_or_else(|| why_not_reached(&map))))
 }
 
-/// Stops this node if a member keeps the cluster below the floor. Returns once the node has reached the floor, or is excluded.
+/// Stops this node if a member keeps the cluster below the floor. Returns once the node has reached
+/// the floor, or is excluded.
 pub(crate) async fn stop_beside_old_members(this: ThisNode) {
     while !this.level.allows(Level::OLDEST) && !this.standing.is_excluded() {
         let map = this.map.current();
         // A cluster that has reached the floor refuses the old member instead.
         let mut answers = FuturesUnordered::new();
-        for member in map.nodes.iter().filter(|node| node.state.is_member() && map.level < Level::OLDEST) {
+        for member in
+            map.nodes.iter().filter(|node| node.state.is_member() && map.level < Level::OLDEST)
+        {
             answers.push(changes::answer(&this, member));
         }
 
         while let Some(answer) = answers.next().await {
             if let Some(old) = answer.filter(|status| status.known_level < Level::OLDEST) {
-                let why = format!("{}; the former version can still open this data directory", too_old(&old));
+                let why = format!(
+                    "{}; the former version can still open this data directory",
+                    too_old(&old)
+                );
                 return this.standing.exclude(Cause::Lost, why);
             }
         }

@@ -4,11 +4,13 @@
 //!   Active ── asks until the others have room for its replicas ── Leaving ── the placement driver moves them ── Gone
 //! ```
 //!
-//! The leader of the system partition decides the requests one at a time, so two nodes cannot count on the same replacement.
+//! The leader of the system partition decides the requests one at a time, so two nodes cannot count
+//! on the same replacement.
 //!
 //! The node records its [`Departure`], so that a later start on its directory may join again.
 //!
-//! **Invariant:** only the node's state ends the wait. A map that lists no replica here may be older than a move to this node.
+//! **Invariant:** only the node's state ends the wait. A map that lists no replica here may be
+//! older than a move to this node.
 
 use std::time::Duration;
 
@@ -23,7 +25,8 @@ use crate::state::this_node::ThisNode;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The timeout of one request, with its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the node waits for its disk to record the departure. A node with a failing disk must be able to leave too.
+/// How long the node waits for its disk to record the departure. A node with a failing disk must be
+/// able to leave too.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the node reads its copy of the map.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -40,8 +43,12 @@ struct Leave<'a> {
 /// Decommissions this node, and waits until it is no longer a member.
 pub(crate) async fn run(this: &ThisNode, client: &Client, within: Duration) -> Result<(), Error> {
     let client = client.with_timeout(this.network.allow(REQUEST_TIMEOUT, 6));
-    let mut leave =
-        Leave { this, client, obstacle: Some("the cluster has not answered its request".to_owned()), has_asked: false };
+    let mut leave = Leave {
+        this,
+        client,
+        obstacle: Some("the cluster has not answered its request".to_owned()),
+        has_asked: false,
+    };
 
     let waited = timeout(within, leave.until_gone()).await;
     waited.unwrap_or_else(|_| Err(leave.timed_out(within)))
@@ -78,11 +85,17 @@ impl Leave<'_> {
     fn check_running(&self) -> Result<(), Error> {
         let node = self.this.node;
         if self.this.stopping.is_cancelled() {
-            return Err(Error::new(ErrorKind::Stopped, format!("{node} was stopped before it had left; start it again first")));
+            return Err(Error::new(
+                ErrorKind::Stopped,
+                format!("{node} was stopped before it had left; start it again first"),
+            ));
         }
         if self.this.standing.is_excluded() {
             let why = self.this.standing.fault().unwrap_or_default();
-            return Err(Error::new(ErrorKind::Storage, format!("{node} cannot hand over its replicas: {why}")));
+            return Err(Error::new(
+                ErrorKind::Storage,
+                format!("{node} cannot hand over its replicas: {why}"),
+            ));
         }
         Ok(())
     }
@@ -97,8 +110,13 @@ impl Leave<'_> {
         };
 
         match &obstacle {
-            None => tracing::info!(%node, "the node is leaving, and its replicas are moved to other nodes"),
-            Some(why) if obstacle != self.obstacle => tracing::info!(%node, why, "the node cannot leave yet; retrying"),
+            None => tracing::info!(
+                %node,
+                "the node is leaving, and its replicas are moved to other nodes"
+            ),
+            Some(why) if obstacle != self.obstacle => {
+                tracing::info!(%node, why, "the node cannot leave yet; retrying")
+            }
             Some(_) => {}
         }
         self.obstacle = obstacle;
@@ -109,17 +127,24 @@ impl Leave<'_> {
         }
     }
 
-    /// Records the progress in the data directory. Only a departure that this node has begun is recorded as completed.
+    /// Records the progress in the data directory. Only a departure that this node has begun is
+    /// recorded as completed.
     async fn record(&self, departure: Departure) {
-        let Some(dir) = self.this.disk.dir().filter(|_| !self.this.standing.is_lost()) else { return };
+        let Some(dir) = self.this.disk.dir().filter(|_| !self.this.standing.is_lost()) else {
+            return;
+        };
         let store = self.this.own.identity().store;
         let recording = self.this.disk.blocking(move || {
-            let is_own = departure == Departure::Begun || Departure::read(dir.as_ref(), store).is_some();
+            let is_own =
+                departure == Departure::Begun || Departure::read(dir.as_ref(), store).is_some();
             if is_own { departure.keep(dir.as_ref(), store) } else { Ok(()) }
         });
 
         if !matches!(timeout(RECORD_TIMEOUT, recording).await, Ok(Ok(Ok(())))) {
-            tracing::warn!("the disk has not recorded that this node leaves, so its directory may need a readmission to return");
+            tracing::warn!(
+                "the disk has not recorded that this node leaves, so its directory may need a \
+                 readmission to return"
+            );
         }
     }
 
@@ -127,9 +152,16 @@ impl Leave<'_> {
         let node = self.this.node;
         let why = self.obstacle.clone().unwrap_or_else(|| {
             let map = self.this.map.current();
-            let held = map.partitions.iter().filter(|partition| partition.replica_on(node).is_some()).count();
+            let held = map
+                .partitions
+                .iter()
+                .filter(|partition| partition.replica_on(node).is_some())
+                .count();
             format!("its decommission goes on (replicas still to move: {held}); allow more time")
         });
-        Error::new(ErrorKind::Unavailable, format!("{node} has not left after {} ms: {why}", within.as_millis()))
+        Error::new(
+            ErrorKind::Unavailable,
+            format!("{node} has not left after {} ms: {why}", within.as_millis()),
+        )
     }
 }

@@ -1,5 +1,5 @@
-//! Follows the cluster level, and raises it while this node leads the system partition. `kontiki_types::level` explains
-//! levels, and how a feature adds one.
+//! Follows the cluster level, and raises it while this node leads the system partition.
+//! `kontiki_types::level` explains levels, and how a feature adds one.
 //!
 //! ```text
 //!   leader:  all members respond in one round ── highest level that all support ──> key `level`, unless a node has joined
@@ -7,8 +7,9 @@
 //!                └─ newer than this program: the node stops participating, and reports why
 //! ```
 //!
-//! **Invariant:** only responses from the current polling round can raise the level. A member that is down may return with an
-//! older program version, so it keeps the level from rising until it is removed.
+//! **Invariant:** only responses from the current polling round can raise the level. A member that
+//! is down may return with an older program version, so it keeps the level from rising until it is
+//! removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,15 +31,15 @@ use crate::state::{Cause, MapCopy, OwnIdentity, Standing, SystemPartition};
 /// The pause before retrying to record a level in the data directory.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Returns the cluster level at which a data directory was last used. Fails if that is above `known`, the highest level that this
-/// node supports. Blocking.
+/// Returns the cluster level at which a data directory was last used. Fails if that is above
+/// `known`, the highest level that this node supports. Blocking.
 pub(crate) fn open(dir: &dyn DataDir, known: Level) -> Result<Level, Error> {
     let used = small_file::level(dir, IDENTITY_FILE)?;
     if used > known {
         let path = dir.path().display();
         return Err(storage(format!(
-            "data directory {path} was used at cluster level {used}, and level_max is {known}; a level never decreases: give at \
-             least {used}"
+            "data directory {path} was used at cluster level {used}, and level_max is {known}; a \
+             level never decreases: give at least {used}"
         )));
     }
     Ok(used)
@@ -55,7 +56,8 @@ pub(crate) async fn follow(
     let mut map = map_copy.subscribe();
     loop {
         let reached = map.borrow_and_update().level;
-        let is_used = reached <= own.level.now() || begin(&own, &standing, &env, &dir, reached).await;
+        let is_used =
+            reached <= own.level.now() || begin(&own, &standing, &env, &dir, reached).await;
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = sleep(RETRY_AFTER), if !is_used => {}
@@ -64,9 +66,16 @@ pub(crate) async fn follow(
     }
 }
 
-/// Activates a cluster level on this node. It first marks the data directory so that program versions without this level refuse
-/// the directory, because they would misread what is stored from now on. Returns `false` if the call must be retried.
-async fn begin(own: &OwnIdentity, standing: &Standing, env: &Env, dir: &Arc<dyn DataDir>, level: Level) -> bool {
+/// Activates a cluster level on this node. It first marks the data directory so that program
+/// versions without this level refuse the directory, because they would misread what is stored from
+/// now on. Returns `false` if the call must be retried.
+async fn begin(
+    own: &OwnIdentity,
+    standing: &Standing,
+    env: &Env,
+    dir: &Arc<dyn DataDir>,
+    level: Level,
+) -> bool {
     if standing.is_excluded() {
         // The directory may have been reset, and must not get its old identity file back.
         return true;
@@ -75,11 +84,15 @@ async fn begin(own: &OwnIdentity, standing: &Standing, env: &Env, dir: &Arc<dyn 
     let node = own.node();
     let known = own.level.known();
     if level > known {
-        standing.exclude(Cause::NoMember, format!(
-            "the cluster is at level {level}, and this program ({}) knows only {known}: {node} no longer takes part; start a newer version, with the same data \
-             directory and without a lower level_max",
-            env!("CARGO_PKG_VERSION")
-        ));
+        standing.exclude(
+            Cause::NoMember,
+            format!(
+                "the cluster is at level {level}, and this program ({}) knows only {known}: {node} \
+                 no longer takes part; start a newer version, with the same data directory and \
+                 without a lower level_max",
+                env!("CARGO_PKG_VERSION")
+            ),
+        );
         return true;
     }
 
@@ -87,7 +100,11 @@ async fn begin(own: &OwnIdentity, standing: &Standing, env: &Env, dir: &Arc<dyn 
     match env.blocking(move || small_file::raise(closing.as_ref(), IDENTITY_FILE, level)).await {
         Ok(Ok(())) => {
             own.raise_level(level);
-            tracing::info!(%node, %level, "the cluster has reached a new level: older programs cannot take part any more");
+            tracing::info!(
+                %node,
+                %level,
+                "the cluster has reached a new level: older programs cannot take part any more"
+            );
             true
         }
         Ok(Err(error)) => {
@@ -121,10 +138,17 @@ pub(crate) struct Raising {
 }
 
 impl Raising {
-    /// Raises the level to the highest that all members support, according to the `statuses` just received.
-    pub(crate) async fn look(&mut self, cache: &SystemPartition, system: &Group, statuses: &Statuses) {
+    /// Raises the level to the highest that all members support, according to the `statuses` just
+    /// received.
+    pub(crate) async fn look(
+        &mut self,
+        cache: &SystemPartition,
+        system: &Group,
+        statuses: &Statuses,
+    ) {
         let Ok(Held { map, .. }) = cache.read(system).await else { return };
-        let answers: Vec<_> = statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).collect();
+        let answers: Vec<_> =
+            statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).collect();
         let (level, held_by) = known_to_all(&map, &answers);
         if level > map.level {
             match raise(system, &map, level).await {
@@ -146,21 +170,30 @@ async fn raise(system: &Group, map: &PartitionMap, level: Level) -> Result<(), C
     system_write::write(system, vec![still(map), joined], vec![put(level)]).await
 }
 
-/// Returns the highest cluster level that every member supports, and a description of the member that prevents a higher one. The
-/// level stays unchanged if a member does not respond, or if the responding node is not the one that the map lists.
+/// Returns the highest cluster level that every member supports, and a description of the member
+/// that prevents a higher one. The level stays unchanged if a member does not respond, or if the
+/// responding node is not the one that the map lists.
 fn known_to_all(map: &PartitionMap, answers: &[&NodeStatus]) -> (Level, Option<String>) {
     let mut lowest = Level::NEWEST;
     let mut held_by = None;
     for member in map.nodes.iter().filter(|info| info.state.is_member()) {
         let is_it = |status: &&&NodeStatus| {
             let now = &status.node;
-            now.id == member.id && now.store == member.store && !now.incarnation.is_older_copy_of(member.incarnation)
+            now.id == member.id
+                && now.store == member.store
+                && !now.incarnation.is_older_copy_of(member.incarnation)
         };
         let (knows, why) = match answers.iter().find(is_it) {
             Some(status) => {
-                let refused =
-                    if status.known_level < map.level { ", and is refused until a newer version runs there" } else { "" };
-                let why = format!("{} ({}) knows only {}{refused}", member.id, status.version, status.known_level);
+                let refused = if status.known_level < map.level {
+                    ", and is refused until a newer version runs there"
+                } else {
+                    ""
+                };
+                let why = format!(
+                    "{} ({}) knows only {}{refused}",
+                    member.id, status.version, status.known_level
+                );
                 (status.known_level, why)
             }
             None => (map.level, format!("{} does not answer; start it, or remove it", member.id)),
@@ -212,7 +245,10 @@ mod tests {
         };
         silent(None);
         silent(Some(knows(NodeInfo { store: Some(StoreId([9; 16])), ..node(3) }, newest)));
-        silent(Some(knows(NodeInfo { incarnation: Incarnation { starts: 4, nonce: 2 }, ..node(3) }, newest)));
+        silent(Some(knows(
+            NodeInfo { incarnation: Incarnation { starts: 4, nonce: 2 }, ..node(3) },
+            newest,
+        )));
         map.level = Level::NEWEST;
 
         let (level, why) = ask(&map, Some(knows(node(3), 1)));

@@ -1,5 +1,6 @@
-//! Changes the replication factors. Runs on the leader of the system partition, and only stores a factor. The placement driver
-//! then splits partitions to separate namespaces with different factors, and adds or removes replicas.
+//! Changes the replication factors. Runs on the leader of the system partition, and only stores a
+//! factor. The placement driver then splits partitions to separate namespaces with different
+//! factors, and adds or removes replicas.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,9 @@ use kontiki_storage::system::membership::set_namespace_replicas;
 use kontiki_types::access::Need;
 use kontiki_types::limits::PARTITIONS_MAX;
 use kontiki_types::replication::{Replication, check_factor};
-use kontiki_types::{Bytes, CallError, NamespaceId, NodeState, Op, PartitionId, PartitionMap, Reject, encoding};
+use kontiki_types::{
+    Bytes, CallError, NamespaceId, NodeState, Op, PartitionId, PartitionMap, Reject, encoding,
+};
 
 use crate::cluster::system::{audit, system_write};
 use crate::state::origin::Origin;
@@ -25,10 +28,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest replication factor at which a replica can be replaced by a copy of the others.
 const REPAIRABLE: u32 = 3;
 
-/// Returns the replication factors, from this node's replica of the system partition or else from its leader.
-pub(crate) async fn factors(replicas: &Replicas, system: &SystemPartition, network: &Network) -> Option<Replication> {
+/// Returns the replication factors, from this node's replica of the system partition or else from
+/// its leader.
+pub(crate) async fn factors(
+    replicas: &Replicas,
+    system: &SystemPartition,
+    network: &Network,
+) -> Option<Replication> {
     match replicas.get(PartitionId::SYSTEM) {
-        Some(replica) => system.read(&replica).await.ok().map(|held| Replication::clone(&held.replication)),
+        Some(replica) => {
+            system.read(&replica).await.ok().map(|held| Replication::clone(&held.replication))
+        }
         None => {
             let client = network.client(REQUEST_TIMEOUT).ok()?;
             client.replication().await.ok()
@@ -45,13 +55,22 @@ pub(crate) async fn way_to_three_replicas(this: &ThisNode) -> String {
 
     let raised = Replication::new(REPAIRABLE, now.namespaces.clone());
     let own = map.partitions.iter().filter(|one| one.replica_on(this.node).is_some());
-    let (inheriting, others): (Vec<_>, Vec<_>) =
-        own.filter(|one| now.of_partition(one) < REPAIRABLE).partition(|one| raised.of_partition(one) >= REPAIRABLE);
+    let (inheriting, others): (Vec<_>, Vec<_>) = own
+        .filter(|one| now.of_partition(one) < REPAIRABLE)
+        .partition(|one| raised.of_partition(one) >= REPAIRABLE);
 
     let policy = this.access.policy();
-    let namespaces: BTreeSet<_> =
-        others.iter().flat_map(|one| policy.namespaces().within(&one.range)).map(|one| one.id).collect();
-    match status::commands_to_set_replicas(&this.access, REPAIRABLE, !inheriting.is_empty(), namespaces) {
+    let namespaces: BTreeSet<_> = others
+        .iter()
+        .flat_map(|one| policy.namespaces().within(&one.range))
+        .map(|one| one.id)
+        .collect();
+    match status::commands_to_set_replicas(
+        &this.access,
+        REPAIRABLE,
+        !inheriting.is_empty(),
+        namespaces,
+    ) {
         Some(commands) => format!("run {commands}, with at least three nodes"),
         None => "that needs at least three nodes".to_owned(),
     }
@@ -62,8 +81,8 @@ pub(crate) fn with_factors(view: View, factors: &Replication) -> View {
     View { factor: factors.cluster as usize, namespace_factors: factors.namespaces.clone(), ..view }
 }
 
-/// Sets the factor of a namespace, or of the cluster if no namespace is given. If `replicas` is `None`, the namespace inherits
-/// the cluster's factor.
+/// Sets the factor of a namespace, or of the cluster if no namespace is given. If `replicas` is
+/// `None`, the namespace inherits the cluster's factor.
 pub(crate) async fn set(
     this: &ThisNode,
     origin: &Origin,
@@ -72,7 +91,8 @@ pub(crate) async fn set(
 ) -> Result<(), CallError> {
     replicas.map_or(Ok(()), check_factor)?;
 
-    // The lock and the condition on the rules keep the namespace from being removed or replaced meanwhile.
+    // The lock and the condition on the rules keep the namespace from being removed or replaced
+    // meanwhile.
     let _one_at_a_time = this.access.begin_change().await;
     let system = system_write::newest(this).await?;
     let policy = Arc::clone(&this.access.policy());
@@ -81,13 +101,22 @@ pub(crate) async fn set(
     let held = this.system.read(&system).await?;
     let mut next = Replication::clone(&held.replication);
     let (op, change) = match (namespace, replicas) {
-        (None, None) => return Err(Reject::invalid("only a namespace can inherit the number of replicas; name one").into()),
+        (None, None) => {
+            return Err(Reject::invalid(
+                "only a namespace can inherit the number of replicas; name one",
+            )
+            .into());
+        }
         (None, Some(replicas)) if replicas == held.replicas => return Ok(()),
         (None, Some(replicas)) => {
             next.cluster = replicas;
-            let record =
-                ClusterRecord { id: this.own.identity().cluster, name: this.own.identity().cluster_name.clone(), replicas };
-            let put = Op::Put { key: system::cluster_key(), value: encoding::encode(&record).into() };
+            let record = ClusterRecord {
+                id: this.own.identity().cluster,
+                name: this.own.identity().cluster_name.clone(),
+                replicas,
+            };
+            let put =
+                Op::Put { key: system::cluster_key(), value: encoding::encode(&record).into() };
             (put, format!("set the replicas of the cluster to {replicas}"))
         }
         (Some(name), _) => {
@@ -99,28 +128,42 @@ pub(crate) async fn set(
             if before == replicas {
                 return Ok(());
             }
-            let shown = replicas.map_or_else(|| "those of the cluster".to_owned(), |replicas| replicas.to_string());
-            (set_namespace_replicas(id, replicas), format!("set the replicas of namespace {name} to {shown}"))
+            let shown = replicas
+                .map_or_else(|| "those of the cluster".to_owned(), |replicas| replicas.to_string());
+            (
+                set_namespace_replicas(id, replicas),
+                format!("set the replicas of namespace {name} to {shown}"),
+            )
         }
     };
 
     check_room(&held.map, &held.replication, &next)?;
     check_leaving(&held.map, &held.replication, &next)?;
-    audit::write(this, &system, (&this.authorizer.caller_name(origin), &change), vec![head_is(&policy.rules().head)], vec![op])
-        .await
+    audit::write(
+        this,
+        &system,
+        (&this.authorizer.caller_name(origin), &change),
+        vec![head_is(&policy.rules().head)],
+        vec![op],
+    )
+    .await
 }
 
-/// Checks that the splits required by the `next` replication factors would not exceed the maximum number of partitions.
+/// Checks that the splits required by the `next` replication factors would not exceed the maximum
+/// number of partitions.
 fn check_room(map: &PartitionMap, now: &Replication, next: &Replication) -> Result<(), Reject> {
     let is_missing = |at: &&Bytes| map.lookup(at).is_some_and(|around| around.range.start != **at);
-    let needed = |factors: &Replication| map.partitions.len() + factors.bounds().iter().filter(is_missing).count();
+    let needed = |factors: &Replication| {
+        map.partitions.len() + factors.bounds().iter().filter(is_missing).count()
+    };
     let count = needed(next);
     if count <= needed(now).max(PARTITIONS_MAX as usize) {
         return Ok(());
     }
     Err(Reject::invalid(format!(
-        "namespaces with different numbers of replicas need separate partitions, which would make {count}, and the limit is \
-         {PARTITIONS_MAX}; merge partitions, or give fewer namespaces their own number"
+        "namespaces with different numbers of replicas need separate partitions, which would make \
+         {count}, and the limit is {PARTITIONS_MAX}; merge partitions, or give fewer namespaces \
+         their own number"
     )))
 }
 
@@ -128,20 +171,28 @@ fn check_room(map: &PartitionMap, now: &Replication, next: &Replication) -> Resu
 fn check_leaving(map: &PartitionMap, now: &Replication, next: &Replication) -> Result<(), Reject> {
     let members = || map.nodes.iter().filter(|node| node.state.is_member());
     let may_go = |factors: &Replication, node| {
-        let view = View { map: map.clone(), alive: members().map(|node| node.id).collect(), ..View::default() };
+        let view = View {
+            map: map.clone(),
+            alive: members().map(|node| node.id).collect(),
+            ..View::default()
+        };
         can_decommission(&with_factors(view, factors), node).is_ok()
     };
-    match members().find(|node| node.state == NodeState::Leaving && may_go(now, node.id) && !may_go(next, node.id)) {
+    match members().find(|node| {
+        node.state == NodeState::Leaving && may_go(now, node.id) && !may_go(next, node.id)
+    }) {
         None => Ok(()),
         Some(node) => Err(Reject::invalid(format!(
-            "{} is being decommissioned, and the other nodes could not hold that many replicas; wait until it is gone, or add a node",
+            "{} is being decommissioned, and the other nodes could not hold that many replicas; \
+             wait until it is gone, or add a node",
             node.id
         ))),
     }
 }
 
-/// Returns the operation that updates the factors after a change to namespace `id`, if one is needed. A namespace that is removed
-/// loses its factor. A namespace that has `replaced` another takes over the replaced namespace's factor.
+/// Returns the operation that updates the factors after a change to namespace `id`, if one is
+/// needed. A namespace that is removed loses its factor. A namespace that has `replaced` another
+/// takes over the replaced namespace's factor.
 pub(crate) fn follow(
     factors: &Replication,
     id: NamespaceId,
@@ -161,7 +212,10 @@ mod tests {
     use super::*;
 
     fn factors(cluster: u32, own: &[(u32, u32)]) -> Replication {
-        Replication::new(cluster, own.iter().map(|(id, factor)| (NamespaceId(*id), *factor)).collect())
+        Replication::new(
+            cluster,
+            own.iter().map(|(id, factor)| (NamespaceId(*id), *factor)).collect(),
+        )
     }
 
     fn map(partitions: u32, nodes: u64) -> PartitionMap {
@@ -178,7 +232,11 @@ mod tests {
         let full = map(PARTITIONS_MAX - 1, 1);
         let refused = check_room(&full, &plain, &own).expect_err("one too many").to_string();
         assert!(refused.contains("would make 1025, and the limit is 1024"), "{refused}");
-        assert_eq!(check_room(&full, &own, &factors(3, &[(2, 7)])), Ok(()), "it needs no more than before");
+        assert_eq!(
+            check_room(&full, &own, &factors(3, &[(2, 7)])),
+            Ok(()),
+            "it needs no more than before"
+        );
     }
 
     #[test]
@@ -197,7 +255,13 @@ mod tests {
         assert_eq!(follow(&factors, old, false, None), None);
         assert_eq!(follow(&factors, plain, true, None), None, "nothing has to change");
         assert_eq!(follow(&factors, old, true, None), Some(set_namespace_replicas(old, None)));
-        assert_eq!(follow(&factors, new, false, Some(old)), Some(set_namespace_replicas(new, Some(5))));
-        assert_eq!(follow(&factors, new, false, Some(plain)), Some(set_namespace_replicas(new, None)));
+        assert_eq!(
+            follow(&factors, new, false, Some(old)),
+            Some(set_namespace_replicas(new, Some(5)))
+        );
+        assert_eq!(
+            follow(&factors, new, false, Some(plain)),
+            Some(set_namespace_replicas(new, None))
+        );
     }
 }

@@ -1,9 +1,12 @@
-//! Counts the exact size of the namespaces that seem to have reached their byte quota, in the partitions that this node leads.
+//! Counts the exact size of the namespaces that seem to have reached their byte quota, in the
+//! partitions that this node leads.
 //!
-//! A large count outlasts the poll that asks for it, so it runs in the background, and a later poll gets its result.
+//! A large count outlasts the poll that asks for it, so it runs in the background, and a later poll
+//! gets its result.
 //!
-//! After a change of leader, a split or a merge, some keys are in no node's count for a while. The nodes involved then mark their
-//! answers as incomplete: the former leader, the replicas that know no leader, and the new leader until it has counted.
+//! After a change of leader, a split or a merge, some keys are in no node's count for a while. The
+//! nodes involved then mark their answers as incomplete: the former leader, the replicas that know
+//! no leader, and the new leader until it has counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +27,8 @@ const REST_TIMES: u64 = 10;
 const REST_OWED_MAX: Duration = Duration::from_secs(10);
 /// How long a poll waits for counts. It must be answered before the caller's timeout.
 const WAIT_MAX: Duration = Duration::from_millis(350);
-/// A count that has cost at most this much is repeated by the poll itself, so that it never waits behind a large one.
+/// A count that has cost at most this much is repeated by the poll itself, so that it never waits
+/// behind a large one.
 const INLINE_EFFORT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 fn is_due(access: &Access, usage: &UsageBook, piece: &Piece) -> bool {
@@ -44,14 +48,16 @@ pub(super) async fn follow(this: &ThisNode) {
         for piece in pieces(&this.access, &this.replicas) {
             if wanted.contains(&piece.name.2) && is_due(&this.access, &this.usage, &piece) {
                 let effort_ns = piece.measure(this, Precision::Exact, None).await;
-                *rested_at.entry(piece.name.2).or_insert(began) += Duration::from_nanos(effort_ns * REST_TIMES);
+                *rested_at.entry(piece.name.2).or_insert(began) +=
+                    Duration::from_nanos(effort_ns * REST_TIMES);
             }
         }
         this.usage.counting().end();
     }
 }
 
-/// Asks for new counts of `namespaces`, waits briefly for them, and returns the bytes that have been counted.
+/// Asks for new counts of `namespaces`, waits briefly for them, and returns the bytes that have
+/// been counted.
 pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
     let usage = &this.usage;
     let began = Instant::now();
@@ -60,16 +66,23 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
     pieces.retain(|piece| asked.contains(&piece.name.2));
     usage.note_wanted(pieces.iter().map(|piece| piece.name.2));
 
-    let is_cheap = |last: Estimate| last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX;
+    let is_cheap = |last: Estimate| {
+        last.size.precision == Precision::Exact && last.size.effort_bytes <= INLINE_EFFORT_BYTES_MAX
+    };
     for piece in &pieces {
-        if began.elapsed() < WAIT_MAX && is_due(&this.access, usage, piece) && piece.last(usage).is_some_and(is_cheap) {
+        if began.elapsed() < WAIT_MAX
+            && is_due(&this.access, usage, piece)
+            && piece.last(usage).is_some_and(is_cheap)
+        {
             piece.measure(this, Precision::Quick, None).await;
         }
     }
 
     // The first round to end may have begun before this call.
-    let is_awaited =
-        |piece: &Piece| is_due(&this.access, usage, piece) && usage.count(&piece.name).is_none_or(|count| count.at < began);
+    let is_awaited = |piece: &Piece| {
+        is_due(&this.access, usage, piece)
+            && usage.count(&piece.name).is_none_or(|count| count.at < began)
+    };
     for _ in 0..2 {
         if pieces.iter().any(is_awaited) {
             let counted = usage.counting().next_end();
@@ -85,11 +98,14 @@ pub(super) async fn led(this: &ThisNode, namespaces: &[NamespaceId]) -> Usages {
 
 /// Adds up the counts of each namespace, and marks the incomplete sums.
 fn sums(this: &ThisNode) -> Usages {
-    // An election that ends meanwhile must show in one of the two steps, so look for elections first.
+    // An election that ends meanwhile must show in one of the two steps, so look for elections
+    // first.
     let policy = this.access.policy();
     let mut incomplete = BTreeSet::new();
     for group in this.replicas.all().iter().filter(|group| group.leader().is_none()) {
-        incomplete.extend(policy.namespaces().within(&group.descriptor().range).map(|namespace| namespace.id));
+        incomplete.extend(
+            policy.namespaces().within(&group.descriptor().range).map(|namespace| namespace.id),
+        );
     }
 
     let pieces = pieces(&this.access, &this.replicas);
@@ -109,7 +125,8 @@ fn sums(this: &ThisNode) -> Usages {
     sums
 }
 
-/// Returns the last count, or a later estimate that is clearly lower. A large delete thus makes room before the next count.
+/// Returns the last count, or a later estimate that is clearly lower. A large delete thus makes
+/// room before the next count.
 fn counted_bytes(usage: &UsageBook, piece: &Piece) -> Option<u64> {
     let counted = usage.count(&piece.name)?.size.live_bytes;
     let estimated = piece.last(usage).map_or(counted, |last| last.size.live_bytes);

@@ -1,7 +1,9 @@
-//! Deletes the keys, leases and TTL deadlines of permanently removed namespaces, in the partitions that this node leads.
+//! Deletes the keys, leases and TTL deadlines of permanently removed namespaces, in the partitions
+//! that this node leads.
 //!
-//! Completion is not recorded. Instead, each new leader checks once. A purge therefore survives crashes, splits and merges,
-//! and also finds data that a node with stale rules has written meanwhile.
+//! Completion is not recorded. Instead, each new leader checks once. A purge therefore survives
+//! crashes, splits and merges, and also finds data that a node with stale rules has written
+//! meanwhile.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +11,9 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_types::lease::EndStep;
 use kontiki_types::limits::LEASE_CALL_MAX;
-use kontiki_types::pinned::{self, Body, Change, Delete, Freshness, Import, OpReply, PinnedStep, Query};
+use kontiki_types::pinned::{
+    self, Body, Change, Delete, Freshness, Import, OpReply, PinnedStep, Query,
+};
 use kontiki_types::read::{ReadData, Scan};
 use kontiki_types::{Bytes, CallError, KeyRange, Op, OpResult, Read, Write};
 use tokio::time::sleep;
@@ -18,10 +22,11 @@ use super::pinning;
 use crate::state::this_node::ThisNode;
 use crate::state::{Access, Disk};
 
-/// The number of ticks between rounds. A namespace is purged one round after its removal is first noticed, by which time writes
-/// in flight have finished.
+/// The number of ticks between rounds. A namespace is purged one round after its removal is first
+/// noticed, by which time writes in flight have finished.
 const ROUND_TICKS: u32 = 5;
-/// The pause after each page, which leaves most of the partition's capacity to its other namespaces.
+/// The pause after each page, which leaves most of the partition's capacity to its other
+/// namespaces.
 const PAGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs the purge loop. Never returns.
@@ -33,7 +38,9 @@ pub(super) async fn run(this: &ThisNode, tick: Duration) {
         for group in this.replicas.all().into_iter().filter(Group::is_leader) {
             let gone = gone_in(&this.access, &group);
             let is_done = match before.get(&group.partition()) {
-                Some((known, is_done)) if *known == gone => *is_done || purge(&this.disk, &group, &gone).await,
+                Some((known, is_done)) if *known == gone => {
+                    *is_done || purge(&this.disk, &group, &gone).await
+                }
                 _ => false,
             };
             seen.insert(group.partition(), (gone, is_done));
@@ -52,7 +59,12 @@ pub(super) async fn run_once(this: &ThisNode) {
 fn gone_in(access: &Access, group: &Group) -> Vec<KeyRange> {
     let own = group.descriptor();
     let policy = access.policy();
-    policy.namespaces().gone().map(|keys| keys.intersect(&own.range)).filter(|keys| !keys.is_empty()).collect()
+    policy
+        .namespaces()
+        .gone()
+        .map(|keys| keys.intersect(&own.range))
+        .filter(|keys| !keys.is_empty())
+        .collect()
 }
 
 /// Purges the ranges in `gone`, and returns whether the purge is complete.
@@ -63,7 +75,11 @@ async fn purge(disk: &Disk, group: &Group, gone: &[KeyRange]) -> bool {
             drop_expiry_records(disk, group, keys).await
         };
         if let Err(error) = purged.await {
-            tracing::debug!(partition = %group.partition(), %error, "a namespace is not purged yet; it is tried again");
+            tracing::debug!(
+                partition = %group.partition(),
+                %error,
+                "a namespace is not purged yet; it is tried again"
+            );
             return false;
         }
     }
@@ -76,24 +92,40 @@ async fn delete(disk: &Disk, group: &Group, mut left: KeyRange) -> Result<(), Ca
     }
     while let Some(start) = first_key(disk, group, left.clone()).await? {
         let ops = vec![Op::DeleteRange { start, end: left.end.clone() }];
-        let reply = group.write(Write { epoch: group.descriptor().epoch, request: None, conditions: Vec::new(), ops }).await?;
-        let Some(OpResult::DeletedRange { resume: Some(next), .. }) = reply.results.into_iter().next() else { break };
+        let reply = group
+            .write(Write {
+                epoch: group.descriptor().epoch,
+                request: None,
+                conditions: Vec::new(),
+                ops,
+            })
+            .await?;
+        let Some(OpResult::DeletedRange { resume: Some(next), .. }) =
+            reply.results.into_iter().next()
+        else {
+            break;
+        };
         left.start = next;
         sleep(PAGE_PAUSE).await;
     }
     Ok(())
 }
 
-/// Drops the leases and TTL deadlines of a range whose keys have been deleted. Otherwise they would, until they expire, use up
-/// capacity that the partition's other namespaces need.
-async fn drop_expiry_records(disk: &Disk, group: &Group, range: &KeyRange) -> Result<(), CallError> {
+/// Drops the leases and TTL deadlines of a range whose keys have been deleted. Otherwise they
+/// would, until they expire, use up capacity that the partition's other namespaces need.
+async fn drop_expiry_records(
+    disk: &Disk,
+    group: &Group,
+    range: &KeyRange,
+) -> Result<(), CallError> {
     let mut unread = range.clone();
     while group.reader().has_ends() {
         let reader = group.reader().clone();
         let all = range.clone();
         let rest = unread.clone();
         let look = move || {
-            let leases: Vec<_> = reader.ends().lock().leases_in(&all).take(LEASE_CALL_MAX).collect();
+            let leases: Vec<_> =
+                reader.ends().lock().leases_in(&all).take(LEASE_CALL_MAX).collect();
             reader.timed_keys(&rest).map(|keys| (leases, keys))
         };
 
@@ -125,15 +157,25 @@ async fn empty(group: &Group) -> Result<(), CallError> {
     let mut revision = 0;
     while let Some(asked) = next {
         next = page_after(group, &asked).await?;
-        let range = KeyRange::new(asked.range.start, next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default());
-        revision = change(Change::Txn(pinned::Op::Delete(Delete { range, with_previous: false }).into())).await?.revision;
+        let range = KeyRange::new(
+            asked.range.start,
+            next.as_ref().map(|next| next.range.start.clone()).unwrap_or_default(),
+        );
+        revision =
+            change(Change::Txn(pinned::Op::Delete(Delete { range, with_previous: false }).into()))
+                .await?
+                .revision;
     }
     change(Change::Compact(revision)).await?;
     pinning::trim(group).await
 }
 
-/// Reads a page of a pinned partition's keys, and returns the request for the next page if there is one.
-async fn page_after(group: &Group, asked: &pinned::Range) -> Result<Option<pinned::Range>, CallError> {
+/// Reads a page of a pinned partition's keys, and returns the request for the next page if there is
+/// one.
+async fn page_after(
+    group: &Group,
+    asked: &pinned::Range,
+) -> Result<Option<pinned::Range>, CallError> {
     let read = Query::Read(pinned::Op::Range(asked.clone()).into());
     let answer = group.query_pinned(read, (Freshness::AtLeast(0), false), Duration::ZERO).await?;
     let Ok(Body::Txn(mut reply)) = answer.body else { return Ok(None) };
@@ -141,10 +183,21 @@ async fn page_after(group: &Group, asked: &pinned::Range) -> Result<Option<pinne
     Ok(asked.next_page(&page))
 }
 
-/// Returns the first key in `range`. It reads without writing a log entry, because most ranges are already empty.
-async fn first_key(disk: &Disk, group: &Group, mut range: KeyRange) -> Result<Option<Bytes>, CallError> {
+/// Returns the first key in `range`. It reads without writing a log entry, because most ranges are
+/// already empty.
+async fn first_key(
+    disk: &Disk,
+    group: &Group,
+    mut range: KeyRange,
+) -> Result<Option<Bytes>, CallError> {
     loop {
-        let scan = Read::Scan(Scan { range: range.clone(), reverse: false, keys_only: true, rows_max: 1, bytes_max: 1 });
+        let scan = Read::Scan(Scan {
+            range: range.clone(),
+            reverse: false,
+            keys_only: true,
+            rows_max: 1,
+            bytes_max: 1,
+        });
         let reader = group.reader().clone();
         match disk.blocking(move || reader.read(&scan, None)).await??.data {
             ReadData::Page { rows, resume: Some(next) } if rows.is_empty() => range.start = next,

@@ -1,5 +1,5 @@
-//! Lists the quotas that refuse all writes of a namespace. The texts name no usage, so that the reports of all nodes are equal
-//! and appear as one problem.
+//! Lists the quotas that refuse all writes of a namespace. The texts name no usage, so that the
+//! reports of all nodes are equal and appear as one problem.
 
 use std::time::Duration;
 
@@ -29,20 +29,33 @@ fn problems(access: &Access, replicas: &Replicas) -> Vec<Problem> {
         let name = &namespace.name;
         let quotas = namespace.quotas;
         let mut add = |severity, quota: String, relief: &str, option: &str| {
-            let summary = format!("the namespace {name} has used up its quota of {quota}, so writes that add data are refused");
+            let summary = format!(
+                "the namespace {name} has used up its quota of {quota}, so writes that add data \
+                 are refused"
+            );
             let remedy = format!("{relief}, or run `kontiki namespace set {name} {option}`");
             problems.push(Problem::new(code::QUOTA_REACHED, severity, summary, remedy));
         };
 
         if access.tenants().full(namespace.id).is_some() {
-            add(Severity::Critical, format!("{} bytes", quotas.bytes), "delete keys", "--bytes SIZE");
+            add(
+                Severity::Critical,
+                format!("{} bytes", quotas.bytes),
+                "delete keys",
+                "--bytes SIZE",
+            );
         }
         if totals.get(&namespace.id).is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) {
             let quota = format!("{} bytes with history", quotas.total_bytes);
             add(Severity::Critical, quota, "run `etcdctl compact REVISION`", "--total-bytes SIZE");
         }
         if access.tenants().blocked_s(namespace.id) >= BLOCKED_S_MIN {
-            add(Severity::Warning, format!("{} writes a second in advance", quotas.writes), "wait", "--writes N");
+            add(
+                Severity::Warning,
+                format!("{} writes a second in advance", quotas.writes),
+                "wait",
+                "--writes N",
+            );
         }
     }
     problems

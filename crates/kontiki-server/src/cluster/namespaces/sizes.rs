@@ -1,7 +1,8 @@
-//! Estimates the size of each namespace in the partitions that this node leads, whenever that size may have changed.
+//! Estimates the size of each namespace in the partitions that this node leads, whenever that size
+//! may have changed.
 //!
-//! Writes are not added up between estimates. A write does not know whether it replaces a value, so a namespace that
-//! overwrites its keys would be charged for bytes that it does not hold.
+//! Writes are not added up between estimates. A write does not know whether it replaces a value, so
+//! a namespace that overwrites its keys would be charged for bytes that it does not hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,10 +22,11 @@ use crate::state::{Access, Replicas, sizes};
 const REST_TIMES: u64 = 25;
 /// The cost in ns that is assumed for a count that has failed.
 const FAILED_EFFORT_NS: u64 = 500_000_000;
-/// A write is assumed to be in the engine this long after this node last saw the write. The delay exists because a transaction is
-/// resolved after its response is sent.
+/// A write is assumed to be in the engine this long after this node last saw the write. The delay
+/// exists because a transaction is resolved after its response is sent.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
-/// Without writes, a namespace shrinks only when keys expire. Size estimates reflect expired keys after this long.
+/// Without writes, a namespace shrinks only when keys expire. Size estimates reflect expired keys
+/// after this long.
 const EXPIRY_SHOWS_AFTER: Duration = Duration::from_secs(10);
 
 /// The keys of one namespace in one partition that this node leads.
@@ -58,23 +60,40 @@ impl Piece {
     /// Returns whether the size may have changed since a measurement.
     pub(super) fn has_changed(&self, access: &Access, since: Option<Estimate>) -> bool {
         since.is_none_or(|last| {
-            let is_written = access.tenants().written_at(self.name.2).is_some_and(|at| at + APPLIED_WITHIN > last.at);
-            last.clock != self.group.reader().clock() && (is_written || last.at.elapsed() >= EXPIRY_SHOWS_AFTER)
+            let is_written = access
+                .tenants()
+                .written_at(self.name.2)
+                .is_some_and(|at| at + APPLIED_WITHIN > last.at);
+            last.clock != self.group.reader().clock()
+                && (is_written || last.at.elapsed() >= EXPIRY_SHOWS_AFTER)
         })
     }
 
-    /// Measures the size, and returns the cost in ns. Only with an allowance is a doubtful sample verified at once.
-    pub(super) async fn measure(&self, this: &ThisNode, precision: Precision, allowance: Option<&Allowance>) -> u64 {
+    /// Measures the size, and returns the cost in ns. Only with an allowance is a doubtful sample
+    /// verified at once.
+    pub(super) async fn measure(
+        &self,
+        this: &ThisNode,
+        precision: Precision,
+        allowance: Option<&Allowance>,
+    ) -> u64 {
         let at = Instant::now();
         let clock = self.group.reader().clock();
         let last = self.last(&this.usage).map(|last| last.size);
-        match sizes::measure(this, &self.group, &self.range, precision, last.as_ref(), allowance).await {
+        match sizes::measure(this, &self.group, &self.range, precision, last.as_ref(), allowance)
+            .await
+        {
             Ok((size, effort_ns)) => {
                 this.usage.record(self.name, Estimate { size, at, clock });
                 effort_ns
             }
             Err(fault) => {
-                tracing::debug!(partition = %self.name.0, namespace = %self.name.2, %fault, "the size could not be estimated");
+                tracing::debug!(
+                    partition = %self.name.0,
+                    namespace = %self.name.2,
+                    %fault,
+                    "the size could not be estimated"
+                );
                 if precision == Precision::Quick { 0 } else { FAILED_EFFORT_NS }
             }
         }
@@ -94,12 +113,18 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
 
         due.retain(|piece| piece.has_changed(&this.access, piece.last(&this.usage)));
         // Refresh the oldest estimates first. A namespace without a quota can wait longer.
-        let waited =
-            |piece: &Piece| piece.last(&this.usage).map(|last| if piece.has_quota { last.at } else { last.at + 30 * tick });
+        let waited = |piece: &Piece| {
+            piece
+                .last(&this.usage)
+                .map(|last| if piece.has_quota { last.at } else { last.at + 30 * tick })
+        };
         due.sort_by_cached_key(waited);
         let mut rest = Duration::ZERO;
         for piece in due {
-            rest += Duration::from_nanos(piece.measure(this, Precision::Quick, Some(this.usage.allowance())).await * REST_TIMES);
+            rest += Duration::from_nanos(
+                piece.measure(this, Precision::Quick, Some(this.usage.allowance())).await
+                    * REST_TIMES,
+            );
             if rest >= tick / 2 {
                 break;
             }
@@ -114,18 +139,26 @@ pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     loop {
         sleep(tick).await;
         verified_at.retain(|name, _| this.usage.estimate(name).is_some());
-        let is_unverified = |piece: &Piece| piece.last(&this.usage).is_some_and(|last| last.size.precision == Precision::Quick);
+        let is_unverified = |piece: &Piece| {
+            piece.last(&this.usage).is_some_and(|last| last.size.precision == Precision::Quick)
+        };
         let led = pieces(&this.access, &this.replicas);
-        let next = led.into_iter().filter(is_unverified).min_by_key(|piece| verified_at.get(&piece.name).copied());
-        let Some(piece) = next.filter(|_| this.usage.allowance().allows_in_turn()) else { continue };
+        let next = led
+            .into_iter()
+            .filter(is_unverified)
+            .min_by_key(|piece| verified_at.get(&piece.name).copied());
+        let Some(piece) = next.filter(|_| this.usage.allowance().allows_in_turn()) else {
+            continue;
+        };
 
         verified_at.insert(piece.name, Instant::now());
         piece.measure(this, Precision::Thorough, Some(this.usage.allowance())).await;
     }
 }
 
-/// Returns the size of each namespace in the partitions that this node currently leads. A piece that has not been measured yet,
-/// as after a failover or a split, makes its namespace's size unverified.
+/// Returns the size of each namespace in the partitions that this node currently leads. A piece
+/// that has not been measured yet, as after a failover or a split, makes its namespace's size
+/// unverified.
 pub(super) fn led(this: &ThisNode) -> Usages {
     let pieces = pieces(&this.access, &this.replicas);
     let mut sums = Usages::new();

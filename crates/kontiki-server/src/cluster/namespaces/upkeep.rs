@@ -1,5 +1,5 @@
-//! Namespace maintenance on the leader of the system partition. It removes deleted namespaces once their one-day grace
-//! period has passed.
+//! Namespace maintenance on the leader of the system partition. It removes deleted namespaces once
+//! their one-day grace period has passed.
 
 use std::time::Duration;
 
@@ -41,7 +41,10 @@ pub(super) async fn remove_deleted(this: &ThisNode) {
 async fn expire(this: &ThisNode) -> Result<(), CallError> {
     let due_at = |now_ms: u64| -> Vec<NamespaceChange> {
         let policy = this.access.policy();
-        let due = policy.namespaces().all().filter(|namespace| namespace.gone_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
+        let due = policy
+            .namespaces()
+            .all()
+            .filter(|namespace| namespace.gone_at_ms.is_some_and(|at_ms| at_ms <= now_ms));
         due.map(|namespace| NamespaceChange::Expire { name: namespace.name.clone() }).collect()
     };
     if due_at(this.wall_ms()).is_empty() {
@@ -54,8 +57,8 @@ async fn expire(this: &ThisNode) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Removes the records of manual splits inside permanently removed namespaces. The records would keep the empty partitions from
-/// merging.
+/// Removes the records of manual splits inside permanently removed namespaces. The records would
+/// keep the empty partitions from merging.
 async fn forget_split_keys(this: &ThisNode, system: &Group) -> Result<(), CallError> {
     if this.access.policy().namespaces().gone().next().is_none() {
         return Ok(());
@@ -63,7 +66,11 @@ async fn forget_split_keys(this: &ThisNode, system: &Group) -> Result<(), CallEr
     let held = this.system.read(system).await?;
     let ops: Vec<_> = {
         let policy = this.access.policy();
-        let gone = held.partitioning.cuts.iter().filter(|split_key| policy.namespaces().is_gone(key::namespace_of(split_key)));
+        let gone = held
+            .partitioning
+            .cuts
+            .iter()
+            .filter(|split_key| policy.namespaces().is_gone(key::namespace_of(split_key)));
         gone.take(WRITE_RAISED_OPS_MAX).map(|split_key| delete_cut(split_key)).collect()
     };
     if ops.is_empty() { Ok(()) } else { system_write::write(system, Vec::new(), ops).await }

@@ -1,5 +1,6 @@
-//! Finds members whose address in the map is out of date. When most nodes of a cluster restart at new addresses, or at each
-//! other's, there is no quorum to correct the map. A member is therefore recognised by its store id, wherever it answers.
+//! Finds members whose address in the map is out of date. When most nodes of a cluster restart at
+//! new addresses, or at each other's, there is no quorum to correct the map. A member is therefore
+//! recognised by its store id, wherever it answers.
 //!
 //! ```text
 //!   an address from the options that no member has ───────────┐
@@ -8,13 +9,15 @@
 //!        ──> this node's copy of the map is corrected ──> groups find a majority ──> the map is corrected
 //! ```
 //!
-//! A node that the map does not list at all is asked for its map, because all known members may have been replaced.
+//! A node that the map does not list at all is asked for its map, because all known members may
+//! have been replaced.
 //!
-//! **Invariant:** a node's id and address are taken from its own response, never from the options. A wrong list therefore
-//! has no effect, and a name that resolves to several nodes (a load balancer, a service) changes the address of none of
-//! them.
+//! **Invariant:** a node's id and address are taken from its own response, never from the options.
+//! A wrong list therefore has no effect, and a name that resolves to several nodes (a load
+//! balancer, a service) changes the address of none of them.
 //!
-//! **Invariant:** a member that answers at its listed address stays there. Whatever else has its store id is a copy.
+//! **Invariant:** a member that answers at its listed address stays there. Whatever else has its
+//! store id is a copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,8 +30,8 @@ use tokio::time::{Instant, sleep_until};
 use crate::base::options::NodeOptions;
 use crate::cluster::peers::map_sync::{Fetcher, hear_unless_forked};
 
-/// The bounds of the backoff between rounds. It starts short, because other nodes are starting too, and grows because some
-/// addresses, such as a load balancer's, never belong to a node.
+/// The bounds of the backoff between rounds. It starts short, because other nodes are starting too,
+/// and grows because some addresses, such as a load balancer's, never belong to a node.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 /// How often the results of the pings are checked for members that have fallen silent.
@@ -39,7 +42,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The addresses of other nodes that this one was started with.
 pub(crate) fn configured_addrs(options: &NodeOptions) -> Vec<String> {
-    let members = options.members.iter().filter(|(id, _)| *id != options.node_id).map(|(_, addr)| addr);
+    let members =
+        options.members.iter().filter(|(id, _)| *id != options.node_id).map(|(_, addr)| addr);
     members.chain(&options.join).cloned().collect()
 }
 
@@ -75,7 +79,11 @@ pub(crate) async fn run(fetcher: Fetcher, configured_addrs: Vec<String>) {
 }
 
 /// Returns the addresses at which a member may run that the map lists elsewhere.
-fn candidates(fetcher: &Fetcher, known: &PartitionMap, configured_addrs: &[String]) -> BTreeSet<String> {
+fn candidates(
+    fetcher: &Fetcher,
+    known: &PartitionMap,
+    configured_addrs: &[String],
+) -> BTreeSet<String> {
     let members = || known.nodes.iter().filter(|node| node.state.is_member());
     let unlisted = configured_addrs.iter().filter(|addr| members().all(|node| node.addr != **addr));
     let mut addrs: BTreeSet<String> = unlisted.cloned().collect();
@@ -87,7 +95,9 @@ fn candidates(fetcher: &Fetcher, known: &PartitionMap, configured_addrs: &[Strin
     }
 
     let own = fetcher.own.info();
-    addrs.extend(known.node(own.id).map(|listed| listed.addr.clone()).filter(|listed| *listed != own.addr));
+    addrs.extend(
+        known.node(own.id).map(|listed| listed.addr.clone()).filter(|listed| *listed != own.addr),
+    );
     addrs
 }
 
@@ -103,8 +113,14 @@ async fn look(fetcher: &Fetcher, known: &PartitionMap, addr: &str) {
         return fetch_map(fetcher, addr).await;
     }
 
-    let Some(listed) = known.node(*id).filter(|listed| *id != fetcher.own.node() && is_member(listed, &status)) else {
-        tracing::debug!(addr, node = %id, "the node at this address is not another member in the cluster map");
+    let Some(listed) =
+        known.node(*id).filter(|listed| *id != fetcher.own.node() && is_member(listed, &status))
+    else {
+        tracing::debug!(
+            addr,
+            node = %id,
+            "the node at this address is not another member in the cluster map"
+        );
         return;
     };
     if listed.addr == *advertised || answers_at(fetcher, listed, &listed.addr).await {
@@ -113,7 +129,11 @@ async fn look(fetcher: &Fetcher, known: &PartitionMap, addr: &str) {
 
     let has_moved = advertised == addr || answers_at(fetcher, listed, advertised).await;
     if has_moved && fetcher.map.note_found(*id, advertised) {
-        tracing::info!(node = %id, addr = advertised, "found a member at a different address from the one in the map");
+        tracing::info!(
+            node = %id,
+            addr = advertised,
+            "found a member at a different address from the one in the map"
+        );
     }
 }
 
@@ -127,7 +147,9 @@ async fn fetch_map(fetcher: &Fetcher, addr: &str) {
 
 async fn status_at(fetcher: &Fetcher, addr: &str) -> Option<NodeStatus> {
     let status = fetcher.network.member_at(addr).ok()?.status(REQUEST_TIMEOUT).await;
-    status.inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there")).ok()
+    status
+        .inspect_err(|error| tracing::debug!(addr, %error, "no node of this cluster answers there"))
+        .ok()
 }
 
 async fn answers_at(fetcher: &Fetcher, listed: &NodeInfo, addr: &str) -> bool {

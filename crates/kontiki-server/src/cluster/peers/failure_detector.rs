@@ -1,5 +1,5 @@
-//! Detects immediately that another node's process has died, so that new leaders take over its partitions without waiting
-//! for an election timeout.
+//! Detects immediately that another node's process has died, so that new leaders take over its
+//! partitions without waiting for an election timeout.
 //!
 //! ```text
 //!   a connection to n2 ends ── dial again ── refused: no process listens there ──► Groups::succeed(n2)
@@ -24,17 +24,20 @@ use tokio_util::sync::CancellationToken;
 
 use crate::state::{MapCopy, Network, Replicas};
 
-/// The capacity of the queue of notifications about closed connections. Each peer has two connections. Notifications that do not
-/// fit are either repeated later or unnecessary.
+/// The capacity of the queue of notifications about closed connections. Each peer has two
+/// connections. Notifications that do not fit are either repeated later or unnecessary.
 pub(crate) const DISCONNECTS_WAITING_MAX: usize = 1024;
-/// How long to wait for "connection refused", beyond the round trip. A reachable machine refuses a connection immediately.
+/// How long to wait for "connection refused", beyond the round trip. A reachable machine refuses a
+/// connection immediately.
 const REFUSED_TIMEOUT: Duration = Duration::from_millis(100);
-/// The number of connection attempts. The kernel closes a dead process's sockets one by one, so its port may still be open
-/// when its first connections close. The pauses between attempts grow exponentially and add up to about half a second.
+/// The number of connection attempts. The kernel closes a dead process's sockets one by one, so its
+/// port may still be open when its first connections close. The pauses between attempts grow
+/// exponentially and add up to about half a second.
 const PROBES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Probes a node whenever `ended` reports that a connection to it has closed. Runs until this node stops.
+/// Probes a node whenever `ended` reports that a connection to it has closed. Runs until this node
+/// stops.
 pub(crate) async fn run(
     map_copy: Arc<MapCopy>,
     network: Arc<Network>,
@@ -70,7 +73,11 @@ pub(crate) async fn run(
             Some((node, has_died)) = looks.next() => {
                 let again = looked_at.remove(&node) == Some(true);
                 if has_died && let Some(groups) = replicas.groups() {
-                    tracing::info!(%node, "the process of a peer has died: its connections have ended, and its address refuses new ones");
+                    tracing::info!(
+                        %node,
+                        "the process of a peer has died: its connections have ended, and its \
+                         address refuses new ones"
+                    );
                     groups.succeed(node);
                 } else if again {
                     looked_at.insert(node, false);

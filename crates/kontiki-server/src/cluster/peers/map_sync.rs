@@ -1,6 +1,6 @@
-//! Fetches the partition map from other members. A node without a replica of the system partition depends on this. The
-//! other nodes fetch it too, because a replica that was removed from its group receives no more messages and so never
-//! learns of its removal.
+//! Fetches the partition map from other members. A node without a replica of the system partition
+//! depends on this. The other nodes fetch it too, because a replica that was removed from its group
+//! receives no more messages and so never learns of its removal.
 //!
 //! ```text
 //!   every second (without a system replica), every few seconds (with one), and on a suspicion that the map is stale:
@@ -8,11 +8,11 @@
 //!        ──> Cluster.Partitions at other members ──> MapCopy::hear ──> reconcile
 //! ```
 //!
-//! Any process can forge a message, so a suspicion that the map is stale only triggers a fetch. Only the fetched map has any
-//! effect.
+//! Any process can forge a message, so a suspicion that the map is stale only triggers a fetch.
+//! Only the fetched map has any effect.
 //!
-//! **Invariant:** a map is accepted only from a node that reports this cluster's id, because another cluster may have taken
-//! over an address.
+//! **Invariant:** a map is accepted only from a node that reports this cluster's id, because
+//! another cluster may have taken over an address.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,15 +33,16 @@ use crate::state::{Disk, KnownPeers, MapCopy, Network, OwnIdentity, Problems, Re
 
 /// The polling interval of a node without a replica of the system partition.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// The polling interval of a node that has a replica of the system partition. It grows with the map, which would otherwise be a large
-/// part of an idle cluster's traffic.
+/// The polling interval of a node that has a replica of the system partition. It grows with the
+/// map, which would otherwise be a large part of an idle cluster's traffic.
 const ASK_SELDOM_PER_PARTITION: Duration = Duration::from_millis(200);
 const ASK_SELDOM_MIN: Duration = Duration::from_secs(5);
 const ASK_SELDOM_MAX: Duration = Duration::from_secs(20);
 /// The minimum pause between rounds. Messages that suggest a stale map can arrive by the thousand.
 const ASK_RETRY_AFTER: Duration = Duration::from_millis(250);
-/// The number of maps after which a node with a suspicion asks only the replicas of the system partition. If it asked every
-/// member, the traffic of the cluster would grow with the square of its nodes times its partitions.
+/// The number of maps after which a node with a suspicion asks only the replicas of the system
+/// partition. If it asked every member, the traffic of the cluster would grow with the square of
+/// its nodes times its partitions.
 const MAPS_PER_SUSPICION: usize = 4;
 /// The timeout of a request to one member.
 /// It covers a new connection with TLS over a slow link, whose round trip may not be measured yet.
@@ -86,23 +87,31 @@ fn polling_interval(replicas: &Replicas, map: &MapCopy) -> Duration {
     (ASK_SELDOM_PER_PARTITION * partitions).clamp(ASK_SELDOM_MIN, ASK_SELDOM_MAX)
 }
 
-/// Notifies the node's own clients of splits and merges, which saves each client a rejected request. Runs until the node
-/// stops.
+/// Notifies the node's own clients of splits and merges, which saves each client a rejected
+/// request. Runs until the node stops.
 pub(crate) async fn inform(map_copy: Arc<MapCopy>, clients: [Client; 3]) {
     let mut map = map_copy.subscribe();
     while map.changed().await.is_ok() {
         let known = map.borrow_and_update().clone();
-        let reshaped: Vec<_> = known.partitions.iter().filter(|descriptor| descriptor.epoch.bounds > 1).cloned().collect();
+        let reshaped: Vec<_> = known
+            .partitions
+            .iter()
+            .filter(|descriptor| descriptor.epoch.bounds > 1)
+            .cloned()
+            .collect();
         clients.iter().for_each(|client| client.learn(&reshaped));
     }
 }
 
-/// Notifies the node's own clients of the leaders that its replicas learn of. Runs until the node stops.
+/// Notifies the node's own clients of the leaders that its replicas learn of. Runs until the node
+/// stops.
 pub(crate) async fn inform_of_leaders(replicas: Arc<Replicas>, clients: [Client; 3]) {
     let Some(mut leaders) = replicas.groups().map(|groups| groups.new_leaders()) else { return };
     loop {
         match leaders.recv().await {
-            Ok((partition, leader)) => clients.iter().for_each(|client| client.note_elected(partition, leader)),
+            Ok((partition, leader)) => {
+                clients.iter().for_each(|client| client.note_elected(partition, leader))
+            }
             // The clients find those leaders by redirects.
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
@@ -110,8 +119,8 @@ pub(crate) async fn inform_of_leaders(replicas: Arc<Replicas>, clients: [Client;
     }
 }
 
-/// Rewrites the file MEMBERS whenever the map has a member address that the node would not know after a restart. Runs until the
-/// node stops. `kept` is the current content of the file.
+/// Rewrites the file MEMBERS whenever the map has a member address that the node would not know
+/// after a restart. Runs until the node stops. `kept` is the current content of the file.
 pub(crate) async fn keep_members(
     own: Arc<OwnIdentity>,
     standing: Arc<Standing>,
@@ -122,14 +131,20 @@ pub(crate) async fn keep_members(
     let mut map = map_copy.subscribe();
     loop {
         let known = map.borrow_and_update().clone();
-        let others = known.nodes.iter().filter(|info| info.state.is_member() && info.id != own.node());
+        let others =
+            known.nodes.iter().filter(|info| info.state.is_member() && info.id != own.node());
         let others: Vec<_> = others.map(|info| (info.id, info.addr.clone())).collect();
-        let has_news = others.iter().any(|other| !kept.contains(other) && !own.identity().members.contains(other));
+        let has_news = others
+            .iter()
+            .any(|other| !kept.contains(other) && !own.identity().members.contains(other));
         if has_news && !standing.is_excluded() {
             let Some(dir) = disk.dir() else { return };
-            match disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await {
+            match disk.blocking(move || members::keep(dir.as_ref(), &others).map(|()| others)).await
+            {
                 Ok(Ok(stored)) => kept = stored,
-                Ok(Err(error)) => tracing::debug!(%error, "the addresses of the members are not stored yet"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "the addresses of the members are not stored yet")
+                }
                 Err(_) => return,
             }
         }
@@ -141,19 +156,27 @@ pub(crate) async fn keep_members(
     }
 }
 
-/// Fetches the map from other members: from several if the map is `suspected` to be stale, otherwise until one responds.
+/// Fetches the map from other members: from several if the map is `suspected` to be stale,
+/// otherwise until one responds.
 async fn ask(fetcher: &Fetcher, suspected: bool, turn: usize) {
     let own = fetcher.own.node();
     let map = fetcher.map.current();
-    let holders = map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
-    let of_holders: Vec<String> = holders.iter().filter(|r| r.node != own).filter_map(|r| fetcher.map.addr(r.node)).collect();
+    let holders =
+        map.get(PartitionId::SYSTEM).map(|system| system.replicas.clone()).unwrap_or_default();
+    let of_holders: Vec<String> =
+        holders.iter().filter(|r| r.node != own).filter_map(|r| fetcher.map.addr(r.node)).collect();
     let mut addrs = order(&of_holders, fetcher.map.others(own), own, turn);
 
-    // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps its turn: members refuse the pings
-    // of a removed node, which would otherwise ask only other removed nodes, and never learn of its removal.
+    // Each silent member may cost a timeout, and a crash loop leaves many of them. The first keeps
+    // its turn: members refuse the pings of a removed node, which would otherwise ask only other
+    // removed nodes, and never learn of its removal.
     let pinged = fetcher.peers.answered();
-    let silent: BTreeSet<_> =
-        map.nodes.iter().filter(|node| pinged.get(&node.id) == Some(&false)).map(|node| &node.addr).collect();
+    let silent: BTreeSet<_> = map
+        .nodes
+        .iter()
+        .filter(|node| pinged.get(&node.id) == Some(&false))
+        .map(|node| &node.addr)
+        .collect();
     if let [_, rest @ ..] = &mut addrs[..] {
         rest.sort_by_key(|addr| silent.contains(addr));
     }
@@ -176,10 +199,11 @@ async fn ask(fetcher: &Fetcher, suspected: bool, turn: usize) {
     }
 }
 
-/// Returns the order in which a node asks the members. Every second round starts with one of the `holders` of the system
-/// partition, so that news reaches each node within two rounds, however large the cluster is. The other rounds start with each
-/// member in turn. Without them, two nodes that were removed from the system partition while they were down could keep confirming
-/// each other's stale map forever.
+/// Returns the order in which a node asks the members. Every second round starts with one of the
+/// `holders` of the system partition, so that news reaches each node within two rounds, however
+/// large the cluster is. The other rounds start with each member in turn. Without them, two nodes
+/// that were removed from the system partition while they were down could keep confirming each
+/// other's stale map forever.
 fn order(holders: &[String], members: Vec<String>, own: NodeId, turn: usize) -> Vec<String> {
     // Nodes that started together must not all ask the same member.
     let offset = (turn / 2).wrapping_add(own.0 as usize);
@@ -203,18 +227,28 @@ fn in_turn(mut addrs: Vec<String>, turn: usize) -> Vec<String> {
     addrs
 }
 
-/// Merges another member's map, unless it has registered a process that runs on an older copy of its directory. Only a majority
-/// that was reverted together does that. Its map would make this node follow it, and drop the writes that it lacks.
+/// Merges another member's map, unless it has registered a process that runs on an older copy of
+/// its directory. Only a majority that was reverted together does that. Its map would make this
+/// node follow it, and drop the writes that it lacks.
 pub(crate) async fn hear_unless_forked(fetcher: &Fetcher, told: &PartitionMap) -> bool {
     let copy = &fetcher.map;
     let mut asked = Vec::new();
-    for node in told.nodes.iter().filter(|node| node.state.is_member() && node.id != fetcher.own.node()) {
+    for node in
+        told.nodes.iter().filter(|node| node.state.is_member() && node.id != fetcher.own.node())
+    {
         let known = copy.member(node.id).unwrap_or_default().incarnation;
         if known.starts > 0 && known.nonce != node.incarnation.nonce {
             asked.push(async move {
-                let status = fetcher.network.member_at(&node.addr).ok()?.status(REQUEST_TIMEOUT).await.ok()?;
+                let status = fetcher
+                    .network
+                    .member_at(&node.addr)
+                    .ok()?
+                    .status(REQUEST_TIMEOUT)
+                    .await
+                    .ok()?;
                 let nonce = node.incarnation.nonce;
-                (status.node.incarnation.nonce == nonce && status.is_older_copy_of(known)).then_some((node.id, nonce))
+                (status.node.incarnation.nonce == nonce && status.is_older_copy_of(known))
+                    .then_some((node.id, nonce))
             });
         }
     }
@@ -231,16 +265,24 @@ pub(crate) async fn hear_unless_forked(fetcher: &Fetcher, told: &PartitionMap) -
 
 /// Returns the problem of a member that runs on an older copy without knowing it.
 pub(crate) fn older_copy(node: NodeId) -> Problem {
-    let summary = format!("{node} runs on an older copy of its data directory, and may serve data without acknowledged writes");
-    let remedy = "stop all nodes that are listed for this, and start them with their current volumes; if those are lost, or you mean \
-                  to go back, follow docs/operate/backup.md#restore-volume-snapshots";
+    let summary = format!(
+        "{node} runs on an older copy of its data directory, and may serve data without \
+         acknowledged writes"
+    );
+    let remedy = "stop all nodes that are listed for this, and start them with their current \
+                  volumes; if those are lost, or you mean to go back, follow \
+                  docs/operate/backup.md#restore-volume-snapshots";
     Problem::new(code::TWO_CLUSTERS, Severity::Critical, summary, remedy).on(node)
 }
 
-/// Fetches the map from the node at `addr`, provided that the node belongs to this cluster. All clusters use the same ids
-/// for nodes, partitions and replicas. Another cluster's map would make this node delete its replicas, or conclude that it
-/// has been replaced.
-async fn map_at(addr: &str, dial: &Arc<dyn Dial>, cluster: ClusterId) -> Result<PartitionMap, CallError> {
+/// Fetches the map from the node at `addr`, provided that the node belongs to this cluster. All
+/// clusters use the same ids for nodes, partitions and replicas. Another cluster's map would make
+/// this node delete its replicas, or conclude that it has been replaced.
+async fn map_at(
+    addr: &str,
+    dial: &Arc<dyn Dial>,
+    cluster: ClusterId,
+) -> Result<PartitionMap, CallError> {
     remote(dial, addr, Some(cluster), &ClientOptions::default())?.map(REQUEST_TIMEOUT).await
 }
 
@@ -268,9 +310,17 @@ mod tests {
         let holders = &all[20..23];
         let first = |node, turn| order(holders, all.clone(), NodeId(node), turn).swap_remove(0);
         for turn in 0..130 {
-            let asked: Vec<_> = (1..=64).map(|node| [first(node, turn), first(node, turn + 1)]).collect();
-            assert!(asked.iter().all(|both| both.iter().any(|addr| holders.contains(addr))), "round {turn}");
-            assert!(all.iter().all(|addr| asked.iter().filter(|both| both.contains(addr)).count() <= 23), "round {turn}");
+            let asked: Vec<_> =
+                (1..=64).map(|node| [first(node, turn), first(node, turn + 1)]).collect();
+            assert!(
+                asked.iter().all(|both| both.iter().any(|addr| holders.contains(addr))),
+                "round {turn}"
+            );
+            assert!(
+                all.iter()
+                    .all(|addr| asked.iter().filter(|both| both.contains(addr)).count() <= 23),
+                "round {turn}"
+            );
         }
     }
 
@@ -301,8 +351,12 @@ mod tests {
     async fn a_large_map_arrives_over_a_slow_link() {
         let folder = tempfile::tempdir().expect("a folder");
         let cuts = (b'a'..b'l').map(|byte| vec![byte; 1000]);
-        let node =
-            Node::builder(folder.path().join("node")).listen("127.0.0.1:0").boundaries(cuts).start().await.expect("starts");
+        let node = Node::builder(folder.path().join("node"))
+            .listen("127.0.0.1:0")
+            .boundaries(cuts)
+            .start()
+            .await
+            .expect("starts");
         node.ready(Duration::from_secs(30)).await.expect("ready");
         let since = Instant::now();
         let dial: Arc<dyn Dial> = Arc::new(SlowAnswers);
@@ -323,9 +377,13 @@ mod tests {
         let map = map_at(addr, &dial, theirs).await.expect("a member tells");
         assert!(!map.partitions.is_empty());
         let ours = ClusterId([9; 16]);
-        let refused = map_at(addr, &dial, ours).await.expect_err("our member is not there any more");
-        let other_cluster =
-            matches!(refused, CallError::Reject(Reject::OtherCluster { asked, here }) if asked == ours && here == theirs);
+        let refused =
+            map_at(addr, &dial, ours).await.expect_err("our member is not there any more");
+        let other_cluster = matches!(
+            refused,
+            CallError::Reject(Reject::OtherCluster { asked, here })
+                if asked == ours && here == theirs
+        );
         assert!(other_cluster, "{refused}");
         other.stop().await;
     }

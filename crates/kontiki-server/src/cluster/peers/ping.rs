@@ -1,11 +1,14 @@
-//! Measures round-trip times by pinging every other member twice a second, over the connection that carries Raft messages.
-//! The node's status reports the moving averages, and the placement driver compares them across nodes to find slow ones.
+//! Measures round-trip times by pinging every other member twice a second, over the connection that
+//! carries Raft messages. The node's status reports the moving averages, and the placement driver
+//! compares them across nodes to find slow ones.
 //!
-//! Each response also carries the peer's fsync latency. If one node's disk is slow, all nodes measure their own disks again so
-//! that the latencies can be compared. The response also carries the version and age of the peer's access rules (`rules`),
-//! and the members that the peer does not reach.
+//! Each response also carries the peer's fsync latency. If one node's disk is slow, all nodes
+//! measure their own disks again so that the latencies can be compared. The response also carries
+//! the version and age of the peer's access rules (`rules`), and the members that the peer does not
+//! reach.
 //!
-//! Raft's own messages are unsuitable for this. They wait for disks, and a node that leads nothing sends hardly any.
+//! Raft's own messages are unsuitable for this. They wait for disks, and a node that leads nothing
+//! sends hardly any.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +26,8 @@ use crate::transport::Peers;
 /// The interval between pings.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Returns the time within which a node that runs pings each other member. A round lasts as long as its slowest ping.
+/// Returns the time within which a node that runs pings each other member. A round lasts as long as
+/// its slowest ping.
 pub(crate) fn arrives_within(lease: Duration) -> Duration {
     REQUEST_TIMEOUT.max(slow_after(lease)) + ASK_EVERY
 }
@@ -37,7 +41,8 @@ fn slow_after(lease: Duration) -> Duration {
 fn refusal_in(status: &Status) -> Option<String> {
     match kontiki_proto::error::untrusted(status) {
         Some(error) => Some(error.to_string()),
-        None => matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied).then(|| status.message().to_owned()),
+        None => matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
+            .then(|| status.message().to_owned()),
     }
 }
 
@@ -59,17 +64,24 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
 
         let has_answered = this.peers.answered();
         let asked = join_all(others.iter().map(|node| async {
-            let own_addr = if has_answered.get(node) == Some(&true) { String::new() } else { this.own.info().addr };
+            let own_addr = if has_answered.get(node) == Some(&true) {
+                String::new()
+            } else {
+                this.own.info().addr
+            };
             let since = Instant::now();
             let mut refusal = None;
             let failed = |status: &Status| {
-                // A node that missed the cluster's switch to required authentication can learn of the switch only over TLS.
+                // A node that missed the cluster's switch to required authentication can learn of
+                // the switch only over TLS.
                 if status.code() == Code::Unauthenticated {
                     this.access.end_plaintext();
                 }
                 refusal = refusal_in(status);
             };
-            let answered = transport.ping(this.own.identity(), own_addr, *node, REQUEST_TIMEOUT.max(slow_after), failed).await;
+            let answered = transport
+                .ping(this.own.identity(), own_addr, *node, REQUEST_TIMEOUT.max(slow_after), failed)
+                .await;
             let answer = answered.as_ref().ok().cloned();
             this.peers.note(*node, since, answered.map(drop), slow_after);
 
@@ -79,8 +91,15 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
             };
             rules::hear(&this.access, &answer, since);
             this.peers.note_distrust(*node, answer.distrust.as_ref());
-            this.peers.note_unreached(this.node, *node, answer.unreached_node_ids.into_iter().map(NodeId).collect());
-            ((*node, answer.fsync_us), Some(Condition { is_full: answer.is_full, is_damaged: answer.is_damaged }))
+            this.peers.note_unreached(
+                this.node,
+                *node,
+                answer.unreached_node_ids.into_iter().map(NodeId).collect(),
+            );
+            (
+                (*node, answer.fsync_us),
+                Some(Condition { is_full: answer.is_full, is_damaged: answer.is_damaged }),
+            )
         }));
 
         let (fsyncs_us, conditions): (Vec<(NodeId, u64)>, Vec<Option<Condition>>) = tokio::select! {

@@ -1,5 +1,5 @@
-//! Remembers the automatic merges that have failed. Each attempt flushes all replicas, so a failed pair of partitions backs off,
-//! and other pairs are tried meanwhile.
+//! Remembers the automatic merges that have failed. Each attempt flushes all replicas, so a failed
+//! pair of partitions backs off, and other pairs are tried meanwhile.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,8 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 pub(crate) struct FailedMerges(BTreeMap<Bytes, (Instant, Duration)>);
 
 impl FailedMerges {
-    /// Records a failure. `is_refused` means that the merge cannot succeed while the partitions stay as they are.
+    /// Records a failure. `is_refused` means that the merge cannot succeed while the partitions
+    /// stay as they are.
     pub(crate) fn note(&mut self, at: Bytes, is_refused: bool) {
         self.0.retain(|_, (failed, wait)| failed.elapsed() < *wait + WAIT_MAX);
         let doubled = self.0.get(&at).map_or(WAIT_MIN, |(_, wait)| backoff(*wait, WAIT_MAX, 1));
@@ -30,10 +31,13 @@ impl FailedMerges {
         self.0.get(at).is_some_and(|(failed, wait)| failed.elapsed() < *wait)
     }
 
-    /// Returns the split keys whose merges are at the maximum backoff. The partitions on either side may meanwhile merge with
-    /// their other neighbours.
+    /// Returns the split keys whose merges are at the maximum backoff. The partitions on either
+    /// side may meanwhile merge with their other neighbours.
     pub(crate) fn given_up(&self) -> impl Iterator<Item = &Bytes> {
-        self.0.iter().filter(|(at, (_, wait))| *wait == WAIT_MAX && self.is_postponed(at)).map(|(at, _)| at)
+        self.0
+            .iter()
+            .filter(|(at, (_, wait))| *wait == WAIT_MAX && self.is_postponed(at))
+            .map(|(at, _)| at)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Lets the placement driver skip rounds while nothing happens. A round fetches the state of every replica, which would be most
-//! of an idle cluster's traffic.
+//! Lets the placement driver skip rounds while nothing happens. A round fetches the state of every
+//! replica, which would be most of an idle cluster's traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,12 @@ use tokio::time::{Duration, Instant};
 
 use crate::state::this_node::ThisNode;
 
-/// The longest time between two rounds. It bounds the delay for what this node cannot see, such as reads on other nodes.
+/// The longest time between two rounds. It bounds the delay for what this node cannot see, such as
+/// reads on other nodes.
 const LASTS_MAX: Duration = Duration::from_secs(10);
 
-/// A time in which all members respond, and this node's replicas of the users' partitions are quiescent.
+/// A time in which all members respond, and this node's replicas of the users' partitions are
+/// quiescent.
 pub(super) struct Lull {
     since: Instant,
     signs: Signs,
@@ -39,13 +41,16 @@ impl Lull {
 
 fn signs(this: &ThisNode) -> Option<Signs> {
     let replicas = this.replicas.all();
-    let is_idle = replicas.iter().all(|group| group.partition() == PartitionId::SYSTEM || group.is_resting());
+    let is_idle =
+        replicas.iter().all(|group| group.partition() == PartitionId::SYSTEM || group.is_resting());
     // Without peers, a round sends nothing.
     let answered = this.peers.answered();
     if !is_idle || answered.is_empty() || answered.values().any(|has_answered| !has_answered) {
         return None;
     }
 
-    let replicas = replicas.iter().map(|group| (group.partition(), (group.leader(), group.reader().applied_index())));
+    let replicas = replicas
+        .iter()
+        .map(|group| (group.partition(), (group.leader(), group.reader().applied_index())));
     Some(Signs { replicas: replicas.collect(), unfit: this.fitness.unfit(this.node, &this.peers) })
 }

@@ -1,17 +1,18 @@
-//! Measures the partitions that this node leads: their load at every tick, and their size when they have changed. It also
-//! measures the node's disk.
+//! Measures the partitions that this node leads: their load at every tick, and their size when they
+//! have changed. It also measures the node's disk.
 //!
 //! ```text
 //!   requests ──> Meter ── every tick ──> Gauge ──┬──> Figures ──> reports, metrics
 //!   engine ── size::measure, when it is due ─────┘
 //! ```
 //!
-//! A partition's size is not estimated again while its clock stands still, unless compactions may still shrink it. The estimates
-//! of all other partitions share about 1% of a CPU core. An estimate is urgent, and skips the queue, only after a split or merge,
-//! or after writes that may have taken the partition over the size limit.
+//! A partition's size is not estimated again while its clock stands still, unless compactions may
+//! still shrink it. The estimates of all other partitions share about 1% of a CPU core. An estimate
+//! is urgent, and skips the queue, only after a split or merge, or after writes that may have taken
+//! the partition over the size limit.
 //!
-//! These estimates are quick samples. A doubtful one is verified at once or, if the allowance for that is spent, in turn. Until
-//! then, it is reported as unverified.
+//! These estimates are quick samples. A doubtful one is verified at once or, if the allowance for
+//! that is spent, in turn. Until then, it is reported as unverified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,14 +32,16 @@ use crate::state::this_node::ThisNode;
 
 /// The bytes that non-urgent size estimates may read per tick, as counted in `Size::effort_bytes`.
 const EFFORT_BYTES_PER_TICK: u64 = 8 * 1024 * 1024;
-/// A size estimate is urgent only if the bytes written since the last one exceed both the partition's size and the cost of
-/// that estimate, divided by this number.
+/// A size estimate is urgent only if the bytes written since the last one exceed both the
+/// partition's size and the cost of that estimate, divided by this number.
 const URGENT_PARTS: u64 = 16;
-/// A partition counts as being appended to if the versions of its last keys are at most this much older than its clock.
+/// A partition counts as being appended to if the versions of its last keys are at most this much
+/// older than its clock.
 const END_WRITTEN_MS_MAX: u64 = 1000;
 /// The number of ticks between measurements of the stored bytes of a partition without writes.
 const SLOW_TICKS: u32 = 60;
-/// A partition without writes is estimated again if its stored bytes exceed its live bytes by at least this much.
+/// A partition without writes is estimated again if its stored bytes exceed its live bytes by at
+/// least this much.
 const OLD_BYTES_MIN: u64 = 16 * 1024 * 1024;
 
 /// Runs until the node stops.
@@ -58,9 +61,11 @@ pub(crate) async fn run(this: ThisNode, dirs: Arc<dyn DataDirs>) {
 /// The load of one partition.
 struct Load {
     meter: Arc<Meter>,
-    /// Measures the load including the cost of Raft log entries. Fixed load limits and hot key detection use it.
+    /// Measures the load including the cost of Raft log entries. Fixed load limits and hot key
+    /// detection use it.
     gauge: Gauge,
-    /// Measures the load without the cost of Raft log entries. It gets key samples only while the load limit is adaptive.
+    /// Measures the load without the cost of Raft log entries. It gets key samples only while the
+    /// load limit is adaptive.
     calls: Gauge,
     /// Measures the time spent applying writes. It gets no key samples.
     apply: Gauge,
@@ -82,7 +87,10 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
         let mut has_new_meters = false;
         for group in this.replicas.all().iter().filter(|group| group.is_leader()) {
             let range_epoch = group.descriptor().epoch.bounds;
-            let load = match before.remove(&group.partition()).filter(|load| load.meter.range_epoch == range_epoch) {
+            let load = match before
+                .remove(&group.partition())
+                .filter(|load| load.meter.range_epoch == range_epoch)
+            {
                 Some(load) => load.tick(this, group),
                 None => {
                     has_new_meters = true;
@@ -98,11 +106,15 @@ async fn follow_loads(this: &ThisNode, periods: Periods) {
 
         before.keys().for_each(|gone| this.metrics.partitions.figures(*gone, None));
         if has_new_meters || !before.is_empty() {
-            this.meters.set(loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect());
+            this.meters.set(
+                loads.iter().map(|(partition, load)| (*partition, load.meter.clone())).collect(),
+            );
         }
 
         if let Some(groups) = this.replicas.groups() {
-            this.metrics.partitions.child_starts(&groups.take_birth_times(), groups.births_waiting());
+            this.metrics
+                .partitions
+                .child_starts(&groups.take_birth_times(), groups.births_waiting());
             this.metrics.partitions.write_window.set(groups.widest_window() as u64);
         }
     }
@@ -114,7 +126,18 @@ impl Load {
         let applied_index = group.reader().applied_index();
         let [gauge, calls, apply] = [periods; 3].map(Gauge::new);
         let settings = PartitionSettings::default();
-        Self { meter, gauge, calls, apply, settings, ticked: Instant::now(), price_ns: 0, apply_ns: 0, writes: 0, applied_index }
+        Self {
+            meter,
+            gauge,
+            calls,
+            apply,
+            settings,
+            ticked: Instant::now(),
+            price_ns: 0,
+            apply_ns: 0,
+            writes: 0,
+            applied_index,
+        }
     }
 
     fn tick(mut self, this: &ThisNode, group: &Group) -> Self {
@@ -135,16 +158,18 @@ impl Load {
         let samples = self.meter.take_samples();
         let calls_overlap = self.meter.take_overlap();
         let writes = self.meter.writes();
-        // A split does not speed up sequential calls, such as those of a single caller, so their samples are not used to choose a
-        // split key.
-        let of_calls = if adaptive.is_some() && calls_overlap { samples.clone() } else { Vec::new() };
+        // A split does not speed up sequential calls, such as those of a single caller, so their
+        // samples are not used to choose a split key.
+        let of_calls =
+            if adaptive.is_some() && calls_overlap { samples.clone() } else { Vec::new() };
         let calls_ns = requests_ns + writes.wrapping_sub(self.writes) * price::REPLICATED_WRITE_NS;
         self.calls.tick(elapsed, calls_ns, of_calls, &adaptive.unwrap_or(told));
 
         let entries_ns = applied_index.saturating_sub(self.applied_index) * price::ENTRY_NS;
         self.gauge.tick(elapsed, requests_ns + entries_ns, samples, &told);
 
-        let wants_samples = self.gauge.wants_samples() || (adaptive.is_some() && self.calls.wants_samples());
+        let wants_samples =
+            self.gauge.wants_samples() || (adaptive.is_some() && self.calls.wants_samples());
         self.meter.sample_for(wants_samples.then_some(requests_ns));
         Self { settings: told, ticked, price_ns, apply_ns, writes, applied_index, ..self }
     }
@@ -175,13 +200,18 @@ impl Load {
     }
 }
 
-/// Returns how full the partition's most heavily used lease limit is, in percent. Returns 0 for a pinned partition, which has
-/// different limits and is never split.
+/// Returns how full the partition's most heavily used lease limit is, in percent. Returns 0 for a
+/// pinned partition, which has different limits and is never split.
 fn lease_percent(group: &Group) -> u64 {
-    if group.reader().has_ends() && !group.descriptor().is_pinned() { group.reader().ends().fullest_percent() } else { 0 }
+    if group.reader().has_ends() && !group.descriptor().is_pinned() {
+        group.reader().ends().fullest_percent()
+    } else {
+        0
+    }
 }
 
-/// The latest size estimate of one partition, and the partition's counters when the estimate started.
+/// The latest size estimate of one partition, and the partition's counters when the estimate
+/// started.
 struct Estimate {
     meter: Arc<Meter>,
     at: Instant,
@@ -204,7 +234,8 @@ impl Estimate {
     fn is_urgent(&self, limit_bytes: u64) -> bool {
         let written = self.meter.written_bytes() - self.written_bytes;
         let Size { live_bytes, effort_bytes, .. } = self.size;
-        live_bytes.saturating_add(written) > limit_bytes && written > live_bytes.max(effort_bytes) / URGENT_PARTS
+        live_bytes.saturating_add(written) > limit_bytes
+            && written > live_bytes.max(effort_bytes) / URGENT_PARTS
     }
 }
 
@@ -217,28 +248,38 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
         let meters = this.meters.all();
         let limit_bytes = least_split_bytes(&this.repartitioning.received_settings());
-        estimates.retain(|partition, last| meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter)));
+        estimates.retain(|partition, last| {
+            meters.get(partition).is_some_and(|meter| Arc::ptr_eq(meter, &last.meter))
+        });
         let mut due = Vec::new();
         for (partition, meter) in meters.iter() {
             let Some(group) = this.replicas.get(*partition) else { continue };
             match estimates.get(partition) {
-                Some(last) if last.clock == group.reader().clock() && !last.may_have_shrunk(periods) => {}
-                Some(last) if !last.is_urgent(limit_bytes) => due.push((Some(last.at), group, meter)),
+                Some(last)
+                    if last.clock == group.reader().clock() && !last.may_have_shrunk(periods) => {}
+                Some(last) if !last.is_urgent(limit_bytes) => {
+                    due.push((Some(last.at), group, meter))
+                }
                 _ => due.push((None, group, meter)),
             }
         }
         // Urgent estimates come first, then those that have waited longest.
         due.sort_by_key(|(since, ..)| *since);
         for (since, group, meter) in due {
-            if since.is_some_and(|since| debt_bytes >= EFFORT_BYTES_PER_TICK / 2 || since.elapsed() < periods.tick) {
+            if since.is_some_and(|since| {
+                debt_bytes >= EFFORT_BYTES_PER_TICK / 2 || since.elapsed() < periods.tick
+            }) {
                 break;
             }
             let effort_bytes = update(this, &group, meter, Precision::Quick, &mut estimates).await;
             debt_bytes += if since.is_some() { effort_bytes } else { 0 };
         }
 
-        let unverified = estimates.iter().filter(|(_, last)| last.size.precision == Precision::Quick);
-        let next = unverified.min_by_key(|(_, last)| last.verified_at).map(|(id, last)| (*id, last.meter.clone()));
+        let unverified =
+            estimates.iter().filter(|(_, last)| last.size.precision == Precision::Quick);
+        let next = unverified
+            .min_by_key(|(_, last)| last.verified_at)
+            .map(|(id, last)| (*id, last.meter.clone()));
         if this.meters.allowance.allows_in_turn()
             && let Some((partition, meter)) = next
             && let Some(group) = this.replicas.get(partition)
@@ -271,8 +312,8 @@ async fn update(
     }
 }
 
-/// Estimates the partition's size and stores it in the meter. Returns `None` if the partition has been split or merged since the
-/// meter was created.
+/// Estimates the partition's size and stores it in the meter. Returns `None` if the partition has
+/// been split or merged since the meter was created.
 async fn estimate(
     this: &ThisNode,
     group: &Group,
@@ -289,7 +330,8 @@ async fn estimate(
 
     let last_size = last.map(|last| &last.size);
     let allowance = Some(&this.meters.allowance);
-    let (mut size, effort_bytes) = sizes::measure(this, group, &descriptor.range, precision, last_size, allowance).await?;
+    let (mut size, effort_bytes) =
+        sizes::measure(this, group, &descriptor.range, precision, last_size, allowance).await?;
     if let Some(last_size) = last_size {
         size = size.after(last_size);
     }
@@ -307,9 +349,23 @@ async fn estimate(
         split_key: size.middle.clone(),
         stored_split_key: size.stored_middle.clone(),
         lease_split_key,
-        writes_at_end: size.end_written.is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms()),
+        writes_at_end: size
+            .end_written
+            .is_some_and(|written| written.ms() + END_WRITTEN_MS_MAX >= clock.ms()),
     });
     let at = Instant::now();
-    let verified_at = if size.precision == Precision::Quick { last.and_then(|last| last.verified_at) } else { Some(at) };
-    Ok(Some(Estimate { meter: meter.clone(), at, clock, written_bytes, size, effort_bytes, verified_at }))
+    let verified_at = if size.precision == Precision::Quick {
+        last.and_then(|last| last.verified_at)
+    } else {
+        Some(at)
+    };
+    Ok(Some(Estimate {
+        meter: meter.clone(),
+        at,
+        clock,
+        written_bytes,
+        size,
+        effort_bytes,
+        verified_at,
+    }))
 }

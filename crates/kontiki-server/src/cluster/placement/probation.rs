@@ -16,6 +16,7 @@ pub(super) fn problem(view: &View, period: Duration) -> Option<Problem> {
     }
 
     let summary = format!("moves of replicas wait for the probation of {}", awaited.join(", "));
-    let remedy = format!("wait until the new nodes have run for {} s without a restart", period.as_secs());
+    let remedy =
+        format!("wait until the new nodes have run for {} s without a restart", period.as_secs());
     Some(Problem::new(code::MOVE_WAITS, Severity::Note, summary, remedy))
 }

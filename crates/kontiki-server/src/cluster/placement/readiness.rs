@@ -1,12 +1,13 @@
-//! Decides, once after each start, when the node has received its replicas and they have caught up. A rolling update stops
-//! the next node at that moment, so this node must by then count towards every quorum.
+//! Decides, once after each start, when the node has received its replicas and they have caught up.
+//! A rolling update stops the next node at that moment, so this node must by then count towards
+//! every quorum.
 //!
 //! ```text
 //!   the cluster has reached this node ── no replica here is joining ── each voter has caught up ── no more replicas due ── ready
 //! ```
 //!
-//! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes unready, a load balancer would
-//! drop the healthy nodes when they are needed most.
+//! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes
+//! unready, a load balancer would drop the healthy nodes when they are needed most.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_placement::{View, short_of_replicas};
 use kontiki_types::replication::Replication;
-use kontiki_types::{Descriptor, Incarnation, Level, NodeInfo, NodeState, PartitionId, PartitionMap, Read, ReadLevel};
+use kontiki_types::{
+    Descriptor, Incarnation, Level, NodeInfo, NodeState, PartitionId, PartitionMap, Read, ReadLevel,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::members::floor;
@@ -23,19 +26,20 @@ use crate::cluster::members::replication::{factors, with_factors};
 use crate::cluster::system::survey::{is_empty, of_the_right_nodes};
 use crate::state::{Event, MapCopy, Network, OwnIdentity, Replicas, Standing, SystemPartition};
 
-/// The bounds of the pause between two checks. The pause grows with the time since the node started.
+/// The bounds of the pause between two checks. The pause grows with the time since the node
+/// started.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// A node that waits for replicas asks every member for its status in each check, and many nodes may join at once. It therefore
-/// pauses once for every so many members.
+/// A node that waits for replicas asks every member for its status in each check, and many nodes
+/// may join at once. It therefore pauses once for every so many members.
 const MEMBERS_PER_PAUSE: usize = 8;
 /// A replica has caught up when it has applied every write that is older than this.
 const AGE_MS_MAX: u64 = 5000;
 /// How long one check waits for a replica to catch up, and for the status of the other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a new node waits to be assigned a replica. Only the leader of the system partition knows which moves improve the
-/// balance and which nodes are dead. If that leader assigns a replica to a new node, the map shows the assignment within this
-/// time.
+/// How long a new node waits to be assigned a replica. Only the leader of the system partition
+/// knows which moves improve the balance and which nodes are dead. If that leader assigns a replica
+/// to a new node, the map shows the assignment within this time.
 const ASSIGNED_WITHIN: Duration = Duration::from_secs(3);
 /// How long a node is unready before it logs what it waits for.
 const LOG_AFTER: Duration = Duration::from_secs(10);
@@ -63,7 +67,8 @@ impl Readiness {
     pub(crate) async fn run(self, standing: Arc<Standing>, moves: bool) {
         let started = Instant::now();
         let is_new = self.own.identity().joined && self.replicas.all().is_empty();
-        let mut progress = Progress { moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
+        let mut progress =
+            Progress { moves, caught_up: BTreeSet::new(), filled_at: is_new.then_some(started) };
         let mut has_logged = false;
         while let Err(missing) = self.check(&mut progress).await {
             if !has_logged && started.elapsed() > LOG_AFTER {
@@ -72,11 +77,15 @@ impl Readiness {
             }
             standing.note(Event::Waits(missing));
             let others = self.map.others(self.own.node()).len();
-            let pauses = if progress.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
+            let pauses =
+                if progress.filled_at.is_some() { 1 + others / MEMBERS_PER_PAUSE } else { 1 };
             sleep((started.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX) * pauses as u32).await;
         }
         standing.note(Event::CaughtUp);
-        tracing::info!(node = %self.own.node(), "the node has its replicas, and they have caught up");
+        tracing::info!(
+            node = %self.own.node(),
+            "the node has its replicas, and they have caught up"
+        );
     }
 
     /// Returns what the node still waits for, if anything.
@@ -91,35 +100,53 @@ impl Readiness {
         }
         self.check_reached(progress, &map, listed)?;
 
-        let own: Vec<_> =
-            map.partitions.iter().filter_map(|descriptor| Some((descriptor, descriptor.replica_on(node)?))).collect();
+        let own: Vec<_> = map
+            .partitions
+            .iter()
+            .filter_map(|descriptor| Some((descriptor, descriptor.replica_on(node)?)))
+            .collect();
         if let Some((joining, _)) = own.iter().find(|(_, replica)| !replica.votes()) {
             progress.filled_at = Some(Instant::now());
-            return Err(format!("the replica of {} is still being copied to this node", joining.id));
+            return Err(format!(
+                "the replica of {} is still being copied to this node",
+                joining.id
+            ));
         }
-        let behind = own.iter().filter(|(descriptor, _)| !progress.caught_up.contains(&descriptor.id));
-        let checked = join_all(behind.map(|(descriptor, _)| catch_up(&self.replicas, descriptor))).await;
+        let behind =
+            own.iter().filter(|(descriptor, _)| !progress.caught_up.contains(&descriptor.id));
+        let checked =
+            join_all(behind.map(|(descriptor, _)| catch_up(&self.replicas, descriptor))).await;
         progress.caught_up.extend(checked.iter().flatten());
         checked.into_iter().try_for_each(|checked| checked.map(drop))?;
         if progress.moves && own.len() < map.partitions.len() {
             self.check_nothing_is_to_come(progress, &map).await?;
         }
-        // Check that the map is unchanged, because a map that was read before the system partition had caught up may lack
-        // replicas.
+        // Check that the map is unchanged, because a map that was read before the system partition
+        // had caught up may lack replicas.
         let now = self.map.current();
-        if now.partitions == map.partitions { Ok(()) } else { Err("the map has just changed".to_owned()) }
+        if now.partitions == map.partitions {
+            Ok(())
+        } else {
+            Err("the map has just changed".to_owned())
+        }
     }
 
-    /// Checks that the cluster has reached this node at the address that it advertises. The node's own requests prove nothing,
-    /// because they use its own connections.
-    fn check_reached(&self, progress: &mut Progress, map: &PartitionMap, listed: &NodeInfo) -> Result<(), String> {
+    /// Checks that the cluster has reached this node at the address that it advertises. The node's
+    /// own requests prove nothing, because they use its own connections.
+    fn check_reached(
+        &self,
+        progress: &mut Progress,
+        map: &PartitionMap,
+        listed: &NodeInfo,
+    ) -> Result<(), String> {
         let is_founding = self.own.start.is_new && !self.own.identity().joined;
         let mut replicas = map.partitions.iter().flat_map(|descriptor| &descriptor.replicas);
         if is_founding || replicas.all(|replica| replica.node == listed.id) {
             return Ok(());
         }
 
-        // The instances of one release may reach only each other, so the placement driver must have registered a new node too.
+        // The instances of one release may reach only each other, so the placement driver must have
+        // registered a new node too.
         let is_registered = listed.incarnation != Incarnation::UNKNOWN || !is_empty(map, listed.id);
         let addr = self.own.info().addr;
         if self.network.is_reached() && is_registered && listed.addr == addr {
@@ -129,21 +156,37 @@ impl Readiness {
         // The cluster assigns replicas only to a node that it has reached.
         progress.filled_at = progress.filled_at.map(|_| Instant::now());
         Err(format!(
-            "the other members have not reached this node at {addr}; if that lasts, correct the address that it advertises, or let \
-             them connect to it"
+            "the other members have not reached this node at {addr}; if that lasts, correct the \
+             address that it advertises, or let them connect to it"
         ))
     }
 
     /// Checks that the placement driver is not about to assign a replica to this node.
-    async fn check_nothing_is_to_come(&self, progress: &mut Progress, map: &PartitionMap) -> Result<(), String> {
+    async fn check_nothing_is_to_come(
+        &self,
+        progress: &mut Progress,
+        map: &PartitionMap,
+    ) -> Result<(), String> {
         let client = self.network.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
-        let statuses = of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
-        let answers = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()).filter(|status| status.fault.is_none());
+        let statuses =
+            of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
+        let answers = || {
+            statuses
+                .iter()
+                .filter_map(|(_, status)| status.as_ref().ok())
+                .filter(|status| status.fault.is_none())
+        };
         let node = self.own.node();
         let reported = answers().map(|status| status.replicas).max().unwrap_or(0);
-        let view = View { map: map.clone(), alive: answers().map(|status| status.node.id).collect(), ..View::default() };
+        let view = View {
+            map: map.clone(),
+            alive: answers().map(|status| status.node.id).collect(),
+            ..View::default()
+        };
         if !view.alive.contains(&node) || view.alive.len() < 2 {
-            return Err("no other node answers, so it is not known which replicas are meant for this one".to_owned());
+            return Err("no other node answers, so it is not known which replicas are meant for \
+                        this one"
+                .to_owned());
         }
         let factors = factors(&self.replicas, &self.system, &self.network).await;
         let factors = factors.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
@@ -153,7 +196,9 @@ impl Readiness {
             progress.filled_at = Some(Instant::now());
             return Err(format!("{partition} lacks a replica, which this node may be given"));
         }
-        let has_spare_nodes = map.nodes.iter().filter(|info| info.state == NodeState::Active).count() > factor as usize;
+        let has_spare_nodes =
+            map.nodes.iter().filter(|info| info.state == NodeState::Active).count()
+                > factor as usize;
         if has_spare_nodes && progress.filled_at.is_some_and(|at| at.elapsed() < ASSIGNED_WITHIN) {
             return Err("the cluster may still move replicas to this node".to_owned());
         }
@@ -164,12 +209,21 @@ impl Readiness {
 /// Waits briefly for this node's replica of a partition to catch up with its leader.
 async fn catch_up(replicas: &Replicas, descriptor: &Descriptor) -> Result<PartitionId, String> {
     let partition = descriptor.id;
-    let group = replicas.get(partition).ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
+    let group = replicas
+        .get(partition)
+        .ok_or_else(|| format!("the replica of {partition} is not open: it is being created"))?;
     if group.leader().is_none() {
         return Err(format!("{partition} has no known leader"));
     }
-    // The read makes the replica contact its leader. Its result is ignored: only the replica's staleness afterwards matters.
-    let _ = group.read(&ReadLevel::BoundedStale { age_ms_max: AGE_MS_MAX }, &Read::Clock, REQUEST_TIMEOUT).await;
+    // The read makes the replica contact its leader. Its result is ignored: only the replica's
+    // staleness afterwards matters.
+    let _ = group
+        .read(&ReadLevel::BoundedStale { age_ms_max: AGE_MS_MAX }, &Read::Clock, REQUEST_TIMEOUT)
+        .await;
     let is_current = group.age().is_some_and(|age| age <= Duration::from_millis(AGE_MS_MAX));
-    if is_current { Ok(partition) } else { Err(format!("the replica of {partition} is catching up with its leader")) }
+    if is_current {
+        Ok(partition)
+    } else {
+        Err(format!("the replica of {partition} is catching up with its leader"))
+    }
 }

@@ -1,7 +1,9 @@
-//! Keeps the store from filling its own disk. Below a reserve, a node counts as full, and a partition accepts a write that adds
-//! data only if its leader and a majority of its voters have room. Everything else goes on, in the reserve.
+//! Keeps the store from filling its own disk. Below a reserve, a node counts as full, and a
+//! partition accepts a write that adds data only if its leader and a majority of its voters have
+//! room. Everything else goes on, in the reserve.
 //!
-//! A full minority keeps receiving entries, and stops if its disk fills up completely. The majority then still serves.
+//! A full minority keeps receiving entries, and stops if its disk fills up completely. The majority
+//! then still serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +22,21 @@ const BYTES_PER_MS_MAX: u64 = 1 << 20;
 const POLL_MS_MIN: u64 = 25;
 const POLL_MS_MAX: u64 = 1000;
 
-const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten values stay for the retention, so to drop them now, \
-                      restart the nodes with `--retention 10s`, or run `etcdctl compact REVISION` for etcd's keys";
+const REMEDY: &str = "enlarge the disk, or delete keys; deleted and overwritten values stay for \
+                      the retention, so to drop them now, restart the nodes with \
+                      `--retention 10s`, or run `etcdctl compact REVISION` for etcd's keys";
 
-/// Measures the disk until the node stops. Unless the operator has set the reserve, it grows with the data.
+/// Measures the disk until the node stops. Unless the operator has set the reserve, it grows with
+/// the data.
 pub(crate) async fn run(this: ThisNode, dir: Arc<dyn DataDir>, set_reserve: Option<u64>) {
     loop {
         let dir = dir.clone();
-        let sizes = move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
+        let sizes =
+            move || dir.root().and_then(|disk| Ok(disk.total_bytes()?.zip(disk.free_bytes()?)));
         let pause_ms = match this.disk.blocking(sizes).await {
-            Ok(Ok(Some((all @ 1.., free)))) => note(&this, all, free, set_reserve) / BYTES_PER_MS_MAX,
+            Ok(Ok(Some((all @ 1.., free)))) => {
+                note(&this, all, free, set_reserve) / BYTES_PER_MS_MAX
+            }
             // This file system has no size.
             Ok(Ok(_)) => return,
             // After an error, the previous measurement stays.
@@ -49,7 +56,8 @@ fn note(this: &ThisNode, all: u64, free: u64, set_reserve: Option<u64>) -> u64 {
 
     let node = this.node;
     let stats = this.replicas.groups().map(|groups| groups.engine_stats()).unwrap_or_default();
-    let reserve = set_reserve.map_or_else(|| reserve_bytes(all, stats.data_bytes), |reserve| reserve.min(all));
+    let reserve = set_reserve
+        .map_or_else(|| reserve_bytes(all, stats.data_bytes), |reserve| reserve.min(all));
     let left = free.saturating_sub(stats.unflushed_bytes);
 
     // A full node needs some more room to recover, or its leaderships would move back and forth.
@@ -60,28 +68,40 @@ fn note(this: &ThisNode, all: u64, free: u64, set_reserve: Option<u64>) -> u64 {
         groups.note_disk_full(is_full);
     }
 
-    let problem = (left < reserve + warning_bytes(all, stats.data_bytes).max(reserve / 2)).then(|| {
-        let refuses = || this.replicas.all().iter().any(|group| blamed(this, &group.descriptor()).is_some());
-        let (code, severity, what) = match is_full {
-            true if refuses() => (code::DISK_FULL, Severity::Critical, "full, so writes that add data are refused"),
-            true => (code::DISK_FULL, Severity::Warning, "full"),
-            false => (code::DISK_ALMOST_FULL, Severity::Warning, "almost full"),
-        };
-        let [left, all, reserve] = [left, all, reserve].map(|bytes| bytes >> 20);
-        let source = if set_reserve.is_some() { ", as `--disk-reserve` sets it" } else { "" };
-        let summary =
-            format!("the disk of {node} is {what}: {left} of {all} MiB are left, and the reserve is {reserve} MiB{source}");
-        Problem::new(code, severity, summary, REMEDY).on(node)
-    });
+    let problem =
+        (left < reserve + warning_bytes(all, stats.data_bytes).max(reserve / 2)).then(|| {
+            let refuses = || {
+                this.replicas.all().iter().any(|group| blamed(this, &group.descriptor()).is_some())
+            };
+            let (code, severity, what) = match is_full {
+                true if refuses() => (
+                    code::DISK_FULL,
+                    Severity::Critical,
+                    "full, so writes that add data are refused",
+                ),
+                true => (code::DISK_FULL, Severity::Warning, "full"),
+                false => (code::DISK_ALMOST_FULL, Severity::Warning, "almost full"),
+            };
+            let [left, all, reserve] = [left, all, reserve].map(|bytes| bytes >> 20);
+            let source = if set_reserve.is_some() { ", as `--disk-reserve` sets it" } else { "" };
+            let summary = format!(
+                "the disk of {node} is {what}: {left} of {all} MiB are left, and the reserve is \
+                 {reserve} MiB{source}"
+            );
+            Problem::new(code, severity, summary, REMEDY).on(node)
+        });
     this.problems.note("disk space", problem);
     if is_full { u64::MAX } else { left - reserve }
 }
 
 /// Returns a voter with a full disk, unless a majority responds and has room.
 fn blamed(this: &ThisNode, partition: &Descriptor) -> Option<NodeId> {
-    let condition = |node| if node == this.node { Some(this.fitness.own()) } else { this.peers.condition(node) };
+    let condition = |node| {
+        if node == this.node { Some(this.fitness.own()) } else { this.peers.condition(node) }
+    };
     let is_full = |node: &NodeId| condition(*node).map(|condition| condition.is_full);
-    let voters = || partition.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
+    let voters =
+        || partition.replicas.iter().filter(|replica| replica.votes()).map(|replica| replica.node);
     let with_room = voters().filter(|node| is_full(node) == Some(false)).count();
     voters().find(|node| is_full(node) == Some(true)).filter(|_| with_room * 2 <= voters().count())
 }
@@ -93,9 +113,15 @@ pub(crate) fn check_room(this: &ThisNode, partition: &Descriptor) -> Result<(), 
             .because(format!("the disk of {node} is full, so no data can be added; {REMEDY}"))
             .into());
     }
-    // Disks of one size fill up together, so the followers may be full too, and not have said so yet.
-    if this.fitness.own().is_full && this.replicas.get(partition.id).is_some_and(|group| group.is_leader()) {
-        return Err(CallError::unavailable(format!("the disk of {} is full, and it hands over {}", this.node, partition.id)));
+    // Disks of one size fill up together, so the followers may be full too, and not have said so
+    // yet.
+    if this.fitness.own().is_full
+        && this.replicas.get(partition.id).is_some_and(|group| group.is_leader())
+    {
+        return Err(CallError::unavailable(format!(
+            "the disk of {} is full, and it hands over {}",
+            this.node, partition.id
+        )));
     }
     Ok(())
 }

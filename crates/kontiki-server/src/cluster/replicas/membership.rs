@@ -1,12 +1,13 @@
-//! Changes the Raft membership of each partition that this node leads to match the partition's descriptor. No state is kept:
-//! [`next_step`] derives the next step from the current membership, so a new leader can finish a change that a failed leader
-//! began.
+//! Changes the Raft membership of each partition that this node leads to match the partition's
+//! descriptor. No state is kept: [`next_step`] derives the next step from the current membership,
+//! so a new leader can finish a change that a failed leader began.
 //!
 //! ```text
 //!   descriptor, membership, progress ── next_step ──> open the replica, add a learner, change the voters, write the descriptor
 //! ```
 //!
-//! Each partition's step runs in its own task, so a step that waits for a slow node does not delay the others.
+//! Each partition's step runs in its own task, so a step that waits for a slow node does not delay
+//! the others.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -24,10 +25,11 @@ use tokio_util::task::TaskTracker;
 use crate::state::{MapCopy, Network, OwnIdentity, Replicas};
 use crate::transport::Peers;
 
-/// The polling interval for events that do not change a descriptor, such as a replica catching up or a leader being
-/// elected.
+/// The polling interval for events that do not change a descriptor, such as a replica catching up
+/// or a leader being elected.
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// How many entries a replica may lag and still count as caught up. Under load, some entries are always in flight.
+/// How many entries a replica may lag and still count as caught up. Under load, some entries are
+/// always in flight.
 const LAG_ENTRIES_MAX: u64 = 256;
 /// The timeout for opening a replica on another node. A failed attempt is retried later.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +43,8 @@ pub(crate) struct Changer {
     pub transport: Arc<Peers>,
 }
 
-/// Runs until the node stops. `changes` is notified when the descriptor of one of this node's replicas has changed.
+/// Runs until the node stops. `changes` is notified when the descriptor of one of this node's
+/// replicas has changed.
 pub(crate) async fn run(
     changer: Changer,
     replicas: Arc<Replicas>,
@@ -79,23 +82,29 @@ pub(crate) async fn run(
     tasks.wait().await;
 }
 
-/// Returns whether a group may need a membership change. A group quiesces only when its membership is settled, so a
-/// quiescent group needs one only if its descriptor changes.
+/// Returns whether a group may need a membership change. A group quiesces only when its membership
+/// is settled, so a quiescent group needs one only if its descriptor changes.
 fn may_change(group: &Group) -> bool {
     group.is_leader() && (!group.is_resting() || group.descriptor().is_changing())
 }
 
-/// Returns the next membership change for a partition that this node leads, and the membership on which it is conditional.
+/// Returns the next membership change for a partition that this node leads, and the membership on
+/// which it is conditional.
 fn step(group: &Group) -> Option<(MemberStep, GroupMembership)> {
     let now = group.membership();
     if !now.committed {
         return None;
     }
     let close = |replica| now.lag(replica).is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
-    let mut caught_up: BTreeSet<_> = now.nodes.keys().copied().filter(|replica| close(*replica)).collect();
+    let mut caught_up: BTreeSet<_> =
+        now.nodes.keys().copied().filter(|replica| close(*replica)).collect();
     caught_up.insert(group.replica());
     let membership = Membership { configs: now.voters.clone(), nodes: now.nodes.clone() };
-    let step = next_step(&group.descriptor(), &membership, &Progress { leader: group.replica(), caught_up })?;
+    let step = next_step(
+        &group.descriptor(),
+        &membership,
+        &Progress { leader: group.replica(), caught_up },
+    )?;
     Some((step, now))
 }
 
@@ -103,60 +112,106 @@ fn step(group: &Group) -> Option<(MemberStep, GroupMembership)> {
 async fn advance(changer: &Changer, group: &Group) {
     while let Some((step, now)) = step(group).filter(|_| group.is_leader()) {
         match carry_out(changer, group, &step, &now).await {
-            Ok(()) => tracing::debug!(partition = %group.partition(), ?step, "a step of a membership change is done"),
+            Ok(()) => {
+                tracing::debug!(
+                    partition = %group.partition(),
+                    ?step,
+                    "a step of a membership change is done"
+                )
+            }
             Err(error) => {
-                tracing::debug!(partition = %group.partition(), ?step, %error, "a step of a membership change is not done yet");
+                tracing::debug!(
+                    partition = %group.partition(),
+                    ?step,
+                    %error,
+                    "a step of a membership change is not done yet"
+                );
                 return;
             }
         }
     }
 }
 
-async fn carry_out(changer: &Changer, group: &Group, step: &MemberStep, now: &GroupMembership) -> Result<(), CallError> {
+async fn carry_out(
+    changer: &Changer,
+    group: &Group,
+    step: &MemberStep,
+    now: &GroupMembership,
+) -> Result<(), CallError> {
     match step {
         MemberStep::Finish => group.finish_joint(now.seen).await,
         MemberStep::AddLearner { replica, node } => {
             open_replica(changer, group, *node).await?;
-            tracing::info!(partition = %group.partition(), %replica, %node, "a replica is added and catches up");
+            tracing::info!(
+                partition = %group.partition(),
+                %replica,
+                %node,
+                "a replica is added and catches up"
+            );
             group.add_learner(*replica, *node, now.seen).await
         }
         MemberStep::TransferLeader { to } => group.transfer_leader(*to).await,
         MemberStep::ChangeVoters { add, remove } => {
-            let leaving = remove.intersection(&now.answers).filter_map(|id| now.nodes.get(id).copied()).collect();
+            let leaving = remove
+                .intersection(&now.answers)
+                .filter_map(|id| now.nodes.get(id).copied())
+                .collect();
             check_have_applied_splits(&changer.network, group, leaving).await?;
             group.change_voters(add, remove, now.seen).await
         }
         MemberStep::RemoveNodes(gone) => group.remove_nodes(gone, now.seen).await,
         MemberStep::SetDescriptor(descriptor) => {
             group.set_descriptor(descriptor.clone()).await?;
-            let replicas: Vec<_> = descriptor.replicas.iter().map(|replica| replica.node.to_string()).collect();
-            tracing::info!(partition = %group.partition(), replicas = replicas.join(" "), "the change of replicas is done");
+            let replicas: Vec<_> =
+                descriptor.replicas.iter().map(|replica| replica.node.to_string()).collect();
+            tracing::info!(
+                partition = %group.partition(),
+                replicas = replicas.join(" "),
+                "the change of replicas is done"
+            );
             Ok(())
         }
     }
 }
 
-/// Checks that the voters about to leave have applied the partition's last split. Otherwise the child partition's data
-/// would be deleted with their replicas.
-async fn check_have_applied_splits(network: &Network, group: &Group, leaving: Vec<NodeId>) -> Result<(), CallError> {
+/// Checks that the voters about to leave have applied the partition's last split. Otherwise the
+/// child partition's data would be deleted with their replicas.
+async fn check_have_applied_splits(
+    network: &Network,
+    group: &Group,
+    leaving: Vec<NodeId>,
+) -> Result<(), CallError> {
     let own = group.descriptor();
     if own.epoch.bounds == 1 {
         return Ok(());
     }
     for node in leaving {
         let reports = network.client(OPEN_TIMEOUT)?.reports_of(node, None).await?;
-        let mut held = reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
+        let mut held =
+            reports.iter().filter(|report| report.descriptor.id == own.id && report.has_state);
         if held.any(|report| report.descriptor.epoch.bounds < own.epoch.bounds) {
-            return Err(CallError::unavailable(format!("{node} has not applied the last split of {} yet", own.id)));
+            return Err(CallError::unavailable(format!(
+                "{node} has not applied the last split of {} yet",
+                own.id
+            )));
         }
     }
     Ok(())
 }
 
-/// Asks a node to open an empty replica. The request includes the descriptor, because the node's map may be older.
+/// Asks a node to open an empty replica. The request includes the descriptor, because the node's
+/// map may be older.
 async fn open_replica(changer: &Changer, group: &Group, node: NodeId) -> Result<(), CallError> {
     let known = changer.map.current();
     let store = known.node(node).and_then(|info| info.store);
-    let opened = changer.transport.open_replica(changer.own.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT).await;
-    opened.map_err(|error| CallError::unavailable(format!("{node} could not open its replica of {}: {error}", group.partition())))
+    let opened = changer
+        .transport
+        .open_replica(changer.own.identity(), node, store, &group.descriptor(), OPEN_TIMEOUT)
+        .await;
+    opened.map_err(|error| {
+        CallError::unavailable(format!(
+            "{node} could not open its replica of {}: {error}",
+            group.partition()
+        ))
+    })
 }

@@ -15,26 +15,34 @@ use crate::state::this_node::ThisNode;
 
 /// The interval at which a new group without a leader starts another election.
 const NUDGE_EVERY: Duration = Duration::from_millis(150);
-/// How long a new group keeps starting such elections. The other members open their replicas within a few heartbeats.
+/// How long a new group keeps starting such elections. The other members open their replicas within
+/// a few heartbeats.
 const NUDGE_FOR: Duration = Duration::from_secs(3);
 
-/// Opens this node's replica of a partition, creating it if it is new. In an existing cluster, this fails until the cluster
-/// has registered this store. Otherwise an empty disk could vote in place of a lost one.
+/// Opens this node's replica of a partition, creating it if it is new. In an existing cluster, this
+/// fails until the cluster has registered this store. Otherwise an empty disk could vote in place
+/// of a lost one.
 pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), Fault> {
     let partition = descriptor.id;
     let Some(groups) = this.replicas.groups().filter(|_| !this.stopping.is_cancelled()) else {
-        return Err(Fault::io(format!("opening the replica of {partition}"), std::io::Error::other("this node is stopping")));
+        return Err(Fault::io(
+            format!("opening the replica of {partition}"),
+            std::io::Error::other("this node is stopping"),
+        ));
     };
 
     let map = this.map.current();
-    let is_registered = map.node(this.node).is_some_and(|known| known.store == Some(this.own.identity().store));
+    let is_registered =
+        map.node(this.node).is_some_and(|known| known.store == Some(this.own.identity().store));
     if !map.partitions.is_empty() && !is_registered {
         let why = std::io::Error::other("the cluster has not registered this disk yet");
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
 
     if this.replicas.is_overlapped(&descriptor) {
-        let why = std::io::Error::other("another replica here holds its keys, and has not applied a split or a merge yet");
+        let why = std::io::Error::other(
+            "another replica here holds its keys, and has not applied a split or a merge yet",
+        );
         return Err(Fault::io(format!("opening the replica of {partition}"), why));
     }
 
@@ -48,8 +56,13 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
         // Only this replica stays down, and its fault is reported. The others continue.
         Err(fault) => {
             let why = match wanted {
-                Some(wanted) if matches!(fault, Fault::Invariant(_)) && was_deleted(this, partition, wanted).await => {
-                    format!("{wanted} was deleted here, and an outdated partition map still lists it")
+                Some(wanted)
+                    if matches!(fault, Fault::Invariant(_))
+                        && was_deleted(this, partition, wanted).await =>
+                {
+                    format!(
+                        "{wanted} was deleted here, and an outdated partition map still lists it"
+                    )
                 }
                 _ => fault.to_string(),
             };
@@ -59,22 +72,25 @@ pub(crate) async fn open(this: &ThisNode, descriptor: Descriptor) -> Result<(), 
     }
 }
 
-/// Returns whether this node has deleted a replica, or a successor of it. A member that lags, or runs on an older snapshot, may
-/// still list that replica. Being asked to open it is therefore no defect.
+/// Returns whether this node has deleted a replica, or a successor of it. A member that lags, or
+/// runs on an older snapshot, may still list that replica. Being asked to open it is therefore no
+/// defect.
 async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId) -> bool {
     let Some(engine) = this.replicas.engine() else { return false };
-    let newest = this.disk.blocking(move || Machine::tombstone(engine.as_ref(), partition)).await.flatten();
+    let newest =
+        this.disk.blocking(move || Machine::tombstone(engine.as_ref(), partition)).await.flatten();
     newest.is_ok_and(|newest| Some(replica) <= newest)
 }
 
-/// Prompts a newly opened group to elect a leader. Only the group's first voter acts. It writes the first entry of a new
-/// group, and campaigns immediately if it is the only voter.
+/// Prompts a newly opened group to elect a leader. Only the group's first voter acts. It writes the
+/// first entry of a new group, and campaigns immediately if it is the only voter.
 pub(crate) fn wake(node: NodeId, access: &Access, stopping: &CancellationToken, group: &Group) {
     let descriptor = group.descriptor();
     if first_voter(&descriptor) != Some(node) {
         return;
     }
-    let is_given_up = !group.reader().has_state() && given_up::sole_holder(access, &descriptor).is_some();
+    let is_given_up =
+        !group.reader().has_state() && given_up::sole_holder(access, &descriptor).is_some();
     let stopping = stopping.clone();
     let group = group.clone();
     tokio::spawn(async move {
@@ -87,7 +103,8 @@ pub(crate) fn wake(node: NodeId, access: &Access, stopping: &CancellationToken, 
 
 async fn start_group(group: &Group, descriptor: &Descriptor, is_given_up: bool) {
     let is_new = group.status().last_next == 0;
-    let initialized = if is_given_up { group.initialize_empty().await } else { group.initialize().await };
+    let initialized =
+        if is_given_up { group.initialize_empty().await } else { group.initialize().await };
     if let Err(error) = initialized {
         tracing::warn!(partition = %descriptor.id, %error, "the group could not be initialised");
     }

@@ -1,12 +1,16 @@
-//! Splits, merges and changes of settings that a user requests. All are idempotent. Transient obstacles are reported as
-//! `Unavailable`, so that the user's client retries.
+//! Splits, merges and changes of settings that a user requests. All are idempotent. Transient
+//! obstacles are reported as `Unavailable`, so that the user's client retries.
 
 use std::time::Duration;
 
 use kontiki_storage::system::partitioning::{delete_cut, put_cut, put_merges_unknown};
-use kontiki_types::partitioning::{BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange};
+use kontiki_types::partitioning::{
+    BoundaryReason, PartitionSettings, ReplicaReport, SettingsChange,
+};
 use kontiki_types::reshape::{Bound, ReshapeStep, Reshaped};
-use kontiki_types::{Bytes, CallError, Descriptor, KeyRange, NodeId, PartitionMap, Reject, key, limits};
+use kontiki_types::{
+    Bytes, CallError, Descriptor, KeyRange, NodeId, PartitionMap, Reject, key, limits,
+};
 use tokio::time::{Instant, sleep};
 
 use super::{Repartitioner, appends, map_update, reports};
@@ -18,43 +22,64 @@ use crate::state::this_node::ThisNode;
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval at which the replicas are polled meanwhile.
 const POLL_EVERY: Duration = Duration::from_millis(20);
-/// The load threshold, in µs of CPU time per second, that decides which half a partition keeps when it is split. A partition that
-/// is being appended to and has at least this load keeps the right half. Any other keeps the left half.
+/// The load threshold, in µs of CPU time per second, that decides which half a partition keeps when
+/// it is split. A partition that is being appended to and has at least this load keeps the right
+/// half. Any other keeps the left half.
 const BUSY_US: u64 = 50_000;
 
-/// Splits or merges at a key. It runs in its own task, so that a cancelled caller cannot leave a partition sealed (frozen for a
-/// merge).
-pub(crate) async fn reshape(this: &ThisNode, user: String, bound: Bound, at: Bytes) -> Result<Reshaped, CallError> {
+/// Splits or merges at a key. It runs in its own task, so that a cancelled caller cannot leave a
+/// partition sealed (frozen for a merge).
+pub(crate) async fn reshape(
+    this: &ThisNode,
+    user: String,
+    bound: Bound,
+    at: Bytes,
+) -> Result<Reshaped, CallError> {
     if bound == Bound::Add { limits::check_split_key(&at) } else { limits::check_key(&at) }?;
     let node = this.clone();
     let admitted = this.repartitioning.admit()?;
-    let repartitioning = tokio::spawn(this.stopping.clone().run_until_cancelled_owned(async move {
-        let _admitted = admitted;
-        let system = system_write::newest(&node).await?;
-        let repartitioner = Repartitioner::new(&node, &system)?;
-        match bound {
-            Bound::Add => repartitioner.split_at(&user, at).await,
-            Bound::Remove => repartitioner.merge_at(&user, at).await,
-        }
-    }));
+    let repartitioning =
+        tokio::spawn(this.stopping.clone().run_until_cancelled_owned(async move {
+            let _admitted = admitted;
+            let system = system_write::newest(&node).await?;
+            let repartitioner = Repartitioner::new(&node, &system)?;
+            match bound {
+                Bound::Add => repartitioner.split_at(&user, at).await,
+                Bound::Remove => repartitioner.merge_at(&user, at).await,
+            }
+        }));
     let ended = repartitioning.await.ok().flatten();
-    ended.unwrap_or_else(|| Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node))))
+    ended.unwrap_or_else(|| {
+        Err(CallError::unavailable(format!("{} was stopped meanwhile", this.node)))
+    })
 }
 
 /// Changes the split and merge settings, and returns the complete new settings.
-pub(crate) async fn change_settings(this: &ThisNode, user: &str, change: SettingsChange) -> Result<PartitionSettings, CallError> {
+pub(crate) async fn change_settings(
+    this: &ThisNode,
+    user: &str,
+    change: SettingsChange,
+) -> Result<PartitionSettings, CallError> {
     let system = system_write::newest(this).await?;
     let Held { partitioning: held, merges_unknown, .. } = this.system.read(&system).await?;
     let now = held.settings.unwrap_or_default();
     let settings = change.applied_to(now)?;
-    // Only a change that does nothing but enable merging allows merges across split keys of unknown origin. A change that also
-    // includes other settings may come from a script or a recovery that merely repeats the former settings.
+    // Only a change that does nothing but enable merging allows merges across split keys of unknown
+    // origin. A change that also includes other settings may come from a script or a recovery that
+    // merely repeats the former settings.
     let is_only_merge = change == SettingsChange::default().merge(true);
     let allows_unknown = is_only_merge && !merges_unknown;
     if settings != now || allows_unknown {
         let (is_known, put) = held.put_settings(&settings);
         let ops = [put].into_iter().chain(allows_unknown.then(put_merges_unknown)).collect();
-        audit::write(this, &system, (user, &format!("set the partitioning to {settings}")), vec![is_known], ops).await?;
+        audit::write(
+            this,
+            &system,
+            (user, &format!("set the partitioning to {settings}")),
+            vec![is_known],
+            ops,
+        )
+        .await?;
     }
     Ok(settings)
 }
@@ -69,9 +94,14 @@ struct Around {
 
 impl Around {
     fn key(map: &PartitionMap, key: &[u8]) -> Result<Self, CallError> {
-        let at = map.index_of(key).ok_or_else(|| CallError::unavailable("the cluster is still being created; ask again"))?;
+        let at = map.index_of(key).ok_or_else(|| {
+            CallError::unavailable("the cluster is still being created; ask again")
+        })?;
         let own = map.partitions[at].clone();
-        let before = at.checked_sub(1).filter(|_| own.range.start == key).map(|before| map.partitions[before].clone());
+        let before = at
+            .checked_sub(1)
+            .filter(|_| own.range.start == key)
+            .map(|before| map.partitions[before].clone());
         Ok(Self { own, before })
     }
 
@@ -82,7 +112,11 @@ impl Around {
 
 impl Repartitioner<'_> {
     /// Splits at a key, unless a partition already starts there.
-    pub(crate) async fn ensure_boundary(&self, at: &Bytes, reason: BoundaryReason) -> Result<Reshaped, CallError> {
+    pub(crate) async fn ensure_boundary(
+        &self,
+        at: &Bytes,
+        reason: BoundaryReason,
+    ) -> Result<Reshaped, CallError> {
         let (around, reports) = self.settled(at, Bound::Add).await?;
         Ok(if around.before.is_some() {
             Reshaped::new(false, around.both().cloned().collect())
@@ -94,31 +128,43 @@ impl Repartitioner<'_> {
                 .filter_map(|report| report.figures.as_ref())
                 .any(|figures| figures.writes_at_end && figures.load_us >= BUSY_US);
             let first = self.first_leader(parent, &reports).await?;
-            Reshaped::new(true, self.split(parent, (at.clone(), writes_at_end, first), reason).await?)
+            Reshaped::new(
+                true,
+                self.split(parent, (at.clone(), writes_at_end, first), reason).await?,
+            )
         })
     }
 
-    /// Splits the key range of a reserved namespace off as a pinned partition, unless it is one already. Returns `false` if no
-    /// split can produce that partition, because there are already splits inside the range or at both of its ends.
+    /// Splits the key range of a reserved namespace off as a pinned partition, unless it is one
+    /// already. Returns `false` if no split can produce that partition, because there are already
+    /// splits inside the range or at both of its ends.
     pub(crate) async fn pin(&self, keys: &KeyRange) -> Result<bool, CallError> {
-        let (Around { own, .. }, _) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
+        let (Around { own, .. }, _) =
+            self.settled(&key::successor(&keys.start), Bound::Add).await?;
         if own.is_pinned() {
             return Ok(true);
         }
         if own.range.start != keys.start && own.range.end != keys.end {
             self.ensure_boundary(&keys.start, BoundaryReason::Namespace).await?;
         }
-        let (Around { own, .. }, reports) = self.settled(&key::successor(&keys.start), Bound::Add).await?;
+        let (Around { own, .. }, reports) =
+            self.settled(&key::successor(&keys.start), Bound::Add).await?;
         let (at, child_is_left) = match (own.range.start == keys.start, own.range.end == keys.end) {
             _ if own.is_pinned() => return Ok(true),
             _ if !own.range.contains_range(keys) => return Ok(false),
             (true, true) => return Ok(false),
             (true, false) => (keys.end.clone(), true),
             (false, true) => (keys.start.clone(), false),
-            (false, false) => return Err(CallError::unavailable("a merge has undone the first split; ask again")),
+            (false, false) => {
+                return Err(CallError::unavailable(
+                    "a merge has undone the first split; ask again",
+                ));
+            }
         };
         let first = self.first_leader(&own, &reports).await?;
-        self.bear(&own, (at, child_is_left, first), BoundaryReason::Namespace, ReshapeStep::Pin).await.map(|_| true)
+        self.bear(&own, (at, child_is_left, first), BoundaryReason::Namespace, ReshapeStep::Pin)
+            .await
+            .map(|_| true)
     }
 
     async fn split_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
@@ -126,19 +172,25 @@ impl Repartitioner<'_> {
         if self.this.system.read(self.system).await?.partitioning.cuts.contains(&at) {
             return Ok(reshaped);
         }
-        // If the boundary already existed, an automatic merge across it may be in progress and already past its check for
-        // user-requested split keys. Wait for that merge.
+        // If the boundary already existed, an automatic merge across it may be in progress and
+        // already past its check for user-requested split keys. Wait for that merge.
         let turn = if reshaped.changed { None } else { Some(self.turn(&[]).await?) };
         let change = format!("split at `{}`", key::display_internal(&at));
         audit::write_completed(self.this, self.system, (user, &change), vec![put_cut(&at)]).await?;
         drop(turn);
-        // No automatic merge across this key can begin any more. If one has just removed the boundary, split again.
-        if reshaped.changed { Ok(reshaped) } else { self.ensure_boundary(&at, BoundaryReason::Manual).await }
+        // No automatic merge across this key can begin any more. If one has just removed the
+        // boundary, split again.
+        if reshaped.changed {
+            Ok(reshaped)
+        } else {
+            self.ensure_boundary(&at, BoundaryReason::Manual).await
+        }
     }
 
     async fn merge_at(&self, user: &str, at: Bytes) -> Result<Reshaped, CallError> {
         if self.this.system.read(self.system).await?.replication.bounds().contains(&at) {
-            let why = "the namespaces on both sides have different numbers of replicas; give them the same with `kontiki replicas set N -n NAMESPACE`";
+            let why = "the namespaces on both sides have different numbers of replicas; give them \
+                       the same with `kontiki replicas set N -n NAMESPACE`";
             return Err(Reject::invalid(why).into());
         }
         let (Around { own, before }, _) = self.settled(&at, Bound::Remove).await?;
@@ -148,20 +200,30 @@ impl Repartitioner<'_> {
             reshaped = Reshaped::new(true, vec![self.merge(&left, &own, false).await?]);
             reshaped.gone = Some(own.id);
         }
-        if reshaped.changed || self.this.system.read(self.system).await?.partitioning.cuts.contains(&at) {
+        if reshaped.changed
+            || self.this.system.read(self.system).await?.partitioning.cuts.contains(&at)
+        {
             let change = format!("merge at `{}`", key::display_internal(&at));
-            audit::write_completed(self.this, self.system, (user, &change), vec![delete_cut(&at)]).await?;
+            audit::write_completed(self.this, self.system, (user, &change), vec![delete_cut(&at)])
+                .await?;
         }
         Ok(reshaped)
     }
 
-    /// Returns the partitions around a key. It first waits until the map is up to date for them and, if a split or merge is
-    /// needed, until they are ready for it.
-    async fn settled(&self, at: &[u8], bound: Bound) -> Result<(Around, Vec<ReplicaReport>), CallError> {
+    /// Returns the partitions around a key. It first waits until the map is up to date for them
+    /// and, if a split or merge is needed, until they are ready for it.
+    async fn settled(
+        &self,
+        at: &[u8],
+        bound: Bound,
+    ) -> Result<(Around, Vec<ReplicaReport>), CallError> {
         let until = Instant::now() + self.this.network.allow(SETTLE_TIMEOUT, 2);
         loop {
             let mut nodes: Vec<_> =
-                Around::key(&self.this.system.read(self.system).await?.map, at)?.both().flat_map(nodes_of).collect();
+                Around::key(&self.this.system.read(self.system).await?.map, at)?
+                    .both()
+                    .flat_map(nodes_of)
+                    .collect();
             nodes.sort_unstable();
             nodes.dedup();
             let reports = reports::gather(self.this, nodes.into_iter(), None).await;
@@ -171,35 +233,53 @@ impl Repartitioner<'_> {
             let map = self.this.system.read(self.system).await?.map;
             let around = Around::key(&map, at)?;
             let unsettled = reports::unsettled(&map, &reports);
-            let is_sealed = reports.iter().any(|report| report.descriptor.id == around.own.id && report.seal.is_some());
+            let is_sealed = reports
+                .iter()
+                .any(|report| report.descriptor.id == around.own.id && report.seal.is_some());
             if around.before.is_some() == (bound == Bound::Add) && !is_sealed {
                 return Ok((around, reports));
             }
 
             if bound == Bound::Remove {
-                self.this.repartitioning.note_merge_wanted(around.both().map(|half| half.id).collect());
+                self.this
+                    .repartitioning
+                    .note_merge_wanted(around.both().map(|half| half.id).collect());
             }
             if let Some(moving) = around.both().find(|half| half.is_changing()) {
-                return Err(CallError::unavailable(format!("{} is moving a replica; ask again in a moment", moving.id)));
+                return Err(CallError::unavailable(format!(
+                    "{} is moving a replica; ask again in a moment",
+                    moving.id
+                )));
             }
 
-            let Some(busy) = around.both().map(|half| half.id).find(|id| unsettled.contains(id)) else {
+            let Some(busy) = around.both().map(|half| half.id).find(|id| unsettled.contains(id))
+            else {
                 return Ok((around, reports));
             };
             if Instant::now() >= until {
-                let why = format!("a replica of {busy} has not applied its last split or merge yet; ask again in a moment");
+                let why = format!(
+                    "a replica of {busy} has not applied its last split or merge yet; ask again in \
+                     a moment"
+                );
                 return Err(CallError::unavailable(why));
             }
             sleep(POLL_EVERY).await;
         }
     }
 
-    /// Chooses the node that should lead the new partition of a split. New partitions that the placement driver has not seen yet
-    /// count as led by their first voters.
-    async fn first_leader(&self, parent: &Descriptor, reports: &[ReplicaReport]) -> Result<NodeId, CallError> {
+    /// Chooses the node that should lead the new partition of a split. New partitions that the
+    /// placement driver has not seen yet count as led by their first voters.
+    async fn first_leader(
+        &self,
+        parent: &Descriptor,
+        reports: &[ReplicaReport],
+    ) -> Result<NodeId, CallError> {
         let mut view = self.this.leaders.view().unwrap_or_default();
         view.map = PartitionMap::clone(&*self.this.system.read(self.system).await?.map);
-        let ready = reports.iter().filter(|report| report.descriptor.id == parent.id).map(|report| report.node);
+        let ready = reports
+            .iter()
+            .filter(|report| report.descriptor.id == parent.id)
+            .map(|report| report.node);
         view.caught_up.insert(parent.id, ready.clone().collect());
         view.alive.extend(ready);
         for descriptor in &view.map.partitions {
@@ -220,8 +300,12 @@ impl Repartitioner<'_> {
         }
         self.client.learn(std::slice::from_ref(right));
         let why = match self.client.change_replicas(right.id, right.epoch.conf, add, remove).await {
-            Ok(()) => format!("{} is moving to the nodes of {}; ask again in a moment", right.id, left.id),
-            Err(error) => format!("{} cannot move to the nodes of {}: {}", right.id, left.id, error.message()),
+            Ok(()) => {
+                format!("{} is moving to the nodes of {}; ask again in a moment", right.id, left.id)
+            }
+            Err(error) => {
+                format!("{} cannot move to the nodes of {}: {}", right.id, left.id, error.message())
+            }
         };
         Err(CallError::unavailable(why))
     }

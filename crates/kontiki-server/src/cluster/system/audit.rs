@@ -1,5 +1,6 @@
-//! Writes the rows of the audit log. A change to the system partition is written atomically with its audit row. The row for a
-//! change to another partition is written afterwards, because a repair must not wait for the system partition.
+//! Writes the rows of the audit log. A change to the system partition is written atomically with
+//! its audit row. The row for a change to another partition is written afterwards, because a repair
+//! must not wait for the system partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +25,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How often the row of a completed change may lose its number to a concurrent change.
 const CONFLICTS_MAX: usize = 100;
 
-/// Writes an administrative change made by `user`, together with its audit row. If a
-/// condition fails, or a concurrent change takes the row's number, the error is transient, so that the caller decides again.
+/// Writes an administrative change made by `user`, together with its audit row. If a condition
+/// fails, or a concurrent change takes the row's number, the error is transient, so that the caller
+/// decides again.
 pub(crate) async fn write(
     this: &ThisNode,
     system: &Group,
@@ -33,11 +35,14 @@ pub(crate) async fn write(
     conditions: Vec<Condition<Bytes>>,
     ops: Vec<Op<Bytes>>,
 ) -> Result<(), CallError> {
-    write_if(this, system, row, conditions, ops).await?.then_some(()).ok_or_else(system_write::conflict)
+    write_if(this, system, row, conditions, ops)
+        .await?
+        .then_some(())
+        .ok_or_else(system_write::conflict)
 }
 
-/// Like [`write()`], for a change that has already taken effect. It takes the next number after a conflict, because a caller that
-/// started again would find nothing left to change or to record.
+/// Like [`write()`], for a change that has already taken effect. It takes the next number after a
+/// conflict, because a caller that started again would find nothing left to change or to record.
 pub(crate) async fn write_completed(
     this: &ThisNode,
     system: &Group,
@@ -61,7 +66,12 @@ async fn write_if(
 ) -> Result<bool, CallError> {
     let reader = system.reader().clone();
     let number = this.disk.blocking(move || last_audit_row(&reader)).await?? + 1;
-    let (is_next, row) = append_audit(&AuditRow { number, at_ms: this.wall_ms(), user: user.into(), change: change.into() });
+    let (is_next, row) = append_audit(&AuditRow {
+        number,
+        at_ms: this.wall_ms(),
+        user: user.into(),
+        change: change.into(),
+    });
     conditions.push(is_next);
     ops.extend(row);
 
@@ -74,12 +84,22 @@ async fn write_if(
 
 /// Writes an audit row without an accompanying change. This node must lead the system partition.
 pub(crate) async fn record(this: &ThisNode, user: &str, change: &str) -> Result<(), CallError> {
-    write_completed(this, &system_write::leading(&this.replicas, PartitionId::SYSTEM)?, (user, change), Vec::new()).await
+    write_completed(
+        this,
+        &system_write::leading(&this.replicas, PartitionId::SYSTEM)?,
+        (user, change),
+        Vec::new(),
+    )
+    .await
 }
 
-/// Sends this node's queued audit rows to the system partition until the node stops. A row is written twice if its
-/// acknowledgement is lost.
-pub(crate) async fn run(this: ThisNode, peers: Arc<Peers>, mut rows: mpsc::Receiver<(String, String)>) {
+/// Sends this node's queued audit rows to the system partition until the node stops. A row is
+/// written twice if its acknowledgement is lost.
+pub(crate) async fn run(
+    this: ThisNode,
+    peers: Arc<Peers>,
+    mut rows: mpsc::Receiver<(String, String)>,
+) {
     while let Some(row) = rows.recv().await {
         while !deliver(&this, &peers, &row).await {
             sleep(RETRY_AFTER).await;
@@ -93,7 +113,12 @@ async fn deliver(this: &ThisNode, peers: &Peers, row: &(String, String)) -> bool
     }
     let holders = this.map.current().get(PartitionId::SYSTEM).map(|system| system.replicas.clone());
     for holder in holders.unwrap_or_default() {
-        if holder.node != this.node && peers.record(this.own.identity(), holder.node, row.clone(), RECORD_TIMEOUT).await.is_ok() {
+        if holder.node != this.node
+            && peers
+                .record(this.own.identity(), holder.node, row.clone(), RECORD_TIMEOUT)
+                .await
+                .is_ok()
+        {
             return true;
         }
     }

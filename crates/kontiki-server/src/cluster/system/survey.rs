@@ -1,5 +1,5 @@
-//! Combines the statuses of all nodes to find each partition's leader, stopped replicas, and nodes that differ from their
-//! entries in the map.
+//! Combines the statuses of all nodes to find each partition's leader, stopped replicas, and nodes
+//! that differ from their entries in the map.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,43 +11,67 @@ use kontiki_types::{Descriptor, Error, ErrorKind, NodeId, NodeInfo, PartitionId,
 /// The members, each with its status or the reason why there is none.
 pub(crate) type Statuses = Vec<(NodeInfo, Result<NodeStatus, Error>)>;
 
-/// Returns the leader of each partition, with its status. Only a leader's own report counts, and only if a quorum has just
-/// confirmed its leadership (the report then lists the voters), because other nodes and a deposed leader may not know of an
-/// election yet. Of two leaders, the one with the higher term wins.
-pub(crate) fn led<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap<PartitionId, (NodeId, &'a PartitionStatus)> {
-    let all = answers.flat_map(|status| status.partitions.iter().map(|partition| (status.node.id, partition)));
-    let leading = all.filter(|(node, partition)| partition.leader == Some(*node) && !partition.voters.is_empty());
+/// Returns the leader of each partition, with its status. Only a leader's own report counts, and
+/// only if a quorum has just confirmed its leadership (the report then lists the voters), because
+/// other nodes and a deposed leader may not know of an election yet. Of two leaders, the one with
+/// the higher term wins.
+pub(crate) fn led<'a>(
+    answers: impl Iterator<Item = &'a NodeStatus>,
+) -> BTreeMap<PartitionId, (NodeId, &'a PartitionStatus)> {
+    let all = answers
+        .flat_map(|status| status.partitions.iter().map(|partition| (status.node.id, partition)));
+    let leading = all.filter(|(node, partition)| {
+        partition.leader == Some(*node) && !partition.voters.is_empty()
+    });
     let mut leading: Vec<_> = leading.collect();
     leading.sort_by_key(|(_, partition)| partition.term);
     leading.into_iter().map(|(node, partition)| (partition.id, (node, partition))).collect()
 }
 
-/// Returns the voting replicas that are not open, or that a fault has stopped, on the nodes that responded. A diverged replica
-/// counts for as long as its node keeps it.
-pub(crate) fn stopped<'a>(map: &PartitionMap, answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeSet<(PartitionId, NodeId)> {
+/// Returns the voting replicas that are not open, or that a fault has stopped, on the nodes that
+/// responded. A diverged replica counts for as long as its node keeps it.
+pub(crate) fn stopped<'a>(
+    map: &PartitionMap,
+    answers: impl Iterator<Item = &'a NodeStatus>,
+) -> BTreeSet<(PartitionId, NodeId)> {
     let mut stopped = BTreeSet::new();
     for status in answers {
         let node = status.node.id;
-        let working: BTreeSet<_> = status.partitions.iter().filter(|one| one.fault.is_none()).map(|one| one.id).collect();
-        let voting = map.partitions.iter().filter(|descriptor| descriptor.replica_on(node).is_some_and(Replica::votes));
-        stopped.extend(voting.map(|descriptor| descriptor.id).filter(|id| !working.contains(id)).map(|id| (id, node)));
+        let working: BTreeSet<_> =
+            status.partitions.iter().filter(|one| one.fault.is_none()).map(|one| one.id).collect();
+        let voting = map
+            .partitions
+            .iter()
+            .filter(|descriptor| descriptor.replica_on(node).is_some_and(Replica::votes));
+        stopped.extend(
+            voting
+                .map(|descriptor| descriptor.id)
+                .filter(|id| !working.contains(id))
+                .map(|id| (id, node)),
+        );
 
-        let diverged = status.partitions.iter().filter(|one| one.fault.as_ref().is_some_and(|fault| fault.contains(DIVERGED)));
+        let diverged = status
+            .partitions
+            .iter()
+            .filter(|one| one.fault.as_ref().is_some_and(|fault| fault.contains(DIVERGED)));
         stopped.extend(diverged.map(|one| (one.id, node)));
     }
     stopped
 }
 
-/// Replaces responses from the wrong node with errors. Another node may have taken over an address, or a node may have
-/// returned without its data. Neither response says anything about the intended node.
+/// Replaces responses from the wrong node with errors. Another node may have taken over an address,
+/// or a node may have returned without its data. Neither response says anything about the intended
+/// node.
 pub(crate) fn of_the_right_nodes(map: &PartitionMap, statuses: Statuses) -> Statuses {
     let right = |(info, status): (NodeInfo, Result<NodeStatus, Error>)| {
-        let status = status.and_then(|status| match stranger(map.node(info.id).unwrap_or(&info), &status) {
-            None => Ok(status),
-            Some(who) => {
-                Err(Error::new(ErrorKind::Unavailable, format!("{who} answers at {}, the address of {}", info.addr, info.id)))
-            }
-        });
+        let status =
+            status.and_then(|status| match stranger(map.node(info.id).unwrap_or(&info), &status) {
+                None => Ok(status),
+                Some(who) => Err(Error::new(
+                    ErrorKind::Unavailable,
+                    format!("{who} answers at {}, the address of {}", info.addr, info.id),
+                )),
+            });
         (info, status)
     };
     statuses.into_iter().map(right).collect()
@@ -74,11 +98,16 @@ pub(crate) fn is_empty(map: &PartitionMap, node: NodeId) -> bool {
     map.partitions.iter().all(|descriptor| descriptor.replica_on(node).is_none())
 }
 
-/// Returns the newest descriptor of each partition among those that leaders report. A reported descriptor has been applied, so it
-/// is committed even if leadership has since changed.
-pub(crate) fn newest_descriptors<'a>(answers: impl Iterator<Item = &'a NodeStatus>) -> BTreeMap<PartitionId, Descriptor> {
+/// Returns the newest descriptor of each partition among those that leaders report. A reported
+/// descriptor has been applied, so it is committed even if leadership has since changed.
+pub(crate) fn newest_descriptors<'a>(
+    answers: impl Iterator<Item = &'a NodeStatus>,
+) -> BTreeMap<PartitionId, Descriptor> {
     let mut newest: BTreeMap<PartitionId, Descriptor> = BTreeMap::new();
-    for descriptor in answers.flat_map(|status| &status.partitions).filter_map(|partition| partition.descriptor.as_ref()) {
+    for descriptor in answers
+        .flat_map(|status| &status.partitions)
+        .filter_map(|partition| partition.descriptor.as_ref())
+    {
         if newest.get(&descriptor.id).is_none_or(|known| known.epoch < descriptor.epoch) {
             newest.insert(descriptor.id, descriptor.clone());
         }
@@ -126,20 +155,42 @@ pub(crate) mod tests {
         let statuses = of_the_right_nodes(&PartitionMap::default(), asked);
         let why = statuses[0].1.as_ref().expect_err("it is another node").to_string();
         assert!(why.contains("n4 answers at a:3, the address of n3"), "{why}");
-        assert_eq!(statuses[1].1.as_ref().map(|status| status.node.id).expect("it is itself"), taker.id);
+        assert_eq!(
+            statuses[1].1.as_ref().map(|status| status.node.id).expect("it is itself"),
+            taker.id
+        );
     }
 
     #[test]
     fn who_comes_back_without_what_it_had_is_a_stranger_under_its_number() {
         let start = |starts, nonce| Incarnation { starts, nonce };
-        let known = NodeInfo { store: Some(StoreId([1; 16])), incarnation: start(7, 70), ..node(3, "a:3") };
-        let who = |now: NodeInfo, earlier_starts| stranger(&known, &NodeStatus { earlier_starts, ..status(&now) });
+        let known =
+            NodeInfo { store: Some(StoreId([1; 16])), incarnation: start(7, 70), ..node(3, "a:3") };
+        let who = |now: NodeInfo, earlier_starts| {
+            stranger(&known, &NodeStatus { earlier_starts, ..status(&now) })
+        };
         assert_eq!(who(known.clone(), vec![]), None);
-        assert_eq!(who(NodeInfo { incarnation: start(9, 90), ..known.clone() }, vec![start(7, 70), start(8, 80)]), None);
-        assert_eq!(who(NodeInfo { incarnation: start(9, 90), ..known.clone() }, vec![]), None, "it does not tell");
-        let copy = who(NodeInfo { incarnation: start(9, 90), ..known.clone() }, vec![start(5, 50), start(8, 81)]);
+        assert_eq!(
+            who(
+                NodeInfo { incarnation: start(9, 90), ..known.clone() },
+                vec![start(7, 70), start(8, 80)]
+            ),
+            None
+        );
+        assert_eq!(
+            who(NodeInfo { incarnation: start(9, 90), ..known.clone() }, vec![]),
+            None,
+            "it does not tell"
+        );
+        let copy = who(
+            NodeInfo { incarnation: start(9, 90), ..known.clone() },
+            vec![start(5, 50), start(8, 81)],
+        );
         assert_eq!(copy.as_deref(), Some("an older copy of its directory"), "9 is more than 7");
-        let wiped = who(NodeInfo { store: Some(StoreId([2; 16])), incarnation: start(1, 1), ..known.clone() }, vec![]);
+        let wiped = who(
+            NodeInfo { store: Some(StoreId([2; 16])), incarnation: start(1, 1), ..known.clone() },
+            vec![],
+        );
         assert_eq!(wiped.as_deref(), Some("another disk"));
         assert_eq!(stranger(&node(3, "a:3"), &status(&known)), None, "nothing is known of it yet");
     }

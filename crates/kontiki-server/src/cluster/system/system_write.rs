@@ -1,11 +1,14 @@
-//! Conditional writes to the system partition, made by its leader. A decision is written only if the state that it was
-//! based on still holds.
+//! Conditional writes to the system partition, made by its leader. A decision is written only if
+//! the state that it was based on still holds.
 
 use std::time::Duration;
 
 use kontiki_raft::Group;
 use kontiki_storage::system;
-use kontiki_types::{Bytes, CallError, Condition, Descriptor, NodeInfo, Op, PartitionId, Read, ReadLevel, Reject, Retry, Write};
+use kontiki_types::{
+    Bytes, CallError, Condition, Descriptor, NodeInfo, Op, PartitionId, Read, ReadLevel, Reject,
+    Retry, Write,
+};
 
 use crate::state::Replicas;
 use crate::state::this_node::ThisNode;
@@ -13,7 +16,8 @@ use crate::state::this_node::ThisNode;
 /// How long the leader waits for a quorum to confirm its leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the system partition's group, after confirming that this node leads it and has the latest rules.
+/// Returns the system partition's group, after confirming that this node leads it and has the
+/// latest rules.
 pub(crate) async fn newest(this: &ThisNode) -> Result<Group, CallError> {
     let system = leading(&this.replicas, PartitionId::SYSTEM)?;
     system.read(&ReadLevel::Linearizable, &Read::Clock, CONFIRM_TIMEOUT).await?;
@@ -31,7 +35,11 @@ pub(crate) fn leading(replicas: &Replicas, partition: PartitionId) -> Result<Gro
 }
 
 /// Writes if all conditions hold. Returns `false`, with nothing written, if one does not.
-pub(crate) async fn write_if(system: &Group, conditions: Vec<Condition<Bytes>>, ops: Vec<Op<Bytes>>) -> Result<bool, CallError> {
+pub(crate) async fn write_if(
+    system: &Group,
+    conditions: Vec<Condition<Bytes>>,
+    ops: Vec<Op<Bytes>>,
+) -> Result<bool, CallError> {
     let write = Write { epoch: system.descriptor().epoch, request: None, conditions, ops };
     match system.write(write).await {
         Ok(_) => Ok(true),
@@ -41,7 +49,11 @@ pub(crate) async fn write_if(system: &Group, conditions: Vec<Condition<Bytes>>, 
 }
 
 /// Like [`write_if`], but a failed condition is a transient error, so that the caller retries.
-pub(crate) async fn write(system: &Group, conditions: Vec<Condition<Bytes>>, ops: Vec<Op<Bytes>>) -> Result<(), CallError> {
+pub(crate) async fn write(
+    system: &Group,
+    conditions: Vec<Condition<Bytes>>,
+    ops: Vec<Op<Bytes>>,
+) -> Result<(), CallError> {
     if write_if(system, conditions, ops).await? {
         return Ok(());
     }
@@ -70,5 +82,8 @@ pub(crate) fn put_descriptor(descriptor: &Descriptor) -> Op<Bytes> {
 
 /// Returns the condition that the map's copy of a descriptor still equals `descriptor`.
 pub(crate) fn descriptor_is(descriptor: &Descriptor) -> Condition<Bytes> {
-    Condition::ValueIs { key: system::map_key(descriptor.id), value: system::encode_descriptor(descriptor) }
+    Condition::ValueIs {
+        key: system::map_key(descriptor.id),
+        value: system::encode_descriptor(descriptor),
+    }
 }

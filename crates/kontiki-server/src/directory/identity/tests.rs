@@ -1,4 +1,5 @@
-//! Tests the identity of a data directory, including every way in which it can be foreign, damaged or partly initialized.
+//! Tests the identity of a data directory, including every way in which it can be foreign, damaged
+//! or partly initialized.
 
 use std::io;
 use std::path::PathBuf;
@@ -65,7 +66,8 @@ fn lone() -> NodeOptions {
 }
 
 fn three() -> NodeOptions {
-    let members = vec![(NodeId(2), "b:1".into()), (NodeId(1), "a:1".into()), (NodeId(3), "c:1".into())];
+    let members =
+        vec![(NodeId(2), "b:1".into()), (NodeId(1), "a:1".into()), (NodeId(3), "c:1".into())];
     NodeOptions { listen: "a:1".into(), members, ..lone() }
 }
 
@@ -83,8 +85,15 @@ fn a_new_directory_gets_an_identity_that_stays() {
     let dir = SimulatedDir::new(1);
     let first = dir.open(&three()).expect("new");
     assert_eq!(first, dir.open(&three()).expect("known"));
-    assert_eq!(first, dir.open(&NodeOptions { members: vec![], ..three() }).expect("the members are remembered"));
-    assert_eq!(first.cluster, cluster_id("kontiki", &three().members), "every member computes the same id, in any order");
+    assert_eq!(
+        first,
+        dir.open(&NodeOptions { members: vec![], ..three() }).expect("the members are remembered")
+    );
+    assert_eq!(
+        first.cluster,
+        cluster_id("kontiki", &three().members),
+        "every member computes the same id, in any order"
+    );
     assert_ne!(first.cluster, cluster_id("kontiki", &three().members[..2]));
     assert_ne!(first.cluster, cluster_id("other", &three().members));
 }
@@ -104,16 +113,28 @@ fn lone_nodes_are_clusters_of_their_own() {
 fn a_foreign_directory_is_refused_with_both_sides_named() {
     let dir = SimulatedDir::new(1);
     dir.open(&three()).expect("new");
-    refused(dir.open(&NodeOptions { node_id: NodeId(2), ..three() }), &["/simulated belongs to node n1, this is node n2"]);
-    refused(dir.open(&NodeOptions { cluster_name: "other".into(), ..three() }), &["cluster `kontiki`", "name `other`"]);
+    refused(
+        dir.open(&NodeOptions { node_id: NodeId(2), ..three() }),
+        &["/simulated belongs to node n1, this is node n2"],
+    );
+    refused(
+        dir.open(&NodeOptions { cluster_name: "other".into(), ..three() }),
+        &["cluster `kontiki`", "name `other`"],
+    );
     let named = SimulatedDir::new(3);
     let identity = named.open(&NodeOptions { cluster_name: "prod".into(), ..lone() }).expect("new");
     assert_eq!(named.open(&lone()).expect("its name is remembered"), identity);
-    refused(named.open(&NodeOptions { cluster_name: "kontiki".into(), ..lone() }), &["cluster `prod`", "name `kontiki`"]);
+    refused(
+        named.open(&NodeOptions { cluster_name: "kontiki".into(), ..lone() }),
+        &["cluster `prod`", "name `kontiki`"],
+    );
     let second = SimulatedDir::new(2);
     let identity = second.open(&NodeOptions { node_id: NodeId(2), ..three() }).expect("new");
     assert_eq!(second.open(&lone()).expect("its number is remembered"), identity);
-    refused(second.open(&NodeOptions { node_id: NodeId(3), ..lone() }), &["belongs to node n2, this is node n3"]);
+    refused(
+        second.open(&NodeOptions { node_id: NodeId(3), ..lone() }),
+        &["belongs to node n2, this is node n3"],
+    );
 }
 
 #[test]
@@ -130,11 +151,17 @@ fn members_may_be_elsewhere_now_but_must_be_of_this_cluster() {
     identity.check_members(&moved, &none).expect("the same, elsewhere");
     assert_eq!(identity.members_now("a:1", &moved), moved.members);
     assert_eq!(identity.members_now("a:1", &at(&[]))[1], (NodeId(2), "b:1".to_owned()));
-    let refused = |identity: &Identity, options: &NodeOptions, map: &PartitionMap, words: &[&str]| {
-        refused(identity.check_members(options, map).map(|()| identity.clone()), words);
-    };
+    let refused =
+        |identity: &Identity, options: &NodeOptions, map: &PartitionMap, words: &[&str]| {
+            refused(identity.check_members(options, map).map(|()| identity.clone()), words);
+        };
     let four = at(&[(1, "x:1"), (4, "y:1")]);
-    refused(&identity, &four, &none, &["/simulated belongs", "of n1, n2, n3", "list n4 as a member", "or with none"]);
+    refused(
+        &identity,
+        &four,
+        &none,
+        &["/simulated belongs", "of n1, n2, n3", "list n4 as a member", "or with none"],
+    );
     let info = |id| NodeInfo { id: NodeId(id), ..NodeInfo::default() };
     let grown = PartitionMap::new(vec![], vec![info(1), info(2), info(3), info(4)]);
     identity.check_members(&four, &grown).expect("it has joined since");
@@ -143,9 +170,15 @@ fn members_may_be_elsewhere_now_but_must_be_of_this_cluster() {
 }
 
 fn joined(dir: &SimulatedDir, former: Option<NodeId>) -> Identity {
-    let info = |id, addr: &str| NodeInfo { id: NodeId(id), addr: addr.to_owned(), ..NodeInfo::default() };
+    let info =
+        |id, addr: &str| NodeInfo { id: NodeId(id), addr: addr.to_owned(), ..NodeInfo::default() };
     let nodes = vec![info(1, "a:1"), info(2, "b:1"), info(4, "d:1")];
-    let answer = Joined { cluster: ClusterId([9; 16]), cluster_name: "kontiki".to_owned(), node: NodeId(4), nodes };
+    let answer = Joined {
+        cluster: ClusterId([9; 16]),
+        cluster_name: "kontiki".to_owned(),
+        node: NodeId(4),
+        nodes,
+    };
     let store = new_store(dir, 1).expect("made");
     assert_eq!(new_store(dir, 2).expect("kept"), store, "whoever asks twice is one store");
     let identity = Identity::member(answer, store, former);
@@ -163,29 +196,41 @@ fn a_node_that_joined_keeps_its_number_whatever_the_options_still_say() {
     refused(dir.open(&three()), &["belongs to node n4, this is node n1"]);
     let dir = SimulatedDir::new(2);
     let identity = joined(&dir, Some(NodeId(3)));
-    assert_eq!(dir.open(&NodeOptions { node_id: NodeId(3), ..three() }).expect("it was n3"), identity);
-    refused(dir.open(&NodeOptions { node_id: NodeId(2), ..three() }), &["belongs to node n4, this is node n2"]);
+    assert_eq!(
+        dir.open(&NodeOptions { node_id: NodeId(3), ..three() }).expect("it was n3"),
+        identity
+    );
+    refused(
+        dir.open(&NodeOptions { node_id: NodeId(2), ..three() }),
+        &["belongs to node n4, this is node n2"],
+    );
 }
 
 #[test]
 fn each_start_is_counted_and_a_copy_is_told_from_it() {
     let dir = SimulatedDir::new(1);
-    let next =
-        |dir: &SimulatedDir, seed| crate::directory::incarnation::next(dir, Level::FIRST, seed).map(|lineage| lineage.newest());
+    let next = |dir: &SimulatedDir, seed| {
+        crate::directory::incarnation::next(dir, Level::FIRST, seed).map(|lineage| lineage.newest())
+    };
     let first = next(&dir, 7).expect("counted");
     dir.disk.lose_unsynced();
     let second = next(&dir, 8).expect("counted");
     assert_eq!((first.starts, second.starts), (1, 2));
     assert!(first.is_older_copy_of(second) && !second.is_older_copy_of(first));
-    // Simulate a copy of the directory that was taken after the first start, and is started again elsewhere.
+    // Simulate a copy of the directory that was taken after the first start, and is started again
+    // elsewhere.
     let copy = SimulatedDir::new(2);
     small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
     let other = next(&copy, 9).expect("counted");
-    assert!(other.is_older_copy_of(second) && second.is_older_copy_of(other), "{other:?} {second:?}");
+    assert!(
+        other.is_older_copy_of(second) && second.is_older_copy_of(other),
+        "{other:?} {second:?}"
+    );
     dir.disk.flip_bit(STARTS_FILE, 12).expect("there");
     let error = next(&dir, 10).expect_err("damaged");
     assert!(
-        error.to_string().contains("/simulated/STARTS is damaged") && error.to_string().contains("empty the directory"),
+        error.to_string().contains("/simulated/STARTS is damaged")
+            && error.to_string().contains("empty the directory"),
         "{error}"
     );
 }
@@ -194,7 +239,9 @@ fn each_start_is_counted_and_a_copy_is_told_from_it() {
 fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
     let dir = SimulatedDir::new(1);
     let copy = SimulatedDir::new(2);
-    let next = |dir: &SimulatedDir, seed| crate::directory::incarnation::next(dir, Level::OLDEST, seed).expect("counted");
+    let next = |dir: &SimulatedDir, seed| {
+        crate::directory::incarnation::next(dir, Level::OLDEST, seed).expect("counted")
+    };
     let first = next(&dir, 1).newest();
     crate::directory::incarnation::note_registered(&dir).expect("forgotten");
     small_file::write(&copy.disk, STARTS_FILE, &first).expect("copied");
@@ -215,7 +262,8 @@ fn a_start_names_those_that_it_descends_from_until_it_is_registered() {
 fn a_power_cut_during_a_start_forgets_no_ancestor() {
     for cut in 0.. {
         let dir = SimulatedDir::new(cut);
-        let registered = crate::directory::incarnation::next(&dir, Level::OLDEST, 1).expect("counted").newest();
+        let registered =
+            crate::directory::incarnation::next(&dir, Level::OLDEST, 1).expect("counted").newest();
         crate::directory::incarnation::next(&dir, Level::OLDEST, 2).expect("counted");
         dir.disk.cut_power_after(cut);
         let cut_off = crate::directory::incarnation::next(&dir, Level::OLDEST, 3);
@@ -320,7 +368,11 @@ fn a_power_cut_at_any_call_leaves_a_directory_that_starts() {
             dir.disk.crash();
             let after = dir.open(&three()).expect("starts again");
             dir.disk.lose_unsynced();
-            assert_eq!(dir.open(&three()).expect("it was durable"), after, "seed {seed}, cut {cut}");
+            assert_eq!(
+                dir.open(&three()).expect("it was durable"),
+                after,
+                "seed {seed}, cut {cut}"
+            );
         }
     }
 }
@@ -331,13 +383,20 @@ fn a_power_cut_leaves_a_directory_closed_to_older_programs_or_open_to_them_but_w
     for cut in 0.. {
         let dir = SimulatedDir::new(cut);
         let identity = dir.open(&three()).expect("new");
-        assert_eq!(small_file::level(&dir, IDENTITY_FILE).expect("there"), Level::FIRST, "what the first release reads");
+        assert_eq!(
+            small_file::level(&dir, IDENTITY_FILE).expect("there"),
+            Level::FIRST,
+            "what the first release reads"
+        );
         dir.disk.cut_power_after(cut);
         let raised = small_file::raise(&dir, IDENTITY_FILE, newest);
         dir.disk.crash();
         let level = small_file::level(&dir, IDENTITY_FILE).expect("whole");
         assert_eq!(dir.open(&three()).expect("whole"), identity, "cut {cut}");
-        assert!(level == newest || raised.is_err() && level == Level::FIRST, "cut {cut}: {raised:?}, {level}");
+        assert!(
+            level == newest || raised.is_err() && level == Level::FIRST,
+            "cut {cut}: {raised:?}, {level}"
+        );
         if raised.is_ok() {
             return;
         }
@@ -354,15 +413,25 @@ fn a_full_disk_is_said_so() {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "a test that plays operator: it makes a directory of somebody else's")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test that plays operator: it makes a directory of somebody else's"
+)]
 fn real_directories_are_made_locked_and_refused() {
     let scratch = tempfile::tempdir().expect("a folder");
     let dirs = Env::production().data_dirs;
     let path = scratch.path().join("a/b");
     let held = dirs.open(&path).expect("made, with its parents");
-    assert_eq!(held.entries().expect("listed"), Vec::<String>::new(), "the lock file is ours, not data");
+    assert_eq!(
+        held.entries().expect("listed"),
+        Vec::<String>::new(),
+        "the lock file is ours, not data"
+    );
     let error = dirs.open(&path).err().expect("locked");
-    assert!(error.to_string().contains("is in use") && error.kind() == ErrorKind::Storage, "{error}");
+    assert!(
+        error.to_string().contains("is in use") && error.kind() == ErrorKind::Storage,
+        "{error}"
+    );
     let identity = open_or_found(held.as_ref(), &lone(), 1).expect("new");
     drop(held);
     let again = dirs.open(&path).expect("the lock is free");
@@ -372,7 +441,11 @@ fn real_directories_are_made_locked_and_refused() {
     std::fs::write(foreign.join("holiday.jpg"), "x").expect("made");
     let error = dirs.open(&foreign).err().expect("not ours");
     assert!(error.to_string().contains("holds `holiday.jpg` but no IDENTITY"), "{error}");
-    assert_eq!(std::fs::read_dir(&foreign).expect("listed").count(), 1, "nothing was left behind in it");
+    assert_eq!(
+        std::fs::read_dir(&foreign).expect("listed").count(),
+        1,
+        "nothing was left behind in it"
+    );
     let file = path.join(IDENTITY_FILE);
     let error = dirs.open(&file).err().expect("a file");
     assert!(error.to_string().contains("is a file"), "{error}");

@@ -1,4 +1,5 @@
-//! Predicts which of a cluster's data directories would not serve if their nodes were started together.
+//! Predicts which of a cluster's data directories would not serve if their nodes were started
+//! together.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,8 @@ use super::Survivor;
 use crate::directory::{incarnation, peers};
 
 impl Survivor {
-    /// Returns why each node that would refuse to start, or that the others would reject, does not serve. Blocking.
+    /// Returns why each node that would refuse to start, or that the others would reject, does not
+    /// serve. Blocking.
     #[doc(hidden)]
     pub fn refusals<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> BTreeMap<NodeId, String> {
         let known: Vec<NodeInfo> = all.clone().flat_map(Self::known_nodes).collect();
@@ -17,8 +19,12 @@ impl Survivor {
 
     /// Returns the members as this directory's map and its file PEERS have them.
     fn known_nodes(&self) -> Vec<NodeInfo> {
-        // Not every node has a replica of the system partition, and `recover` reports one that cannot be read.
-        let map: PartitionMap = self.replay_committed(PartitionId::SYSTEM).and_then(|system| system.map()).unwrap_or_default();
+        // Not every node has a replica of the system partition, and `recover` reports one that
+        // cannot be read.
+        let map: PartitionMap = self
+            .replay_committed(PartitionId::SYSTEM)
+            .and_then(|system| system.map())
+            .unwrap_or_default();
         let mut known = map.nodes;
         // A single node accepts whichever start its own map has.
         if known.iter().all(|node| node.id == self.identity.node || node.state == NodeState::Gone) {
@@ -32,7 +38,9 @@ impl Survivor {
     }
 
     fn refusal(&self, known: &[NodeInfo]) -> Option<String> {
-        let Ok(lineage) = incarnation::last(self.dir.as_ref()) else { return Some("its start count is damaged".to_owned()) };
+        let Ok(lineage) = incarnation::last(self.dir.as_ref()) else {
+            return Some("its start count is damaged".to_owned());
+        };
         if self.policy().is_err() {
             return Some("its access rules are damaged".to_owned());
         }
@@ -48,6 +56,10 @@ impl Survivor {
                     .then_some("its data directory is an older copy, such as a volume snapshot")
             }
         };
-        known.iter().filter(|record| record.id == self.identity.node).find_map(why).map(str::to_owned)
+        known
+            .iter()
+            .filter(|record| record.id == self.identity.node)
+            .find_map(why)
+            .map(str::to_owned)
     }
 }

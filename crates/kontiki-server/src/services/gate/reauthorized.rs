@@ -1,5 +1,5 @@
-//! Authorizes a call again once its request is complete. A caller can send the headers early, and hold back the rest until the
-//! cluster is closed or its rights are revoked.
+//! Authorizes a call again once its request is complete. A caller can send the headers early, and
+//! hold back the rest until the cluster is closed or its rights are revoked.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -14,8 +14,8 @@ use tonic::body::Body;
 use crate::state::origin::Origin;
 use crate::state::this_node::ThisNode;
 
-/// A request's body, which ends with an error if the call is no longer allowed. tonic reads a unary request to its end before it
-/// calls the service.
+/// A request's body, which ends with an error if the call is no longer allowed. tonic reads a unary
+/// request to its end before it calls the service.
 pub(super) struct Reauthorized {
     pub body: Body,
     pub this: ThisNode,
@@ -29,7 +29,10 @@ impl http_body::Body for Reauthorized {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         // Trailers end a request too, and tonic takes a cancellation for its end.
         let is_data = matches!(&frame, Some(Ok(frame)) if frame.is_data());

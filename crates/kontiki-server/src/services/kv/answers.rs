@@ -1,17 +1,19 @@
-//! Serves many calls over one multiplexed stream. A single loop runs all of them, without a task per call, and responses
-//! that are ready together are sent together.
+//! Serves many calls over one multiplexed stream. A single loop runs all of them, without a task
+//! per call, and responses that are ready together are sent together.
 //!
 //! ```text
 //!   requests ──> one call at a time ──> in flight ──> ready ──> one message ──> the connection
 //!                  │ while there is room                 │ no timer: all responses that are ready
 //! ```
 //!
-//! The loop runs in its own task and does not wait for the connection. A call may hold something that other calls wait for, such
-//! as a sequence number in one of this node's sessions, so it must finish even if its caller does not read the responses. No new
-//! calls are started for such a caller.
+//! The loop runs in its own task and does not wait for the connection. A call may hold something
+//! that other calls wait for, such as a sequence number in one of this node's sessions, so it must
+//! finish even if its caller does not read the responses. No new calls are started for such a
+//! caller.
 //!
-//! **Invariant:** every call that was taken from a message gets a response before this node ends the stream with a status.
-//! A call without a response by then was never processed, and the client relies on that.
+//! **Invariant:** every call that was taken from a message gets a response before this node ends
+//! the stream with a status. A call without a response by then was never processed, and the client
+//! relies on that.
 
 use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
@@ -44,12 +46,12 @@ use crate::services::{diagnostics, time_within};
 /// The maximum size of one response: the maximum message size minus the framing.
 const CARRIED_BYTES_MAX: usize = ANSWER_BYTES_MAX - 64;
 
-/// After this much uninterrupted work, the loop yields to other tasks. Tokio's cooperative budget counts operations instead of
-/// time, and would yield after 128 responses, however small they were.
+/// After this much uninterrupted work, the loop yields to other tasks. Tokio's cooperative budget
+/// counts operations instead of time, and would yield after 128 responses, however small they were.
 const TURN: Duration = Duration::from_millis(1);
 
-/// How long calls in flight are paused for a caller that has too many unread responses. They then resume, so that they
-/// release their admission slots, and large responses are replaced by errors.
+/// How long calls in flight are paused for a caller that has too many unread responses. They then
+/// resume, so that they release their admission slots, and large responses are replaced by errors.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response up to this size is never replaced by an error to save memory.
 const SMALL_BYTES_MAX: usize = 4096;
@@ -65,7 +67,8 @@ pub(crate) struct Answers {
 impl Answers {
     /// Starts the loop that serves `requests`.
     pub(super) fn new(service: KvService, requests: Calls) -> Self {
-        // The channel holds one message, ready for the connection's next poll. Later responses accumulate for the next message.
+        // The channel holds one message, ready for the connection's next poll. Later responses
+        // accumulate for the next message.
         let (sender, messages) = mpsc::channel(1);
         let mut work = Work::new(service, requests, PollSender::new(sender));
         let work = tokio::spawn(unconstrained(poll_fn(move |cx| work.poll(cx))));
@@ -147,7 +150,8 @@ impl Work {
 
     /// Returns whether another call may start. Unread responses count against the limits too.
     fn has_room(&self) -> bool {
-        self.under_way.len() + self.ready.len() < STREAM_CALLS_MAX && self.bytes + self.ready_bytes < STREAM_BYTES_MAX
+        self.under_way.len() + self.ready.len() < STREAM_CALLS_MAX
+            && self.bytes + self.ready_bytes < STREAM_BYTES_MAX
     }
 
     /// Reads and starts calls while there is room.
@@ -179,9 +183,12 @@ impl Work {
         let v1::StreamCall { id, timeout_ms, request, on_behalf, traceparent } = call;
         let counted = match admitted {
             Ok(counted) => counted,
-            // If the id belongs to another call in flight, report the error under id 0. Otherwise the caller would conclude that
-            // the other call was not applied.
-            Err(error) => return self.keep(if self.numbers.contains(&id) { 0 } else { id }, Err(failed(error))),
+            // If the id belongs to another call in flight, report the error under id 0. Otherwise
+            // the caller would conclude that the other call was not applied.
+            Err(error) => {
+                return self
+                    .keep(if self.numbers.contains(&id) { 0 } else { id }, Err(failed(error)));
+            }
         };
 
         if id == 0 {
@@ -192,14 +199,17 @@ impl Work {
             self.service.clone()
         } else {
             match OnBehalf::decode(&on_behalf) {
-                Ok(callers) => Arc::new(self.service.called_from(self.service.local.origin().naming(Arc::new(callers)))),
+                Ok(callers) => Arc::new(
+                    self.service.called_from(self.service.local.origin().naming(Arc::new(callers))),
+                ),
                 Err(reject) => return self.keep(id, Err(failed(reject))),
             }
         };
 
         if !self.numbers.insert(id) {
             return self.refuse(format!(
-                "a call with the number {id} is under way already, so the second one was ignored; give each a number of its own"
+                "a call with the number {id} is under way already, so the second one was ignored; \
+                 give each a number of its own"
             ));
         }
 
@@ -209,7 +219,8 @@ impl Work {
         let stated = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         let time = time_within(stated).saturating_sub(self.requests.read_at().elapsed());
         let traceparent = Some(traceparent.as_str()).filter(|text| !text.is_empty());
-        let span = kontiki_observe::may_trace().then(|| diagnostics::span_of(method_of(request.as_ref()), traceparent));
+        let span = kontiki_observe::may_trace()
+            .then(|| diagnostics::span_of(method_of(request.as_ref()), traceparent));
         let call = Box::pin(async move {
             let result = service.answer(request, time).await;
             drop(counted);
@@ -226,11 +237,13 @@ impl Work {
         self.keep(0, Err(failed(Reject::invalid(why))));
     }
 
-    /// Collects the responses of finished calls. It applies backpressure while the client has many bytes of responses left to
-    /// read, because each further response may have the maximum message size.
+    /// Collects the responses of finished calls. It applies backpressure while the client has many
+    /// bytes of responses left to read, because each further response may have the maximum message
+    /// size.
     fn gather(&mut self, since: Instant, cx: &mut Context<'_>) {
         while (self.ready_bytes < STREAM_BYTES_MAX || self.has_stopped_reading(cx))
-            && let Poll::Ready(Some(Answered { id, bytes, result })) = self.under_way.poll_next_unpin(cx)
+            && let Poll::Ready(Some(Answered { id, bytes, result })) =
+                self.under_way.poll_next_unpin(cx)
         {
             self.numbers.remove(&id);
             self.bytes -= bytes;
@@ -275,8 +288,8 @@ impl Work {
         self.ready.push_back((v1::StreamAnswer { id, response: Some(response) }, size));
     }
 
-    /// Passes ready responses to the connection once it can take a message. Returns `false` if the stream is complete or
-    /// the caller has left.
+    /// Passes ready responses to the connection once it can take a message. Returns `false` if the
+    /// stream is complete or the caller has left.
     fn hand_over(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         if self.ready.is_empty() {
             if self.reading || !self.under_way.is_empty() {
@@ -327,16 +340,18 @@ fn method_of(question: Option<&Question>) -> &'static str {
     }
 }
 
-/// Returns the error that replaces a response for which there is no room, or `None` for kinds of response that are no
-/// larger than their requests.
+/// Returns the error that replaces a response for which there is no room, or `None` for kinds of
+/// response that are no larger than their requests.
 fn dropped(answer: &Answer) -> Option<CallError> {
     let what = "bytes of answers that the caller has not read".to_owned();
     match answer {
-        Answer::Get(_) | Answer::BatchGet(_) | Answer::Scan(_) => {
-            Some(Retry::Overloaded { what, limit: STREAM_BYTES_MAX as u64, retry_after_ms: 50 }.into())
-        }
+        Answer::Get(_) | Answer::BatchGet(_) | Answer::Scan(_) => Some(
+            Retry::Overloaded { what, limit: STREAM_BYTES_MAX as u64, retry_after_ms: 50 }.into(),
+        ),
         // The dropped response may belong to a write, so the outcome is ambiguous.
-        Answer::Pinned(_) => Some(CallError::ambiguous(format!("the answer was dropped: over {STREAM_BYTES_MAX} {what}"))),
+        Answer::Pinned(_) => Some(CallError::ambiguous(format!(
+            "the answer was dropped: over {STREAM_BYTES_MAX} {what}"
+        ))),
         _ => None,
     }
 }

@@ -1,7 +1,8 @@
-//! Streams the pages of a scan or of a read of changes, which this node fetches from the right nodes on behalf of its caller.
+//! Streams the pages of a scan or of a read of changes, which this node fetches from the right
+//! nodes on behalf of its caller.
 //!
-//! **Invariant:** a caller that stops reading holds no admission slot. The pages are read by a task that finishes each page
-//! it starts, and that holds its forwarding slot only while it reads.
+//! **Invariant:** a caller that stops reading holds no admission slot. The pages are read by a task
+//! that finishes each page it starts, and that holds its forwarding slot only while it reads.
 
 use std::time::Duration;
 
@@ -16,11 +17,12 @@ use super::failed;
 use crate::state::admission::ForwardPlace;
 use crate::state::this_node::ThisNode;
 
-/// The pause between attempts to reacquire an admission slot. Under overload, a scan that has already started is delayed rather
-/// than rejected.
+/// The pause between attempts to reacquire an admission slot. Under overload, a scan that has
+/// already started is delayed rather than rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// Streams `pages` at the pace at which the connection takes them. `place` is the slot that the call was admitted with.
+/// Streams `pages` at the pace at which the connection takes them. `place` is the slot that the
+/// call was admitted with.
 pub(super) fn paced<T: Send + 'static>(
     this: ThisNode,
     (namespace, place): (NamespaceId, ForwardPlace),
@@ -51,7 +53,15 @@ pub(super) fn paced<T: Send + 'static>(
     }));
 
     let reading = AbortOnDropHandle::new(reading);
-    // If the task stops early, end with an error, so that the caller does not mistake its pages for the complete result.
-    let end = async move { reading.await.unwrap_or_else(|_| Err(Status::unavailable("the node is stopping"))).err().map(Err) };
-    stream::poll_fn(move |context| receiver.poll_recv(context)).chain(stream::once(end).filter_map(std::future::ready))
+    // If the task stops early, end with an error, so that the caller does not mistake its pages for
+    // the complete result.
+    let end = async move {
+        reading
+            .await
+            .unwrap_or_else(|_| Err(Status::unavailable("the node is stopping")))
+            .err()
+            .map(Err)
+    };
+    stream::poll_fn(move |context| receiver.poll_recv(context))
+        .chain(stream::once(end).filter_map(std::future::ready))
 }

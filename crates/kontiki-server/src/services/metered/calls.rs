@@ -1,4 +1,5 @@
-//! Reads the calls of a multiplexed stream one at a time, so that no message is buffered or decoded as a whole.
+//! Reads the calls of a multiplexed stream one at a time, so that no message is buffered or decoded
+//! as a whole.
 //!
 //! ```text
 //!   frames ──> small call ─────────────────────────────────────────────> decoded
@@ -6,8 +7,8 @@
 //!                               └─ no room, or stalled ── discarded ───> only its id, to be answered with `Overloaded`
 //! ```
 //!
-//! **Invariant:** the reader never waits for memory. If a call does not fit into the memory budget, no other call is delayed or
-//! fails.
+//! **Invariant:** the reader never waits for memory. If a call does not fit into the memory budget,
+//! no other call is delayed or fails.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -33,13 +34,15 @@ use crate::state::buffers::{Account, Hold, Pool, SMALL_REQUEST_BYTES_MAX};
 const CALLS_FIELD: u64 = 1;
 const ID_FIELD: u64 = 1;
 const STEP_FIELD: u64 = 10;
-/// How many bytes of a large call are read before it is admitted. They hold the id, the timeout and the request's header.
+/// How many bytes of a large call are read before it is admitted. They hold the id, the timeout and
+/// the request's header.
 const HEAD_BYTES: usize = 32;
 /// The initial size of the buffer. A few typical calls fit.
 const BUFFER_BYTES: usize = 1024;
 
-static CALL_LISTS: LazyLock<Lists<'static>> =
-    LazyLock::new(|| SCHEMA.lists(".kontiki.v1.StreamCall").expect("invariant: a call may contain lists"));
+static CALL_LISTS: LazyLock<Lists<'static>> = LazyLock::new(|| {
+    SCHEMA.lists(".kontiki.v1.StreamCall").expect("invariant: a call may contain lists")
+});
 
 /// The body of a multiplexed stream. It bypasses tonic's decoder as an extension of the request.
 #[derive(Clone)]
@@ -73,10 +76,11 @@ impl Arrival {
 /// The reader of one stream.
 pub(crate) struct Calls {
     body: Body,
-    /// The memory pool and the account to which large calls are charged, if the node has a memory budget.
+    /// The memory pool and the account to which large calls are charged, if the node has a memory
+    /// budget.
     budget: Option<(Arc<Pool>, Account)>,
-    /// Whether the caller's transaction steps are exempt from the memory budget. Their coordinator has already been admitted, and
-    /// must be able to finish.
+    /// Whether the caller's transaction steps are exempt from the memory budget. Their coordinator
+    /// has already been admitted, and must be able to finish.
     exempts_steps: bool,
     /// The bytes that have arrived and are not parsed yet: at most one frame and one small call.
     buffer: BytesMut,
@@ -91,7 +95,11 @@ pub(crate) struct Calls {
 }
 
 impl Calls {
-    pub(crate) fn new(body: &Undecoded, budget: Option<(Arc<Pool>, Account)>, exempts_steps: bool) -> Self {
+    pub(crate) fn new(
+        body: &Undecoded,
+        budget: Option<(Arc<Pool>, Account)>,
+        exempts_steps: bool,
+    ) -> Self {
         Self {
             body: std::mem::take(&mut *body.0.lock()),
             budget,
@@ -110,14 +118,18 @@ impl Calls {
         self.read_at
     }
 
-    /// Returns whether a large call is arriving. The reader must then be polled, so that it can release that call's memory if the
-    /// pool reclaims it.
+    /// Returns whether a large call is arriving. The reader must then be polled, so that it can
+    /// release that call's memory if the pool reclaims it.
     pub(crate) fn is_within_call(&self) -> bool {
         self.large.is_some()
     }
 
-    /// Returns the next call, or `None` at the end of the stream. After an error, nothing more can be read.
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Arrival>, Reject>> {
+    /// Returns the next call, or `None` at the end of the stream. After an error, nothing more can
+    /// be read.
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Arrival>, Reject>> {
         loop {
             if let Some(arrival) = self.parse()? {
                 return Poll::Ready(Ok(Some(arrival)));
@@ -131,10 +143,19 @@ impl Calls {
                         large.keep_if(|upload| upload.charge(0));
                     }
                 }
-                Poll::Ready(Some(Err(status))) if status.code() == Code::Cancelled => return Poll::Ready(Ok(None)),
-                Poll::Ready(Some(Err(status))) => return Poll::Ready(Err(Reject::invalid(status.message()))),
-                Poll::Ready(None) if self.message_left + self.unknown_left + self.buffer.len() > 0 || self.is_within_call() => {
-                    return Poll::Ready(Err(Reject::invalid("the stream ends in the middle of it")));
+                Poll::Ready(Some(Err(status))) if status.code() == Code::Cancelled => {
+                    return Poll::Ready(Ok(None));
+                }
+                Poll::Ready(Some(Err(status))) => {
+                    return Poll::Ready(Err(Reject::invalid(status.message())));
+                }
+                Poll::Ready(None)
+                    if self.message_left + self.unknown_left + self.buffer.len() > 0
+                        || self.is_within_call() =>
+                {
+                    return Poll::Ready(Err(Reject::invalid(
+                        "the stream ends in the middle of it",
+                    )));
                 }
                 Poll::Ready(None) => return Poll::Ready(Ok(None)),
                 Poll::Pending => {
@@ -184,14 +205,18 @@ impl Calls {
                 continue;
             }
 
-            let Some(field) = Field::parse(&self.buffer, self.message_left)? else { return Ok(None) };
+            let Some(field) = Field::parse(&self.buffer, self.message_left)? else {
+                return Ok(None);
+            };
             if field.number != CALLS_FIELD {
                 self.unknown_left = field.size;
                 self.message_left -= field.size;
                 continue;
             }
 
-            let length = field.length.ok_or_else(|| Reject::invalid("its field `calls` is not a message"))?;
+            let length = field
+                .length
+                .ok_or_else(|| Reject::invalid("its field `calls` is not a message"))?;
             let header = field.size - length;
             let is_small = length <= SMALL_REQUEST_BYTES_MAX;
             if self.buffer.len() < header + if is_small { length } else { HEAD_BYTES } {
@@ -206,7 +231,11 @@ impl Calls {
             }
 
             let is_exempt = self.exempts_steps && is_step(&self.buffer[..HEAD_BYTES]);
-            let upload = self.budget.clone().filter(|_| !is_exempt).map(|(pool, account)| Upload::new(pool, account));
+            let upload = self
+                .budget
+                .clone()
+                .filter(|_| !is_exempt)
+                .map(|(pool, account)| Upload::new(pool, account));
             self.large = Some(Large::new(length, upload));
         }
     }
@@ -227,7 +256,8 @@ fn is_step(mut head: &[u8]) -> bool {
 struct Large {
     /// The call's id, once it has arrived. The id field may be at any position in the call.
     id: u64,
-    /// The number of bytes of the call that have not arrived yet. `field_left` counts those of its current field.
+    /// The number of bytes of the call that have not arrived yet. `field_left` counts those of its
+    /// current field.
     left: usize,
     field_left: usize,
     upload: Option<Arc<Upload>>,
@@ -237,7 +267,10 @@ struct Large {
 
 impl Large {
     fn new(length: usize, upload: Option<Arc<Upload>>) -> Self {
-        let kept = upload.as_ref().map_or(Ok(()), |upload| upload.charge(length)).map(|()| BytesMut::with_capacity(length));
+        let kept = upload
+            .as_ref()
+            .map_or(Ok(()), |upload| upload.charge(length))
+            .map(|()| BytesMut::with_capacity(length));
         Self { id: 0, left: length, field_left: 0, upload, kept }
     }
 
@@ -269,8 +302,11 @@ impl Large {
 
     fn finish(self) -> Result<Arrival, Reject> {
         let Self { id, upload, kept, .. } = self;
-        match kept.and_then(|call| lists::admit(*CALL_LISTS, &call, upload.as_ref()).map(|()| call)) {
-            Ok(call) => Arrival::decode(call.freeze(), upload.and_then(|upload| upload.take_hold())),
+        match kept.and_then(|call| lists::admit(*CALL_LISTS, &call, upload.as_ref()).map(|()| call))
+        {
+            Ok(call) => {
+                Arrival::decode(call.freeze(), upload.and_then(|upload| upload.take_hold()))
+            }
             Err(error) => Ok(Arrival::refused(id, error)),
         }
     }

@@ -1,7 +1,9 @@
-//! Counts the body of one large response against the memory budget until the connection has taken it.
+//! Counts the body of one large response against the memory budget until the connection has taken
+//! it.
 //!
-//! HTTP libraries buffer whatever they are given, and the node cannot free that memory. So a large response is handed over as
-//! copies of small pieces, and the rest stays here, where it can be dropped if the caller stops reading.
+//! HTTP libraries buffer whatever they are given, and the node cannot free that memory. So a large
+//! response is handed over as copies of small pieces, and the rest stays here, where it can be
+//! dropped if the caller stops reading.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,14 +21,16 @@ use tonic::body::Body;
 
 use crate::state::buffers::{Account, Hold, Pool, Transfer};
 
-/// The size of the pieces that are handed to the connection. A response whose frames are no larger is not counted.
+/// The size of the pieces that are handed to the connection. A response whose frames are no larger
+/// is not counted.
 const PIECE_BYTES: usize = 64 * 1024;
 
 type Polled = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
 /// What happens to a large response that does not fit into the memory budget.
 pub(crate) enum WhenFull {
-    /// Replace it with the gRPC status for `Overloaded`, unless part of it has been sent. Only for reads.
+    /// Replace it with the gRPC status for `Overloaded`, unless part of it has been sent. Only for
+    /// reads.
     Refuse,
     /// Send it anyway, using the memory that was reserved for it, if any.
     Send(Option<Hold>),
@@ -40,7 +44,8 @@ struct Unsent {
     data: Bytes,
     /// The frames after the current one.
     body: Body,
-    /// The memory reservation. It stays as large as the largest frame so far, so that an admitted scan keeps its memory.
+    /// The memory reservation. It stays as large as the largest frame so far, so that an admitted
+    /// scan keeps its memory.
     hold: Hold,
     /// When the connection last took data. `None` while the connection is waiting for the node.
     waiting_since: Option<Instant>,
@@ -48,20 +53,29 @@ struct Unsent {
 
 impl Download {
     /// Wraps a body so that it is counted in `pool` from its first large frame on.
-    pub(crate) fn count(body: Body, pool: Arc<Pool>, account: Account, when_full: WhenFull) -> Body {
+    pub(crate) fn count(
+        body: Body,
+        pool: Arc<Pool>,
+        account: Account,
+        when_full: WhenFull,
+    ) -> Body {
         Body::new(Counted { body, pool, account, when_full, download: None })
     }
 
     fn poll_piece(&self, cx: &mut Context<'_>) -> Polled {
         let mut unsent = self.0.lock();
         let Some(unsent) = &mut *unsent else {
-            return Poll::Ready(Some(Err(Status::resource_exhausted("the response was dropped: its caller stopped reading"))));
+            return Poll::Ready(Some(Err(Status::resource_exhausted(
+                "the response was dropped: its caller stopped reading",
+            ))));
         };
         if unsent.data.is_empty() {
             unsent.data = Bytes::new();
             unsent.waiting_since = None;
             match ready!(Pin::new(&mut unsent.body).poll_frame(cx)) {
-                Some(Ok(frame)) if frame.is_data() => unsent.data = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) if frame.is_data() => {
+                    unsent.data = frame.into_data().unwrap_or_default()
+                }
                 end => return Poll::Ready(end),
             }
             unsent.hold.grow_to(unsent.data.len());
@@ -76,7 +90,9 @@ impl Download {
 impl Transfer for Download {
     fn abort_if_stalled(&self, stall_timeout: Duration) {
         if let Some(mut unsent) = self.0.try_lock() {
-            unsent.take_if(|unsent| unsent.waiting_since.is_some_and(|since| since.elapsed() >= stall_timeout));
+            unsent.take_if(|unsent| {
+                unsent.waiting_since.is_some_and(|since| since.elapsed() >= stall_timeout)
+            });
         }
     }
 }

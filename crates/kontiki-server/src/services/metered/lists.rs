@@ -1,5 +1,6 @@
-//! Counts the list items (elements of repeated fields) of a large request before it is decoded. A request with too many items is
-//! rejected. Any other is charged for the memory that its decoded items will take.
+//! Counts the list items (elements of repeated fields) of a large request before it is decoded. A
+//! request with too many items is rejected. Any other is charged for the memory that its decoded
+//! items will take.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -20,13 +21,18 @@ use crate::state::buffers::SMALL_REQUEST_BYTES_MAX;
 pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(FILE_DESCRIPTOR_SET));
 
 /// Checks the number of items in an encoded message, and charges its decoded size to `upload`.
-pub(super) fn admit(lists: Lists<'_>, message: &[u8], upload: Option<&Arc<Upload>>) -> Result<(), CallError> {
+pub(super) fn admit(
+    lists: Lists<'_>,
+    message: &[u8],
+    upload: Option<&Arc<Upload>>,
+) -> Result<(), CallError> {
     let items = lists.count(message).map_err(Reject::from)?;
     limits::at_most("list items of one request", items, REQUEST_ITEMS_MAX)?;
     upload.map_or(Ok(()), |upload| upload.charge(message.len() + items * ITEM_BYTES))
 }
 
-/// Returns the size of the gRPC message at the start of `bytes`, including its length prefix, if the prefix is complete.
+/// Returns the size of the gRPC message at the start of `bytes`, including its length prefix, if
+/// the prefix is complete.
 fn announced(bytes: &[u8]) -> Option<usize> {
     Some(PREFIX_BYTES.saturating_add(bytes.get(1..PREFIX_BYTES)?.get_u32() as usize))
 }
@@ -48,7 +54,8 @@ impl Checked {
     fn take(&mut self) -> Result<Option<Bytes>, CallError> {
         let Some(size) = announced(&self.buffer) else { return Ok(None) };
         if size > PREFIX_BYTES + MESSAGE_BYTES_MAX {
-            // Pass an oversized message on without waiting for the rest. The decoder rejects it because of its length prefix.
+            // Pass an oversized message on without waiting for the rest. The decoder rejects it
+            // because of its length prefix.
             return Ok(Some(std::mem::take(&mut self.buffer).freeze()));
         }
         if self.buffer.len() < size {
@@ -70,20 +77,29 @@ impl HttpBody for Checked {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         loop {
-            if let Some(message) = this.take().map_err(|error| error::to_status(&error)).transpose() {
+            if let Some(message) = this.take().map_err(|error| error::to_status(&error)).transpose()
+            {
                 return Poll::Ready(Some(message.map(Frame::data)));
             }
             let data = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
                 Some(Ok(frame)) if frame.is_data() => frame.into_data().unwrap_or_default(),
                 None | Some(Ok(_)) if !this.buffer.is_empty() => {
-                    return Poll::Ready(Some(Err(Status::internal("the request ends in the middle of a message"))));
+                    return Poll::Ready(Some(Err(Status::internal(
+                        "the request ends in the middle of a message",
+                    ))));
                 }
                 end => return Poll::Ready(end),
             };
-            if this.buffer.is_empty() && data.len() <= SMALL_REQUEST_BYTES_MAX && announced(&data) == Some(data.len()) {
+            if this.buffer.is_empty()
+                && data.len() <= SMALL_REQUEST_BYTES_MAX
+                && announced(&data) == Some(data.len())
+            {
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
             this.buffer.extend_from_slice(&data);
@@ -108,8 +124,12 @@ mod tests {
     async fn every_message_is_checked_wherever_the_frames_end() {
         for seed in 0..100 {
             let mut random = SmallRng::seed_from_u64(seed);
-            let sizes: Vec<_> =
-                (0..3).map(|_| [0, 5, 3000, REQUEST_ITEMS_MAX, REQUEST_ITEMS_MAX + 1][random.random_range(0..5)]).collect();
+            let sizes: Vec<_> = (0..3)
+                .map(|_| {
+                    [0, 5, 3000, REQUEST_ITEMS_MAX, REQUEST_ITEMS_MAX + 1]
+                        [random.random_range(0..5)]
+                })
+                .collect();
             let sent: Vec<u8> = sizes.iter().flat_map(|keys| batch_get(*keys)).collect();
             let lists = SCHEMA.lists("kontiki.v1.Kv/BatchGet").expect("it has lists");
             let body = Checked::wrap(in_pieces(&sent, &mut random), lists, None);

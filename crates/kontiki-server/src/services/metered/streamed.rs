@@ -1,7 +1,8 @@
 //! Counts the requests of a long-lived stream, such as a watch stream, against the memory budget.
 //!
-//! The decoder's buffer stays as large as the largest message so far, and so does the memory reservation. Once that message has
-//! arrived, the stream counts as stalled: it is ended if another caller needs the memory, and its client opens a new stream.
+//! The decoder's buffer stays as large as the largest message so far, and so does the memory
+//! reservation. Once that message has arrived, the stream counts as stalled: it is ended if another
+//! caller needs the memory, and its client opens a new stream.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,25 +17,38 @@ use tonic::body::Body;
 
 use super::{PREFIX_BYTES, Upload};
 
-/// A message up to this size is not counted. That is enough for a watch request whose range has keys of the maximum length.
+/// A message up to this size is not counted. That is enough for a watch request whose range has
+/// keys of the maximum length.
 const UNCOUNTED_BYTES_MAX: usize = 64 * 1024;
 
 impl Upload {
-    /// Wraps the body of a stream so that it is counted against the memory budget. If it does not fit, it ends with the `status`
-    /// for `Overloaded`. If the body does not use gRPC framing, its reader must call [`Upload::charge_stream`].
-    pub(crate) fn count_stream(self: &Arc<Self>, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
-        Body::new(Streamed { body, upload: self.clone(), framing: is_grpc.then(Framing::default), status })
+    /// Wraps the body of a stream so that it is counted against the memory budget. If it does not
+    /// fit, it ends with the `status` for `Overloaded`. If the body does not use gRPC framing, its
+    /// reader must call [`Upload::charge_stream`].
+    pub(crate) fn count_stream(
+        self: &Arc<Self>,
+        body: Body,
+        is_grpc: bool,
+        status: fn(CallError) -> Status,
+    ) -> Body {
+        Body::new(Streamed {
+            body,
+            upload: self.clone(),
+            framing: is_grpc.then(Framing::default),
+            status,
+        })
     }
 
     /// Records that more of a message of size `bytes` has arrived, and reserves memory for it.
     pub(crate) fn charge_stream(self: &Arc<Self>, bytes: usize) -> Result<(), CallError> {
-        // Do not charge for an oversized message. The decoder refuses it with an error that, unlike `Overloaded`, tells the
-        // caller not to retry.
+        // Do not charge for an oversized message. The decoder refuses it with an error that, unlike
+        // `Overloaded`, tells the caller not to retry.
         if bytes <= UNCOUNTED_BYTES_MAX || bytes > MESSAGE_BYTES_MAX {
             return Ok(());
         }
         self.charge(bytes)?;
-        // A stream whose caller does not read is not polled again, so its stall timer must start here.
+        // A stream whose caller does not read is not polled again, so its stall timer must start
+        // here.
         self.wait(Waker::noop())
     }
 }
@@ -50,7 +64,8 @@ struct Framing {
 }
 
 impl Framing {
-    /// Advances over `data`. Returns the length of the largest message that `data` touches and whose length prefix is complete.
+    /// Advances over `data`. Returns the length of the largest message that `data` touches and
+    /// whose length prefix is complete.
     fn advance(&mut self, mut data: &[u8]) -> usize {
         let mut largest = 0;
         while !data.is_empty() {
@@ -84,11 +99,16 @@ impl HttpBody for Streamed {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         let bytes = match (&polled, &mut this.framing) {
-            (Poll::Ready(Some(Ok(frame))), Some(framing)) => frame.data_ref().map_or(0, |data| framing.advance(data)),
+            (Poll::Ready(Some(Ok(frame))), Some(framing)) => {
+                frame.data_ref().map_or(0, |data| framing.advance(data))
+            }
             _ => 0,
         };
         match this.upload.charge_stream(bytes).and_then(|()| this.upload.wait(cx.waker())) {
@@ -110,12 +130,17 @@ mod tests {
     fn each_piece_is_attributed_to_its_messages() {
         for seed in 0..500 {
             let mut random = SmallRng::seed_from_u64(seed);
-            // `lengths[i]` is the length of the message that contains byte `i` of the body. It is 0 for all bytes of a message's
-            // prefix except the last, because the length is not known until then.
+            // `lengths[i]` is the length of the message that contains byte `i` of the body. It is 0
+            // for all bytes of a message's prefix except the last, because the length is not known
+            // until then.
             let mut body = Vec::<u8>::new();
             let mut lengths = Vec::<usize>::new();
             for _ in 0..5 {
-                let length: usize = if random.random() { random.random_range(0..3) } else { random.random_range(0..600) };
+                let length: usize = if random.random() {
+                    random.random_range(0..3)
+                } else {
+                    random.random_range(0..600)
+                };
                 body.put_u8(0);
                 body.put_u32(length as u32);
                 body.extend((0..length).map(|_| random.random::<u8>()));

@@ -36,7 +36,8 @@ pub(super) fn in_pieces(bytes: &[u8], random: &mut SmallRng) -> Body {
 #[allow(clippy::disallowed_methods, reason = "the fuzzer names a folder in the environment")]
 fn seed_fuzzer(body: &[u8]) {
     if let Some(seeds) = std::env::var_os("KONTIKI_FUZZ_SEEDS") {
-        let file = std::path::Path::new(&seeds).join(format!("stream_calls/{:08x}", crc32fast::hash(body)));
+        let file = std::path::Path::new(&seeds)
+            .join(format!("stream_calls/{:08x}", crc32fast::hash(body)));
         std::fs::write(file, body).expect("the folder exists");
     }
 }

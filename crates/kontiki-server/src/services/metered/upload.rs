@@ -17,7 +17,8 @@ use tonic::body::Body;
 use super::PREFIX_BYTES;
 use crate::state::buffers::{Account, Hold, Pool, Transfer};
 
-/// The memory reserved for one request. It is released when both this value and the counted body have been dropped.
+/// The memory reserved for one request. It is released when both this value and the counted body
+/// have been dropped.
 pub(crate) struct Upload {
     pool: Arc<Pool>,
     account: Account,
@@ -37,15 +38,28 @@ impl Upload {
         Arc::new(Self { pool, account, state: Mutex::default() })
     }
 
-    /// Wraps a body so that it is counted against the memory budget. If it does not fit, it ends with the `status` for
-    /// `Overloaded`.
-    pub(crate) fn count(self: &Arc<Self>, body: Body, is_grpc: bool, status: fn(CallError) -> Status) -> Body {
+    /// Wraps a body so that it is counted against the memory budget. If it does not fit, it ends
+    /// with the `status` for `Overloaded`.
+    pub(crate) fn count(
+        self: &Arc<Self>,
+        body: Body,
+        is_grpc: bool,
+        status: fn(CallError) -> Status,
+    ) -> Body {
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        Body::new(Counted { body, upload: self.clone(), is_grpc, status, announced, received: 0, is_refused: false })
+        Body::new(Counted {
+            body,
+            upload: self.clone(),
+            is_grpc,
+            status,
+            announced,
+            received: 0,
+            is_refused: false,
+        })
     }
 
-    /// Records progress, and grows the reservation to at least `bytes`. Fails if there is no room, or if the request has been
-    /// aborted.
+    /// Records progress, and grows the reservation to at least `bytes`. Fails if there is no room,
+    /// or if the request has been aborted.
     pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Result<(), CallError> {
         let mut state = self.state.lock();
         state.waiting = None;
@@ -62,7 +76,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Records that the request is waiting for more bytes from its caller. Fails if it has been aborted.
+    /// Records that the request is waiting for more bytes from its caller. Fails if it has been
+    /// aborted.
     pub(super) fn wait(&self, waker: &Waker) -> Result<(), CallError> {
         let mut state = self.state.lock();
         if state.hold.is_some() {
@@ -81,7 +96,9 @@ impl Upload {
 impl Transfer for Upload {
     fn abort_if_stalled(&self, stall_timeout: Duration) {
         let Some(mut state) = self.state.try_lock() else { return };
-        if let Some((_, waker)) = state.waiting.take_if(|(since, _)| since.elapsed() >= stall_timeout) {
+        if let Some((_, waker)) =
+            state.waiting.take_if(|(since, _)| since.elapsed() >= stall_timeout)
+        {
             state.hold = None;
             state.is_aborted = true;
             waker.wake();
@@ -110,9 +127,10 @@ impl Counted {
             self.announced = PREFIX_BYTES + length.get_u32() as usize;
         }
         self.received += data.len();
-        // Ignore an announced length above the limit. The decoder refuses that message with an error that, unlike `Overloaded`,
-        // tells the caller not to retry.
-        let announced = if self.announced > PREFIX_BYTES + MESSAGE_BYTES_MAX { 0 } else { self.announced };
+        // Ignore an announced length above the limit. The decoder refuses that message with an
+        // error that, unlike `Overloaded`, tells the caller not to retry.
+        let announced =
+            if self.announced > PREFIX_BYTES + MESSAGE_BYTES_MAX { 0 } else { self.announced };
         self.upload.charge(announced.max(self.received)).is_ok()
     }
 
@@ -125,7 +143,10 @@ impl HttpBody for Counted {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         if !this.is_refused {
             match Pin::new(&mut this.body).poll_frame(cx) {
@@ -136,7 +157,8 @@ impl HttpBody for Counted {
                     if this.receive(frame.data_ref().map_or(&[], |data| data)) {
                         return Poll::Ready(Some(Ok(frame)));
                     }
-                    // The decoder holds the earlier bytes until it gets the error, so return the error immediately.
+                    // The decoder holds the earlier bytes until it gets the error, so return the
+                    // error immediately.
                     if !is_first {
                         return this.overloaded();
                     }
@@ -149,8 +171,9 @@ impl HttpBody for Counted {
             }
         }
 
-        // Read and discard the rest of the body. HTTP/1 closes a connection that has an unread body, and HTTP/2 closes a
-        // connection that receives data for many reset streams. Either would fail the caller's other calls.
+        // Read and discard the rest of the body. HTTP/1 closes a connection that has an unread
+        // body, and HTTP/2 closes a connection that receives data for many reset streams. Either
+        // would fail the caller's other calls.
         while this.received <= PREFIX_BYTES + MESSAGE_BYTES_MAX
             && let Some(Ok(frame)) = ready!(Pin::new(&mut this.body).poll_frame(cx))
         {

@@ -1,8 +1,8 @@
-//! Serves a peer's requests for all groups over one stream. There is no task per message, and responses that are ready
-//! together are sent together.
+//! Serves a peer's requests for all groups over one stream. There is no task per message, and
+//! responses that are ready together are sent together.
 //!
-//! **Invariant:** the cost of a response does not depend on how many others are in flight. When every group holds an
-//! election, thousands are in flight, and late responses would cause retries.
+//! **Invariant:** the cost of a response does not depend on how many others are in flight. When
+//! every group holds an election, thousands are in flight, and late responses would cause retries.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use tonic::{Status, Streaming};
 use super::Sender;
 use crate::transport::{PACKED_MAX, to_status, to_wire};
 
-/// The maximum number of concurrent calls per stream, which is several times the number of partitions on a node. Further calls
-/// wait unread.
+/// The maximum number of concurrent calls per stream, which is several times the number of
+/// partitions on a node. Further calls wait unread.
 const CALLS_UNDER_WAY_MAX: usize = 16 * 1024;
 
 /// The stream of responses to one stream's calls, produced as the connection takes them.
@@ -32,8 +32,9 @@ pub(super) struct Answers<Calls = Streaming<v1::PeerCalls>> {
     calls: Calls,
     /// Whether more calls may arrive on the stream.
     reading: bool,
-    /// The calls in flight, exempt from Tokio's cooperative budget. Tokio allows a task 128 operations per poll, and then wakes
-    /// every future that attempts another one. Here that would wake all calls, over and over.
+    /// The calls in flight, exempt from Tokio's cooperative budget. Tokio allows a task 128
+    /// operations per poll, and then wakes every future that attempts another one. Here that would
+    /// wake all calls, over and over.
     under_way: FuturesUnordered<Unconstrained<BoxFuture<'static, v1::PeerAnswer>>>,
 }
 
@@ -42,9 +43,16 @@ type CallHandler = Box<dyn Fn(v1::PeerCall) -> BoxFuture<'static, v1::PeerAnswer
 
 impl Answers {
     /// Creates the stream that serves `calls`.
-    pub(super) fn new(groups: Arc<Groups>, sender: Sender, calls: Streaming<v1::PeerCalls>) -> Self {
+    pub(super) fn new(
+        groups: Arc<Groups>,
+        sender: Sender,
+        calls: Streaming<v1::PeerCalls>,
+    ) -> Self {
         let sender = Arc::new(sender);
-        Self::with(Box::new(move |call| answer(groups.clone(), sender.clone(), call).boxed()), calls)
+        Self::with(
+            Box::new(move |call| answer(groups.clone(), sender.clone(), call).boxed()),
+            calls,
+        )
     }
 }
 
@@ -58,13 +66,20 @@ async fn answer(groups: Arc<Groups>, sender: Arc<Sender>, call: v1::PeerCall) ->
     let v1::PeerCall { number, message, within_ms } = call;
     let answered = match sender.read(*message.unwrap_or_default()) {
         // A call that hangs, for example on a disk, must not use up the slots of all other groups.
-        Ok(message) => match timeout(Duration::from_millis(within_ms.into()), groups.receive(message)).await {
-            Ok(answered) => answered,
-            Err(_) => Err(TransportError::Timeout(format!("there was no answer within {within_ms} ms"))),
-        },
+        Ok(message) => {
+            match timeout(Duration::from_millis(within_ms.into()), groups.receive(message)).await {
+                Ok(answered) => answered,
+                Err(_) => Err(TransportError::Timeout(format!(
+                    "there was no answer within {within_ms} ms"
+                ))),
+            }
+        }
         Err(error) => Err(error),
     };
-    v1::PeerAnswer { number, outcome: Some(answered.map_or_else(failure, |answer| Outcome::Message(to_wire(answer)))) }
+    v1::PeerAnswer {
+        number,
+        outcome: Some(answered.map_or_else(failure, |answer| Outcome::Message(to_wire(answer)))),
+    }
 }
 
 fn failure(error: TransportError) -> Outcome {
@@ -82,11 +97,17 @@ impl<Calls: Stream<Item = Result<v1::PeerCalls, Status>> + Unpin> Stream for Ans
         while self.reading && self.under_way.len() < CALLS_UNDER_WAY_MAX {
             match self.calls.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(message))) if message.calls.len() <= PACKED_MAX => {
-                    message.calls.into_iter().for_each(|call| self.under_way.push(unconstrained((self.answer)(call))));
+                    message
+                        .calls
+                        .into_iter()
+                        .for_each(|call| self.under_way.push(unconstrained((self.answer)(call))));
                 }
                 Poll::Ready(Some(message)) => {
                     let too_many = |message: v1::PeerCalls| {
-                        let why = format!("{} calls came in one message, the limit is {PACKED_MAX}", message.calls.len());
+                        let why = format!(
+                            "{} calls came in one message, the limit is {PACKED_MAX}",
+                            message.calls.len()
+                        );
                         to_status(TransportError::refused(Refusal::Malformed, why))
                     };
                     let status = message.map_or_else(|status| status, too_many);
@@ -146,7 +167,10 @@ mod tests {
 
         let call = |number| v1::PeerCall { number, message: None, within_ms: 0 };
         let numbers: Vec<u64> = (0..).take(CALLS).collect();
-        let calls: Vec<_> = numbers.chunks(PACKED_MAX).map(|some| some.iter().copied().map(call).collect()).collect();
+        let calls: Vec<_> = numbers
+            .chunks(PACKED_MAX)
+            .map(|some| some.iter().copied().map(call).collect())
+            .collect();
         let calls = stream::iter(calls.into_iter().map(|calls| Ok(v1::PeerCalls { calls })));
         let answers = Answers::with(Box::new(answer), calls);
 
@@ -155,7 +179,8 @@ mod tests {
             gate.add_permits(CALLS);
         };
         let (answers, ()) = tokio::join!(answers.collect::<Vec<_>>(), opened);
-        let answered: usize = answers.into_iter().map(|message| message.expect("no error").answers.len()).sum();
+        let answered: usize =
+            answers.into_iter().map(|message| message.expect("no error").answers.len()).sum();
         assert_eq!(answered, CALLS);
 
         // Expect one poll when a call arrives, one when it can finish, and some spurious wake-ups.

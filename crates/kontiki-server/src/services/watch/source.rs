@@ -1,5 +1,5 @@
-//! The source of one watch's updates: this node's replica if the watch names a partition (has a route), and otherwise the node's
-//! own client.
+//! The source of one watch's updates: this node's replica if the watch names a partition (has a
+//! route), and otherwise the node's own client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::watch::HistoryQueue;
 
 /// The timeout for starting a watch at a replica.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// A watch without a route takes one more admission slot for every this many bytes of its resume token.
+/// A watch without a route takes one more admission slot for every this many bytes of its resume
+/// token.
 const SLOT_BYTES: usize = 16 * 1024;
 
 /// One update of one watch.
@@ -30,7 +31,8 @@ pub(super) struct WatchUpdate {
     pub(super) resume_token: Mark,
     pub(super) complete_at: Option<Instant>,
     pub(super) restarts: bool,
-    /// Whether the update comes from a replica. It then fits in one message, which identical watches may share.
+    /// Whether the update comes from a replica. It then fits in one message, which identical
+    /// watches may share.
     pub(super) is_routed: bool,
 }
 
@@ -51,21 +53,30 @@ impl Sources {
 
     /// Opens a watch's source. If the watch cannot be created, the source yields only the error.
     pub(super) fn open(&self, create: &v1::CreateWatch) -> Source {
-        self.try_open(create).unwrap_or_else(|error| stream::iter([Err(error::to_status(&error))]).boxed())
+        self.try_open(create)
+            .unwrap_or_else(|error| stream::iter([Err(error::to_status(&error))]).boxed())
     }
 
     fn try_open(&self, create: &v1::CreateWatch) -> Result<Source, CallError> {
         let mut local = self.local.clone();
         if !create.caller.is_empty() {
-            local = local.called_from(local.origin().naming(Arc::new(OnBehalf::decode(&create.caller)?)));
+            local = local
+                .called_from(local.origin().naming(Arc::new(OnBehalf::decode(&create.caller)?)));
         }
         let create = &mut create.clone();
         let space = space_of(&local, create)?;
-        let Some(route) = create.route.map(convert::route_from) else { return self.unrouted(&local, space, create) };
+        let Some(route) = create.route.map(convert::route_from) else {
+            return self.unrouted(&local, space, create);
+        };
         let cluster = local.this().own.identity().cluster;
         let asked = convert::watch::subscription(create, cluster)?;
-        let deliveries =
-            stream::once(Box::pin(local.watch_queued(route, asked, self.history_queue.clone(), START_TIMEOUT))).try_flatten();
+        let deliveries = stream::once(Box::pin(local.watch_queued(
+            route,
+            asked,
+            self.history_queue.clone(),
+            START_TIMEOUT,
+        )))
+        .try_flatten();
         let to_update = move |Delivery { events, reached, complete_at, .. }| WatchUpdate {
             events,
             resume_token: Mark::new(cluster, reached, None),
@@ -76,15 +87,29 @@ impl Sources {
         Ok(deliveries.map_ok(to_update).map_err(|error| error::to_status(&error)).boxed())
     }
 
-    fn unrouted(&self, local: &Local, space: Space, create: &v1::CreateWatch) -> Result<Source, CallError> {
+    fn unrouted(
+        &self,
+        local: &Local,
+        space: Space,
+        create: &v1::CreateWatch,
+    ) -> Result<Source, CallError> {
         let options = WatchOptions::from_request(create)?;
-        let token_bytes =
-            if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from { resume_token.len() } else { 0 };
+        let token_bytes = if let Some(v1::create_watch::From::Mark(resume_token)) = &create.from {
+            resume_token.len()
+        } else {
+            0
+        };
         let permit = local.this().feeds.admit_unrouted(1 + token_bytes / SLOT_BYTES)?;
         let to_update = move |Update { events, mark: resume_token, age, restarts, .. }| {
             let _held = &permit;
             let complete_at = age.and_then(|age| Instant::now().checked_sub(age));
-            WatchUpdate { events: Arc::new(events), resume_token, complete_at, restarts, is_routed: false }
+            WatchUpdate {
+                events: Arc::new(events),
+                resume_token,
+                complete_at,
+                restarts,
+                is_routed: false,
+            }
         };
         Ok(forwarding(&self.client, local)
             .in_namespace(space.id())

@@ -1,5 +1,6 @@
-//! One multiplexed stream of watches. It runs only while its connection accepts messages, and polls a watch only while the watch
-//! has flow control credit. So a slow reader delays neither the applying of writes nor the other watches of its stream.
+//! One multiplexed stream of watches. It runs only while its connection accepts messages, and polls
+//! a watch only while the watch has flow control credit. So a slow reader delays neither the
+//! applying of writes nor the other watches of its stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use tonic::Status;
 
 use super::source::{Source, Sources, WatchUpdate};
 
-/// How long a stream batches updates after it has sent events. One message costs as much as dozens of events.
+/// How long a stream batches updates after it has sent events. One message costs as much as dozens
+/// of events.
 const BATCH_FOR: Duration = Duration::from_millis(5);
-/// The flow control credit that a message costs in addition to its events and resume token, so that a paused reader is not sent
-/// resume tokens forever.
+/// The flow control credit that a message costs in addition to its events and resume token, so that
+/// a paused reader is not sent resume tokens forever.
 const MESSAGE_COST: u64 = 256;
 /// One round of collecting updates ends after this many bytes of distinct events.
 const ROUND_BYTES_MAX: usize = 2 * UPDATE_BYTES_MAX;
@@ -46,7 +48,8 @@ struct Watches {
     pulling: FuturesUnordered<Abortable<BoxFuture<'static, Pulled>>>,
     ready: VecDeque<v1::WatchResponse>,
     batch_until: Option<Instant>,
-    /// The latest `stamp_ms` (a reading of the caller's clock) that the caller has sent, and when it arrived.
+    /// The latest `stamp_ms` (a reading of the caller's clock) that the caller has sent, and when
+    /// it arrived.
     stamp: (u64, Instant),
 }
 
@@ -56,9 +59,19 @@ pub(super) fn responses(
     requests: BoxStream<'static, Result<v1::WatchRequest, Status>>,
 ) -> BoxStream<'static, Result<v1::WatchResponse, Status>> {
     let (slots, pulling, ready) = Default::default();
-    let watches =
-        Watches { sources, requests: Some(requests), slots, pulling, ready, batch_until: None, stamp: (0, Instant::now()) };
-    stream::try_unfold(watches, |mut watches| async { Ok(watches.next().await?.map(|response| (response, watches))) }).boxed()
+    let watches = Watches {
+        sources,
+        requests: Some(requests),
+        slots,
+        pulling,
+        ready,
+        batch_until: None,
+        stamp: (0, Instant::now()),
+    };
+    stream::try_unfold(watches, |mut watches| async {
+        Ok(watches.next().await?.map(|response| (response, watches)))
+    })
+    .boxed()
 }
 
 impl Watches {
@@ -72,10 +85,15 @@ impl Watches {
             tokio::select! {
                 biased;
                 () = this.stopping.cancelled() => {
-                    return Err(error::to_status(&CallError::unavailable(format!("{} is stopping; watch at another node", this.node))));
+                    return Err(error::to_status(&CallError::unavailable(format!(
+                        "{} is stopping; watch at another node",
+                        this.node
+                    ))));
                 }
                 Some(request) = async { Some(requests?.next().await) } => match request {
-                    Some(request) => self.take(request?).map_err(|reject| error::to_status(&reject.into()))?,
+                    Some(request) => {
+                        self.take(request?).map_err(|reject| error::to_status(&reject.into()))?
+                    }
                     None => self.requests = None,
                 },
                 Some(pulled) = self.pulling.next() => self.round(pulled.ok()),
@@ -85,7 +103,10 @@ impl Watches {
     }
 
     /// Handles one request. An error ends the stream.
-    fn take(&mut self, v1::WatchRequest { id, request, stamp_ms }: v1::WatchRequest) -> Result<(), Reject> {
+    fn take(
+        &mut self,
+        v1::WatchRequest { id, request, stamp_ms }: v1::WatchRequest,
+    ) -> Result<(), Reject> {
         if stamp_ms > 0 {
             self.stamp = (stamp_ms, Instant::now());
         }
@@ -97,7 +118,11 @@ impl Watches {
                 )));
             }
             Some(Asked::Create(create)) => {
-                match limits::at_most("watches of one stream", self.slots.len() + 1, STREAM_WATCHES_MAX) {
+                match limits::at_most(
+                    "watches of one stream",
+                    self.slots.len() + 1,
+                    STREAM_WATCHES_MAX,
+                ) {
                     Err(full) => self.fail(id, &error::to_status(&full.into())),
                     Ok(()) => {
                         let credit = (create.credit > 0).then(|| signed(create.credit));
@@ -106,13 +131,19 @@ impl Watches {
                     }
                 }
             }
-            // Ignore an unknown id, because the watch may have ended while a credit or cancel request was in flight.
+            // Ignore an unknown id, because the watch may have ended while a credit or cancel
+            // request was in flight.
             Some(Asked::Credit(more)) => {
                 let Some(slot) = self.slots.get_mut(&id) else { return Ok(()) };
                 slot.credit = slot.credit.map(|credit| credit.saturating_add(signed(more)));
                 slot.parked.take().into_iter().for_each(|source| self.pull(id, source));
             }
-            Some(Asked::Cancel(_)) => self.slots.remove(&id).and_then(|slot| slot.abort).iter().for_each(AbortHandle::abort),
+            Some(Asked::Cancel(_)) => self
+                .slots
+                .remove(&id)
+                .and_then(|slot| slot.abort)
+                .iter()
+                .for_each(AbortHandle::abort),
             None => {}
         }
 
@@ -127,7 +158,10 @@ impl Watches {
             return;
         }
         let pulling = async move {
-            let update = source.next().await.unwrap_or_else(|| Err(Status::unavailable("the watch has ended")));
+            let update = source
+                .next()
+                .await
+                .unwrap_or_else(|| Err(Status::unavailable("the watch has ended")));
             (id, source, update)
         };
         let (abort, registration) = AbortHandle::new_pair();
@@ -137,7 +171,11 @@ impl Watches {
 
     fn fail(&mut self, id: u64, why: &Status) {
         self.slots.remove(&id);
-        self.ready.push_back(v1::WatchResponse { ids: vec![id], failure: Some(error::to_failure(why)), ..Default::default() });
+        self.ready.push_back(v1::WatchResponse {
+            ids: vec![id],
+            failure: Some(error::to_failure(why)),
+            ..Default::default()
+        });
     }
 
     /// Takes all updates that are ready, and combines identical ones into one message.
@@ -151,10 +189,10 @@ impl Watches {
                 None => {}
                 Some((id, _, Err(why))) => self.fail(id, &why),
                 Some((id, source, Ok(update))) => {
-                    let index = index_of
-                        .get(&grouping_key(&update))
-                        .copied()
-                        .filter(|at: &usize| update.is_routed && messages[*at].0.resume_token == update.resume_token);
+                    let index =
+                        index_of.get(&grouping_key(&update)).copied().filter(|at: &usize| {
+                            update.is_routed && messages[*at].0.resume_token == update.resume_token
+                        });
                     if let Some(at) = index {
                         messages[at].2.push((id, source));
                     } else {
@@ -166,18 +204,23 @@ impl Watches {
                 }
             }
 
-            next = if bytes < ROUND_BYTES_MAX { self.pulling.next().now_or_never().flatten().map(Result::ok) } else { None };
+            next = if bytes < ROUND_BYTES_MAX {
+                self.pulling.next().now_or_never().flatten().map(Result::ok)
+            } else {
+                None
+            };
         }
 
-        self.batch_until = (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + BATCH_FOR);
+        self.batch_until =
+            (1..UPDATE_BYTES_MAX / 2).contains(&bytes).then(|| Instant::now() + BATCH_FOR);
         for (update, size, watches) in messages {
             let resume_token = update.resume_token.to_bytes();
             let cost = (size + resume_token.len()) as u64 + MESSAGE_COST;
             self.send(update, resume_token, cost, watches.iter().map(|(id, _)| *id).collect());
             for (id, source) in watches {
-                self.slots
-                    .entry(id)
-                    .and_modify(|slot| slot.credit = slot.credit.map(|credit| credit.saturating_sub(signed(cost))));
+                self.slots.entry(id).and_modify(|slot| {
+                    slot.credit = slot.credit.map(|credit| credit.saturating_sub(signed(cost)))
+                });
                 self.pull(id, source);
             }
         }
@@ -206,7 +249,9 @@ impl Watches {
         }
 
         let now = Instant::now();
-        let age_ms = update.complete_at.map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
+        let age_ms = update
+            .complete_at
+            .map(|at| now.saturating_duration_since(at).as_micros().div_ceil(1000) as u64);
         let stamp_ms = self.stamp.0.saturating_add((now - self.stamp.1).as_millis() as u64);
         self.ready.push_back(v1::WatchResponse {
             ids,
@@ -221,9 +266,15 @@ impl Watches {
     }
 }
 
-/// Returns the key by which updates are grouped. Updates with the same key and resume token can share a message.
+/// Returns the key by which updates are grouped. Updates with the same key and resume token can
+/// share a message.
 fn grouping_key(update: &WatchUpdate) -> (usize, Option<Instant>, Version, bool) {
-    (Arc::as_ptr(&update.events).addr(), update.complete_at, update.resume_token.version(), update.is_routed)
+    (
+        Arc::as_ptr(&update.events).addr(),
+        update.complete_at,
+        update.resume_token.version(),
+        update.is_routed,
+    )
 }
 
 fn signed(amount: u64) -> i64 {

@@ -15,10 +15,15 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Writes 12 MB that do not compress, always to the same keys.
 async fn rewrite(client: &Client) {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let value = |key: &str| (0..500).flat_map(|word| hasher.hash_one((key, word)).to_le_bytes()).collect::<Vec<_>>();
+    let value = |key: &str| {
+        (0..500).flat_map(|word| hasher.hash_one((key, word)).to_le_bytes()).collect::<Vec<_>>()
+    };
     for batch in 0..30 {
         let keys = (0..100).map(|row| format!("{batch}/{row}"));
-        client.write(keys.fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), value(&key)))).await.expect("written");
+        client
+            .write(keys.fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), value(&key))))
+            .await
+            .expect("written");
     }
 }
 

@@ -1,6 +1,6 @@
-//! The subscriptions of one watched replica. A range is indexed by its stem: the common prefix of its two bounds, with which
-//! every key in the range starts. So matching a written row costs one lookup per distinct stem length, however many keys and
-//! prefixes are watched.
+//! The subscriptions of one watched replica. A range is indexed by its stem: the common prefix of
+//! its two bounds, with which every key in the range starts. So matching a written row costs one
+//! lookup per distinct stem length, however many keys and prefixes are watched.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -10,7 +10,8 @@ use kontiki_types::{Bytes, KeyRange, Version};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The versions at which a watched range was last written, up to the version that its feed has reached.
+/// The versions at which a watched range was last written, up to the version that its feed has
+/// reached.
 #[derive(Clone, Copy)]
 pub(crate) struct Hits {
     /// The range has no row with a version strictly between `before` and `first`.
@@ -21,8 +22,8 @@ pub(crate) struct Hits {
 }
 
 impl Hits {
-    /// Returns the version to which a watcher at `at` can skip without missing a row, or `Version::MAX` if it has seen all
-    /// rows.
+    /// Returns the version to which a watcher at `at` can skip without missing a row, or
+    /// `Version::MAX` if it has seen all rows.
     pub(crate) fn quiet_upto(self, at: Version) -> Version {
         match at {
             _ if at >= self.last => Version::MAX,
@@ -32,7 +33,8 @@ impl Hits {
     }
 }
 
-/// A page of events that one watcher has read. Identical watches can reuse it while it is being delivered.
+/// A page of events that one watcher has read. Identical watches can reuse it while it is being
+/// delivered.
 struct Shared {
     from: Frontier,
     events: Weak<Vec<Event>>,
@@ -54,12 +56,14 @@ impl SharedSubscription {
         *self.hits.lock()
     }
 
-    /// Records that the range was written at versions from `first` to `last`. `round` is the feed's version before its current
-    /// advance. Returns whether these are the subscription's first rows in that advance.
+    /// Records that the range was written at versions from `first` to `last`. `round` is the feed's
+    /// version before its current advance. Returns whether these are the subscription's first rows
+    /// in that advance.
     pub(super) fn hit(&self, round: Version, first: Version, last: Version) -> bool {
         let mut hits = self.hits.lock();
         let is_first = hits.last <= round;
-        *hits = if is_first { Hits { before: hits.last, first, last } } else { Hits { last, ..*hits } };
+        *hits =
+            if is_first { Hits { before: hits.last, first, last } } else { Hits { last, ..*hits } };
         is_first
     }
 
@@ -68,7 +72,8 @@ impl SharedSubscription {
         *self.shared.lock() = Some(Shared { from, events: Arc::downgrade(events), reached });
     }
 
-    /// Returns the page that another watcher has read from this position, and the position after it.
+    /// Returns the page that another watcher has read from this position, and the position after
+    /// it.
     pub(crate) fn shared(&self, from: &Frontier) -> Option<(Arc<Vec<Event>>, Frontier)> {
         let shared = self.shared.lock();
         let page = shared.as_ref().filter(|page| page.from == *from)?;
@@ -86,7 +91,9 @@ pub(super) struct SubscriptionIndex {
 }
 
 fn stem(range: &KeyRange) -> Bytes {
-    range.start.slice(..range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count())
+    range
+        .start
+        .slice(..range.start.iter().zip(&range.end).take_while(|(one, other)| one == other).count())
 }
 
 impl SubscriptionIndex {
@@ -94,23 +101,29 @@ impl SubscriptionIndex {
         self.by_stem.is_empty()
     }
 
-    /// Adds a watch to an identical subscription, or creates a subscription. A new one has no record of the writes up to version
-    /// `closed`.
+    /// Adds a watch to an identical subscription, or creates a subscription. A new one has no
+    /// record of the writes up to version `closed`.
     pub(super) fn add(&mut self, asked: &Subscription, closed: Version) -> Arc<SharedSubscription> {
         let Subscription { range, filters, until, .. } = asked.clone();
         let stem = stem(&asked.range);
         let filed = self.by_stem.entry(stem.clone()).or_default();
-        if let Some((subscription, watches)) = filed
-            .iter_mut()
-            .find(|(subscription, _)| (&subscription.range, subscription.filters, subscription.until) == (&range, filters, until))
-        {
+        if let Some((subscription, watches)) = filed.iter_mut().find(|(subscription, _)| {
+            (&subscription.range, subscription.filters, subscription.until)
+                == (&range, filters, until)
+        }) {
             *watches += 1;
             return subscription.clone();
         }
         *self.lengths.entry(stem.len()).or_default() += usize::from(filed.is_empty());
         let hits = Mutex::new(Hits { before: closed, first: closed, last: closed });
-        let subscription =
-            Arc::new(SharedSubscription { range, filters, until, wake: Notify::new(), hits, shared: Mutex::default() });
+        let subscription = Arc::new(SharedSubscription {
+            range,
+            filters,
+            until,
+            wake: Notify::new(),
+            hits,
+            shared: Mutex::default(),
+        });
         filed.push((subscription.clone(), 1));
         subscription
     }
@@ -136,9 +149,18 @@ impl SubscriptionIndex {
     }
 
     /// Returns the subscriptions whose ranges contain a key.
-    pub(super) fn of_key<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Arc<SharedSubscription>> {
-        let filed = self.lengths.range(..=key.len()).filter_map(|(length, _)| self.by_stem.get(&key[..*length]));
-        filed.flatten().map(|(subscription, _)| subscription).filter(|subscription| subscription.range.contains(key))
+    pub(super) fn of_key<'a>(
+        &'a self,
+        key: &'a [u8],
+    ) -> impl Iterator<Item = &'a Arc<SharedSubscription>> {
+        let filed = self
+            .lengths
+            .range(..=key.len())
+            .filter_map(|(length, _)| self.by_stem.get(&key[..*length]));
+        filed
+            .flatten()
+            .map(|(subscription, _)| subscription)
+            .filter(|subscription| subscription.range.contains(key))
     }
 }
 
@@ -149,8 +171,10 @@ mod tests {
     #[test]
     fn a_key_finds_the_ranges_that_hold_it_and_no_others() {
         let keys = ["", "a", "a\0", "a/", "a/1", "a0", "ab", "b", "b\u{7f}"];
-        let ranges =
-            keys.iter().flat_map(|start| keys.iter().map(|end| KeyRange::new(*start, *end))).filter(|range| !range.is_empty());
+        let ranges = keys
+            .iter()
+            .flat_map(|start| keys.iter().map(|end| KeyRange::new(*start, *end)))
+            .filter(|range| !range.is_empty());
         let mut subscriptions = SubscriptionIndex::default();
         let mut added = Vec::new();
         for range in ranges {
@@ -161,12 +185,16 @@ mod tests {
                 filters: Filters::default(),
                 reports_progress: false,
             };
-            added.extend([subscriptions.add(&asked, Version::ZERO), subscriptions.add(&asked, Version::ZERO)]);
+            added.extend([
+                subscriptions.add(&asked, Version::ZERO),
+                subscriptions.add(&asked, Version::ZERO),
+            ]);
         }
         while let Some(subscription) = added.pop() {
             subscriptions.remove(&subscription);
             for key in keys.map(str::as_bytes) {
-                let holding = added.iter().filter(|subscription| subscription.range.contains(key)).count();
+                let holding =
+                    added.iter().filter(|subscription| subscription.range.contains(key)).count();
                 assert_eq!(subscriptions.of_key(key).count(), holding.div_ceil(2), "{key:?}");
             }
         }

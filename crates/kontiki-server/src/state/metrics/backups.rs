@@ -1,4 +1,5 @@
-//! The metrics and the problems of scheduled backups. The schedule runs outside the node, and sets them.
+//! The metrics and the problems of scheduled backups. The schedule runs outside the node, and sets
+//! them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,7 +10,8 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-/// The two gauges of a backup schedule. Both are 0 on a node without a schedule. Clones share their values.
+/// The two gauges of a backup schedule. Both are 0 on a node without a schedule. Clones share their
+/// values.
 #[derive(Clone, Default)]
 pub(crate) struct BackupMetrics {
     interval: Gauge<f64, AtomicU64>,
@@ -22,8 +24,14 @@ impl BackupMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         let help = "The interval of scheduled backups; 0 if this node has no schedule";
         registry.register_with_unit("backup_interval", help, Unit::Seconds, self.interval.clone());
-        let help = "The time of the state in the newest whole scheduled backup of this cluster; 0 if this node knows of none";
-        registry.register_with_unit("last_backup_timestamp", help, Unit::Seconds, self.newest.clone());
+        let help = "The time of the state in the newest whole scheduled backup of this cluster; 0 \
+                    if this node knows of none";
+        registry.register_with_unit(
+            "last_backup_timestamp",
+            help,
+            Unit::Seconds,
+            self.newest.clone(),
+        );
     }
 
     /// Returns the interval of the schedule and the time of its newest backup, in ms.
@@ -33,7 +41,8 @@ impl BackupMetrics {
 
     /// Sets the schedule's problems, and the time of its newest proven backup.
     pub(crate) fn set_findings(&self, problems: Vec<Problem>, proven: Option<SystemTime>) {
-        let proven = proven.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        let proven =
+            proven.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         *self.findings.lock() = (problems, proven.as_millis() as u64);
     }
 
@@ -48,6 +57,11 @@ impl BackupMetrics {
     /// Sets the interval of the schedule, and the time of its newest backup.
     pub(crate) fn set(&self, interval: Duration, newest: Option<SystemTime>) {
         self.interval.set(interval.as_secs_f64());
-        self.newest.set(newest.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default().as_secs_f64());
+        self.newest.set(
+            newest
+                .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+                .unwrap_or_default()
+                .as_secs_f64(),
+        );
     }
 }

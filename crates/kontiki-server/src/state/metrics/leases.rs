@@ -29,15 +29,29 @@ pub(crate) struct LeaseMetrics {
 
 impl LeaseMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("leases", "Leases whose home key is in a partition that this node leads", self.leases.clone());
-        registry.register("lease_renewals", "Renewals answered, counted for each lease", self.renewals.clone());
-        let help = "Leases that this node has removed: on expiry, or from a partition that only held keys attached to them";
+        registry.register(
+            "leases",
+            "Leases whose home key is in a partition that this node leads",
+            self.leases.clone(),
+        );
+        registry.register(
+            "lease_renewals",
+            "Renewals answered, counted for each lease",
+            self.renewals.clone(),
+        );
+        let help = "Leases that this node has removed: on expiry, or from a partition that only \
+                    held keys attached to them";
         registry.register("lease_ended", help, self.ended.clone());
-        registry.register("keys_expired", "Keys with a TTL that this node has expired", self.keys_expired.clone());
-        let help =
-            "Lease clock time from a lease's deadline to the log entry that expired it, for the earliest lease of each entry";
+        registry.register(
+            "keys_expired",
+            "Keys with a TTL that this node has expired",
+            self.keys_expired.clone(),
+        );
+        let help = "Lease clock time from a lease's deadline to the log entry that expired it, for \
+                    the earliest lease of each entry";
         registry.register_with_unit("lease_late", help, Unit::Seconds, self.late.0.clone());
-        let help = "Time for which the lease clock stopped while this node was leader: the process was paused, or had no quorum";
+        let help = "Time for which the lease clock stopped while this node was leader: the process \
+                    was paused, or had no quorum";
         registry.register_with_unit("led_time_stood", help, Unit::Seconds, self.stood.clone());
     }
 

@@ -43,24 +43,47 @@ impl PartitionMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
         let help = "Bytes of the newest versions of a partition that this node leads, estimated";
         registry.register_with_unit("partition_size", help, Unit::Bytes, self.size_bytes.clone());
-        let help = "1 if the size of a partition that this node leads is unverified, and may be off by more than 20 %";
+        let help = "1 if the size of a partition that this node leads is unverified, and may be \
+                    off by more than 20 %";
         registry.register("partition_size_unverified", help, self.size_unverified.clone());
-        let help = "Bytes on disk of a partition that this node leads, including old versions, and at least its size";
-        registry.register_with_unit("partition_stored", help, Unit::Bytes, self.stored_bytes.clone());
-        let help = "Processor time per second of a partition that this node leads, estimated by a cost model";
+        let help = "Bytes on disk of a partition that this node leads, including old versions, and \
+                    at least its size";
+        registry.register_with_unit(
+            "partition_stored",
+            help,
+            Unit::Bytes,
+            self.stored_bytes.clone(),
+        );
+        let help = "Processor time per second of a partition that this node leads, estimated by a \
+                    cost model";
         registry.register("partition_load_ratio", help, self.load_ratio.clone());
-        let help = "1 if a partition that this node leads is hot, and no split key divides its load";
+        let help =
+            "1 if a partition that this node leads is hot, and no split key divides its load";
         registry.register("partition_hot_without_cut", help, self.hot_without_split_key.clone());
-        registry.register("partition_splits", "Splits that this node has ordered, by reason", self.splits.clone());
-        registry.register("partition_merges", "Merges that this node has driven, by outcome", self.merges.clone());
+        registry.register(
+            "partition_splits",
+            "Splits that this node has ordered, by reason",
+            self.splits.clone(),
+        );
+        registry.register(
+            "partition_merges",
+            "Merges that this node has driven, by outcome",
+            self.merges.clone(),
+        );
         let help = "Time from applying a split until the new partition has a leader";
-        registry.register_with_unit("partition_birth", help, Unit::Seconds, self.child_starts.0.clone());
+        registry.register_with_unit(
+            "partition_birth",
+            help,
+            Unit::Seconds,
+            self.child_starts.0.clone(),
+        );
         registry.register(
             "births_waiting",
             "Replicas that a split has made and that are not open yet",
             self.children_waiting.clone(),
         );
-        let help = "Most batches of writes that a leader on this node allows in flight; above 2, disks or network are the limit";
+        let help = "Most batches of writes that a leader on this node allows in flight; above 2, \
+                    disks or network are the limit";
         registry.register("write_window", help, self.write_window.clone());
     }
 
@@ -74,8 +97,8 @@ impl PartitionMetrics {
         self.merges.get_or_create(&MergeLabels { end }).inc();
     }
 
-    /// Records how long each new partition took to get a leader, for the splits since the last call. `waiting` is the number of
-    /// new partitions that have yet to be opened.
+    /// Records how long each new partition took to get a leader, for the splits since the last
+    /// call. `waiting` is the number of new partitions that have yet to be opened.
     pub(crate) fn child_starts(&self, took: &[Duration], waiting: usize) {
         took.iter().for_each(|took| self.child_starts.0.observe(took.as_secs_f64()));
         self.children_waiting.set(waiting as u64);
@@ -94,8 +117,14 @@ impl PartitionMetrics {
         };
         self.size_bytes.get_or_create(&labels).set(figures.size_bytes);
         self.size_unverified.get_or_create(&labels).set(figures.is_size_unverified.into());
-        self.stored_bytes.get_or_create(&labels).set(figures.stored_bytes.unwrap_or(figures.size_bytes));
-        self.load_ratio.get_or_create(&labels).set(Duration::from_micros(figures.load_us).as_secs_f64());
-        self.hot_without_split_key.get_or_create(&labels).set(matches!(figures.hot, Some(Hot::Key(_))).into());
+        self.stored_bytes
+            .get_or_create(&labels)
+            .set(figures.stored_bytes.unwrap_or(figures.size_bytes));
+        self.load_ratio
+            .get_or_create(&labels)
+            .set(Duration::from_micros(figures.load_us).as_secs_f64());
+        self.hot_without_split_key
+            .get_or_create(&labels)
+            .set(matches!(figures.hot, Some(Hot::Key(_))).into());
     }
 }

@@ -1,5 +1,5 @@
-//! The counter and the histogram that every call updates. Each thread has its own numbers, and a scrape adds them up, so calls on
-//! different threads write to no common memory.
+//! The counter and the histogram that every call updates. Each thread has its own numbers, and a
+//! scrape adds them up, so calls on different threads write to no common memory.
 //!
 //! **Invariant:** only its thread writes to a number, so a load and a store cannot lose an update.
 
@@ -12,7 +12,8 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use thread_local::ThreadLocal;
 
-/// The upper bounds of the buckets in seconds. They double from 50 µs (a local read) to 26 s (a call that reaches its deadline).
+/// The upper bounds of the buckets in seconds. They double from 50 µs (a local read) to 26 s (a
+/// call that reaches its deadline).
 const BOUNDS: [f64; 21] = {
     let mut bounds = [f64::INFINITY; 21];
     let mut at = 0;
@@ -127,7 +128,8 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "it is about real threads")]
     fn the_sums_of_all_threads_read_like_shared_metrics() {
         let (calls, durations) = (CallCounter::default(), CallDurations::default());
-        let (counter, histogram) = (Counter::<u64>::default(), Histogram::new(exponential_buckets(0.000_05, 2.0, 20)));
+        let (counter, histogram) =
+            (Counter::<u64>::default(), Histogram::new(exponential_buckets(0.000_05, 2.0, 20)));
 
         // Sums of powers of two are exact in any order.
         let all_running = Barrier::new(4);

@@ -1,5 +1,5 @@
-//! The two formats of `/metrics`: Prometheus text, which every scraper reads, and OpenMetrics for scrapers that accept
-//! it.
+//! The two formats of `/metrics`: Prometheus text, which every scraper reads, and OpenMetrics for
+//! scrapers that accept it.
 
 /// How the metrics are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,8 +11,8 @@ pub(crate) enum Form {
 }
 
 impl Form {
-    /// Returns the format that an `Accept` header prefers. OpenMetrics is chosen only if it is named explicitly, because
-    /// browsers and `curl` accept anything.
+    /// Returns the format that an `Accept` header prefers. OpenMetrics is chosen only if it is
+    /// named explicitly, because browsers and `curl` accept anything.
     pub(crate) fn accepted(accept: &str) -> Self {
         let quality = |types: &[&str]| {
             let ranges = accept.split(',').filter(|range| {
@@ -22,7 +22,11 @@ impl Form {
             ranges.map(quality_of).fold(0.0, f32::max)
         };
         let open_metrics = quality(&["application/openmetrics-text"]);
-        if open_metrics > 0.0 && open_metrics >= quality(&["text/plain"]) { Self::OpenMetrics } else { Self::Text }
+        if open_metrics > 0.0 && open_metrics >= quality(&["text/plain"]) {
+            Self::OpenMetrics
+        } else {
+            Self::Text
+        }
     }
 
     /// Returns the value of the `Content-Type` header.
@@ -51,15 +55,17 @@ fn quality_of(range: &str) -> f32 {
     stated.unwrap_or(1.0)
 }
 
-/// Converts OpenMetrics to Prometheus text, in which a counter is declared under the name of its sample, and there are no
-/// units and no end marker.
+/// Converts OpenMetrics to Prometheus text, in which a counter is declared under the name of its
+/// sample, and there are no units and no end marker.
 fn plain(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
     for line in open_metrics.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
             help = described.split_once(' ');
-        } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|typed| typed.split_once(' ')) {
+        } else if let Some((name, kind)) =
+            line.strip_prefix("# TYPE ").and_then(|typed| typed.split_once(' '))
+        {
             let (ending, kind) = match kind {
                 "counter" => ("_total", kind),
                 "unknown" => ("", "untyped"),

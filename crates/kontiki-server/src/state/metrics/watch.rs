@@ -32,19 +32,40 @@ pub(crate) struct WatchMetrics {
 
 impl WatchMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register("watches", "Watches that the replicas of this node serve", self.watches.clone());
-        registry.register("watch_events", "Events delivered, counted for each watch", self.events.clone());
-        registry.register("watch_pages", "Pages of events that were read from the engine, not from memory", self.pages.clone());
+        registry.register(
+            "watches",
+            "Watches that the replicas of this node serve",
+            self.watches.clone(),
+        );
+        registry.register(
+            "watch_events",
+            "Events delivered, counted for each watch",
+            self.events.clone(),
+        );
+        registry.register(
+            "watch_pages",
+            "Pages of events that were read from the engine, not from memory",
+            self.pages.clone(),
+        );
         let help = "Time from the version of a page's last event to its reading, by wall clocks";
         registry.register_with_unit("watch_lag", help, Unit::Seconds, self.lag.0.clone());
-        registry.register("watch_ended", "Watches that a replica has ended, by reason", self.ended.clone());
+        registry.register(
+            "watch_ended",
+            "Watches that a replica has ended, by reason",
+            self.ended.clone(),
+        );
         registry.register(
             "tail_bytes",
             "Bytes of the newest rows that are kept in the in-memory event buffer for watches",
             self.event_buffer_bytes.clone(),
         );
         let help = "How far a transaction holds the events of a watched replica back, at most";
-        registry.register_with_unit("closed_behind", help, Unit::Seconds, self.closed_behind.clone());
+        registry.register_with_unit(
+            "closed_behind",
+            help,
+            Unit::Seconds,
+            self.closed_behind.clone(),
+        );
     }
 
     pub(crate) fn lag(&self, lag: Duration) {

@@ -1,5 +1,5 @@
-//! The state of a node's standing, and its transitions. A node starts in the phase `CatchingUp`, and never returns to an earlier
-//! phase.
+//! The state of a node's standing, and its transitions. A node starts in the phase `CatchingUp`,
+//! and never returns to an earlier phase.
 //!
 //! | event | reported by | `CatchingUp` | `CaughtUp` | `Excluded` |
 //! |---|---|---|---|---|
@@ -16,11 +16,13 @@ use std::collections::BTreeSet;
 /// Why a node must not take part in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
-    /// It is a former member, or too old for the cluster's level. It goes on leading its callers to the members.
+    /// It is a former member, or too old for the cluster's level. It goes on leading its callers to
+    /// the members.
     NoMember,
     /// Its data directory is not the one that its cluster uses. It gives out no map.
     Rejected,
-    /// Its data directory was deleted, moved or replaced, or cannot serve this cluster. It writes nothing more there.
+    /// Its data directory was deleted, moved or replaced, or cannot serve this cluster. It writes
+    /// nothing more there.
     Lost,
     /// Like `Lost`, but a restart recovers, by joining as a new node.
     StartsAgain,
@@ -108,7 +110,9 @@ mod tests {
     #[test]
     fn each_event_changes_each_phase_as_the_table_says() {
         let waiting = |what: &str| Phase::CatchingUp(what.into());
-        let excluded = |causes: &[Cause], why: &str| Phase::Excluded(causes.iter().copied().collect(), why.into());
+        let excluded = |causes: &[Cause], why: &str| {
+            Phase::Excluded(causes.iter().copied().collect(), why.into())
+        };
         let rejected = || excluded(&[Cause::Rejected], "old");
         let phases = || [waiting("old"), Phase::CaughtUp, rejected()];
         let after = |event: fn() -> Event| {
@@ -119,7 +123,10 @@ mod tests {
             })
         };
 
-        assert_eq!(after(|| Event::Waits("new".into())), [waiting("new"), Phase::CaughtUp, rejected()]);
+        assert_eq!(
+            after(|| Event::Waits("new".into())),
+            [waiting("new"), Phase::CaughtUp, rejected()]
+        );
         assert_eq!(after(|| Event::CaughtUp), [Phase::CaughtUp, Phase::CaughtUp, rejected()]);
         let lost = || excluded(&[Cause::Lost], "new");
         let both = excluded(&[Cause::Rejected, Cause::Lost], "new");

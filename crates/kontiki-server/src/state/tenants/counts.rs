@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-/// The upper bound of the first latency bucket, in µs. Each further bound is twice the previous one.
+/// The upper bound of the first latency bucket, in µs. Each further bound is twice the previous
+/// one.
 const FIRST_BUCKET_US: u128 = 50;
 /// Buckets from 50 µs to 26 s, and one for anything longer.
 const BUCKETS: usize = 21;
 
-/// The kinds of calls. Each has its own fair share, so that a get never waits behind its namespace's scans.
+/// The kinds of calls. Each has its own fair share, so that a get never waits behind its
+/// namespace's scans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Read,
@@ -17,7 +19,8 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All kinds with their labels, in discriminant order.
-    pub(crate) const NAMED: [(Self, &str); 3] = [(Self::Read, "read"), (Self::Scan, "scan"), (Self::Write, "write")];
+    pub(crate) const NAMED: [(Self, &str); 3] =
+        [(Self::Read, "read"), (Self::Scan, "scan"), (Self::Write, "write")];
 }
 
 /// The limit that refused a call.
@@ -30,7 +33,8 @@ pub(crate) enum Limit {
 
 impl Limit {
     /// All limits with their labels, in discriminant order.
-    pub(crate) const NAMED: [(Self, &str); 3] = [(Self::Bytes, "bytes"), (Self::Rate, "rate"), (Self::Share, "share")];
+    pub(crate) const NAMED: [(Self, &str); 3] =
+        [(Self::Bytes, "bytes"), (Self::Rate, "rate"), (Self::Share, "share")];
 }
 
 /// One namespace's counters since the node started.
@@ -71,7 +75,9 @@ impl Counts {
 
     /// Returns each bucket's upper bound in seconds, and its number of calls.
     pub(crate) fn buckets(&self) -> Vec<(f64, u64)> {
-        let bound = |at: usize| if at == BUCKETS - 1 { f64::INFINITY } else { (FIRST_BUCKET_US << at) as f64 / 1e6 };
+        let bound = |at: usize| {
+            if at == BUCKETS - 1 { f64::INFINITY } else { (FIRST_BUCKET_US << at) as f64 / 1e6 }
+        };
         self.by_time.iter().enumerate().map(|(at, count)| (bound(at), *count)).collect()
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use kontiki_types::namespace::Quotas;
 use tokio::time::Instant;
 
-/// Each node's demand is padded by `quota / nodes / RESERVE_PARTS`, so that an idle node can admit its first calls.
+/// Each node's demand is padded by `quota / nodes / RESERVE_PARTS`, so that an idle node can admit
+/// its first calls.
 const RESERVE_PARTS: f64 = 10.0;
 /// The shortest and the longest retry delay in a refusal, in seconds.
 const WAITS: (f64, f64) = (0.02, 1.0);
@@ -47,17 +48,20 @@ impl Rate {
         self.fraction = (own as f64 + reserves / nodes) / (total.max(own) as f64 + reserves);
     }
 
-    /// Takes `units` if the balance is positive, so that even a call larger than one second's worth is admitted. Otherwise it
-    /// returns the retry delay.
+    /// Takes `units` if the balance is positive, so that even a call larger than one second's worth
+    /// is admitted. Otherwise it returns the retry delay.
     pub(super) fn take(&mut self, units: u64, now: Instant) -> Result<(), Duration> {
         if self.quota == Quotas::UNLIMITED {
             return Ok(());
         }
         let per_second = self.quota as f64 * self.fraction;
-        let earned = self.filled.replace(now).map(|filled| (now - filled).as_secs_f64() * per_second);
+        let earned =
+            self.filled.replace(now).map(|filled| (now - filled).as_secs_f64() * per_second);
         self.credit = earned.map_or(per_second, |earned| per_second.min(self.credit + earned));
         if self.credit <= 0.0 {
-            return Err(Duration::from_secs_f64((-self.credit / per_second).clamp(WAITS.0, WAITS.1)));
+            return Err(Duration::from_secs_f64(
+                (-self.credit / per_second).clamp(WAITS.0, WAITS.1),
+            ));
         }
         self.owe(units);
         Ok(())
@@ -66,12 +70,19 @@ impl Rate {
     /// The whole seconds until the balance is positive again, as of the last call.
     pub(super) fn debt_s(&self) -> u64 {
         // Avoid dividing by zero, although validation rejects a rate quota of 0.
-        if self.quota == 0 { 0 } else { (-self.credit / (self.quota as f64 * self.fraction)) as u64 }
+        if self.quota == 0 {
+            0
+        } else {
+            (-self.credit / (self.quota as f64 * self.fraction)) as u64
+        }
     }
 
-    /// The whole seconds from now for which all calls would be refused, even if this node had the whole quota.
+    /// The whole seconds from now for which all calls would be refused, even if this node had the
+    /// whole quota.
     pub(super) fn blocked_s(&self) -> u64 {
-        self.filled.map_or(0, |filled| (-self.credit / self.quota.max(1) as f64 - filled.elapsed().as_secs_f64()) as u64)
+        self.filled.map_or(0, |filled| {
+            (-self.credit / self.quota.max(1) as f64 - filled.elapsed().as_secs_f64()) as u64
+        })
     }
 
     /// Takes `units`, even if that makes the balance negative.
@@ -87,7 +98,10 @@ mod tests {
     /// Returns the units admitted in ten seconds, with one call every ms.
     fn passed(rate: &mut Rate, units: u64) -> u64 {
         let start = Instant::now();
-        (0..10_000).filter(|ms| rate.take(units, start + Duration::from_millis(*ms)).is_ok()).count() as u64 * units
+        (0..10_000)
+            .filter(|ms| rate.take(units, start + Duration::from_millis(*ms)).is_ok())
+            .count() as u64
+            * units
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! Shares a node fairly among the namespaces that call it, by the cost of their calls in flight.
 //!
-//! Ten times a second, the concurrency window (the total cost allowed in flight) of each kind of call is divided among the
-//! namespaces by need. A namespace that needs less than its share gets all it needs, and the rest goes to the others by weight. A
-//! call beyond the share waits for another call of its namespace to finish. Waiting costs the node nothing and applies
+//! Ten times a second, the concurrency window (the total cost allowed in flight) of each kind of
+//! call is divided among the namespaces by need. A namespace that needs less than its share gets
+//! all it needs, and the rest goes to the others by weight. A call beyond the share waits for
+//! another call of its namespace to finish. Waiting costs the node nothing and applies
 //! backpressure, whereas a refusal costs nearly as much as a response.
 //!
-//! **Invariant:** a namespace never waits if it is the only active one, or has no call of that kind in flight.
+//! **Invariant:** a namespace never waits if it is the only active one, or has no call of that kind
+//! in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,13 +19,13 @@ use tokio::time::Instant;
 use super::Kind;
 use super::window::Window;
 
-/// The length of a round, after which the concurrency windows are divided again. A call counts as in flight for at most two
-/// rounds, so that a call that hangs does not block its namespace.
+/// The length of a round, after which the concurrency windows are divided again. A call counts as
+/// in flight for at most two rounds, so that a call that hangs does not block its namespace.
 const TURN_EVERY: Duration = Duration::from_millis(100);
 /// A namespace counts as active for this long after a call.
 const ACTIVE_FOR: Duration = Duration::from_secs(2);
-/// The maximum total cost of the queued calls of one namespace and kind. It equals 5 MB of writes, or a few thousand small
-/// calls.
+/// The maximum total cost of the queued calls of one namespace and kind. It equals 5 MB of writes,
+/// or a few thousand small calls.
 const QUEUED_NS_MAX: u64 = 100_000_000;
 
 /// The fair-share scheduler for all active namespaces.
@@ -31,8 +33,8 @@ const QUEUED_NS_MAX: u64 = 100_000_000;
 pub(super) struct Shares {
     active: BTreeMap<NamespaceId, Active>,
     windows: [Window; 3],
-    /// For each kind of call, a namespace's share of the concurrency window per unit of weight, or `None` if the window has room
-    /// for all calls.
+    /// For each kind of call, a namespace's share of the concurrency window per unit of weight, or
+    /// `None` if the window has room for all calls.
     levels_ns: [Option<u64>; 3],
     turn: u64,
     turned: Option<Instant>,
@@ -71,18 +73,38 @@ pub(super) enum Entry {
 }
 
 impl Shares {
-    pub(super) fn enter(&mut self, id: NamespaceId, weight: u32, kind: Kind, price_ns: u64, now: Instant) -> Entry {
+    pub(super) fn enter(
+        &mut self,
+        id: NamespaceId,
+        weight: u32,
+        kind: Kind,
+        price_ns: u64,
+        now: Instant,
+    ) -> Entry {
         self.turn_if_due(now);
-        let active = self.active.entry(id).or_insert_with(|| Active { weight: 1, called: now, lanes: Default::default() });
+        let active = self.active.entry(id).or_insert_with(|| Active {
+            weight: 1,
+            called: now,
+            lanes: Default::default(),
+        });
         active.weight = weight.into();
         active.called = now;
         let turn = self.turn;
         let share_ns = self.share_ns(kind, weight.into());
-        self.active.get_mut(&id).map_or(Entry::Full, |active| active.lanes[kind as usize].enter(price_ns, share_ns, turn))
+        self.active.get_mut(&id).map_or(Entry::Full, |active| {
+            active.lanes[kind as usize].enter(price_ns, share_ns, turn)
+        })
     }
 
     /// Ends a call that has run for `took`.
-    pub(super) fn leave(&mut self, id: NamespaceId, kind: Kind, charge: Charge, took: Duration, now: Instant) {
+    pub(super) fn leave(
+        &mut self,
+        id: NamespaceId,
+        kind: Kind,
+        charge: Charge,
+        took: Duration,
+        now: Instant,
+    ) {
         if self.competes() {
             self.windows[kind as usize].sample(took);
         }
@@ -119,7 +141,12 @@ impl Shares {
         self.active.retain(|_, active| now - active.called < ACTIVE_FOR);
         for (kind, _) in Kind::NAMED {
             let at = kind as usize;
-            let needs = || self.active.values().map(|active| (active.lanes[at].peak_ns, active.weight)).collect();
+            let needs = || {
+                self.active
+                    .values()
+                    .map(|active| (active.lanes[at].peak_ns, active.weight))
+                    .collect()
+            };
             if self.competes() {
                 let is_full = level_ns(self.windows[at].size_ns(), needs()).is_some();
                 self.windows[at].turn(is_full);
@@ -127,7 +154,8 @@ impl Shares {
                 self.windows[at] = Window::default();
             }
             self.levels_ns[at] = level_ns(self.windows[at].size_ns(), needs());
-            let shares_ns: Vec<_> = self.active.values().map(|active| self.share_ns(kind, active.weight)).collect();
+            let shares_ns: Vec<_> =
+                self.active.values().map(|active| self.share_ns(kind, active.weight)).collect();
             for (active, share_ns) in self.active.values_mut().zip(shares_ns) {
                 active.lanes[at].turn(share_ns, self.turn);
             }
@@ -135,8 +163,8 @@ impl Shares {
     }
 }
 
-/// Divides a concurrency window among namespaces, given as `(need, weight)`, and returns the share per unit of weight. Returns
-/// `None` if all needs fit.
+/// Divides a concurrency window among namespaces, given as `(need, weight)`, and returns the share
+/// per unit of weight. Returns `None` if all needs fit.
 fn level_ns(window_ns: u64, mut needs: Vec<(u64, u64)>) -> Option<u64> {
     needs.sort_by_key(|(need_ns, weight)| need_ns / weight);
     let mut left_ns = window_ns;
@@ -176,8 +204,9 @@ impl Lane {
     }
 
     fn start_queued(&mut self, share_ns: u64, turn: u64) {
-        while self.queue.front().is_some_and(|(price_ns, caller)| caller.is_closed() || self.has_room(*price_ns, share_ns))
-            && let Some((price_ns, caller)) = self.queue.pop_front()
+        while self.queue.front().is_some_and(|(price_ns, caller)| {
+            caller.is_closed() || self.has_room(*price_ns, share_ns)
+        }) && let Some((price_ns, caller)) = self.queue.pop_front()
         {
             self.queued_ns -= price_ns;
             if caller.send(Charge { turn, price_ns }).is_ok() {
@@ -200,8 +229,9 @@ mod tests {
 
     const PRICE_NS: u64 = FLOOR_NS / 100;
 
-    /// Simulates namespaces, each given as `(weight, callers)`, on a node whose latency grows with the number of calls in flight.
-    /// Returns the number of concurrent calls of each namespace after three seconds.
+    /// Simulates namespaces, each given as `(weight, callers)`, on a node whose latency grows with
+    /// the number of calls in flight. Returns the number of concurrent calls of each namespace
+    /// after three seconds.
     fn running(namespaces: &[(u32, usize)]) -> Vec<usize> {
         let mut shares = Shares::default();
         let mut now = Instant::now();
@@ -209,10 +239,16 @@ mod tests {
             namespaces.iter().map(|_| Default::default()).collect();
         for _ in 0..300 {
             now += Duration::from_millis(10);
-            let took = Duration::from_micros(calls.iter().map(|(running, _)| running.len() as u64).sum());
-            for ((id, (weight, callers)), (running, waiting)) in (1..).map(NamespaceId).zip(namespaces).zip(&mut calls) {
-                running.drain(..).for_each(|charge| shares.leave(id, Kind::Write, charge, took, now));
-                waiting.retain_mut(|turn| turn.try_recv().map(|charge| running.push(charge)).is_err());
+            let took =
+                Duration::from_micros(calls.iter().map(|(running, _)| running.len() as u64).sum());
+            for ((id, (weight, callers)), (running, waiting)) in
+                (1..).map(NamespaceId).zip(namespaces).zip(&mut calls)
+            {
+                running
+                    .drain(..)
+                    .for_each(|charge| shares.leave(id, Kind::Write, charge, took, now));
+                waiting
+                    .retain_mut(|turn| turn.try_recv().map(|charge| running.push(charge)).is_err());
                 for _ in running.len() + waiting.len()..*callers {
                     match shares.enter(id, *weight, Kind::Write, PRICE_NS, now) {
                         Entry::Now(charge) => running.push(charge),
@@ -246,9 +282,14 @@ mod tests {
         let other = NamespaceId(2);
         shares.enter(other, 1, Kind::Read, PRICE_NS, start);
         assert!(matches!(shares.enter(one, 1, Kind::Write, 50 * FLOOR_NS, start), Entry::Now(_)));
-        let Entry::Later(mut turn) = shares.enter(one, 1, Kind::Write, QUEUED_NS_MAX, start) else { panic!("it must wait") };
+        let Entry::Later(mut turn) = shares.enter(one, 1, Kind::Write, QUEUED_NS_MAX, start) else {
+            panic!("it must wait")
+        };
         assert!(matches!(shares.enter(one, 1, Kind::Write, PRICE_NS, start), Entry::Full));
-        assert!(matches!(shares.enter(one, 1, Kind::Read, PRICE_NS, start + TURN_EVERY), Entry::Now(_)));
+        assert!(matches!(
+            shares.enter(one, 1, Kind::Read, PRICE_NS, start + TURN_EVERY),
+            Entry::Now(_)
+        ));
         assert!(turn.try_recv().is_err());
         shares.enter(other, 1, Kind::Read, PRICE_NS, start + 2 * TURN_EVERY);
         assert!(turn.try_recv().is_ok());

@@ -1,13 +1,14 @@
-//! The concurrency window: how much work of one kind a node keeps in flight while namespaces compete. It is as large as
-//! possible without making calls slower.
+//! The concurrency window: how much work of one kind a node keeps in flight while namespaces
+//! compete. It is as large as possible without making calls slower.
 //!
-//! The latency at the smallest window is the baseline. If calls wait for the network, more concurrency does not slow them down,
-//! and the window grows. If they wait for the CPU or a disk, more concurrency does slow them down, and the window shrinks again.
+//! The latency at the smallest window is the baseline. If calls wait for the network, more
+//! concurrency does not slow them down, and the window grows. If they wait for the CPU or a disk,
+//! more concurrency does slow them down, and the window shrinks again.
 
 use std::time::Duration;
 
-/// The smallest window, in ns of CPU time according to the cost model. It equals about 64 small puts, enough to batch their
-/// fsyncs well.
+/// The smallest window, in ns of CPU time according to the cost model. It equals about 64 small
+/// puts, enough to batch their fsyncs well.
 pub(super) const FLOOR_NS: u64 = 1_000_000;
 /// The window shrinks when latency exceeds `baseline + baseline / SLOWER_PARTS`.
 const SLOWER_PARTS: u32 = 5;
@@ -47,8 +48,8 @@ impl Window {
         self.seen += 1;
     }
 
-    /// Adjusts the window based on the calls since the last round. `is_full` means that the namespaces' demand exceeded the
-    /// window.
+    /// Adjusts the window based on the calls since the last round. `is_full` means that the
+    /// namespaces' demand exceeded the window.
     pub(super) fn turn(&mut self, is_full: bool) {
         if self.samples.len() < SAMPLES.0 {
             return;
@@ -74,8 +75,8 @@ impl Window {
 mod tests {
     use super::*;
 
-    /// Runs for thirty seconds on a node whose calls take `took_us(floors)`, and returns the largest window in the last
-    /// second, in multiples of `FLOOR_NS`.
+    /// Runs for thirty seconds on a node whose calls take `took_us(floors)`, and returns the
+    /// largest window in the last second, in multiples of `FLOOR_NS`.
     fn settled(window: &mut Window, took_us: impl Fn(f64) -> f64) -> f64 {
         let mut turn = |_| {
             let floors = window.size_ns() as f64 / FLOOR_NS as f64;

@@ -21,8 +21,15 @@ impl Rivals {
         Self { turns: Turns::default(), began: Instant::now() }
     }
 
-    async fn ask(&self, key: &'static str, transaction: u64, has_conflicted: bool, holds_others: bool) -> Waited {
-        let contender = Contender { transaction, run: 0, began: self.began, first_turn: TURN, holds_others };
+    async fn ask(
+        &self,
+        key: &'static str,
+        transaction: u64,
+        has_conflicted: bool,
+        holds_others: bool,
+    ) -> Waited {
+        let contender =
+            Contender { transaction, run: 0, began: self.began, first_turn: TURN, holds_others };
         self.turns.take(&key.into(), contender, has_conflicted, Instant::now() + WAIT_MAX).await
     }
 
@@ -76,7 +83,8 @@ async fn a_holder_that_hangs_costs_one_turn() {
     let rivals = Rivals::new();
     rivals.hold("k", 1).await;
 
-    let waited = join_all([rivals.ask("k", 2, false, false), rivals.ask("k", 3, true, false)]).await;
+    let waited =
+        join_all([rivals.ask("k", 2, false, false), rivals.ask("k", 3, true, false)]).await;
     assert_eq!(waited, [Waited::NotBusy, Waited::Granted]);
     assert!((TURN..2 * TURN).contains(&rivals.began.elapsed()));
 }
@@ -123,8 +131,10 @@ async fn a_full_queue_sends_its_youngest_away() {
     let rivals = Rivals::new();
     rivals.hold("k", 0).await;
 
-    let mut waiters: Vec<_> =
-        (1..=KEY_WAITERS_MAX as u64 + 1).rev().map(|id| Box::pin(rivals.ask("k", id, false, false))).collect();
+    let mut waiters: Vec<_> = (1..=KEY_WAITERS_MAX as u64 + 1)
+        .rev()
+        .map(|id| Box::pin(rivals.ask("k", id, false, false)))
+        .collect();
     for waiter in &mut waiters {
         assert_eq!(tokio::task::coop::unconstrained(waiter).now_or_never(), None);
     }

@@ -17,7 +17,8 @@ const CALLS: usize = 8;
 fn counting() -> (impl Io, Arc<Mutex<Vec<usize>>>) {
     let writes = Arc::new(Mutex::new(Vec::new()));
     let own = writes.clone();
-    let output = InspectWriter::new(tokio::io::sink(), move |bytes: &[u8]| own.lock().push(bytes.len()));
+    let output =
+        InspectWriter::new(tokio::io::sink(), move |bytes: &[u8]| own.lock().push(bytes.len()));
     (tokio::io::join(tokio::io::empty(), output), writes)
 }
 
@@ -64,7 +65,8 @@ fn a_lone_response_leaves_in_the_same_poll_and_in_as_few_writes_as_the_buffer_al
 async fn all_bytes_arrive_in_order_through_a_narrow_socket() {
     for seed in 0..50 {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let bytes: Vec<u8> = (0..=250).cycle().take(rng.random_range(1..4 * BUFFER_BYTES_MAX)).collect();
+        let bytes: Vec<u8> =
+            (0..=250).cycle().take(rng.random_range(1..4 * BUFFER_BYTES_MAX)).collect();
         let (near, mut far) = duplex(1 << rng.random_range(6..17));
         let mut rest = &bytes[..];
         let connection = |mut io| async move {
@@ -78,7 +80,10 @@ async fn all_bytes_arrive_in_order_through_a_narrow_socket() {
             }
         };
         let mut arrived = Vec::new();
-        let both = futures::future::join(serve(near, || seed % 2 == 0, connection), far.read_to_end(&mut arrived));
+        let both = futures::future::join(
+            serve(near, || seed % 2 == 0, connection),
+            far.read_to_end(&mut arrived),
+        );
         timeout(LINGER / 2, both).await.expect("no wake-up is lost").1.unwrap();
         assert!(arrived == bytes, "seed {seed}");
     }
@@ -91,7 +96,9 @@ async fn a_peer_that_reads_nothing_blocks_writes_but_not_the_end_of_the_connecti
     let connection = |mut io: Batched| async move {
         send(&mut io, b"too much").await;
         yield_now().await;
-        assert!(io.flush().now_or_never().is_none() && io.write_all(b"more").now_or_never().is_none());
+        assert!(
+            io.flush().now_or_never().is_none() && io.write_all(b"more").now_or_never().is_none()
+        );
     };
     serve(near, || false, connection).await;
     assert_eq!(start.elapsed(), LINGER);

@@ -19,10 +19,19 @@ const WITHIN: Duration = Duration::from_secs(10);
 async fn line_to(played: fn(Streaming<v1::PeerCalls>) -> CallAnswers) -> MultiplexedStream {
     let (near, far) = tokio::io::duplex(64 * 1024);
     let connections = stream::iter([Ok::<_, std::io::Error>(far)]).chain(stream::pending());
-    tokio::spawn(Server::builder().add_service(PeerServer::new(Played(played))).serve_with_incoming(connections));
+    tokio::spawn(
+        Server::builder()
+            .add_service(PeerServer::new(Played(played)))
+            .serve_with_incoming(connections),
+    );
     let mut near = Some(TokioIo::new(near));
-    let connector = tower::service_fn(move |_: http::Uri| ready(near.take().ok_or_else(|| std::io::Error::other("once only"))));
-    let channel = Endpoint::from_static("http://peer").connect_with_connector(connector).await.expect("connects");
+    let connector = tower::service_fn(move |_: http::Uri| {
+        ready(near.take().ok_or_else(|| std::io::Error::other("once only")))
+    });
+    let channel = Endpoint::from_static("http://peer")
+        .connect_with_connector(connector)
+        .await
+        .expect("connects");
     MultiplexedStream::open(NodeId(2), PeerClient::new(channel))
 }
 
@@ -31,7 +40,9 @@ fn message(payload: &'static str) -> Envelope {
 }
 
 /// The calls of a stream, one after the other.
-fn one_by_one(calls: Streaming<v1::PeerCalls>) -> impl Stream<Item = v1::PeerCall> + Send + 'static {
+fn one_by_one(
+    calls: Streaming<v1::PeerCalls>,
+) -> impl Stream<Item = v1::PeerCall> + Send + 'static {
     calls.flat_map(|message| stream::iter(message.expect("readable").calls))
 }
 
@@ -39,10 +50,13 @@ fn one_by_one(calls: Streaming<v1::PeerCalls>) -> impl Stream<Item = v1::PeerCal
 async fn each_answer_finds_its_caller_in_whatever_order_they_come() {
     let line = line_to(|calls| {
         let pairs = one_by_one(calls).chunks(2);
-        pairs.map(|pair| Ok(v1::PeerAnswers { answers: pair.into_iter().rev().map(echo).collect() })).boxed()
+        pairs
+            .map(|pair| Ok(v1::PeerAnswers { answers: pair.into_iter().rev().map(echo).collect() }))
+            .boxed()
     })
     .await;
-    let (first, second) = tokio::join!(line.ask(message("first"), WITHIN), line.ask(message("second"), WITHIN));
+    let (first, second) =
+        tokio::join!(line.ask(message("first"), WITHIN), line.ask(message("second"), WITHIN));
     assert_eq!((first, second), (Ok(message("first")), Ok(message("second"))));
     assert!(!line.has_ended());
 }
@@ -51,10 +65,15 @@ async fn each_answer_finds_its_caller_in_whatever_order_they_come() {
 async fn a_refusal_keeps_its_reason() {
     let line = line_to(|calls| {
         let refused = |call: v1::PeerCall| {
-            let failure = v1::PeerFailure { refused: Refusal::RemovedReplica.number().into(), why: "it is gone".to_owned() };
+            let failure = v1::PeerFailure {
+                refused: Refusal::RemovedReplica.number().into(),
+                why: "it is gone".to_owned(),
+            };
             v1::PeerAnswer { number: call.number, outcome: Some(Outcome::Failure(failure)) }
         };
-        one_by_one(calls).map(move |call| Ok(v1::PeerAnswers { answers: vec![refused(call)] })).boxed()
+        one_by_one(calls)
+            .map(move |call| Ok(v1::PeerAnswers { answers: vec![refused(call)] }))
+            .boxed()
     })
     .await;
     let answer = line.ask(message("x"), WITHIN).await;
@@ -72,7 +91,8 @@ async fn whoever_waits_when_the_stream_ends_is_told_and_so_is_who_comes_later() 
         .boxed()
     })
     .await;
-    let answers = tokio::join!(line.ask(message("first"), WITHIN), line.ask(message("second"), WITHIN));
+    let answers =
+        tokio::join!(line.ask(message("first"), WITHIN), line.ask(message("second"), WITHIN));
     let later = line.ask(message("later"), WITHIN).await;
     for answer in [answers.0, answers.1, later] {
         let Err(TransportError::Unreachable(why)) = answer else { panic!("{answer:?}") };

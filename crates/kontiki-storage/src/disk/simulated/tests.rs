@@ -94,7 +94,10 @@ fn a_full_disk_takes_what_fits() {
     disk.full(Some(1536));
     let error = file.write_at(900, &[2; 1000]).expect_err("no room");
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    assert_eq!(content(&disk, "f").map(|bytes| (bytes.len(), bytes[899], bytes[1535])), Some((1536, 1, 2)));
+    assert_eq!(
+        content(&disk, "f").map(|bytes| (bytes.len(), bytes[899], bytes[1535])),
+        Some((1536, 1, 2))
+    );
     file.write_at(0, &[3; 1536]).expect("overwriting needs no room");
     assert!(file.write_at(9000, b"x").is_err());
     disk.full(None);
@@ -109,7 +112,11 @@ fn power_is_cut_at_the_call_asked_for_and_old_handles_stay_dead() {
     disk.cut_power_after(1);
     file.write_at(0, b"y").expect("one more");
     assert!(file.sync_data().is_err());
-    assert!(disk.sync_dir().is_err() && disk.rename("f", "g").is_err() && disk.open("new", true).is_err());
+    assert!(
+        disk.sync_dir().is_err()
+            && disk.rename("f", "g").is_err()
+            && disk.open("new", true).is_err()
+    );
     assert_eq!(disk.operations(), before + 1);
     disk.crash();
     assert!(file.write_at(0, b"z").is_err() && file.len().is_err());
@@ -162,7 +169,11 @@ fn writes_and_reads_fail_on_demand_and_only_once() {
     disk.fail_no_more();
     disk.fail_next_read();
     disk.observed(true);
-    assert_eq!(content(&disk, "f").map(|content| content.is_empty()), Some(false), "an observer meets no failure");
+    assert_eq!(
+        content(&disk, "f").map(|content| content.is_empty()),
+        Some(false),
+        "an observer meets no failure"
+    );
     disk.observed(false);
     assert!(file.read_at(0, &mut [0]).is_err(), "and leaves it to the next");
     file.write_at(0, b"better").expect("it was taken back");
@@ -202,7 +213,11 @@ fn a_copy_is_what_is_written_and_takes_the_place_of_a_disk() {
     assert_eq!(content(&disk, "f").expect("is there"), b"first");
     assert_eq!(content(&disk, "g"), None, "the copy does not have it");
     disk.crash();
-    assert_eq!(content(&disk, "f").expect("is there"), b"first", "it is another disk, not a change of this one");
+    assert_eq!(
+        content(&disk, "f").expect("is there"),
+        b"first",
+        "it is another disk, not a change of this one"
+    );
     assert!(file.write_at(0, b"x").is_err(), "what was open on the old disk is dead");
     disk.replace_by(&SimulatedDisk::new(0));
     assert!(disk.list().expect("is listed").is_empty());

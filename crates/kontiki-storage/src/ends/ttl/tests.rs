@@ -1,4 +1,5 @@
-//! Counts the deadline records that a leader reads, and checks that it still finds every key in time.
+//! Counts the deadline records that a leader reads, and checks that it still finds every key in
+//! time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,11 +23,19 @@ struct Leader {
 impl Leader {
     fn new(padding: usize) -> Self {
         let table = Table { range: KeyRange::namespace(NamespaceId::DEFAULT), ..Table::default() };
-        Self { engine: MemoryEngine::new(), expiry: Ends(Arc::new(Mutex::new(table))), minutes: BTreeMap::new(), padding }
+        Self {
+            engine: MemoryEngine::new(),
+            expiry: Ends(Arc::new(Mutex::new(table))),
+            minutes: BTreeMap::new(),
+            padding,
+        }
     }
 
     fn apply(&mut self, number: u64, minute: u64) -> Batch {
-        let key = key::internal(NamespaceId::DEFAULT, format!("{number:08}{}", "-".repeat(self.padding)).as_bytes());
+        let key = key::internal(
+            NamespaceId::DEFAULT,
+            format!("{number:08}{}", "-".repeat(self.padding)).as_bytes(),
+        );
         let mut batch = Batch::new();
         self.expiry.lock().set_ttl(&key, Version(1), minute * MINUTE_MS, &mut batch);
         self.minutes.insert(key, minute);
@@ -43,7 +52,8 @@ impl Leader {
         self.write(&batch);
     }
 
-    /// Expires the keys of a minute, and returns the number of seeks and records that it took to find them.
+    /// Expires the keys of a minute, and returns the number of seeks and records that it took to
+    /// find them.
     fn expire(&mut self, minute: u64) -> usize {
         let mut read = 0;
         while self.expiry.lock().needs_walk(minute * MINUTE_MS) {
@@ -56,7 +66,10 @@ impl Leader {
             self.expiry.lock().soon.as_mut().expect("an index").prune();
             self.delete_expired(minute);
         }
-        assert!(self.minutes.values().all(|due| *due > minute), "a key was missed in minute {minute}");
+        assert!(
+            self.minutes.values().all(|due| *due > minute),
+            "a key was missed in minute {minute}"
+        );
         read
     }
 

@@ -1,16 +1,22 @@
-//! Defers compactions during an import of large values, so that the values are rewritten less often.
+//! Defers compactions during an import of large values, so that the values are rewritten less
+//! often.
 //!
-//! Every compaction of level 0 rewrites the whole level below it. If level 0 collects gigabytes instead of a few tables, that
-//! happens far more rarely. The price is paid by reads, which search every table of level 0, and in disk space and memory for
-//! the larger compactions. So compactions are deferred only while hardly anything is read, and while there is plenty of both.
+//! Every compaction of level 0 rewrites the whole level below it. If level 0 collects gigabytes
+//! instead of a few tables, that happens far more rarely. The price is paid by reads, which search
+//! every table of level 0, and in disk space and memory for the larger compactions. So compactions
+//! are deferred only while hardly anything is read, and while there is plenty of both.
 //!
 //! ```text
 //!   writes, reads ──► Deferral ── every two seconds ──► Portion ──► priority: when RocksDB compacts level 0
 //!   free space, size of the tables ──┘                         └──► level0:   when writes are slowed down
 //! ```
 //!
-//! **Invariant:** only thresholds change. Nothing of this is stored, and the tables are ordinary ones.
-#![allow(clippy::disallowed_methods, reason = "it paces RocksDB's own threads, which no simulation runs")]
+//! **Invariant:** only thresholds change. Nothing of this is stored, and the tables are ordinary
+//! ones.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it paces RocksDB's own threads, which no simulation runs"
+)]
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicU64;
@@ -23,8 +29,9 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// The sizes of the values for which compactions are deferred. Smaller values have too many keys for the filters of level 0,
-/// which stay in memory. Larger ones take too much memory in a compaction, which holds a value of each table.
+/// The sizes of the values for which compactions are deferred. Smaller values have too many keys
+/// for the filters of level 0, which stay in memory. Larger ones take too much memory in a
+/// compaction, which holds a value of each table.
 pub(super) const LARGE_VALUE_BYTES: RangeInclusive<usize> = 2 * 1024..=65 * 1024;
 /// The time over which writes and reads are compared.
 const WINDOW: Duration = Duration::from_secs(2);
@@ -32,20 +39,24 @@ const WINDOW: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The lowest rate of an import. A slower one would leave many tables in level 0 for a long time.
 const BYTES_PER_SECOND_MIN: u64 = 2 * MIB;
-/// The bytes of large values that an import writes at least: for each other byte, for each point read, and for each cursor.
+/// The bytes of large values that an import writes at least: for each other byte, for each point
+/// read, and for each cursor.
 const BYTES_PER_OTHER_BYTE: u64 = 4;
 const BYTES_PER_READ: u64 = 32 * KIB;
 const BYTES_PER_CURSOR: u64 = 256 * KIB;
-/// With fewer tables in level 0, compaction keeps up, and a short burst of writes is not worth a deferral.
+/// With fewer tables in level 0, compaction keeps up, and a short burst of writes is not worth a
+/// deferral.
 const TABLES_MIN: usize = 8;
 /// The limits of a portion.
 const TABLES_MAX: u64 = 96;
 const PORTION_BYTES_MAX: u64 = 2 * GIB;
 /// A portion follows the free space in steps of this size.
 const STEP_BYTES: u64 = 512 * MIB;
-/// The free space that portions never count on. It is well above a node's disk reserve, and leaves nothing on a small volume.
+/// The free space that portions never count on. It is well above a node's disk reserve, and leaves
+/// nothing on a small volume.
 const SPARED_BYTES: u64 = 5 * GIB;
-/// The free space that is needed, in portions. A compaction writes up to three, while up to two more arrive.
+/// The free space that is needed, in portions. A compaction writes up to three, while up to two
+/// more arrive.
 const FREE_PORTIONS: u64 = 6;
 
 /// How much level 0 collects before it is compacted.
@@ -77,13 +88,18 @@ pub(super) struct Deferral {
 
 impl Deferral {
     pub(super) fn new() -> Self {
-        Self { large_bytes: AtomicU64::new(0), required_bytes: AtomicU64::new(0), decided: Mutex::new((Instant::now(), None)) }
+        Self {
+            large_bytes: AtomicU64::new(0),
+            required_bytes: AtomicU64::new(0),
+            decided: Mutex::new((Instant::now(), None)),
+        }
     }
 
     /// Counts a batch of `bytes`, of which `large_bytes` are in large values.
     pub(super) fn note_write(&self, bytes: usize, large_bytes: usize) {
         self.large_bytes.fetch_add(large_bytes as u64, Relaxed);
-        self.required_bytes.fetch_add(bytes.saturating_sub(large_bytes) as u64 * BYTES_PER_OTHER_BYTE, Relaxed);
+        self.required_bytes
+            .fetch_add(bytes.saturating_sub(large_bytes) as u64 * BYTES_PER_OTHER_BYTE, Relaxed);
     }
 
     pub(super) fn note_read(&self) {
@@ -94,18 +110,23 @@ impl Deferral {
         self.required_bytes.fetch_add(BYTES_PER_CURSOR, Relaxed);
     }
 
-    /// Returns what level 0 should collect, or `None` if compactions should run as usual. Calls `room` only during an import.
+    /// Returns what level 0 should collect, or `None` if compactions should run as usual. Calls
+    /// `room` only during an import.
     pub(super) fn portion(&self, room: impl FnOnce() -> Option<Room>) -> Option<Portion> {
         let mut decided = self.decided.lock();
         let elapsed = decided.0.elapsed();
         let before = decided.1;
         let least = elapsed.as_secs() * BYTES_PER_SECOND_MIN;
-        let is_paused = before.is_some() && self.large_bytes.load(Relaxed).max(self.required_bytes.load(Relaxed)) < least;
+        let is_paused = before.is_some()
+            && self.large_bytes.load(Relaxed).max(self.required_bytes.load(Relaxed)) < least;
         let window = if is_paused { PAUSE_MAX } else { WINDOW };
         if elapsed >= window {
             let required = self.required_bytes.swap(0, Relaxed).max(least);
             let is_import = self.large_bytes.swap(0, Relaxed) >= required;
-            *decided = (Instant::now(), is_import.then(room).flatten().and_then(|room| room.portion(before)));
+            *decided = (
+                Instant::now(),
+                is_import.then(room).flatten().and_then(|room| room.portion(before)),
+            );
         }
         decided.1
     }
@@ -124,7 +145,9 @@ impl Room {
             (None, ..TABLES_MIN) => return None,
             (None, tables) => self.table_sizes.iter().sum::<u64>() / tables as u64,
         };
-        let bytes = PORTION_BYTES_MAX.min(self.free_bytes.saturating_sub(SPARED_BYTES) / FREE_PORTIONS / STEP_BYTES * STEP_BYTES);
+        let bytes = PORTION_BYTES_MAX.min(
+            self.free_bytes.saturating_sub(SPARED_BYTES) / FREE_PORTIONS / STEP_BYTES * STEP_BYTES,
+        );
         let tables = bytes.checked_div(table_bytes)?.min(TABLES_MAX).min(self.open_tables_max / 3);
         (tables >= TABLES_MIN as u64).then_some(Portion { tables, table_bytes })
     }
@@ -135,13 +158,20 @@ mod tests {
     use super::*;
 
     fn room(free_gib: u64, tables: usize, table_mib: u64) -> Room {
-        Room { free_bytes: free_gib * GIB, open_tables_max: 1024, table_sizes: vec![table_mib * MIB; tables] }
+        Room {
+            free_bytes: free_gib * GIB,
+            open_tables_max: 1024,
+            table_sizes: vec![table_mib * MIB; tables],
+        }
     }
 
     #[test]
     fn a_portion_fits_the_disk_and_the_open_files() {
         let tables = |room: Room| room.portion(None).map_or(0, |portion| portion.tables);
-        assert_eq!([1000, 17, 16, 8, 7, 0].map(|free_gib| tables(room(free_gib, 8, 32))), [64, 64, 48, 16, 0, 0]);
+        assert_eq!(
+            [1000, 17, 16, 8, 7, 0].map(|free_gib| tables(room(free_gib, 8, 32))),
+            [64, 64, 48, 16, 0, 0]
+        );
         assert_eq!(tables(room(100, 8, 1)), TABLES_MAX);
         assert_eq!(tables(Room { open_tables_max: 64, ..room(100, 8, 1) }), 21);
         assert_eq!(tables(room(100, 7, 32)), 0, "compaction keeps up");
@@ -160,7 +190,9 @@ mod tests {
             deferral.end_window();
             deferral.portion(|| Some(room(100, 8, 32))).is_some()
         };
-        for (large_mib, other_mib, reads, cursors) in [(60, 1, 2000, 0), (60, 1, 0, 250), (60, 20, 0, 0)] {
+        for (large_mib, other_mib, reads, cursors) in
+            [(60, 1, 2000, 0), (60, 1, 0, 250), (60, 20, 0, 0)]
+        {
             assert!(is_deferred(60, 1, 100, 10));
             assert!(!is_deferred(large_mib, other_mib, reads, cursors));
         }

@@ -1,5 +1,5 @@
-//! Converts RocksDB errors to faults. RocksDB reports errors as text, so the kind of operating system error must be parsed
-//! from the message.
+//! Converts RocksDB errors to faults. RocksDB reports errors as text, so the kind of operating
+//! system error must be parsed from the message.
 
 use std::io;
 use std::path::Path;
@@ -7,7 +7,8 @@ use std::path::Path;
 use kontiki_types::Fault;
 use rocksdb::ErrorKind;
 
-/// Converts an error, taking the cause from its message, which has the form `kind: [sub-kind:] detail`.
+/// Converts an error, taking the cause from its message, which has the form
+/// `kind: [sub-kind:] detail`.
 pub(super) fn fault(action: String, path: &Path, error: rocksdb::Error) -> Fault {
     let rocks_kind = error.kind();
     let message = error.into_string();

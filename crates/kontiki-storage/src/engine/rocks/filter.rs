@@ -1,8 +1,10 @@
-//! RocksDB's compaction filter. It drops obsolete versions (see `horizons`) and throttles the compaction (see `pace`). It
-//! is called from C++ for every record that a compaction writes, so it must not panic.
+//! RocksDB's compaction filter. It drops obsolete versions (see `horizons`) and throttles the
+//! compaction (see `pace`). It is called from C++ for every record that a compaction writes, so it
+//! must not panic.
 //!
-//! One filter sees the keys of one compaction in order. Subcompactions may split the versions of a key between two filters,
-//! each of which then keeps one version. A later compaction drops the older one.
+//! One filter sees the keys of one compaction in order. Subcompactions may split the versions of a
+//! key between two filters, each of which then keeps one version. A later compaction drops the
+//! older one.
 
 use std::ffi::CStr;
 use std::sync::Arc;
@@ -34,7 +36,8 @@ impl CompactionFilterFactory for Filters {
 
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
         // A manual compaction is not throttled, because its caller is waiting.
-        let duty_cycle = (!context.is_manual_compaction).then(|| (DutyCycle::begin(), Arc::clone(&self.pace)));
+        let duty_cycle =
+            (!context.is_manual_compaction).then(|| (DutyCycle::begin(), Arc::clone(&self.pace)));
         Filter { versions: self.horizons.filter(), duty_cycle }
     }
 
@@ -48,7 +51,11 @@ impl CompactionFilter for Filter {
         if let Some((duty_cycle, pace)) = &mut self.duty_cycle {
             duty_cycle.step(pace, key.len() + value.len());
         }
-        if self.versions.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
+        if self.versions.drops(key, value) {
+            CompactionDecision::Remove
+        } else {
+            CompactionDecision::Keep
+        }
     }
 
     fn name(&self) -> &CStr {

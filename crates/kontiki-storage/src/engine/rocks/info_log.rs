@@ -1,12 +1,14 @@
 //! RocksDB's own text log, the file `LOG`.
 //!
-//! RocksDB logs while it holds the database mutex, which a cached read also needs after each flush. If RocksDB wrote the
-//! file itself, a hanging disk would block such reads, and with them the runtime's threads. Log lines are therefore
-//! buffered in memory, and written later by a thread that may block.
+//! RocksDB logs while it holds the database mutex, which a cached read also needs after each flush.
+//! If RocksDB wrote the file itself, a hanging disk would block such reads, and with them the
+//! runtime's threads. Log lines are therefore buffered in memory, and written later by a thread
+//! that may block.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "this folder is the seam to the disk for the state machine, and the time only labels lines of text"
+    reason = "this folder is the seam to the disk for the state machine, and the time only labels \
+              lines of text"
 )]
 
 use std::fmt::Write as _;
@@ -31,17 +33,27 @@ pub(super) struct InfoLog {
 }
 
 impl InfoLog {
-    /// Configures `options` so that the database in `directory` logs to this buffer instead of writing its `LOG` file itself.
+    /// Configures `options` so that the database in `directory` logs to this buffer instead of
+    /// writing its `LOG` file itself.
     pub(super) fn attach(directory: &Path, options: &mut Options) -> Self {
         let waiting = Arc::new(Mutex::new(String::new()));
         let lines = Arc::clone(&waiting);
-        options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Info, move |level, line| {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let mut lines = lines.lock();
-            if lines.len() < WAITING_BYTES_MAX {
-                let _ = writeln!(lines, "{}.{:06} {level:?} {}", now.as_secs(), now.subsec_micros(), line.trim_end());
-            }
-        }));
+        options.set_info_logger(InfoLogger::new_callback_logger(
+            LogLevel::Info,
+            move |level, line| {
+                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+                let mut lines = lines.lock();
+                if lines.len() < WAITING_BYTES_MAX {
+                    let _ = writeln!(
+                        lines,
+                        "{}.{:06} {level:?} {}",
+                        now.as_secs(),
+                        now.subsec_micros(),
+                        line.trim_end()
+                    );
+                }
+            },
+        ));
         Self { path: directory.join("LOG"), waiting }
     }
 
@@ -54,7 +66,11 @@ impl InfoLog {
         if fs::metadata(&self.path).is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
             let _ = fs::rename(&self.path, self.path.with_extension("old"));
         }
-        let _ = File::options().append(true).create(true).open(&self.path).and_then(|mut file| file.write_all(lines.as_bytes()));
+        let _ = File::options()
+            .append(true)
+            .create(true)
+            .open(&self.path)
+            .and_then(|mut file| file.write_all(lines.as_bytes()));
     }
 }
 

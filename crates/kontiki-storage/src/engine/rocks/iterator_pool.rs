@@ -1,16 +1,18 @@
-//! An iterator pool for point reads. Creating an iterator takes longer than finding a record with it.
+//! An iterator pool for point reads. Creating an iterator takes longer than finding a record with
+//! it.
 //!
 //! ```text
 //!   newest ──► in memtables ──► found: nothing in an SST file is newer
 //!                   └── not there ──► search the SST files too
 //! ```
 //!
-//! Later records of a key have higher versions, so a record in a memtable supersedes all records of that key in table
-//! files. For a recently written key, searching only the memtables takes at most a third of the time, because a full search
-//! consults every level 0 table.
+//! Later records of a key have higher versions, so a record in a memtable supersedes all records of
+//! that key in table files. For a recently written key, searching only the memtables takes at most
+//! a third of the time, because a full search consults every level 0 table.
 //!
-//! A pooled iterator pins the memtables and table files that it has seen, even obsolete ones. [`IteratorPool::clear`] must
-//! therefore be called periodically, and the pool is disabled while the disk has no room for such files.
+//! A pooled iterator pins the memtables and table files that it has seen, even obsolete ones.
+//! [`IteratorPool::clear`] must therefore be called periodically, and the pool is disabled while
+//! the disk has no room for such files.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,8 +46,14 @@ pub(super) struct IteratorPool {
 }
 
 impl IteratorPool {
-    /// See `Engine::newest`. If `may_read_disk` is false, the read fails when it needs a block that is not cached.
-    pub(super) fn newest(&self, db: &Arc<DB>, from: &[u8], may_read_disk: bool) -> Result<Option<(Bytes, Bytes)>, Error> {
+    /// See `Engine::newest`. If `may_read_disk` is false, the read fails when it needs a block that
+    /// is not cached.
+    pub(super) fn newest(
+        &self,
+        db: &Arc<DB>,
+        from: &[u8],
+        may_read_disk: bool,
+    ) -> Result<Option<(Bytes, Bytes)>, Error> {
         let found = match first(&self.memtables, db, ReadTier::Memtable, from)? {
             None if may_read_disk => first(&self.everywhere, db, ReadTier::All, from),
             None => first(&self.block_cache, db, ReadTier::BlockCache, from),
@@ -73,7 +81,12 @@ impl IteratorPool {
 }
 
 /// Returns the first record at or after `from` with the same key prefix, in the current state.
-fn first(kept: &Mutex<Vec<Idle>>, db: &Arc<DB>, tier: ReadTier, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
+fn first(
+    kept: &Mutex<Vec<Idle>>,
+    db: &Arc<DB>,
+    tier: ReadTier,
+    from: &[u8],
+) -> Result<Option<(Bytes, Bytes)>, Error> {
     let idle = kept.lock().pop();
     let had_missed = idle.as_ref().is_some_and(|idle| idle.has_missed);
     let mut iterator = match idle {
@@ -86,12 +99,16 @@ fn first(kept: &Mutex<Vec<Idle>>, db: &Arc<DB>, tier: ReadTier, from: &[u8]) -> 
     let found = iterator.with_dependent_mut(|_, rows| {
         rows.seek(from);
         match rows.item() {
-            Some((key, value)) => Ok(Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))),
+            Some((key, value)) => {
+                Ok(Some((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))))
+            }
             None => rows.status().map(|()| None),
         }
     });
-    // An iterator outlives one cache miss, but not two in a row: after a miss of a table's index, it may go on reporting misses.
-    if found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Incomplete && !had_missed) {
+    // An iterator outlives one cache miss, but not two in a row: after a miss of a table's index,
+    // it may go on reporting misses.
+    if found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Incomplete && !had_missed)
+    {
         kept.lock().push(Idle { iterator, has_missed: found.is_err() });
     }
     found
@@ -100,7 +117,8 @@ fn first(kept: &Mutex<Vec<Idle>>, db: &Arc<DB>, tier: ReadTier, from: &[u8]) -> 
 fn options(tier: ReadTier) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_read_tier(tier);
-    // This lets the bloom filter rule out absent keys, and stops the iterator at the end of the key prefix.
+    // This lets the bloom filter rule out absent keys, and stops the iterator at the end of the key
+    // prefix.
     options.set_prefix_same_as_start(true);
     // Files that only this iterator pinned are deleted in the background, not by the reader.
     options.set_background_purge_on_iterator_cleanup(true);

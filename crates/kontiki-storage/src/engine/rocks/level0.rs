@@ -1,11 +1,14 @@
 //! Prevents ingested table files and deferred compactions from causing a write stall.
 //!
-//! Tables that replace existing data must be placed above it, often in level 0. Many tables in level 0 slow writes down (see
-//! `throttle`) and finally stop them, because they suggest that compaction is not keeping up with flushes. Ingested tables say
-//! nothing about the write rate, and do not overlap each other. The slowdown and stop thresholds are therefore raised until
-//! compaction has moved the tables down. The same holds for the tables that an import collects on purpose (see `deferral`).
+//! Tables that replace existing data must be placed above it, often in level 0. Many tables in
+//! level 0 slow writes down (see `throttle`) and finally stop them, because they suggest that
+//! compaction is not keeping up with flushes. Ingested tables say nothing about the write rate, and
+//! do not overlap each other. The slowdown and stop thresholds are therefore raised until
+//! compaction has moved the tables down. The same holds for the tables that an import collects on
+//! purpose (see `deferral`).
 //!
-//! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but speed.
+//! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but
+//! speed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,15 +29,18 @@ pub(super) struct Level0 {
 }
 
 impl Level0 {
-    /// Sets the write stall thresholds of a newly opened database. Level 0 may still hold ingested tables whose compaction a
-    /// restart interrupted.
+    /// Sets the write stall thresholds of a newly opened database. Level 0 may still hold ingested
+    /// tables whose compaction a restart interrupted.
     pub(super) fn of(db: &DB) -> Self {
-        let extra = Some(tables(db)).filter(|tables| *tables >= 2 * FEW_TABLES).inspect(|tables| raise(db, *tables));
+        let extra = Some(tables(db))
+            .filter(|tables| *tables >= 2 * FEW_TABLES)
+            .inspect(|tables| raise(db, *tables));
         Self { installed: Mutex::new(extra.unwrap_or(0)), ..Self::default() }
     }
 
-    /// Raises the write stall thresholds by twice `installed`: once for the tables to be ingested, and once for the flushes that
-    /// happen while those tables are compacted. Hold the returned guard until the tables are ingested.
+    /// Raises the write stall thresholds by twice `installed`: once for the tables to be ingested,
+    /// and once for the flushes that happen while those tables are compacted. Hold the returned
+    /// guard until the tables are ingested.
     pub(super) fn make_room(&self, db: &DB, installed: usize) -> MutexGuard<'_, u64> {
         let mut extra = self.installed.lock();
         if tables(db) + installed as u64 >= FEW_TABLES {
@@ -49,7 +55,8 @@ impl Level0 {
         self.installed.is_locked()
     }
 
-    /// Makes room for the tables that an import `collects`, and lowers the thresholds again as compaction catches up.
+    /// Makes room for the tables that an import `collects`, and lowers the thresholds again as
+    /// compaction catches up.
     pub(super) fn adjust(&self, db: &DB, collects: Option<u64>) {
         let Some(mut installed) = self.installed.try_lock() else { return };
         let tables = tables(db);
@@ -65,9 +72,12 @@ impl Level0 {
         }
     }
 
-    /// Returns the number of tables by which the write stall thresholds are raised, or `None` while tables are being ingested.
+    /// Returns the number of tables by which the write stall thresholds are raised, or `None` while
+    /// tables are being ingested.
     pub(super) fn extra(&self) -> Option<u64> {
-        self.installed.try_lock().map(|installed| *installed + self.deferred.load(Ordering::Relaxed))
+        self.installed
+            .try_lock()
+            .map(|installed| *installed + self.deferred.load(Ordering::Relaxed))
     }
 }
 
@@ -77,6 +87,10 @@ fn tables(db: &DB) -> u64 {
 
 fn raise(db: &DB, extra: u64) {
     let stop = (u64::from(STOP_TABLES) + extra).to_string();
-    // This fails if RocksDB cannot write its options file, which is never read. The next write reports the disk error.
-    let _ = db.set_options(&[("level0_slowdown_writes_trigger", &stop), ("level0_stop_writes_trigger", &stop)]);
+    // This fails if RocksDB cannot write its options file, which is never read. The next write
+    // reports the disk error.
+    let _ = db.set_options(&[
+        ("level0_slowdown_writes_trigger", &stop),
+        ("level0_stop_writes_trigger", &stop),
+    ]);
 }

@@ -1,5 +1,5 @@
-//! Compares the number of tables with the number that may stay open. RocksDB reads a table's whole index and filter each time
-//! that it opens the table again.
+//! Compares the number of tables with the number that may stay open. RocksDB reads a table's whole
+//! index and filter each time that it opens the table again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -27,11 +27,17 @@ impl OpenTables {
         Self { limit, is_exceeded: AtomicBool::new(false) }
     }
 
-    /// Counts the tables. Their number wavers with each compaction, so it must fall well below the limit to clear the finding.
+    /// Counts the tables. Their number wavers with each compaction, so it must fall well below the
+    /// limit to clear the finding.
     pub(super) fn count(&self, db: &DB) {
-        let at = |level| db.property_int_value(format!("rocksdb.num-files-at-level{level}").as_str()).ok().flatten();
+        let at = |level| {
+            db.property_int_value(format!("rocksdb.num-files-at-level{level}").as_str())
+                .ok()
+                .flatten()
+        };
         let tables: u64 = (0..LEVELS).filter_map(at).sum();
-        let threshold = if self.exceeded().is_some() { self.limit - self.limit / 4 } else { self.limit };
+        let threshold =
+            if self.exceeded().is_some() { self.limit - self.limit / 4 } else { self.limit };
         self.is_exceeded.store(tables > threshold.into(), Ordering::Relaxed);
     }
 

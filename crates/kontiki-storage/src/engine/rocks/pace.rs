@@ -1,17 +1,18 @@
-//! Throttles compactions so that they leave CPU time for other work. RocksDB compacts as fast as it can, and keeps a core
-//! busy for seconds while requests wait. So a compaction works in short bursts, and after each one sleeps three times as
-//! long as it worked. It sleeps less, or not at all, when level 0 tables accumulate, because RocksDB eventually stops all
-//! writes if compaction falls behind.
+//! Throttles compactions so that they leave CPU time for other work. RocksDB compacts as fast as it
+//! can, and keeps a core busy for seconds while requests wait. So a compaction works in short
+//! bursts, and after each one sleeps three times as long as it worked. It sleeps less, or not at
+//! all, when level 0 tables accumulate, because RocksDB eventually stops all writes if compaction
+//! falls behind.
 //!
 //! ```text
 //!   writes, flushes, installations ── level 0 tables ──► Pace ──► a compaction's Turns: work 5 ms, sleep 15 ms, work ...
 //! ```
 //!
-//! All engines of a process share RocksDB's threads. So no compaction sleeps while another one waits for a thread, or while
-//! a caller waits for a manual compaction.
+//! All engines of a process share RocksDB's threads. So no compaction sleeps while another one
+//! waits for a thread, or while a caller waits for a manual compaction.
 //!
-//! RocksDB has no setting for this. The sleeps happen in the compaction filter, which RocksDB calls for each record on the
-//! compaction's own thread.
+//! RocksDB has no setting for this. The sleeps happen in the compaction filter, which RocksDB calls
+//! for each record on the compaction's own thread.
 #![allow(clippy::disallowed_methods, reason = "RocksDB's own threads, which no simulation runs")]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -26,13 +27,16 @@ const WRITTEN_BYTES: u64 = 4 * 1024 * 1024;
 pub(super) const TABLES_USUAL: u64 = 4;
 /// How long a compaction works between two sleeps.
 const WORK: Duration = Duration::from_millis(5);
-/// The maximum work time from which a sleep is computed. Time spent waiting for a CPU must not lengthen the sleep.
+/// The maximum work time from which a sleep is computed. Time spent waiting for a CPU must not
+/// lengthen the sleep.
 const WORK_COUNTED_MAX: Duration = Duration::from_millis(10);
-/// The bytes read between two clock checks. Each record counts for `RECORD_BYTES` more than its size.
+/// The bytes read between two clock checks. Each record counts for `RECORD_BYTES` more than its
+/// size.
 const READ_BYTES: usize = 16 * 1024;
 const RECORD_BYTES: usize = 64;
 
-/// The count of urgent compactions, shared by all engines of the process. Throttling is suspended while it is above zero.
+/// The count of urgent compactions, shared by all engines of the process. Throttling is suspended
+/// while it is above zero.
 static WAITING: LazyLock<Waiting> = LazyLock::new(Waiting::default);
 
 /// Counts the urgent compactions: those that wait for a thread, and those for which a caller waits.
@@ -59,7 +63,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// Creates the throttle of an engine that shares its threads with the other engines of this process.
+    /// Creates the throttle of an engine that shares its threads with the other engines of this
+    /// process.
     pub(super) fn in_process() -> Self {
         Self { waiting: WAITING.clone(), ..Self::default() }
     }
@@ -142,7 +147,10 @@ mod tests {
             pace.set(tables);
             pace.rest(WORK) / 5
         };
-        assert_eq!([0, 7, 8, 11, 12, 36, 5].map(rest), [3, 3, 1, 1, 0, 0, 3].map(Duration::from_millis));
+        assert_eq!(
+            [0, 7, 8, 11, 12, 36, 5].map(rest),
+            [3, 3, 1, 1, 0, 0, 3].map(Duration::from_millis)
+        );
         assert_eq!(pace.rest(Duration::from_secs(9)), 3 * WORK_COUNTED_MAX);
     }
 

@@ -1,19 +1,22 @@
 //! Keeps level 0 from starving the compactions of the other levels.
 //!
-//! RocksDB compacts the level with the highest score first. The score of level 0 is its number of tables divided by the
-//! compaction trigger, which is 4. Under a bulk load, `throttle` lets about 30 tables accumulate, so the level below must grow to
-//! many times its target size before RocksDB picks it. That is costly, because every compaction of level 0 rewrites the whole
-//! level below. A table of random keys overlaps that whole level. So does a table of sorted keys, because it also holds the
-//! record of the applied log position.
+//! RocksDB compacts the level with the highest score first. The score of level 0 is its number of
+//! tables divided by the compaction trigger, which is 4. Under a bulk load, `throttle` lets about
+//! 30 tables accumulate, so the level below must grow to many times its target size before RocksDB
+//! picks it. That is costly, because every compaction of level 0 rewrites the whole level below. A
+//! table of random keys overlaps that whole level. So does a table of sorted keys, because it also
+//! holds the record of the applied log position.
 //!
-//! A higher trigger lowers the score. But it also leaves more tables for every read to search. So the trigger is raised only when
-//! compaction falls behind, and restored when compaction has nothing left to do. An import of large values raises it
-//! further (see `deferral`).
+//! A higher trigger lowers the score. But it also leaves more tables for every read to search. So
+//! the trigger is raised only when compaction falls behind, and restored when compaction has
+//! nothing left to do. An import of large values raises it further (see `deferral`).
 //!
-//! RocksDB runs one compaction at a time until level 0 is well above the trigger: 8 tables for the usual one, but 34 for a trigger
-//! of 24, where writes have long been throttled. So while the trigger is raised, RocksDB is told to use all its threads.
+//! RocksDB runs one compaction at a time until level 0 is well above the trigger: 8 tables for the
+//! usual one, but 34 for a trigger of 24, where writes have long been throttled. So while the
+//! trigger is raised, RocksDB is told to use all its threads.
 //!
-//! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but speed.
+//! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but
+//! speed.
 
 use parking_lot::Mutex;
 use rocksdb::DB;
@@ -23,9 +26,11 @@ use super::options::DEBT_BYTES_MAX;
 use super::pace::TABLES_USUAL;
 use super::throttle::TABLES_MIN;
 
-/// The level 0 compaction trigger while compaction is behind. It is near the number of tables at which a bulk load settles.
+/// The level 0 compaction trigger while compaction is behind. It is near the number of tables at
+/// which a bulk load settles.
 const TABLES_BEHIND: u64 = 24;
-/// RocksDB's default for the size of the level below level 0. Level 0 is also compacted when it reaches this size.
+/// RocksDB's default for the size of the level below level 0. Level 0 is also compacted when it
+/// reaches this size.
 const BASE_BYTES: u64 = 256 * 1024 * 1024;
 
 /// When level 0 is compacted.
@@ -42,7 +47,9 @@ impl Trigger {
         match self {
             Self::Usual => (TABLES_USUAL, BASE_BYTES),
             Self::Behind => (TABLES_BEHIND, BASE_BYTES),
-            Self::Deferred(Portion { tables, table_bytes }) => (tables.max(TABLES_BEHIND), BASE_BYTES.max(tables * table_bytes)),
+            Self::Deferred(Portion { tables, table_bytes }) => {
+                (tables.max(TABLES_BEHIND), BASE_BYTES.max(tables * table_bytes))
+            }
         }
     }
 }
@@ -56,7 +63,8 @@ struct Thresholds {
 impl Thresholds {
     fn options(self) -> [(&'static str, u64); 3] {
         let (tables, bytes) = self.trigger.tables_and_bytes();
-        // Without a soft limit, RocksDB always compacts in parallel. It accepts that value only once the database is open.
+        // Without a soft limit, RocksDB always compacts in parallel. It accepts that value only
+        // once the database is open.
         let debt_bytes = if self.is_parallel { 0 } else { DEBT_BYTES_MAX };
         [
             ("level0_file_num_compaction_trigger", tables),
@@ -71,24 +79,40 @@ impl Thresholds {
 pub(super) struct Priority(Mutex<Thresholds>);
 
 impl Priority {
-    /// Raises or restores the level 0 compaction trigger, given the number of flushed tables in level 0 and the portion that an
-    /// import collects there. Blocks, because RocksDB writes its options file.
-    pub(super) fn adjust(&self, db: &DB, tables: u64, portion: Option<Portion>, may_be_parallel: bool) {
+    /// Raises or restores the level 0 compaction trigger, given the number of flushed tables in
+    /// level 0 and the portion that an import collects there. Blocks, because RocksDB writes its
+    /// options file.
+    pub(super) fn adjust(
+        &self,
+        db: &DB,
+        tables: u64,
+        portion: Option<Portion>,
+        may_be_parallel: bool,
+    ) {
         let is = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0) > 0;
         let mut thresholds = self.0.lock();
-        // Check for a pending compaction first. If it starts in between, the second check counts it.
+        // Check for a pending compaction first. If it starts in between, the second check counts
+        // it.
         let is_behind = match thresholds.trigger {
-            Trigger::Behind => is("rocksdb.compaction-pending") || is("rocksdb.num-running-compactions"),
-            Trigger::Usual | Trigger::Deferred(_) => tables >= TABLES_MIN && is("rocksdb.num-running-compactions"),
+            Trigger::Behind => {
+                is("rocksdb.compaction-pending") || is("rocksdb.num-running-compactions")
+            }
+            Trigger::Usual | Trigger::Deferred(_) => {
+                tables >= TABLES_MIN && is("rocksdb.num-running-compactions")
+            }
         };
-        let trigger = portion.map_or(if is_behind { Trigger::Behind } else { Trigger::Usual }, Trigger::Deferred);
-        let wanted = Thresholds { trigger, is_parallel: may_be_parallel && trigger != Trigger::Usual };
+        let trigger = portion
+            .map_or(if is_behind { Trigger::Behind } else { Trigger::Usual }, Trigger::Deferred);
+        let wanted =
+            Thresholds { trigger, is_parallel: may_be_parallel && trigger != Trigger::Usual };
         let before = std::mem::replace(&mut *thresholds, wanted);
 
-        // Only changes are set, because a small volume, which never defers compactions, has its own size for the level.
+        // Only changes are set, because a small volume, which never defers compactions, has its own
+        // size for the level.
         for ((name, before), (_, now)) in before.options().into_iter().zip(wanted.options()) {
             if before != now {
-                // The option takes effect even if RocksDB cannot write its options file, which is never read.
+                // The option takes effect even if RocksDB cannot write its options file, which is
+                // never read.
                 let _ = db.set_options(&[(name, &now.to_string())]);
             }
         }
@@ -106,10 +130,17 @@ mod tests {
     use super::*;
     use crate::engine::RocksOptions;
 
-    /// Opens a database whose compactions send a message for each record, and then wait while `gate` is locked.
-    fn gated(dir: &tempfile::TempDir, gate: &Arc<Mutex<()>>, background_jobs_max: u32) -> (DB, mpsc::Receiver<()>) {
+    /// Opens a database whose compactions send a message for each record, and then wait while
+    /// `gate` is locked.
+    fn gated(
+        dir: &tempfile::TempDir,
+        gate: &Arc<Mutex<()>>,
+        background_jobs_max: u32,
+    ) -> (DB, mpsc::Receiver<()>) {
         let (began, has_begun) = mpsc::channel();
-        let mut options = options::database(&RocksOptions { background_jobs_max, ..RocksOptions::default() }).expect("valid");
+        let mut options =
+            options::database(&RocksOptions { background_jobs_max, ..RocksOptions::default() })
+                .expect("valid");
         options.set_max_subcompactions(1);
         let gate = Arc::clone(gate);
         options.set_compaction_filter("gate", move |_: u32, _: &[u8], _: &[u8]| {
@@ -120,10 +151,14 @@ mod tests {
         (DB::open(&options, dir.path()).expect("opens"), has_begun)
     }
 
-    /// Adds tables to level 0. Tables of a single key would not overlap, and RocksDB would move them down without reading them.
+    /// Adds tables to level 0. Tables of a single key would not overlap, and RocksDB would move
+    /// them down without reading them.
     fn flush(db: &DB, tables: u64) {
         for _ in 0..tables {
-            db.put(b"first", b"").and_then(|()| db.put(b"last", b"")).and_then(|()| db.flush()).expect("a table");
+            db.put(b"first", b"")
+                .and_then(|()| db.put(b"last", b""))
+                .and_then(|()| db.flush())
+                .expect("a table");
         }
     }
 
@@ -133,7 +168,11 @@ mod tests {
         let gate = Arc::new(Mutex::new(()));
         let (db, has_begun) = gated(&dir, &gate, 2);
         let priority = Priority::default();
-        let tables = || db.property_int_value("rocksdb.num-files-at-level0").expect("answers").expect("a property");
+        let tables = || {
+            db.property_int_value("rocksdb.num-files-at-level0")
+                .expect("answers")
+                .expect("a property")
+        };
         let tables_at_rest = || {
             db.wait_for_compact(&WaitForCompactOptions::default()).expect("compactions end");
             tables()
@@ -143,7 +182,11 @@ mod tests {
         flush(&db, TABLES_USUAL);
         has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
         priority.adjust(&db, tables(), None, false);
-        assert_eq!(priority.0.lock().trigger, Trigger::Usual, "a compaction of few tables is not behind");
+        assert_eq!(
+            priority.0.lock().trigger,
+            Trigger::Usual,
+            "a compaction of few tables is not behind"
+        );
         flush(&db, TABLES_MIN);
         priority.adjust(&db, tables(), None, false);
         drop(closed);
@@ -163,7 +206,8 @@ mod tests {
         has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
         Priority::default().adjust(&db, TABLES_MIN, None, true);
 
-        // These are enough for a second compaction, but too few for RocksDB to give it a thread by itself.
+        // These are enough for a second compaction, but too few for RocksDB to give it a thread by
+        // itself.
         flush(&db, TABLES_BEHIND + 2);
         has_begun.recv_timeout(Duration::from_secs(60)).expect("another one begins");
     }

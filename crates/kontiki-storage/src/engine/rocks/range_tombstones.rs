@@ -1,8 +1,12 @@
 //! Finds the tables that hold range tombstones, for the engine's `replaced` module.
 //!
-//! RocksDB reports only their total number, and may read files under its mutex to do so. So this module reads each table's
-//! metaindex, the list of its metadata blocks. A table that cannot be read counts as one with range tombstones.
-#![allow(clippy::disallowed_types, reason = "this folder is the seam to the disk for the state machine")]
+//! RocksDB reports only their total number, and may read files under its mutex to do so. So this
+//! module reads each table's metaindex, the list of its metadata blocks. A table that cannot be
+//! read counts as one with range tombstones.
+#![allow(
+    clippy::disallowed_types,
+    reason = "this folder is the seam to the disk for the state machine"
+)]
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,7 +22,8 @@ use crate::engine::stage::Bounds;
 /// The size of a table's footer, which directly follows the metaindex and its trailer.
 const FOOTER_BYTES: usize = 53;
 const BLOCK_TRAILER_BYTES: usize = 5;
-/// From format version 6 on, the footer has this marker in its second byte, and the size of the metaindex at this offset.
+/// From format version 6 on, the footer has this marker in its second byte, and the size of the
+/// metaindex at this offset.
 const FOOTER_MARKER: [u8; 4] = [0x3e, 0x00, 0x7a, 0x00];
 const METAINDEX_SIZE_AT: usize = 13;
 /// How much of a table's end is read. A metaindex takes about 200 bytes.
@@ -40,7 +45,8 @@ struct Examined {
 }
 
 impl RangeTombstones {
-    /// Lets compactions drop old versions again where no range tombstone is left. Blocks. A failure only postpones that.
+    /// Lets compactions drop old versions again where no range tombstone is left. Blocks. A failure
+    /// only postpones that.
     pub(super) fn narrow(&self, db: &DB, horizons: &Horizons) {
         let mut examined = self.0.lock();
         let Some(no_installation) = horizons.try_replacing() else { return };
@@ -52,7 +58,8 @@ impl RangeTombstones {
         let Ok(tables) = db.live_files() else { return };
         drop(no_installation);
 
-        let known = std::mem::replace(&mut *examined, Examined { version, tables: BTreeMap::new() }).tables;
+        let known =
+            std::mem::replace(&mut *examined, Examined { version, tables: BTreeMap::new() }).tables;
         let mut remain = Vec::new();
         for table in tables {
             let (from, to) = bounds(&table);
@@ -87,8 +94,9 @@ fn has_range_tombstones(path: &Path) -> Option<bool> {
     let mut tail = vec![0; size.min(TAIL_BYTES) as usize];
     file.read_exact_at(&mut tail, size.saturating_sub(TAIL_BYTES)).ok()?;
 
-    let (blocks, footer) =
-        tail.split_last_chunk::<FOOTER_BYTES>().filter(|(_, footer)| footer[1..].starts_with(&FOOTER_MARKER))?;
+    let (blocks, footer) = tail
+        .split_last_chunk::<FOOTER_BYTES>()
+        .filter(|(_, footer)| footer[1..].starts_with(&FOOTER_MARKER))?;
     let metaindex_bytes = u32::from_le_bytes(*footer[METAINDEX_SIZE_AT..].first_chunk()?) as usize;
     let metaindex = &blocks[blocks.len().checked_sub(metaindex_bytes + BLOCK_TRAILER_BYTES)?..];
 

@@ -1,5 +1,5 @@
-//! Staging on RocksDB. Rows are written to table files in a separate directory, and one call ingests them into the
-//! database.
+//! Staging on RocksDB. Rows are written to table files in a separate directory, and one call
+//! ingests them into the database.
 //!
 //! ```text
 //!   replace [a, f), put a, put c ─►  1.sst  ░ range tombstone [a, d) ░ a c      written and synced outside of the database
@@ -7,15 +7,18 @@
 //!   install                      ─►  flush, then one ingestion of all files: one edit of the MANIFEST
 //! ```
 //!
-//! A range tombstone covers older data but not the rows of its own file, so each file replaces exactly its sub-ranges.
-//! Older views see none of the change, and a crash leaves either all of it or none.
+//! A range tombstone covers older data but not the rows of its own file, so each file replaces
+//! exactly its sub-ranges. Older views see none of the change, and a crash leaves either all of it
+//! or none.
 //!
-//! Small ranges share a file. Write stalls depend on the number of level 0 files, however small they are. With one file per
-//! range, a node that receives forty partitions within seconds would stall its clients for hundreds of milliseconds. A large
-//! range is streamed into large files, so it needs little memory. `level0` keeps the number of files from stalling writes.
+//! Small ranges share a file. Write stalls depend on the number of level 0 files, however small
+//! they are. With one file per range, a node that receives forty partitions within seconds would
+//! stall its clients for hundreds of milliseconds. A large range is streamed into large files, so
+//! it needs little memory. `level0` keeps the number of files from stalling writes.
 //!
-//! A bulk load fills empty ranges, so its files need no range tombstones. Files that overlap neither each other nor the database
-//! are placed in the last level, where no compaction is due for them.
+//! A bulk load fills empty ranges, so its files need no range tombstones. Files that overlap
+//! neither each other nor the database are placed in the last level, where no compaction is due for
+//! them.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -30,18 +33,20 @@ use crate::engine::{Batch, Change, Stage};
 
 /// The maximum bytes of rows buffered in memory so that small ranges can share a file.
 const GATHERED_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// The maximum bytes of rows in one file. The sender of a snapshot waits while a file is synced, which must take less than
-/// ten seconds even on a slow disk.
+/// The maximum bytes of rows in one file. The sender of a snapshot waits while a file is synced,
+/// which must take less than ten seconds even on a slow disk.
 const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A file is synced after this many bytes of rows. RocksDB does not pace the write-back of external tables, so syncing a whole
-/// file at once would keep the Raft log's fsyncs waiting for seconds on a slow disk.
+/// A file is synced after this many bytes of rows. RocksDB does not pace the write-back of external
+/// tables, so syncing a whole file at once would keep the Raft log's fsyncs waiting for seconds on
+/// a slow disk.
 const UNSYNCED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// The subdirectory of the database that holds the staged table files. It must be on the same file system, because files are
-/// moved into the database by hard link.
+/// The subdirectory of the database that holds the staged table files. It must be on the same file
+/// system, because files are moved into the database by hard link.
 const DIRECTORY: &str = "staging";
 
 /// The options for writing staged tables. No engine option affects the layout of a table.
-static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> = LazyLock::new(|| options::database(&RocksOptions::default()));
+static TABLE_OPTIONS: LazyLock<Result<Options, rocksdb::Error>> =
+    LazyLock::new(|| options::database(&RocksOptions::default()));
 
 /// A staging area: the table files that will be ingested together.
 pub(super) struct RocksStage {
@@ -49,7 +54,8 @@ pub(super) struct RocksStage {
     directory: PathBuf,
     ranges: Ranges,
     files: Vec<PathBuf>,
-    /// The part of the current range that is not in a finished file yet. Empty if no range has begun.
+    /// The part of the current range that is not in a finished file yet. Empty if no range has
+    /// begun.
     part: Part,
     /// The file that receives the current range's rows once they are too many to buffer.
     streamed: Option<Table>,
@@ -83,23 +89,31 @@ pub(super) fn directory(path: &Path) -> PathBuf {
 }
 
 /// Removes the staged files that a crash left behind. No other process may have the database open.
-#[allow(clippy::disallowed_methods, reason = "this folder is the seam to the disk for the state machine")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this folder is the seam to the disk for the state machine"
+)]
 pub(super) fn clear(path: &Path) -> Result<(), Fault> {
     let directory = directory(path);
     match std::fs::remove_dir_all(&directory) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(Fault::io(format!("removing what an interrupted installation left in {}", directory.display()), error))
-        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Fault::io(
+            format!("removing what an interrupted installation left in {}", directory.display()),
+            error,
+        )),
         _ => Ok(()),
     }
 }
 
 impl RocksStage {
     /// Creates an empty staging area. `number` must be unique for the life of the process.
-    #[allow(clippy::disallowed_methods, reason = "this folder is the seam to the disk for the state machine")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this folder is the seam to the disk for the state machine"
+    )]
     pub(super) fn new(store: Arc<Store>, number: u64) -> Result<Self, Fault> {
         let directory = directory(&store.path).join(number.to_string());
-        std::fs::create_dir_all(&directory).map_err(|error| Fault::io(format!("creating {}", directory.display()), error))?;
+        std::fs::create_dir_all(&directory)
+            .map_err(|error| Fault::io(format!("creating {}", directory.display()), error))?;
         Ok(Self {
             store,
             directory,
@@ -122,7 +136,10 @@ impl RocksStage {
 
     /// Begins the next file.
     fn begin_table(&mut self) -> Result<Table, Fault> {
-        let table = Table::create(self.directory.join(format!("{}.sst", self.files.len() + 1)), self.is_load)?;
+        let table = Table::create(
+            self.directory.join(format!("{}.sst", self.files.len() + 1)),
+            self.is_load,
+        )?;
         self.files.push(table.path.clone());
         Ok(table)
     }
@@ -169,11 +186,16 @@ impl Table {
         self.row_bytes += key.len() + value.len();
         self.writer.put(key, value).map_err(|error| write_fault(&self.path, error))?;
         // A bulk load needs no intermediate syncs, because no Raft log competes for the disk.
-        let is_due = !self.is_load && self.row_bytes / UNSYNCED_BYTES_MAX > before / UNSYNCED_BYTES_MAX;
+        let is_due =
+            !self.is_load && self.row_bytes / UNSYNCED_BYTES_MAX > before / UNSYNCED_BYTES_MAX;
         if is_due { self.sync() } else { Ok(()) }
     }
 
-    #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this folder is the seam to the disk")]
+    #[allow(
+        clippy::disallowed_methods,
+        clippy::disallowed_types,
+        reason = "this folder is the seam to the disk"
+    )]
     fn sync(&self) -> Result<(), Fault> {
         let synced = std::fs::File::open(&self.path).and_then(|file| file.sync_data());
         synced.map_err(|error| Fault::io(format!("syncing {}", self.path.display()), error))
@@ -188,12 +210,13 @@ impl Table {
         Ok(())
     }
 
-    /// Adds a range tombstone for each of `parts`, so that the file replaces all older data in those ranges. Then finishes and
-    /// syncs the file.
+    /// Adds a range tombstone for each of `parts`, so that the file replaces all older data in
+    /// those ranges. Then finishes and syncs the file.
     fn finish(mut self, parts: &[Part]) -> Result<(), Fault> {
         // A bulk load has nothing to replace, but RocksDB refuses an empty file.
         let parts: &[Part] = if self.is_load && self.row_bytes > 0 { &[] } else { parts };
-        let deleted = parts.iter().try_for_each(|part| self.writer.delete_range(&part.from, &part.to));
+        let deleted =
+            parts.iter().try_for_each(|part| self.writer.delete_range(&part.from, &part.to));
         deleted.and_then(|()| self.writer.finish()).map_err(|error| write_fault(&self.path, error))
     }
 }
@@ -207,7 +230,8 @@ impl Stage for RocksStage {
         if !self.ranges.begin(from, to)? {
             self.end_part()?;
         }
-        // `part.from` is empty not only for a new range, but also when a range continues after `seal` has written out its rows.
+        // `part.from` is empty not only for a new range, but also when a range continues after
+        // `seal` has written out its rows.
         if self.part.from.is_empty() {
             from.clone_into(&mut self.part.from);
         }
@@ -218,12 +242,16 @@ impl Stage for RocksStage {
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         self.ranges.admit(key)?;
         let bytes = key.len() + value.len();
-        if self.streamed.is_none() && self.part.rows.size_bytes() + bytes > self.gathered_bytes_max {
+        if self.streamed.is_none() && self.part.rows.size_bytes() + bytes > self.gathered_bytes_max
+        {
             let mut table = self.begin_table()?;
             table.put_all(&std::mem::take(&mut self.part.rows))?;
             self.streamed = Some(table);
         }
-        if let Some(full) = self.streamed.take_if(|table| table.row_bytes > 0 && table.row_bytes + bytes > self.file_bytes_max) {
+        if let Some(full) = self
+            .streamed
+            .take_if(|table| table.row_bytes > 0 && table.row_bytes + bytes > self.file_bytes_max)
+        {
             let from = std::mem::replace(&mut self.part.from, key.to_vec());
             full.finish(&[Part { from, to: key.to_vec(), rows: Batch::new() }])?;
             self.streamed = Some(self.begin_table()?);
@@ -246,8 +274,8 @@ impl Stage for RocksStage {
         if self.files.is_empty() {
             return Ok(());
         }
-        // Ingestion flushes only overlapping memtables. Flushing everything preserves the guarantee that a crash leaves the
-        // state after a prefix of all changes.
+        // Ingestion flushes only overlapping memtables. Flushing everything preserves the guarantee
+        // that a crash leaves the state after a prefix of all changes.
         let _alone = self.store.horizons.replacing();
         self.store.flush()?;
         self.store.horizons.replace(&ranges);
@@ -265,7 +293,10 @@ impl Stage for RocksStage {
 }
 
 impl Drop for RocksStage {
-    #[allow(clippy::disallowed_methods, reason = "this folder is the seam to the disk for the state machine")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this folder is the seam to the disk for the state machine"
+    )]
     fn drop(&mut self) {
         // Anything that cannot be removed now is removed when the engine is next opened.
         let _ = std::fs::remove_dir_all(&self.directory);

@@ -1,4 +1,5 @@
-//! Tests specific to RocksDB. Behaviour common to both engines is tested in `tests/engine_suite.rs`.
+//! Tests specific to RocksDB. Behaviour common to both engines is tested in
+//! `tests/engine_suite.rs`.
 #![allow(clippy::disallowed_methods, reason = "a writer that waits needs a thread")]
 
 use std::sync::atomic::AtomicBool;
@@ -16,18 +17,27 @@ use crate::schema;
 fn messages_name_the_kind_of_error() {
     let kinds = [
         (
-            "IO error: No space left on device: While appending to file: x/000012.sst: No space left on device",
+            "IO error: No space left on device: While appending to file: x/000012.sst: No space \
+             left on device",
             io::ErrorKind::StorageFull,
         ),
-        ("IO error: While lock file: x/LOCK: Resource temporarily unavailable", io::ErrorKind::ResourceBusy),
         (
-            "IO error: lock hold by current process, acquire time 1 acquiring thread 2: x/LOCK: No locks available",
+            "IO error: While lock file: x/LOCK: Resource temporarily unavailable",
             io::ErrorKind::ResourceBusy,
         ),
-        ("IO error: While appending to file: x/000012.sst: Disk quota exceeded", io::ErrorKind::QuotaExceeded),
+        (
+            "IO error: lock hold by current process, acquire time 1 acquiring thread 2: x/LOCK: No \
+             locks available",
+            io::ErrorKind::ResourceBusy,
+        ),
+        (
+            "IO error: While appending to file: x/000012.sst: Disk quota exceeded",
+            io::ErrorKind::QuotaExceeded,
+        ),
         ("IO error: While mkdir if missing: x: Permission denied", io::ErrorKind::PermissionDenied),
         (
-            "IO error: No such file or directory: While open a file for random read: x/1.sst: No such file or directory",
+            "IO error: No such file or directory: While open a file for random read: x/1.sst: No \
+             such file or directory",
             io::ErrorKind::NotFound,
         ),
         ("IO error: While fsync: x: Read-only file system", io::ErrorKind::ReadOnlyFilesystem),
@@ -40,7 +50,9 @@ fn messages_name_the_kind_of_error() {
 
 fn options_file(database: &Path) -> String {
     let mut files = std::fs::read_dir(database).expect("lists").flatten();
-    let options = files.find(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-")).expect("RocksDB's options file");
+    let options = files
+        .find(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-"))
+        .expect("RocksDB's options file");
     std::fs::read_to_string(options.path()).expect("reads")
 }
 
@@ -49,22 +61,34 @@ fn background_writes_wait_for_their_write_back() {
     let folder = tempfile::tempdir().expect("a folder");
     let _engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
     let options = options_file(folder.path());
-    assert!(options.contains(" strict_bytes_per_sync=true") && options.contains(" bytes_per_sync=1048576"), "{options}");
+    assert!(
+        options.contains(" strict_bytes_per_sync=true")
+            && options.contains(" bytes_per_sync=1048576"),
+        "{options}"
+    );
 }
 
 #[test]
 fn the_key_part_is_total() {
-    for key in [&b""[..], b"\x10", b"\x10\0\0\0\x01", b"\x10\0\0\0\x01\0", b"\x10\0\0\0\x01\0\x01", b"\x01abc"] {
+    for key in [
+        &b""[..],
+        b"\x10",
+        b"\x10\0\0\0\x01",
+        b"\x10\0\0\0\x01\0",
+        b"\x10\0\0\0\x01\0\x01",
+        b"\x01abc",
+    ] {
         assert!(!has_key_part(key));
         assert_eq!(key_part(key), key);
     }
-    let key = schema::Key::Data { key: b"\0\0\0\x01a", version: kontiki_types::Version(1) }.encode();
+    let key =
+        schema::Key::Data { key: b"\0\0\0\x01a", version: kontiki_types::Version(1) }.encode();
     assert!(has_key_part(&key));
     assert_eq!(key_part(&key), &key[..key.len() - schema::VERSION_BYTES]);
 }
 
-/// Installing or removing a replica replaces about six ranges. RocksDB's write stalls depend on the number of files, not on
-/// their size.
+/// Installing or removing a replica replaces about six ranges. RocksDB's write stalls depend on the
+/// number of files, not on their size.
 #[test]
 fn small_ranges_share_a_table_and_replace_only_themselves() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -89,25 +113,42 @@ fn small_ranges_share_a_table_and_replace_only_themselves() {
     assert_eq!(tables(), before + 1);
 
     let mut sealed = engine.stage().expect("a stage");
-    sealed.replace(b"d", b"d5").and_then(|()| sealed.put(b"d3", b"newer")).and_then(|()| sealed.seal()).expect("sealed");
-    sealed.replace(b"d5", b"d9").and_then(|()| sealed.put(b"d6", b"newer")).expect("goes on behind it");
+    sealed
+        .replace(b"d", b"d5")
+        .and_then(|()| sealed.put(b"d3", b"newer"))
+        .and_then(|()| sealed.seal())
+        .expect("sealed");
+    sealed
+        .replace(b"d5", b"d9")
+        .and_then(|()| sealed.put(b"d6", b"newer"))
+        .expect("goes on behind it");
     sealed.install().expect("installs");
 
-    let found = |key: &[u8]| engine.get(key).expect("reads").map(|value| String::from_utf8_lossy(&value).into_owned());
+    let found = |key: &[u8]| {
+        engine.get(key).expect("reads").map(|value| String::from_utf8_lossy(&value).into_owned())
+    };
     let keys: [&[u8]; 9] = [b"a1", b"b0", b"b1", b"c1", b"d1", b"d2", b"d3", b"d6", b"e1"];
-    let now: Vec<_> = keys.into_iter().filter_map(|key| Some((String::from_utf8_lossy(key).into_owned(), found(key)?))).collect();
+    let now: Vec<_> = keys
+        .into_iter()
+        .filter_map(|key| Some((String::from_utf8_lossy(key).into_owned(), found(key)?)))
+        .collect();
     let expected = [("b0", "new"), ("c1", "old"), ("d3", "newer"), ("d6", "newer"), ("e1", "old")];
     assert_eq!(now, expected.map(|(key, value)| (key.to_owned(), value.to_owned())));
 }
 
-/// Point reads are cheap because the bloom filter covers the key prefix, whatever version is requested.
+/// Point reads are cheap because the bloom filter covers the key prefix, whatever version is
+/// requested.
 #[test]
 fn a_read_of_an_absent_key_stops_at_the_filter() {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
     let key = |number: u64, version: u64| {
-        schema::Key::Data { key: format!("\0\0\0\x01key{number:06}"), version: kontiki_types::Version(version) }.encode()
+        schema::Key::Data {
+            key: format!("\0\0\0\x01key{number:06}"),
+            version: kontiki_types::Version(version),
+        }
+        .encode()
     };
     let mut batch = Batch::new();
     (0..2000).for_each(|number| batch.put(&key(2 * number, 5), b"value"));
@@ -128,14 +169,19 @@ fn a_read_of_an_absent_key_stops_at_the_filter() {
 
 /// Sets the number of level 0 tables at which writes stop.
 fn stop_writers(engine: &RocksEngine, tables: &str) {
-    engine.store().db.set_options(&[("level0_stop_writes_trigger", tables)]).expect("an option of a running database");
+    engine
+        .store()
+        .db
+        .set_options(&[("level0_stop_writes_trigger", tables)])
+        .expect("an option of a running database");
 }
 
 #[test]
 fn who_must_not_wait_is_told_that_writers_are_held_back() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
-    let descriptor = Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId::DEFAULT), &[NodeId(1)]);
+    let descriptor =
+        Descriptor::new(PartitionId(2), KeyRange::namespace(NamespaceId::DEFAULT), &[NodeId(1)]);
     let mut machine = Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
     engine.flush().expect("a table");
     let entry = |index| Entry { index, position: b"p", membership: None, command: None };
@@ -143,7 +189,12 @@ fn who_must_not_wait_is_told_that_writers_are_held_back() {
 
     stop_writers(&engine, "1");
     let held = machine.apply_now(&[entry(2)]).expect("no fault").expect_err("it is held back");
-    let stored = || Machine::open(engine.clone(), PartitionId(2)).expect("reads").expect("there").applied_index();
+    let stored = || {
+        Machine::open(engine.clone(), PartitionId(2))
+            .expect("reads")
+            .expect("there")
+            .applied_index()
+    };
     assert_eq!((machine.reader().applied_index(), stored()), (1, 1), "nothing of it is to be seen");
     let let_go = Arc::new(AtomicBool::new(false));
     let was_let_go = let_go.clone();
@@ -167,7 +218,11 @@ fn who_must_not_wait_is_told_that_writers_are_held_back() {
 fn writes_are_throttled_while_compaction_is_behind() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
-    engine.store().db.set_options(&[("disable_auto_compactions", "true")]).expect("an option of a running database");
+    engine
+        .store()
+        .db
+        .set_options(&[("disable_auto_compactions", "true")])
+        .expect("an option of a running database");
     let batch = |bytes: usize| {
         let mut batch = Batch::new();
         batch.put(b"key", &vec![0; bytes]);
@@ -208,7 +263,10 @@ fn an_engine_that_is_reopened_has_what_was_flushed_and_waits_for_readers() {
 #[test]
 fn the_cached_handle_fails_where_a_read_would_need_the_disk() {
     let folder = tempfile::tempdir().expect("a folder");
-    let key = |at: u32| crate::schema::Key::Data { key: &at.to_be_bytes()[..], version: kontiki_types::Version(1) }.encode();
+    let key = |at: u32| {
+        crate::schema::Key::Data { key: &at.to_be_bytes()[..], version: kontiki_types::Version(1) }
+            .encode()
+    };
     let mut batch = Batch::new();
     (0..100).for_each(|at| batch.put(&key(at), &[7; 4096]));
     let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
@@ -228,7 +286,11 @@ fn the_cached_handle_fails_where_a_read_would_need_the_disk() {
 }
 
 fn numbered(number: u64, version: u64) -> Vec<u8> {
-    schema::Key::Data { key: format!("\0\0\0\x01key{number:07}"), version: kontiki_types::Version(version) }.encode()
+    schema::Key::Data {
+        key: format!("\0\0\0\x01key{number:07}"),
+        version: kontiki_types::Version(version),
+    }
+    .encode()
 }
 
 #[test]
@@ -245,8 +307,11 @@ fn cache_misses_neither_change_later_results_nor_repeat() {
     let mut misses = 0;
     for turn in 0..20_000_u64 {
         let number = (turn * turn).wrapping_mul(0x9e37_79b9_7f4a_7c15) % (2 * KEYS - 1);
-        let read = |engine: &dyn Engine| engine.newest(&numbered(number, 9)).map(|found| found.map(|(key, _)| key.to_vec()));
-        let version = number.is_multiple_of(3).then_some(7).or(number.is_multiple_of(2).then_some(5));
+        let read = |engine: &dyn Engine| {
+            engine.newest(&numbered(number, 9)).map(|found| found.map(|(key, _)| key.to_vec()))
+        };
+        let version =
+            number.is_multiple_of(3).then_some(7).or(number.is_multiple_of(2).then_some(5));
         let mut found = read(cached);
         if found.is_err() {
             misses += 1;
@@ -255,14 +320,23 @@ fn cache_misses_neither_change_later_results_nor_repeat() {
                 found = read(cached).or_else(|_| read(cached));
             }
         }
-        assert_eq!(found.expect("reads"), version.map(|version| numbered(number, version)), "turn {turn}");
+        assert_eq!(
+            found.expect("reads"),
+            version.map(|version| numbered(number, version)),
+            "turn {turn}"
+        );
     }
-    assert!((1000..19_000).contains(&misses), "hits and misses must alternate, but there were {misses} misses");
+    assert!(
+        (1000..19_000).contains(&misses),
+        "hits and misses must alternate, but there were {misses} misses"
+    );
 }
 
-/// An engine with one table in the last level, which holds the even numbers below `2 * keys`, each in two versions.
+/// An engine with one table in the last level, which holds the even numbers below `2 * keys`, each
+/// in two versions.
 fn one_table(folder: &Path, keys: u64, block_cache_bytes: usize) -> Arc<RocksEngine> {
-    let options = RocksOptions { block_cache_bytes, background_jobs_max: 4, ..RocksOptions::default() };
+    let options =
+        RocksOptions { block_cache_bytes, background_jobs_max: 4, ..RocksOptions::default() };
     let engine = RocksEngine::open(folder, options).expect("opens");
     let mut batch = Batch::new();
     for number in 0..keys {
@@ -290,8 +364,8 @@ fn a_read_loads_a_small_part_of_a_filter_that_is_larger_than_the_cache() {
     set_perf_stats(PerfStatsLevel::Disable);
 }
 
-/// The versions of a key may span two partitions of a table's filter or index, and an uncached partition must not appear
-/// empty.
+/// The versions of a key may span two partitions of a table's filter or index, and an uncached
+/// partition must not appear empty.
 #[test]
 fn reads_are_right_across_partitions_of_filter_and_index_whatever_is_cached() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -302,7 +376,9 @@ fn reads_are_right_across_partitions_of_filter_and_index_whatever_is_cached() {
     for (number, at) in in_order.chain((0..2000).map(|step| (step * 7919 % 200_000, 4))) {
         let expected = [5, 3].into_iter().find(|version| number % 2 == 0 && *version <= at);
         let expected = expected.map(|version| numbered(number, version));
-        let read = |engine: &dyn Engine| engine.newest(&numbered(number, at)).map(|found| found.map(|(key, _)| key.to_vec()));
+        let read = |engine: &dyn Engine| {
+            engine.newest(&numbered(number, at)).map(|found| found.map(|(key, _)| key.to_vec()))
+        };
         match read(cached) {
             Ok(found) => assert_eq!(found, expected),
             Err(_) => misses += 1,
@@ -325,14 +401,16 @@ fn a_small_cache_keeps_a_large_value() {
     assert!(cached.newest(&numbered(1, 1)).expect("its block is cached").is_some());
 }
 
-/// Runs `work`, and returns how many records RocksDB stepped over on this thread, including its own tombstones.
+/// Runs `work`, and returns how many records RocksDB stepped over on this thread, including its own
+/// tombstones.
 pub(crate) fn steps(work: impl FnOnce()) -> u64 {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut perf = PerfContext::default();
     perf.reset();
     work();
-    perf.metric(PerfMetric::InternalKeySkippedCount) + perf.metric(PerfMetric::InternalDeleteSkippedCount)
+    perf.metric(PerfMetric::InternalKeySkippedCount)
+        + perf.metric(PerfMetric::InternalDeleteSkippedCount)
 }
 
 /// RocksDB logs under a mutex that cached reads need, so it must not write the file itself.
@@ -350,7 +428,8 @@ fn the_text_log_is_not_written_by_the_calls_that_log() {
     assert!(logged().contains("New memtable created"), "{}", logged());
 }
 
-/// The test creates named pipes in place of the next table files, so RocksDB blocks on opening one until the pipe has a reader.
+/// The test creates named pipes in place of the next table files, so RocksDB blocks on opening one
+/// until the pipe has a reader.
 #[test]
 #[allow(clippy::disallowed_types, reason = "the test makes the pipes with mkfifo")]
 fn a_compaction_or_an_installation_that_writes_wait_for_is_watched_like_a_flush() {
@@ -382,13 +461,23 @@ fn a_compaction_or_an_installation_that_writes_wait_for_is_watched_like_a_flush(
     let compacting = std::thread::spawn(move || db.compact_range(None::<&[u8]>, None::<&[u8]>));
     until("the compaction begins", &|| store.property("rocksdb.num-running-compactions") > 0);
     let while_writes_go_on = engine.flush_progress();
-    let triggers = ["level0_file_num_compaction_trigger", "level0_slowdown_writes_trigger", "level0_stop_writes_trigger"];
+    let triggers = [
+        "level0_file_num_compaction_trigger",
+        "level0_slowdown_writes_trigger",
+        "level0_stop_writes_trigger",
+    ];
     store.db.set_options(&triggers.map(|trigger| (trigger, "2"))).expect("set");
     let while_writes_wait = engine.flush_progress();
-    let readers: Vec<_> = pipes.iter().map(|pipe| std::fs::File::options().read(true).write(true).open(pipe)).collect();
+    let readers: Vec<_> = pipes
+        .iter()
+        .map(|pipe| std::fs::File::options().read(true).write(true).open(pipe))
+        .collect();
     compacting.join().expect("it ends");
     drop(readers);
-    assert!(while_writes_go_on.is_none() && while_writes_wait.is_some(), "{while_writes_go_on:?}, {while_writes_wait:?}");
+    assert!(
+        while_writes_go_on.is_none() && while_writes_wait.is_some(),
+        "{while_writes_go_on:?}, {while_writes_wait:?}"
+    );
 }
 
 #[test]
@@ -405,10 +494,19 @@ fn an_import_collects_tables_without_slowing_down_until_somebody_reads() {
     };
     let decide = || {
         store.deferral.end_window();
-        store.set_thresholds(|| Some(Room { free_bytes: u64::MAX, open_tables_max: 1024, table_sizes: vec![1 << 20; 8] }));
+        store.set_thresholds(|| {
+            Some(Room {
+                free_bytes: u64::MAX,
+                open_tables_max: 1024,
+                table_sizes: vec![1 << 20; 8],
+            })
+        });
     };
     let tables_at_rest = || {
-        store.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).expect("compactions end");
+        store
+            .db
+            .wait_for_compact(&rocksdb::WaitForCompactOptions::default())
+            .expect("compactions end");
         store.property("rocksdb.num-files-at-level0")
     };
     write_table(2000);
@@ -416,8 +514,13 @@ fn an_import_collects_tables_without_slowing_down_until_somebody_reads() {
     (2..TABLES).for_each(|_| write_table(2));
     write_table(2000);
     assert_eq!(tables_at_rest(), TABLES);
-    assert_eq!(store.room(&engine.options).expect("the cache has room").table_sizes.len() as u64, TABLES);
-    assert!(store.room(&RocksOptions { block_cache_bytes: 1024, ..RocksOptions::default() }).is_none());
+    assert_eq!(
+        store.room(&engine.options).expect("the cache has room").table_sizes.len() as u64,
+        TABLES
+    );
+    assert!(
+        store.room(&RocksOptions { block_cache_bytes: 1024, ..RocksOptions::default() }).is_none()
+    );
 
     (0..500).for_each(|_| drop(engine.newest(b"key").expect("reads")));
     decide();
@@ -430,7 +533,11 @@ fn an_import_collects_tables_without_slowing_down_until_somebody_reads() {
 #[test]
 fn an_engine_says_when_it_cannot_keep_its_tables_open() {
     let folder = tempfile::tempdir().expect("a folder");
-    let engine = RocksEngine::open(folder.path(), RocksOptions { open_files_max: 64, ..RocksOptions::default() }).expect("opens");
+    let engine = RocksEngine::open(
+        folder.path(),
+        RocksOptions { open_files_max: 64, ..RocksOptions::default() },
+    )
+    .expect("opens");
     let add_table = |key: u8| {
         let mut stage = engine.stage_for_load().expect("stages");
         stage.replace(&[key], &[key + 1]).and_then(|()| stage.put(&[key], b"value")).expect("puts");
@@ -447,7 +554,10 @@ fn an_engine_says_when_it_cannot_keep_its_tables_open() {
 
 #[test]
 fn by_default_only_the_file_limit_caps_the_open_tables() {
-    assert_eq!(open_tables::limit(&RocksOptions::default()), crate::open_files::tables_max().min(1 << 20));
+    assert_eq!(
+        open_tables::limit(&RocksOptions::default()),
+        crate::open_files::tables_max().min(1 << 20)
+    );
 }
 
 #[test]

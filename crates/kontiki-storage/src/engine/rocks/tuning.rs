@@ -4,20 +4,26 @@ use super::deferral::Room;
 use super::{RocksOptions, Store, headroom};
 
 impl Store {
-    /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables, and to the free disk space.
+    /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables, and
+    /// to the free disk space.
     pub(super) fn set_pace(&self) {
         let mut tables = self.property("rocksdb.num-files-at-level0");
         let extra = self.level0.extra();
         let is_due = self.property("rocksdb.compaction-pending") > 0;
         let is_running = self.property("rocksdb.num-running-compactions") > 0;
-        // Waiting helps only while compaction has work to do. Ingested and deferred tables have their own checks of the space.
+        // Waiting helps only while compaction has work to do. Ingested and deferred tables have
+        // their own checks of the space.
         if (is_due || is_running) && extra == Some(0) {
             tables = tables.max(self.headroom.as_tables(self.pace.written_bytes()));
         }
         self.pace.set(tables);
         if let Some(extra) = extra {
             // A damaged database compacts nothing, so there is nothing for writes to wait for.
-            self.throttle.set(if self.damage.lock().is_some() { 0 } else { tables.saturating_sub(extra) });
+            self.throttle.set(if self.damage.lock().is_some() {
+                0
+            } else {
+                tables.saturating_sub(extra)
+            });
         }
         self.pace.set_queued(is_due && !is_running);
     }
@@ -32,32 +38,51 @@ impl Store {
         }
     }
 
-    /// Returns whether there are threads and disk space for several compactions at once. One thread is for flushes.
+    /// Returns whether there are threads and disk space for several compactions at once. One thread
+    /// is for flushes.
     fn may_compact_in_parallel(&self) -> bool {
         let compactions = self.background_jobs.saturating_sub(1);
-        compactions > 1 && self.headroom.fits_compactions(compactions, self.property("rocksdb.live-sst-files-size"))
+        compactions > 1
+            && self
+                .headroom
+                .fits_compactions(compactions, self.property("rocksdb.live-sst-files-size"))
     }
 
-    /// Returns the room for deferring compactions. There is none once half of the cache is pinned, as level 0's indexes are.
+    /// Returns the room for deferring compactions. There is none once half of the cache is pinned,
+    /// as level 0's indexes are.
     pub(super) fn room(&self, options: &RocksOptions) -> Option<Room> {
-        if self.property("rocksdb.block-cache-pinned-usage") > options.block_cache_bytes as u64 / 2 {
+        if self.property("rocksdb.block-cache-pinned-usage") > options.block_cache_bytes as u64 / 2
+        {
             return None;
         }
         let tables = self.db.live_files().ok()?;
         Some(Room {
             free_bytes: crate::disk::free_bytes(&self.path).ok()??,
             open_tables_max: self.open_tables.limit.into(),
-            table_sizes: tables.iter().filter(|table| table.level == 0).map(|table| table.size as u64).collect(),
+            table_sizes: tables
+                .iter()
+                .filter(|table| table.level == 0)
+                .map(|table| table.size as u64)
+                .collect(),
         })
     }
 
     /// Measures the space for compactions. Blocks. After an error, the previous measurement stays.
     pub(super) fn measure_headroom(&self) {
         let written_bytes = self.pace.written_bytes();
-        let (Ok(Some(free)), Some(input)) = (crate::disk::free_bytes(&self.path), headroom::input_bytes(&self.db)) else {
+        let (Ok(Some(free)), Some(input)) =
+            (crate::disk::free_bytes(&self.path), headroom::input_bytes(&self.db))
+        else {
             return;
         };
-        self.headroom.note(free, input + self.property("rocksdb.cur-size-all-mem-tables"), written_bytes);
-        self.iterators.set_disabled(!headroom::fits_obsolete_tables(free, self.property("rocksdb.live-sst-files-size")));
+        self.headroom.note(
+            free,
+            input + self.property("rocksdb.cur-size-all-mem-tables"),
+            written_bytes,
+        );
+        self.iterators.set_disabled(!headroom::fits_obsolete_tables(
+            free,
+            self.property("rocksdb.live-sst-files-size"),
+        ));
     }
 }

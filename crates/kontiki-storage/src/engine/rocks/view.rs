@@ -1,8 +1,9 @@
 //! Views and cursors on RocksDB.
 //!
-//! A cursor pins the files that it iterates over. A view holds a RocksDB *snapshot*: a sequence number whose data is protected
-//! from overwrites, and which costs nothing until something is overwritten. Cursors and snapshots borrow the database. To be
-//! movable, a view holds the database and its snapshot together in one self-referential cell.
+//! A cursor pins the files that it iterates over. A view holds a RocksDB *snapshot*: a sequence
+//! number whose data is protected from overwrites, and which costs nothing until something is
+//! overwritten. Cursors and snapshots borrow the database. To be movable, a view holds the database
+//! and its snapshot together in one self-referential cell.
 
 use std::sync::Arc;
 
@@ -41,14 +42,15 @@ impl RocksView {
 impl View for RocksView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
         let value = self.pinned.borrow_dependent().get_pinned(key);
-        let value = value.map_err(|error| self.pinned.borrow_owner().fault("reading a key of a view", error))?;
+        let value = value
+            .map_err(|error| self.pinned.borrow_owner().fault("reading a key of a view", error))?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
         let mut options = between(from, to);
-        // A view is usually scanned only once, and the scan is often large. It must not evict frequently read rows from the
-        // cache.
+        // A view is usually scanned only once, and the scan is often large. It must not evict
+        // frequently read rows from the cache.
         options.fill_cache(false);
         let rows = self.pinned.borrow_dependent().raw_iterator_opt(options);
         Ok(Box::new(RocksCursor::new(self.pinned.borrow_owner(), rows)))
@@ -80,23 +82,30 @@ self_cell!(
 impl StoreCursor {
     /// Opens a cursor on the current state.
     fn between(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
-        Self::new(Arc::clone(store), |store| RocksCursor::new(store, store.db.raw_iterator_opt(between(from, to))))
+        Self::new(Arc::clone(store), |store| {
+            RocksCursor::new(store, store.db.raw_iterator_opt(between(from, to)))
+        })
     }
 
     /// Opens a cursor on the current state that fails if a move would need the disk.
     pub(super) fn in_cache(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
         let mut options = between(from, to);
         options.set_read_tier(ReadTier::BlockCache);
-        // Files that only this cursor pinned are deleted in the background, not by the thread that drops it.
+        // Files that only this cursor pinned are deleted in the background, not by the thread that
+        // drops it.
         options.set_background_purge_on_iterator_cleanup(true);
-        Self::new(Arc::clone(store), |store| RocksCursor::new(store, store.db.raw_iterator_opt(options)))
+        Self::new(Arc::clone(store), |store| {
+            RocksCursor::new(store, store.db.raw_iterator_opt(options))
+        })
     }
 
     /// Opens a cursor on the unflushed data only.
     pub(super) fn in_memtables(store: &Arc<Store>, from: &[u8], to: &[u8]) -> Self {
         let mut options = between(from, to);
         options.set_read_tier(ReadTier::Memtable);
-        Self::new(Arc::clone(store), |store| RocksCursor::new(store, store.db.raw_iterator_opt(options)))
+        Self::new(Arc::clone(store), |store| {
+            RocksCursor::new(store, store.db.raw_iterator_opt(options))
+        })
     }
 }
 
@@ -130,7 +139,8 @@ impl Cursor for StoreCursor {
     }
 }
 
-/// A cursor that may read the disk. It marks each move as in progress, so that a hanging read is detected.
+/// A cursor that may read the disk. It marks each move as in progress, so that a hanging read is
+/// detected.
 pub(super) struct Watched {
     rows: StoreCursor,
     slot: CallSlot,
@@ -197,7 +207,8 @@ impl<'a> RocksCursor<'a> {
         Self { store, rows }
     }
 
-    /// Returns the iterator's error, if any. An invalid iterator has either reached an end or failed.
+    /// Returns the iterator's error, if any. An invalid iterator has either reached an end or
+    /// failed.
     fn check(&self) -> Result<(), Fault> {
         if self.rows.valid() {
             return Ok(());

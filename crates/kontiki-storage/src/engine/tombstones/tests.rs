@@ -1,4 +1,5 @@
-//! Tests which tombstones a sweep removes, when a range is reported, and when it becomes ready for a sweep.
+//! Tests which tombstones a sweep removes, when a range is reported, and when it becomes ready for
+//! a sweep.
 
 use std::sync::Arc;
 
@@ -11,16 +12,24 @@ use crate::record;
 const MANY: usize = SWEEP_TOMBSTONES_MIN;
 
 fn record_key(user: &str, version: u64) -> Vec<u8> {
-    schema::Key::Data { key: key::internal(NamespaceId::DEFAULT, user.as_bytes()), version: Version(version) }.encode()
+    schema::Key::Data {
+        key: key::internal(NamespaceId::DEFAULT, user.as_bytes()),
+        version: Version(version),
+    }
+    .encode()
 }
 
-/// Returns an engine with a durable GC horizon and these records, each given as (user key, version, is a tombstone).
+/// Returns an engine with a durable GC horizon and these records, each given as (user key, version,
+/// is a tombstone).
 fn engine_with(horizon: u64, records: &[(&str, u64, bool)]) -> Arc<MemoryEngine> {
     let engine = MemoryEngine::new();
     let mut batch = Batch::new();
     for (user, version, is_tombstone) in records {
         let value = (!is_tombstone).then_some(&b"v"[..]);
-        batch.put_with(|out| out.extend(record_key(user, *version)), |out| record::record_into(value, record::Flags::None, out));
+        batch.put_with(
+            |out| out.extend(record_key(user, *version)),
+            |out| record::record_into(value, record::Flags::None, out),
+        );
     }
     let (from, to) = schema::data(&KeyRange::namespace(NamespaceId::DEFAULT));
     engine.horizons().announce(&from, &to, Version(horizon));
@@ -34,13 +43,23 @@ fn has(engine: &MemoryEngine, user: &str, version: u64) -> bool {
 
 #[test]
 fn a_tombstone_goes_only_with_everything_that_it_hides() {
-    let records =
-        [("b", 5, false), ("b", 4, true), ("b", 2, true), ("b", 1, false), ("c", 4, false), ("c", 3, true), ("d", 5, true)];
+    let records = [
+        ("b", 5, false),
+        ("b", 4, true),
+        ("b", 2, true),
+        ("b", 1, false),
+        ("c", 4, false),
+        ("c", 3, true),
+        ("d", 5, true),
+    ];
     // The second range ends between two versions of a key.
     for to in [Vec::new(), record_key("b", 3)] {
         let engine = engine_with(4, &records);
         assert!(sweep(&*engine, b"", &to).expect("sweeps"));
-        assert_eq!(records.map(|(user, version, _)| has(&engine, user, version)), [true, false, false, false, true, true, true]);
+        assert_eq!(
+            records.map(|(user, version, _)| has(&engine, user, version)),
+            [true, false, false, false, true, true, true]
+        );
     }
     let engine = engine_with(4, &records);
     engine.horizons().forget(b"\x10", b"\x11");
@@ -72,7 +91,9 @@ fn a_range_is_due_for_its_oldest_tombstones_and_again_for_its_newest() {
     assert_eq!(due(8), None);
     ranges.swept(&due(9).expect("due again"));
     assert_eq!(due(100), None);
-    (0..1000u32).for_each(|at| ranges.report(&(2 * at).to_be_bytes(), &(2 * at + 1).to_be_bytes(), Version(1), MANY));
+    (0..1000u32).for_each(|at| {
+        ranges.report(&(2 * at).to_be_bytes(), &(2 * at + 1).to_be_bytes(), Version(1), MANY)
+    });
     assert_eq!(ranges.0.lock().len(), SWEEP_RANGES_MAX);
 }
 
@@ -81,7 +102,9 @@ fn a_walk_reports_only_dense_tombstones() {
     let reported = |one_in: usize| {
         let engine = MemoryEngine::new();
         let mut tally = Tally::new(&*engine);
-        (0..20 * MANY).for_each(|at| tally.passed(&at.to_be_bytes(), at.is_multiple_of(one_in).then_some(Version(1))));
+        (0..20 * MANY).for_each(|at| {
+            tally.passed(&at.to_be_bytes(), at.is_multiple_of(one_in).then_some(Version(1)))
+        });
         drop(tally);
         engine.horizons().tombstones().0.lock().len()
     };

@@ -1,4 +1,5 @@
-//! Tests that a bulk load has the same result as writes through the Raft log, and tests interrupted loads.
+//! Tests that a bulk load has the same result as writes through the Raft log, and tests interrupted
+//! loads.
 
 use kontiki_types::lease::Life;
 use kontiki_types::partition::initial_partitions;
@@ -28,12 +29,22 @@ fn users(engine: &Arc<MemoryEngine>) -> Machine {
 
 /// Returns the records and the clock that a replica check compares.
 fn compared(engine: &MemoryEngine) -> String {
-    Machine::export(engine.view(), USERS).expect("reads").expect("a replica").page_as_text(&[], &[], usize::MAX)
+    Machine::export(engine.view(), USERS).expect("reads").expect("a replica").page_as_text(
+        &[],
+        &[],
+        usize::MAX,
+    )
 }
 
 #[test]
 fn a_load_stores_what_a_write_stores() {
-    let rows = [(1, "a\0b", None), (1, "c", Some(5000)), (1, "d", Some(900)), (3, "a", None), (3, "b", Some(700))];
+    let rows = [
+        (1, "a\0b", None),
+        (1, "c", Some(5000)),
+        (1, "d", Some(900)),
+        (3, "a", None),
+        (3, "b", Some(700)),
+    ];
     let loaded = founded();
     let written = founded();
     let mut load = Load::begin(loaded.clone(), ABOVE).expect("begins");
@@ -52,8 +63,15 @@ fn a_load_stores_what_a_write_stores() {
 
     let mut machine = users(&written);
     let write = Write { epoch: machine.descriptor().epoch, request: None, conditions: vec![], ops };
-    let command = encoding::encode(&Command::Led { led_ms: 0, stamp_ms: 0, after: ABOVE, steps: vec![Step::Write(write)] });
-    machine.apply(&[Entry { index: 1, position: b"p", membership: None, command: Some(&command) }]).expect("applies");
+    let command = encoding::encode(&Command::Led {
+        led_ms: 0,
+        stamp_ms: 0,
+        after: ABOVE,
+        steps: vec![Step::Write(write)],
+    });
+    machine
+        .apply(&[Entry { index: 1, position: b"p", membership: None, command: Some(&command) }])
+        .expect("applies");
     assert_eq!(machine.reader().clock(), Version(ABOVE.0 + 1));
     assert_eq!(compared(&loaded), compared(&written));
 }
@@ -64,7 +82,8 @@ fn a_version_has_a_bounded_number_of_rows_and_bytes() {
         let engine = founded();
         let mut load = Load::begin(engine.clone(), ABOVE).expect("begins");
         for row in 0..rows {
-            load.put(NamespaceId::DEFAULT, &row.to_be_bytes(), &vec![0; value_bytes], None).expect("a row");
+            load.put(NamespaceId::DEFAULT, &row.to_be_bytes(), &vec![0; value_bytes], None)
+                .expect("a row");
         }
         load.finish().expect("finishes");
         assert_eq!(users(&engine).reader().clock(), Version(ABOVE.0 + 3));
@@ -87,7 +106,8 @@ fn a_load_that_fails_or_is_dropped_can_be_repeated() {
     assert!(load.finish().expect_err("the disk is full").is_disk_full());
     assert_eq!(compared(&engine), empty);
     with_row().finish().expect("finishes");
-    let refused = begin().put(NamespaceId::DEFAULT, b"other", b"v", None).expect_err("it has a row");
+    let refused =
+        begin().put(NamespaceId::DEFAULT, b"other", b"v", None).expect_err("it has a row");
     assert!(refused.to_string().contains("already has rows"), "{refused}");
 }
 

@@ -1,18 +1,21 @@
-//! Applies the steps that import another store's data into a pinned (etcd-compatible) namespace, keeping that store's revisions.
+//! Applies the steps that import another store's data into a pinned (etcd-compatible) namespace,
+//! keeping that store's revisions.
 
 use std::collections::BTreeSet;
 use std::iter;
 
 use bytes::Bytes;
 use kontiki_types::lease::LeaseId;
-use kontiki_types::pinned::{FIRST_REVISION, IMPORTED_REVISION_MAX, Import, NO_LEASE, Pair, Refusal, Revision};
+use kontiki_types::pinned::{
+    FIRST_REVISION, IMPORTED_REVISION_MAX, Import, NO_LEASE, Pair, Refusal, Revision,
+};
 use kontiki_types::{Fault, KeyRange};
 
 use crate::machine::apply::ApplyContext;
 use crate::pinned::version_of;
 
-/// The TTL given to a lease that an imported key refers to, but that the import has not granted. Such a lease has already expired
-/// or been revoked in the source store.
+/// The TTL given to a lease that an imported key refers to, but that the import has not granted.
+/// Such a lease has already expired or been revoked in the source store.
 const ENDED_TTL_MS: u64 = 1;
 
 impl ApplyContext<'_, '_> {
@@ -23,7 +26,9 @@ impl ApplyContext<'_, '_> {
             _ if self.importing().is_none() => return Ok(Err(Refusal::OutOfStep)),
             Import::Copy { revision, range, pairs } => return self.copy(*revision, range, pairs),
             Import::Follow { changes } => return self.follow(changes),
-            Import::Leases(leases) => leases.iter().for_each(|(lease, ttl_ms)| self.grant_stopped(*lease, *ttl_ms)),
+            Import::Leases(leases) => {
+                leases.iter().for_each(|(lease, ttl_ms)| self.grant_stopped(*lease, *ttl_ms))
+            }
             Import::Finish => {
                 self.state.expiry.lock().start_all(&mut self.batch);
                 self.change_head(|head| head.importing = None);
@@ -33,7 +38,8 @@ impl ApplyContext<'_, '_> {
     }
 
     fn begin(&mut self, source: u64, revision: Revision) -> Result<(), Refusal> {
-        let is_new = self.revision() == FIRST_REVISION && self.state.expiry.lock().lease_count() == 0;
+        let is_new =
+            self.revision() == FIRST_REVISION && self.state.expiry.lock().lease_count() == 0;
         if !is_new && self.importing() != Some(source) {
             return Err(Refusal::NotEmpty);
         }
@@ -51,12 +57,23 @@ impl ApplyContext<'_, '_> {
         Ok(())
     }
 
-    fn copy(&mut self, revision: Revision, range: &KeyRange, pairs: &[Pair]) -> Result<Result<(), Refusal>, Fault> {
+    fn copy(
+        &mut self,
+        revision: Revision,
+        range: &KeyRange,
+        pairs: &[Pair],
+    ) -> Result<Result<(), Refusal>, Fault> {
         let fits = |pair: &Pair| {
-            !pair.key.is_empty() && range.contains(&pair.key) && pair.version > 0 && (1..=revision).contains(&pair.modified)
+            !pair.key.is_empty()
+                && range.contains(&pair.key)
+                && pair.version > 0
+                && (1..=revision).contains(&pair.modified)
         };
         let is_at_begin = (self.revision(), self.compacted()) == (revision, revision);
-        if !is_at_begin || !pairs.iter().all(fits) || !pairs.is_sorted_by(|one, next| one.key < next.key) {
+        if !is_at_begin
+            || !pairs.iter().all(fits)
+            || !pairs.is_sorted_by(|one, next| one.key < next.key)
+        {
             return Ok(Err(Refusal::OutOfStep));
         }
 
@@ -78,7 +95,10 @@ impl ApplyContext<'_, '_> {
             return Ok(Err(Refusal::OutOfStep));
         }
 
-        for pair in gone.iter().chain(pairs.iter().zip(is_new).filter_map(|(pair, is_new)| is_new.then_some(pair))) {
+        for pair in gone
+            .iter()
+            .chain(pairs.iter().zip(is_new).filter_map(|(pair, is_new)| is_new.then_some(pair)))
+        {
             self.know_lease(pair.lease);
             self.write_pair(pair);
         }
@@ -94,9 +114,12 @@ impl ApplyContext<'_, '_> {
         let revisions = || changes.chunk_by(|one, next| one.modified == next.modified);
         let fits = |(of_one, number): (&[Pair], Revision)| {
             let mut keys = BTreeSet::new();
-            let is_sound =
-                |pair: &Pair| !pair.key.is_empty() && (pair.version > 0 || (pair.is_deleted() && pair.lease == NO_LEASE));
-            of_one[0].modified == number && of_one.iter().all(|pair| is_sound(pair) && keys.insert(&pair.key))
+            let is_sound = |pair: &Pair| {
+                !pair.key.is_empty()
+                    && (pair.version > 0 || (pair.is_deleted() && pair.lease == NO_LEASE))
+            };
+            of_one[0].modified == number
+                && of_one.iter().all(|pair| is_sound(pair) && keys.insert(&pair.key))
         };
         if !revisions().zip(self.revision() + 1..).all(fits) {
             return Ok(Err(Refusal::OutOfStep));
@@ -117,7 +140,12 @@ impl ApplyContext<'_, '_> {
     fn grant_stopped(&mut self, lease: i64, ttl_ms: u64) {
         if lease != NO_LEASE {
             let at = &self.state.descriptor.range.start;
-            self.state.expiry.lock().grant_stopped(LeaseId(lease.cast_unsigned()), at, ttl_ms.max(1), &mut self.batch);
+            self.state.expiry.lock().grant_stopped(
+                LeaseId(lease.cast_unsigned()),
+                at,
+                ttl_ms.max(1),
+                &mut self.batch,
+            );
             self.state.has_expiry = true;
         }
     }

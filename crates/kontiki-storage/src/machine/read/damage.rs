@@ -1,5 +1,5 @@
-//! Tries the reads of a write in advance. A replica that meets damage while it applies an entry stops, and meets it again after
-//! every restart.
+//! Tries the reads of a write in advance. A replica that meets damage while it applies an entry
+//! stops, and meets it again after every restart.
 
 use kontiki_types::limits::{CONDITION_KEYS_MAX, DELETE_RANGE_KEYS_MAX};
 use kontiki_types::{CallError, Version};
@@ -18,9 +18,17 @@ impl MachineReader {
     pub fn try_reads(&self, access: &Access) -> Result<(), CallError> {
         let engine = self.open()?;
         let descriptor = self.descriptor();
-        let live_max = if descriptor.is_pinned() { usize::MAX } else { DELETE_RANGE_KEYS_MAX.max(CONDITION_KEYS_MAX) + 1 };
+        let live_max = if descriptor.is_pinned() {
+            usize::MAX
+        } else {
+            DELETE_RANGE_KEYS_MAX.max(CONDITION_KEYS_MAX) + 1
+        };
 
-        for range in access.reads.iter().filter(|range| !range.is_empty() && descriptor.range.contains_range(range)) {
+        for range in access
+            .reads
+            .iter()
+            .filter(|range| !range.is_empty() && descriptor.range.contains_range(range))
+        {
             if range.is_one_key() {
                 mvcc::value_at(engine.as_ref(), &range.start, Version::MAX)?;
                 continue;

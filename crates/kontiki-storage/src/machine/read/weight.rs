@@ -1,12 +1,16 @@
-//! Measures the stored values that applying a write will read or write again. A condition or a touch takes a few bytes in the log,
-//! whatever the size of its value, so the size of a request says little about the time for which it occupies its partition.
+//! Measures the stored values that applying a write will read or write again. A condition or a
+//! touch takes a few bytes in the log, whatever the size of its value, so the size of a request
+//! says little about the time for which it occupies its partition.
 //!
-//! **Invariant:** only the leader measures, before it proposes. A value may change before the write is applied.
+//! **Invariant:** only the leader measures, before it proposes. A value may change before the write
+//! is applied.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kontiki_types::limits::{self, CONDITION_BYTES_MAX, PINNED_RAISED_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
+use kontiki_types::limits::{
+    self, CONDITION_BYTES_MAX, PINNED_RAISED_BYTES_MAX, REQUEST_BYTES_MAX, VALUE_BYTES_MAX,
+};
 use kontiki_types::txn::Step;
 use kontiki_types::{CallError, Condition, NamespaceId, Op, Reject, Version, key, pinned};
 
@@ -35,17 +39,20 @@ pub struct Weight {
 impl Weight {
     /// Rejects a write whose conditions read too much.
     pub fn check(self) -> Result<(), Reject> {
-        let what = "bytes counted so far in the values that the conditions of one write cover in one partition";
+        let what = "bytes counted so far in the values that the conditions of one write cover in \
+                    one partition";
         limits::at_most(what, self.read_bytes, CONDITION_BYTES_MAX)
     }
 
-    /// Returns the size of the values that a put would have to carry to cost as much, up to the size of the largest request.
+    /// Returns the size of the values that a put would have to carry to cost as much, up to the
+    /// size of the largest request.
     pub fn as_payload_bytes(self) -> usize {
         (self.rewritten_bytes + self.read_bytes / READ_PER_WRITTEN).min(REQUEST_BYTES_MAX)
     }
 }
 
-/// The single keys that must be looked up to weigh a write, each with its uses. A `Survey` measures the ranges.
+/// The single keys that must be looked up to weigh a write, each with its uses. A `Survey` measures
+/// the ranges.
 #[derive(Debug, Default)]
 pub struct Lookups(BTreeMap<Bytes, Uses>);
 
@@ -67,7 +74,8 @@ fn requires_absence(condition: &Condition<Bytes>) -> bool {
 
 impl Lookups {
     fn of_compares(txn: &pinned::Txn, namespace: NamespaceId) -> Option<Self> {
-        let ranges = || txn.compares().map(|compare| &compare.range).filter(|range| range.is_one_key());
+        let ranges =
+            || txn.compares().map(|compare| &compare.range).filter(|range| range.is_one_key());
         ranges().nth(UNMEASURED_COMPARES_MAX)?;
 
         let mut lookups = Self::default();
@@ -99,10 +107,12 @@ impl Lookups {
     fn weigh(&self, engine: &dyn Engine) -> Result<Weight, CallError> {
         let mut weight = Weight::default();
         for (key, uses) in &self.0 {
-            let value_bytes = mvcc::value_at(engine, key, Version::MAX)?.map_or(0, |(_, value)| value.len());
+            let value_bytes =
+                mvcc::value_at(engine, key, Version::MAX)?.map_or(0, |(_, value)| value.len());
             weight.read_bytes += uses.conditions * value_bytes;
             weight.rewritten_bytes += uses.touches * value_bytes;
-            if weight.read_bytes > CONDITION_BYTES_MAX || weight.rewritten_bytes > REQUEST_BYTES_MAX {
+            if weight.read_bytes > CONDITION_BYTES_MAX || weight.rewritten_bytes > REQUEST_BYTES_MAX
+            {
                 break;
             }
         }

@@ -1,5 +1,5 @@
-//! Tests that the cache agrees with the engine: after any sequence of steps, while entries are being applied, and after something
-//! else has changed the data.
+//! Tests that the cache agrees with the engine: after any sequence of steps, while entries are
+//! being applied, and after something else has changed the data.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,7 +23,10 @@ fn name(number: u8) -> [u8; 1] {
 /// Gives keys enough versions that a scan over them is cached.
 fn overwrite(machine: &mut Machine, numbers: Range<u8>) {
     for _ in 0..VERSIONS {
-        apply(machine, &[write(vec![], numbers.clone().map(|number| put(name(number), "old")).collect())]);
+        apply(
+            machine,
+            &[write(vec![], numbers.clone().map(|number| put(name(number), "old")).collect())],
+        );
     }
 }
 
@@ -53,10 +56,12 @@ fn read(machine: &Machine, scan: &Scan) -> (Vec<Row>, Option<Bytes>) {
     }
 }
 
-/// Returns a scan's rows twice: as the state machine returns them, and as read directly from the engine.
+/// Returns a scan's rows twice: as the state machine returns them, and as read directly from the
+/// engine.
 fn both(machine: &Machine, engine: &dyn Engine, scan: &Scan) -> (Vec<Row>, Vec<Row>) {
     let stored = |scan: &Scan| {
-        let Page { rows, resume, .. } = mvcc::page_with(engine, None, scan, Version::MAX).expect("reads");
+        let Page { rows, resume, .. } =
+            mvcc::page_with(engine, None, scan, Version::MAX).expect("reads");
         (rows, resume)
     };
     (pages(scan.clone(), |scan| read(machine, scan)), pages(scan.clone(), stored))
@@ -68,9 +73,15 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
     let mut machine = machine(&engine);
     let got = |machine: &Machine, number: u8| {
         let before = engine.reads.load(Ordering::Relaxed);
-        let reply = machine.reader().read(&Read::Get { keys: vec![user(name(number))] }, None).expect("reads");
+        let reply = machine
+            .reader()
+            .read(&Read::Get { keys: vec![user(name(number))] }, None)
+            .expect("reads");
         let ReadData::Values(values) = reply.data else { panic!("values") };
-        (values[0].as_ref().map(|row| row.value.clone()), engine.reads.load(Ordering::Relaxed) - before)
+        (
+            values[0].as_ref().map(|row| row.value.clone()),
+            engine.reads.load(Ordering::Relaxed) - before,
+        )
     };
     let looked = |machine: &Machine, range: KeyRange| {
         let before = engine.reads.load(Ordering::Relaxed);
@@ -84,13 +95,20 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
     assert_eq!(looked(&machine, range(1, 4)), (3, 0), "and each part of it");
     assert_eq!(looked(&machine, range(3, 8)), (5, 1), "only the rest is read");
     assert_eq!(looked(&machine, range(0, 8)), (8, 0), "what touches is one");
-    let gone = write(vec![], vec![Op::Delete { key: user(name(2)) }, put("cc", "new"), put(name(3), "new")]);
+    let gone = write(
+        vec![],
+        vec![Op::Delete { key: user(name(2)) }, put("cc", "new"), put(name(3), "new")],
+    );
     apply(&mut machine, &[gone]);
     assert_eq!(looked(&machine, range(0, 8)), (8, 0), "changes are followed");
     let (answered, stored) = both(&machine, &*engine, &scan(range(0, 8), 100));
     assert_eq!(answered, stored);
 
-    assert_eq!((got(&machine, 2), got(&machine, 3)), ((None, 0), (Some("new".into()), 0)), "gets know it, too");
+    assert_eq!(
+        (got(&machine, 2), got(&machine, 3)),
+        ((None, 0), (Some("new".into()), 0)),
+        "gets know it, too"
+    );
 
     // A row is cached after a few point reads have missed it.
     let misses: u64 = (0..10).map(|_| got(&machine, 9).1).sum();
@@ -103,10 +121,19 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
     // Rows without old versions are cached only while more than half of the cache budget is free.
     const HALF_AND_MORE: usize = 40 << 20;
     engine.cache_budget().note(0, HALF_AND_MORE);
-    apply(&mut machine, &[write(vec![], (12..20).map(|number| put(name(number), "only")).collect())]);
-    assert_eq!((looked(&machine, range(12, 20)), looked(&machine, range(12, 20))), ((8, 1), (8, 1)));
+    apply(
+        &mut machine,
+        &[write(vec![], (12..20).map(|number| put(name(number), "only")).collect())],
+    );
+    assert_eq!(
+        (looked(&machine, range(12, 20)), looked(&machine, range(12, 20))),
+        ((8, 1), (8, 1))
+    );
     engine.cache_budget().note(HALF_AND_MORE, 0);
-    assert_eq!((looked(&machine, range(12, 20)), looked(&machine, range(12, 20))), ((8, 1), (8, 0)));
+    assert_eq!(
+        (looked(&machine, range(12, 20)), looked(&machine, range(12, 20))),
+        ((8, 1), (8, 0))
+    );
 }
 
 #[test]
@@ -119,7 +146,10 @@ fn what_is_written_while_a_page_is_read_is_looked_for_again() {
         let first = scan(descriptor(2).range, 3);
         let watch = cache.watch(&first, machine.reader().clock()).expect("no other reader");
         let page = mvcc::page_with(&*engine, None, &first, Version::MAX).expect("reads");
-        apply(&mut machine, &[write(vec![], written.iter().map(|number| put(name(*number), "new")).collect())]);
+        apply(
+            &mut machine,
+            &[write(vec![], written.iter().map(|number| put(name(*number), "new")).collect())],
+        );
         cache.keep(watch, Some(&page));
         let (answered, stored) = both(&machine, &*engine, &scan(descriptor(2).range, 100));
         assert_eq!(answered, stored, "after {written:?}");
@@ -134,7 +164,8 @@ fn what_another_partition_wrote_meanwhile_is_seen() {
     let whole = descriptor(2).range;
     assert_eq!(read(&machine, &scan(whole.clone(), 100)).0.len(), 10);
     let reshaped = |range: KeyRange, bounds| {
-        let descriptor = kontiki_types::Descriptor { range, epoch: Epoch { conf: 1, bounds }, ..descriptor(2) };
+        let descriptor =
+            kontiki_types::Descriptor { range, epoch: Epoch { conf: 1, bounds }, ..descriptor(2) };
         Command::SetDescriptor { descriptor }
     };
     apply(&mut machine, &[reshaped(KeyRange::new(whole.start.clone(), user("c")), 2)]);
@@ -146,7 +177,10 @@ fn what_another_partition_wrote_meanwhile_is_seen() {
     );
     engine.write(&batch).expect("writes");
     // Extend the range and raise the clock in one batch, as the cache's invariant requires.
-    apply(&mut machine, &[reshaped(whole.clone(), 3), Command::AdvanceClock { to: Version(1 << 61) }]);
+    apply(
+        &mut machine,
+        &[reshaped(whole.clone(), 3), Command::AdvanceClock { to: Version(1 << 61) }],
+    );
     let rows = read(&machine, &scan(whole, 100)).0;
     assert_eq!(rows[3].value, "theirs");
 }
@@ -181,16 +215,28 @@ fn a_large_page_is_kept_little_by_little() {
     let mut machine = machine(&engine);
     let key = |number: usize| format!("{number:05}");
     for _ in 0..VERSIONS {
-        apply(&mut machine, &[write(vec![], (0..3 * ROWS_OF_PAGE_MAX / 2).map(|number| put(key(number), "")).collect())]);
+        apply(
+            &mut machine,
+            &[write(
+                vec![],
+                (0..3 * ROWS_OF_PAGE_MAX / 2).map(|number| put(key(number), "")).collect(),
+            )],
+        );
     }
     let cache = Arc::clone(&machine.published.cache);
     for rows in [ROWS_OF_PAGE_MAX, 3 * ROWS_OF_PAGE_MAX / 2] {
-        assert_eq!(read(&machine, &scan(descriptor(2).range, 16_000)).0.len(), 3 * ROWS_OF_PAGE_MAX / 2);
+        assert_eq!(
+            read(&machine, &scan(descriptor(2).range, 16_000)).0.len(),
+            3 * ROWS_OF_PAGE_MAX / 2
+        );
         assert_eq!(cache.known.read().rows.len(), rows);
     }
     // A page has at least one row, whether it comes from the cache or from the engine.
     let tiny = Scan { bytes_max: 0, ..scan(descriptor(2).range, 10) };
-    assert_eq!(read(&machine, &tiny), (vec![read(&machine, &tiny).0.remove(0)], Some(user(key(1)))));
+    assert_eq!(
+        read(&machine, &tiny),
+        (vec![read(&machine, &tiny).0.remove(0)], Some(user(key(1))))
+    );
 }
 
 /// Each write puts or deletes all keys, and no concurrent scan sees a mixture of two writes.
@@ -219,7 +265,10 @@ fn scans_beside_apply_see_whole_writes() {
             let ReadData::Page { rows, .. } = reply.data else { panic!("a page") };
             assert!(rows.is_empty() || rows.len() == usize::from(8 - from), "{rows:?}");
             assert!(rows.iter().all(|row| row.version == rows[0].version), "{rows:?}");
-            assert!(reply.clock >= last && rows.iter().all(|row| row.version <= reply.clock), "time went back");
+            assert!(
+                reply.clock >= last && rows.iter().all(|row| row.version <= reply.clock),
+                "time went back"
+            );
             last = reply.clock;
             known += u64::from(!cache.known.read().whole.is_empty());
         }
@@ -233,7 +282,14 @@ enum Step {
     Put(Vec<u8>),
     Delete(Vec<u8>),
     DeleteRange(u8, u8),
-    Scan { from: Option<u8>, to: Option<u8>, reverse: bool, keys_only: bool, rows_max: u32, bytes_max: u32 },
+    Scan {
+        from: Option<u8>,
+        to: Option<u8>,
+        reverse: bool,
+        keys_only: bool,
+        rows_max: u32,
+        bytes_max: u32,
+    },
     Get(u8),
     Clear,
 }
@@ -245,7 +301,14 @@ fn any_step() -> impl Strategy<Value = Step> {
         4 => numbers().prop_map(Step::Put),
         1 => numbers().prop_map(Step::Delete),
         1 => (0..12u8, 0..12u8).prop_map(|(a, b)| Step::DeleteRange(a.min(b), a.max(b))),
-        8 => (end(), end(), prop::bool::weighted(0.1), prop::bool::weighted(0.1), 1..9u32, prop::sample::select(vec![1, 20, 1000]))
+        8 => (
+            end(),
+            end(),
+            prop::bool::weighted(0.1),
+            prop::bool::weighted(0.1),
+            1..9u32,
+            prop::sample::select(vec![1, 20, 1000])
+        )
             .prop_map(|(from, to, reverse, keys_only, rows_max, bytes_max)| {
                 Step::Scan { from, to, reverse, keys_only, rows_max, bytes_max }
             }),
@@ -258,23 +321,40 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_scan_finds_what_the_engine_holds(steps in prop::collection::vec(any_step(), 1..60), whole: bool) {
+    fn a_scan_finds_what_the_engine_holds(
+        steps in prop::collection::vec(any_step(), 1..60),
+        whole: bool
+    ) {
         let engine = MemoryEngine::new();
-        let own = kontiki_types::Descriptor { range: if whole { KeyRange::all() } else { descriptor(2).range }, ..descriptor(2) };
-        let mut machine = Machine::create(engine.clone(), own.clone(), kontiki_types::ReplicaId(1)).expect("creates");
+        let own = kontiki_types::Descriptor {
+            range: if whole { KeyRange::all() } else { descriptor(2).range },
+            ..descriptor(2)
+        };
+        let mut machine = Machine::create(engine.clone(), own.clone(), kontiki_types::ReplicaId(1))
+            .expect("creates");
         prop_assert_eq!(machine.partition(), PartitionId(2));
         overwrite(&mut machine, 0..12);
         for step in steps {
-            let bound = |number: Option<u8>, none: &Bytes| number.map_or_else(|| none.clone(), |number| user(name(number)));
+            let bound = |number: Option<u8>, none: &Bytes| {
+                number.map_or_else(|| none.clone(), |number| user(name(number)))
+            };
             let ops = match step {
-                Step::Put(numbers) => numbers.into_iter().map(|number| put(name(number), "new")).collect(),
-                Step::Delete(numbers) => numbers.into_iter().map(|number| Op::Delete { key: user(name(number)) }).collect(),
-                Step::DeleteRange(from, to) => vec![Op::DeleteRange { start: user(name(from)), end: user(name(to)) }],
+                Step::Put(numbers) => numbers.into_iter().map(
+                    |number| put(name(number), "new")
+                ).collect(),
+                Step::Delete(numbers) => numbers.into_iter().map(
+                    |number| Op::Delete { key: user(name(number)) }
+                ).collect(),
+                Step::DeleteRange(from, to) => vec![
+                    Op::DeleteRange { start: user(name(from)), end: user(name(to)) }
+                ],
                 Step::Get(number) => {
                     let key = user(name(number));
                     let stored = mvcc::value_at(&*engine, &key, Version::MAX).expect("reads");
-                    let row = stored.map(|(version, value)| Row { key: key.clone(), value, version });
-                    let reply = machine.reader().read(&Read::Get { keys: vec![key] }, None).expect("reads");
+                    let row =
+                        stored.map(|(version, value)| Row { key: key.clone(), value, version });
+                    let reply =
+                        machine.reader().read(&Read::Get { keys: vec![key] }, None).expect("reads");
                     prop_assert_eq!(reply.data, ReadData::Values(vec![row]));
                     continue;
                 }
@@ -283,9 +363,14 @@ proptest! {
                     continue;
                 }
                 Step::Scan { from, to, reverse, keys_only, rows_max, bytes_max } => {
-                    let range = KeyRange::new(bound(from, &own.range.start), bound(to, &own.range.end));
+                    let range =
+                        KeyRange::new(bound(from, &own.range.start), bound(to, &own.range.end));
                     if !range.is_reversed() {
-                        let (answered, stored) = both(&machine, &*engine, &Scan { range, reverse, keys_only, rows_max, bytes_max });
+                        let (answered, stored) = both(
+                            &machine,
+                            &*engine,
+                            &Scan { range, reverse, keys_only, rows_max, bytes_max },
+                        );
                         prop_assert_eq!(answered, stored);
                     }
                     continue;

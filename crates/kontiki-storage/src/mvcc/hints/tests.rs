@@ -30,13 +30,18 @@ fn put(hints: &Hints, numbers: impl IntoIterator<Item = u64>) {
     let version = Version(1 << 40);
     let mut batch = Batch::new();
     for key in numbers.into_iter().map(internal) {
-        batch.put_with(|out| schema::Key::Data { key, version }.encode_into(out), |out| record::put_into(b"", out));
+        batch.put_with(
+            |out| schema::Key::Data { key, version }.encode_into(out),
+            |out| record::put_into(b"", out),
+        );
     }
     hints.follow(&batch, &[], version, || version);
 }
 
 fn exit(hints: &Hints, number: u64) -> Option<Vec<u8>> {
-    hints.run_at(&part(number), Direction::Forward, Version::MAX, &mut Found::default()).map(|run| run.exit)
+    hints
+        .run_at(&part(number), Direction::Forward, Version::MAX, &mut Found::default())
+        .map(|run| run.exit)
 }
 
 #[test]
@@ -48,18 +53,26 @@ fn a_key_that_is_put_during_a_scan_is_in_none_of_its_gaps() {
         put(&hints, [50]);
         put(&hints, 1000..1000 + other_puts);
         drop(running);
-        assert_eq!([0, 50, 51].map(|number| exit(&hints, number)), [Some(part(50)), None, Some(schema::past(&part(99)))]);
+        assert_eq!(
+            [0, 50, 51].map(|number| exit(&hints, number)),
+            [Some(part(50)), None, Some(schema::past(&part(99)))]
+        );
     }
 }
 
 #[test]
 fn a_scan_adds_nothing_if_writes_may_have_escaped_the_journal() {
-    let split = |hints: &Hints| hints.set_range(&KeyRange::new(internal(0), internal(50)), Version(1));
-    let events: [&dyn Fn(&Hints); 4] =
-        [&|hints| put(hints, 50..5000), &|hints| hints.reset(&KeyRange::all(), Version(1)), &split, &|hints| {
+    let split =
+        |hints: &Hints| hints.set_range(&KeyRange::new(internal(0), internal(50)), Version(1));
+    let events: [&dyn Fn(&Hints); 4] = [
+        &|hints| put(hints, 50..5000),
+        &|hints| hints.reset(&KeyRange::all(), Version(1)),
+        &split,
+        &|hints| {
             split(hints);
             hints.set_range(&KeyRange::all(), Version(1));
-        }];
+        },
+    ];
     for (case, event) in events.into_iter().enumerate() {
         let hints = hints(1 << 16);
         let running = scan(&hints, 0..100);

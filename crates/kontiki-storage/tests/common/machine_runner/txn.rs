@@ -1,5 +1,5 @@
-//! The steps of transactions in scripts. Each step names its attempt by `by=SESSION seq=N [attempt=N]`. `[anchor=a]` names the
-//! key whose partition decides the outcome.
+//! The steps of transactions in scripts. Each step names its attempt by
+//! `by=SESSION seq=N [attempt=N]`. `[anchor=a]` names the key whose partition decides the outcome.
 //!
 //! ```text
 //!   prepare ARGS [else ARGS]                        ARGS as for `write`
@@ -11,7 +11,9 @@
 use std::collections::BTreeMap;
 
 use goldenscript::{Argument, Command as Line};
-use kontiki_types::txn::{Branch, Commit, Decision, Outcome, Part, Step, StepReply, TxnId, TxnStep, Unmet, Vote};
+use kontiki_types::txn::{
+    Branch, Commit, Decision, Outcome, Part, Step, StepReply, TxnId, TxnStep, Unmet, Vote,
+};
 use kontiki_types::{Command, KeyRange, Version, WriteReply};
 
 use super::{MachineRunner, Output, Queued, internal, parse, show, show_outcome, show_reject};
@@ -23,7 +25,9 @@ impl MachineRunner {
         let mut has_else = false;
         for argument in &line.args {
             match argument {
-                Argument::KeyValue(name, value) if ["attempt", "after", "unmet", "at", "anchor"].contains(&name.as_str()) => {
+                Argument::KeyValue(name, value)
+                    if ["attempt", "after", "unmet", "at", "anchor"].contains(&name.as_str()) =>
+                {
                     own.extend([(name.as_str(), value.as_str())])
                 }
                 _ if argument.to_string() == "else" => has_else = true,
@@ -53,33 +57,57 @@ impl MachineRunner {
         let step = match line.name.as_str() {
             "prepare" => TxnStep::Prepare { txn, anchor, part },
             "commit" => {
-                let unmet = own.get("unmet").map(|key| Unmet { index: 9, key: internal(key), version: None });
-                let vote = Vote { version: version("after").unwrap_or_default(), unmet, ..Vote::default() };
-                let others = version("after").map(|_| KeyRange::new(internal("z"), "")).into_iter().collect();
-                TxnStep::Commit(Commit { txn, acknowledged_below: request.acknowledged_below, anchor, part, others, vote })
+                let unmet = own.get("unmet").map(|key| Unmet {
+                    index: 9,
+                    key: internal(key),
+                    version: None,
+                });
+                let vote = Vote {
+                    version: version("after").unwrap_or_default(),
+                    unmet,
+                    ..Vote::default()
+                };
+                let others = version("after")
+                    .map(|_| KeyRange::new(internal("z"), ""))
+                    .into_iter()
+                    .collect();
+                TxnStep::Commit(Commit {
+                    txn,
+                    acknowledged_below: request.acknowledged_below,
+                    anchor,
+                    part,
+                    others,
+                    vote,
+                })
             }
             "abort" => TxnStep::Abort { txn },
             "resolve" => {
                 let branch = if has_else { Branch::Else } else { Branch::Then };
-                TxnStep::Resolve { txn, decision: version("at").map(|version| Decision { version, branch }) }
+                TxnStep::Resolve {
+                    txn,
+                    decision: version("at").map(|version| Decision { version, branch }),
+                }
             }
             _ => TxnStep::Forget { txns: vec![txn] },
         };
         let steps = vec![Step::Txn(write.epoch, Box::new(step))];
-        self.push(Queued::Command(Command::Steps { stamp_ms: self.wall_ms, after: Version::ZERO, steps }))
+        self.push(Queued::Command(Command::Steps {
+            stamp_ms: self.wall_ms,
+            after: Version::ZERO,
+            steps,
+        }))
     }
 
     pub(super) fn locks(&self) -> Output {
         let reader = self.machine()?.reader();
-        let mut lines: Vec<_> =
-            reader.locks().iter().map(|(txn, held)| format!("{} prepared at {}", name(txn), show(held.vote.version))).collect();
-        lines.extend(
-            reader
-                .decisions()
-                .all()
-                .into_iter()
-                .map(|(txn, decided)| format!("{} decided at {}", name(txn), show(decided.decision.version))),
-        );
+        let mut lines: Vec<_> = reader
+            .locks()
+            .iter()
+            .map(|(txn, held)| format!("{} prepared at {}", name(txn), show(held.vote.version)))
+            .collect();
+        lines.extend(reader.decisions().all().into_iter().map(|(txn, decided)| {
+            format!("{} decided at {}", name(txn), show(decided.decision.version))
+        }));
         Ok(if lines.is_empty() { "nothing".to_owned() } else { lines.join("\n") })
     }
 }
@@ -94,11 +122,17 @@ pub(super) fn show_step(reply: &StepReply) -> String {
         StepReply::Written(reply) => written(reply),
         StepReply::Rejected(reject) => show_reject(reject),
         StepReply::Locked(txn) => format!("locked by {}", name(*txn)),
-        StepReply::Renewed(_) | StepReply::Ended { .. } | StepReply::Pinned(_) => format!("{reply:?}"),
+        StepReply::Renewed(_) | StepReply::Ended { .. } | StepReply::Pinned(_) => {
+            format!("{reply:?}")
+        }
         StepReply::Voted(Vote { version, unmet, results }) => {
             let results = results.iter().flatten().map(|(_, result)| result.clone()).collect();
             let unmet = unmet.as_ref().map(|unmet| format!(" (condition {} fails)", unmet.index));
-            format!("vote {}{}", written(&WriteReply { version: *version, results }), unmet.unwrap_or_default())
+            format!(
+                "vote {}{}",
+                written(&WriteReply { version: *version, results }),
+                unmet.unwrap_or_default()
+            )
         }
         StepReply::Decided { decision, outcome } => {
             let outcome = match outcome {
@@ -110,7 +144,10 @@ pub(super) fn show_step(reply: &StepReply) -> String {
             };
             format!(
                 "{outcome}; {}",
-                decision.map_or("no decision".to_owned(), |decision| format!("decided at {}", show(decision.version)))
+                decision.map_or("no decision".to_owned(), |decision| format!(
+                    "decided at {}",
+                    show(decision.version)
+                ))
             )
         }
         StepReply::Done => "done".to_owned(),

@@ -1,4 +1,5 @@
-//! The changes to accounts and roles. Where etcd refuses a change, the rejection has etcd's exact message.
+//! The changes to accounts and roles. Where etcd refuses a change, the rejection has etcd's exact
+//! message.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Account, Logins, Password, Permission, TokenKey};
 use crate::access::{ANONYMOUS, ROOT, Rules, check_user_name};
-use crate::limits::{GRANT_PREFIX_BYTES_MAX, LOGIN_BYTES_MAX, LOGIN_NAME_BYTES_MAX, LOGIN_PERMISSIONS_MAX, USERS_MAX};
+use crate::limits::{
+    GRANT_PREFIX_BYTES_MAX, LOGIN_BYTES_MAX, LOGIN_NAME_BYTES_MAX, LOGIN_PERMISSIONS_MAX, USERS_MAX,
+};
 use crate::{Reject, encoding, key};
 
 const NOT_ALLOWED: &str = "invalid auth management";
@@ -17,13 +20,17 @@ const NO_ROLE: &str = "role name not found";
 /// One change to the accounts and roles. Its `Display` output is the entry in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-#[allow(missing_docs, reason = "the fields are the names of the user and the role, and what they get")]
+#[allow(
+    missing_docs,
+    reason = "the fields are the names of the user and the role, and what they get"
+)]
 pub enum LoginChange {
     /// Enables authentication. The user `root` must have the role `root`.
     Enable,
     /// Disables authentication. The cluster's access mode stays as it is.
     Disable,
-    /// Enables authentication before an import or a restore adds the users. It is rejected if it would lock out its caller.
+    /// Enables authentication before an import or a restore adds the users. It is rejected if it
+    /// would lock out its caller.
     Protect,
     /// Changes nothing, but is rejected if `Protect` would be.
     MayProtect,
@@ -47,7 +54,8 @@ pub enum LoginChange {
     RevokePermission { role: String, key: Bytes, end: Bytes },
     /// Creates or replaces a role.
     SetRole { role: String, permissions: Vec<Permission> },
-    /// Creates or replaces an account. With `Password::Unset`, an existing account keeps its password.
+    /// Creates or replaces an account. With `Password::Unset`, an existing account keeps its
+    /// password.
     SetAccount { user: String, password: Password, roles: BTreeSet<String> },
 }
 
@@ -60,9 +68,15 @@ fn require(holds: bool, otherwise: &str) -> Result<(), Reject> {
 }
 
 impl LoginChange {
-    /// Applies the change, and returns whether it had any effect. `token_key` must be random, and is used if the change enables
-    /// authentication. After an error, `logins` and `rules` must be discarded.
-    pub fn apply(&self, logins: &mut Logins, rules: &mut Rules, token_key: [u8; 32]) -> Result<bool, Reject> {
+    /// Applies the change, and returns whether it had any effect. `token_key` must be random, and
+    /// is used if the change enables authentication. After an error, `logins` and `rules` must be
+    /// discarded.
+    pub fn apply(
+        &self,
+        logins: &mut Logins,
+        rules: &mut Rules,
+        token_key: [u8; 32],
+    ) -> Result<bool, Reject> {
         let before = logins.clone();
         let user_count = rules.users.len();
         match self {
@@ -86,10 +100,26 @@ impl LoginChange {
 
         logins.head.changes += 1;
         let users = logins.accounts.keys();
-        let granted = users.flat_map(|user| logins.permissions(user)).take(LOGIN_PERMISSIONS_MAX + 1).count();
-        within(rules.users.len().max(logins.accounts.len()), USERS_MAX, "users", "remove one first")?;
-        within(granted, LOGIN_PERMISSIONS_MAX, "or more permissions of all users together", "grant wider ranges instead")?;
-        within(encoding::encode(&*logins).len(), LOGIN_BYTES_MAX, "bytes of accounts and roles", "remove some")?;
+        let granted =
+            users.flat_map(|user| logins.permissions(user)).take(LOGIN_PERMISSIONS_MAX + 1).count();
+        within(
+            rules.users.len().max(logins.accounts.len()),
+            USERS_MAX,
+            "users",
+            "remove one first",
+        )?;
+        within(
+            granted,
+            LOGIN_PERMISSIONS_MAX,
+            "or more permissions of all users together",
+            "grant wider ranges instead",
+        )?;
+        within(
+            encoding::encode(&*logins).len(),
+            LOGIN_BYTES_MAX,
+            "bytes of accounts and roles",
+            "remove some",
+        )?;
         Ok(true)
     }
 
@@ -99,7 +129,8 @@ impl LoginChange {
         match self {
             Self::AddUser { user, password } => {
                 require(!logins.accounts.contains_key(user), "user name already exists")?;
-                *create(logins, rules, user)? = Account { password: password.clone(), roles: BTreeSet::new(), stamp };
+                *create(logins, rules, user)? =
+                    Account { password: password.clone(), roles: BTreeSet::new(), stamp };
             }
             Self::RemoveUser { user } => {
                 require(!is_enabled || user != ROOT, NOT_ALLOWED)?;
@@ -118,10 +149,16 @@ impl LoginChange {
             }
             Self::RevokeRole { user, role } => {
                 require(!is_enabled || user != ROOT || role != ROOT, NOT_ALLOWED)?;
-                require(existing(logins, rules, user)?.roles.remove(role), "role is not granted to the user")?;
+                require(
+                    existing(logins, rules, user)?.roles.remove(role),
+                    "role is not granted to the user",
+                )?;
             }
             Self::SetAccount { user, password, roles } => {
-                require(roles.iter().all(|role| role == ROOT || logins.roles.contains_key(role)), NO_ROLE)?;
+                require(
+                    roles.iter().all(|role| role == ROOT || logins.roles.contains_key(role)),
+                    NO_ROLE,
+                )?;
                 let account = create(logins, rules, user)?;
                 account.roles = roles.clone();
                 account.roles.extend((is_enabled && user == ROOT).then(|| ROOT.to_owned()));
@@ -140,7 +177,10 @@ impl LoginChange {
         match self {
             Self::AddRole { role } => {
                 check_name("role", role)?;
-                require(logins.roles.insert(role.clone(), Vec::new()).is_none(), "role name already exists")?;
+                require(
+                    logins.roles.insert(role.clone(), Vec::new()).is_none(),
+                    "role name already exists",
+                )?;
             }
             Self::RemoveRole { role } => {
                 require(!logins.enabled || role != ROOT, NOT_ALLOWED)?;
@@ -177,7 +217,11 @@ impl LoginChange {
 }
 
 /// Returns a user's account, and creates the account and the cluster's user if necessary.
-fn create<'l>(logins: &'l mut Logins, rules: &mut Rules, user: &str) -> Result<&'l mut Account, Reject> {
+fn create<'l>(
+    logins: &'l mut Logins,
+    rules: &mut Rules,
+    user: &str,
+) -> Result<&'l mut Account, Reject> {
     check_name("user", user)?;
     if check_user_name(user).is_ok() && ![ROOT, ANONYMOUS].contains(&user) {
         rules.users.entry(user.to_owned()).or_default();
@@ -186,18 +230,27 @@ fn create<'l>(logins: &'l mut Logins, rules: &mut Rules, user: &str) -> Result<&
 }
 
 /// Returns the account of an existing user. A user of the cluster gets its account on first use.
-fn existing<'l>(logins: &'l mut Logins, rules: &Rules, user: &str) -> Result<&'l mut Account, Reject> {
-    require(logins.accounts.contains_key(user) || rules.users.contains_key(user), "user name not found")?;
+fn existing<'l>(
+    logins: &'l mut Logins,
+    rules: &Rules,
+    user: &str,
+) -> Result<&'l mut Account, Reject> {
+    require(
+        logins.accounts.contains_key(user) || rules.users.contains_key(user),
+        "user name not found",
+    )?;
     Ok(logins.accounts.entry(user.to_owned()).or_default())
 }
 
 /// Checks the name of a user or role. Names appear unescaped in logs and in the labels of metrics.
 fn check_name(kind: &str, name: &str) -> Result<(), Reject> {
     require(!name.is_empty(), &format!("{kind} name is empty"))?;
-    if name.len() > LOGIN_NAME_BYTES_MAX || name.contains(|one: char| one.is_control() || matches!(one, '"' | '\\')) {
+    if name.len() > LOGIN_NAME_BYTES_MAX
+        || name.contains(|one: char| one.is_control() || matches!(one, '"' | '\\'))
+    {
         return Err(Reject::invalid(format!(
-            "`{}` is not a valid {kind} name; give at most {LOGIN_NAME_BYTES_MAX} bytes, without control characters, double \
-             quotes and backslashes",
+            "`{}` is not a valid {kind} name; give at most {LOGIN_NAME_BYTES_MAX} bytes, without \
+             control characters, double quotes and backslashes",
             key::display(name.as_bytes())
         )));
     }
@@ -205,18 +258,29 @@ fn check_name(kind: &str, name: &str) -> Result<(), Reject> {
 }
 
 fn check_permission(Permission { key, end, reads, writes }: &Permission) -> Result<(), Reject> {
-    require(!key.is_empty() && (end.is_empty() || end[..] == [0] || key < end) && (*reads || *writes), NOT_ALLOWED)?;
-    within(key.len().max(end.len()), GRANT_PREFIX_BYTES_MAX, "bytes in a bound of the permission", "shorten it")
+    require(
+        !key.is_empty() && (end.is_empty() || end[..] == [0] || key < end) && (*reads || *writes),
+        NOT_ALLOWED,
+    )?;
+    within(
+        key.len().max(end.len()),
+        GRANT_PREFIX_BYTES_MAX,
+        "bytes in a bound of the permission",
+        "shorten it",
+    )
 }
 
 fn within(count: usize, limit: usize, what: &str, remedy: &str) -> Result<(), Reject> {
     if count > limit {
-        return Err(Reject::invalid(format!("that would make {count} {what}, the limit is {limit}; {remedy}")));
+        return Err(Reject::invalid(format!(
+            "that would make {count} {what}, the limit is {limit}; {remedy}"
+        )));
     }
     Ok(())
 }
 
-/// Describes a range without truncating its bounds, because long bounds must be distinguishable in the audit log.
+/// Describes a range without truncating its bounds, because long bounds must be distinguishable in
+/// the audit log.
 fn keys(key: &[u8], end: &[u8]) -> String {
     match end {
         [] => format!("`{}`", key.escape_ascii()),
@@ -227,30 +291,48 @@ fn keys(key: &[u8], end: &[u8]) -> String {
 
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rights = [(self.reads, "read"), (self.writes, "write")].into_iter().filter_map(|(has, right)| has.then_some(right));
+        let rights = [(self.reads, "read"), (self.writes, "write")]
+            .into_iter()
+            .filter_map(|(has, right)| has.then_some(right));
         write!(f, "{} on {}", rights.collect::<Vec<_>>().join(","), keys(&self.key, &self.end))
     }
 }
 
 impl fmt::Display for LoginChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let with = |password: &Password| if matches!(password, Password::Bcrypt(_)) { "with" } else { "without" };
+        let with = |password: &Password| {
+            if matches!(password, Password::Bcrypt(_)) { "with" } else { "without" }
+        };
         match self {
-            Self::Enable | Self::Protect | Self::MayProtect => f.write_str("enable etcd's authentication"),
+            Self::Enable | Self::Protect | Self::MayProtect => {
+                f.write_str("enable etcd's authentication")
+            }
             Self::Disable => f.write_str("disable etcd's authentication"),
-            Self::AddUser { user, password } => write!(f, "add user {user} {} a password", with(password)),
+            Self::AddUser { user, password } => {
+                write!(f, "add user {user} {} a password", with(password))
+            }
             Self::RemoveUser { user } => write!(f, "remove user {user}"),
             Self::SetPassword { user, .. } => write!(f, "change the password of {user}"),
             Self::GrantRole { user, role } => write!(f, "grant the role {role} to {user}"),
             Self::RevokeRole { user, role } => write!(f, "revoke the role {role} from {user}"),
             Self::AddRole { role } => write!(f, "add the role {role}"),
             Self::RemoveRole { role } => write!(f, "remove the role {role}"),
-            Self::GrantPermission { role, permission } => write!(f, "grant {permission} to the role {role}"),
-            Self::RevokePermission { role, key, end } => write!(f, "revoke {} from the role {role}", keys(key, end)),
-            Self::SetRole { role, permissions } => write!(f, "copy the role {role} with {} permissions", permissions.len()),
+            Self::GrantPermission { role, permission } => {
+                write!(f, "grant {permission} to the role {role}")
+            }
+            Self::RevokePermission { role, key, end } => {
+                write!(f, "revoke {} from the role {role}", keys(key, end))
+            }
+            Self::SetRole { role, permissions } => {
+                write!(f, "copy the role {role} with {} permissions", permissions.len())
+            }
             Self::SetAccount { user, password, roles } => {
                 let roles = roles.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-                write!(f, "copy user {user} {} a password, with the roles [{roles}]", with(password))
+                write!(
+                    f,
+                    "copy user {user} {} a password, with the roles [{roles}]",
+                    with(password)
+                )
             }
         }
     }

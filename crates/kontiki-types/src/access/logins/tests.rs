@@ -37,7 +37,11 @@ fn policy_after(changes: &[LoginChange]) -> Policy {
         change.apply(&mut logins, &mut rules, [7; 32]).unwrap();
     }
     logins.set_pinned([PINNED].into());
-    Policy::with_logins(rules, Namespaces::of(NamespaceId(3), [Namespace::new(PINNED, "etcd")]), logins)
+    Policy::with_logins(
+        rules,
+        Namespaces::of(NamespaceId(3), [Namespace::new(PINNED, "etcd")]),
+        logins,
+    )
 }
 
 fn user_with(user: &str, permissions: Vec<Permission>) -> [LoginChange; 2] {
@@ -54,7 +58,10 @@ fn get(namespace: NamespaceId, user: &[u8]) -> Read {
 }
 
 fn may(policy: &Policy, user: &str, need: Need<'_>) -> bool {
-    policy.identify(&Caller::Certified(vec![user.to_owned()]), &NoFacts).and_then(|subject| subject.check(need)).is_ok()
+    policy
+        .identify(&Caller::Certified(vec![user.to_owned()]), &NoFacts)
+        .and_then(|subject| subject.check(need))
+        .is_ok()
 }
 
 #[test]
@@ -71,7 +78,10 @@ fn golden_records() {
     expected.iter().for_each(|(suffix, value)| read.add_record(suffix, value).unwrap());
     assert_eq!(&read, policy.logins());
     assert_eq!(Policy::decode(&policy.encode()).unwrap().logins(), policy.logins());
-    assert!(Logins::default().records().is_empty(), "nothing is stored for a cluster that does not use them");
+    assert!(
+        Logins::default().records().is_empty(),
+        "nothing is stored for a cluster that does not use them"
+    );
 }
 
 #[test]
@@ -85,7 +95,8 @@ fn an_account_is_the_user_of_its_name_if_there_can_be_one() {
     }
     for name in ["a\nb", "a\"b", "a".repeat(256).as_str()] {
         let add = LoginChange::AddUser { user: name.to_owned(), password: Password::Never };
-        let refused = add.apply(&mut Logins::default(), &mut Rules::default(), [0; 32]).unwrap_err();
+        let refused =
+            add.apply(&mut Logins::default(), &mut Rules::default(), [0; 32]).unwrap_err();
         assert!(refused.to_string().contains("at most 255 bytes"), "{refused}");
     }
 }
@@ -94,7 +105,8 @@ fn an_account_is_the_user_of_its_name_if_there_can_be_one() {
 fn authentication_protects_pinned_keys_and_the_administration_and_nothing_else() {
     let on = policy_after(&[LoginChange::Protect]);
     let off = policy_after(&[]);
-    let reads = [PINNED, NamespaceId::SYSTEM, NamespaceId::DEFAULT].map(|namespace| get(namespace, b"k"));
+    let reads =
+        [PINNED, NamespaceId::SYSTEM, NamespaceId::DEFAULT].map(|namespace| get(namespace, b"k"));
     let whole = KeyRange::namespace(PINNED);
     let other = KeyRange::namespace(NamespaceId::DEFAULT);
     for (need, is_protected) in [
@@ -115,7 +127,8 @@ fn authentication_protects_pinned_keys_and_the_administration_and_nothing_else()
 
 #[test]
 fn secrets_are_not_shown() {
-    let policy = policy_after(&[&[LoginChange::Protect][..], &user_with("a", Vec::new())[..]].concat());
+    let policy =
+        policy_after(&[&[LoginChange::Protect][..], &user_with("a", Vec::new())[..]].concat());
     let logins = policy.logins();
     let text = format!("{policy:?}");
     assert!(!text.contains("hash") && !text.contains("7, 7"), "{text}");
@@ -128,12 +141,32 @@ proptest! {
 
     #[test]
     fn a_role_allows_exactly_the_keys_of_its_permissions(
-        bounds in prop::collection::vec((prop::collection::vec(0..3_u8, 1..3), prop::collection::vec(0..3_u8, 0..3), any::<bool>()), 0..5),
+        bounds in prop::collection::vec(
+            (
+                prop::collection::vec(0..3_u8, 1..3),
+                prop::collection::vec(0..3_u8, 0..3),
+                any::<bool>(),
+            ),
+            0..5
+        ),
         asked in prop::collection::vec(0..3_u8, 1..4),
     ) {
-        let valid: Vec<_> = bounds.into_iter().filter(|(key, end, _)| end.is_empty() || end[..] == [0] || key < end).collect();
-        let policy = policy_after(&user_with("a", valid.iter().map(|(key, end, reads)| Permission::new(key, end, *reads, !*reads)).collect()));
-        let covers = |for_reads: bool| valid.iter().any(|(key, end, reads)| *reads == for_reads && match &end[..] {
+        let valid: Vec<_> = bounds
+            .into_iter()
+            .filter(|(key, end, _)| end.is_empty() || end[..] == [0] || key < end)
+            .collect();
+        let policy = policy_after(&user_with(
+            "a",
+            valid
+                .iter()
+                .map(|(key, end, reads)| Permission::new(key, end, *reads, !*reads))
+                .collect(),
+        ));
+        let covers = |for_reads: bool| valid.iter().any(|(
+            key,
+            end,
+            reads
+        )| *reads == for_reads && match &end[..] {
             [] => *key == asked,
             [0] => *key <= asked,
             _ => *key <= asked && asked < *end,

@@ -34,14 +34,17 @@ fn code(verdict: Verdict) -> ExitCode {
     }
 }
 
-/// Runs the task in a sandbox of kernel namespaces (`room`) if this machine allows it, and otherwise in this process.
+/// Runs the task in a sandbox of kernel namespaces (`room`) if this machine allows it, and
+/// otherwise in this process.
 fn run_in_a_room(cluster: &ClusterArgs, task: &Task) -> Result<ExitCode, String> {
     let mut missing = Vec::new();
     if cluster.inside {
         room::furnish()?;
     } else if cluster.no_room {
         missing.push(
-            "--no-room: no namespaces, so proxies instead of a wire between the nodes, and no disks of their own".to_owned(),
+            "--no-room: no namespaces, so proxies instead of a wire between the nodes, and no \
+             disks of their own"
+                .to_owned(),
         );
     } else {
         match room::run_inside().map_err(|error| error.to_string())? {
@@ -50,8 +53,11 @@ fn run_in_a_room(cluster: &ClusterArgs, task: &Task) -> Result<ExitCode, String>
         }
     }
 
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(|error| error.to_string())?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .map_err(|error| error.to_string())?;
     runtime.block_on(async {
         tokio::select! {
             done = story::run(cluster, task, missing) => done.map(code),

@@ -2,15 +2,19 @@
 //!
 //! ```text
 //!   kontiki-chaos run --time 60s --nemesis kill,partition --workload register,set --seed 7
-//!   kontiki-chaos gaps --times 20                measures write outages, with each leader fault twenty times
-//!   kontiki-chaos judge target/chaos/seed-7      checks a recorded history again, and rewrites its report
+//!   kontiki-chaos gaps --times 20                measures write outages, with each leader fault
+//!                                                twenty times
+//!   kontiki-chaos judge target/chaos/seed-7      checks a recorded history again, and rewrites its
+//!                                                report
 //!   kontiki-chaos kinds                          lists the nemeses and workloads
 //! ```
 //!
-//! Exit codes: 0 no violation, 1 a violation or an undecided check, 2 the harness itself failed, 130 interrupted.
+//! Exit codes: 0 no violation, 1 a violation or an undecided check, 2 the harness itself failed,
+//! 130 interrupted.
 #![allow(
     unreachable_pub,
-    reason = "nothing of a program is reached from outside; `pub` marks what a module offers to the others"
+    reason = "nothing of a program is reached from outside; `pub` marks what a module offers to \
+              the others"
 )]
 #![allow(
     clippy::disallowed_methods,
@@ -34,6 +38,9 @@ fn main() -> ExitCode {
 
 #[cfg(not(target_os = "linux"))]
 fn main() -> ExitCode {
-    eprintln!("kontiki-chaos: its faults need Linux; `make sim` and `kontiki local` also inject faults on this system");
+    eprintln!(
+        "kontiki-chaos: its faults need Linux; `make sim` and `kontiki local` also inject faults \
+         on this system"
+    );
     ExitCode::from(2)
 }

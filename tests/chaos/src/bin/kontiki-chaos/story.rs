@@ -35,9 +35,12 @@ pub enum Task {
 /// Runs the task, checks the history and writes the report.
 pub async fn run(args: &ClusterArgs, task: &Task, missing: Vec<String>) -> Result<Verdict, String> {
     let seed = args.seed.unwrap_or_else(|| {
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(1, |now| now.as_millis() as u64 % 1_000_000)
+        SystemTime::now()
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .map_or(1, |now| now.as_millis() as u64 % 1_000_000)
     });
-    let report = args.report.clone().unwrap_or_else(|| PathBuf::from(format!("target/chaos/seed-{seed}")));
+    let report =
+        args.report.clone().unwrap_or_else(|| PathBuf::from(format!("target/chaos/seed-{seed}")));
 
     // Remove the logs of an earlier run, because they would be mistaken for this run's.
     if report.join("logs").exists() {
@@ -74,20 +77,33 @@ pub async fn run(args: &ClusterArgs, task: &Task, missing: Vec<String>) -> Resul
         program: args.program.clone().unwrap_or_else(kontiki_tests::program::kontiki),
     };
     let nemeses = order.nemeses.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(", ");
-    println!("seed {seed}; nemeses: {}", if measure.is_some() { "what is measured" } else { &nemeses });
+    println!(
+        "seed {seed}; nemeses: {}",
+        if measure.is_some() { "what is measured" } else { &nemeses }
+    );
 
-    let (outcome, history) = run::run(&order, &means, folder.path(), &report, |line| println!("{line}")).await?;
-    write_json(BufWriter::new(File::create(report.join(HISTORY)).map_err(text)?), &history).map_err(text)?;
-    write_edn(BufWriter::new(File::create(report.join("history.edn")).map_err(text)?), &history).map_err(text)?;
-    write_elle(BufWriter::new(File::create(report.join("list-append.edn")).map_err(text)?), &outcome.transactions)
+    let (outcome, history) =
+        run::run(&order, &means, folder.path(), &report, |line| println!("{line}")).await?;
+    write_json(BufWriter::new(File::create(report.join(HISTORY)).map_err(text)?), &history)
         .map_err(text)?;
-    std::fs::write(report.join(OUTCOME), serde_json::to_vec_pretty(&outcome).map_err(text)?).map_err(text)?;
+    write_edn(BufWriter::new(File::create(report.join("history.edn")).map_err(text)?), &history)
+        .map_err(text)?;
+    write_elle(
+        BufWriter::new(File::create(report.join("list-append.edn")).map_err(text)?),
+        &outcome.transactions,
+    )
+    .map_err(text)?;
+    std::fs::write(report.join(OUTCOME), serde_json::to_vec_pretty(&outcome).map_err(text)?)
+        .map_err(text)?;
     finish(&report, &outcome, &history)
 }
 
 /// Checks a recorded run again.
 pub fn judge_again(report: &Path) -> Result<Verdict, String> {
-    let open = |name: &str| File::open(report.join(name)).map_err(|error| format!("{}: {error}", report.join(name).display()));
+    let open = |name: &str| {
+        File::open(report.join(name))
+            .map_err(|error| format!("{}: {error}", report.join(name).display()))
+    };
     let history = read_json(BufReader::new(open(HISTORY)?)).map_err(text)?;
     let outcome: Outcome = serde_json::from_reader(BufReader::new(open(OUTCOME)?)).map_err(text)?;
     finish(report, &outcome, &history)
@@ -96,9 +112,16 @@ pub fn judge_again(report: &Path) -> Result<Verdict, String> {
 fn finish(report: &Path, outcome: &Outcome, history: &[Operation]) -> Result<Verdict, String> {
     let mut judgement = judge(history, &outcome.noticed());
     let hangs = kontiki_chaos::judge::hangs::check(history, &outcome.windows, outcome.stopped_us);
-    let closed_ports = kontiki_chaos::judge::hangs::check_closed_ports(history, &outcome.windows, outcome.stopped_us);
-    judgement.checks.extend(hangs.into_iter().chain(closed_ports).map(|check| check.unless_starved(outcome.lateness)));
-    std::fs::write(report.join(REPORT), kontiki_chaos::report::html(outcome, history, &judgement)).map_err(text)?;
+    let closed_ports = kontiki_chaos::judge::hangs::check_closed_ports(
+        history,
+        &outcome.windows,
+        outcome.stopped_us,
+    );
+    judgement.checks.extend(
+        hangs.into_iter().chain(closed_ports).map(|check| check.unless_starved(outcome.lateness)),
+    );
+    std::fs::write(report.join(REPORT), kontiki_chaos::report::html(outcome, history, &judgement))
+        .map_err(text)?;
     print(outcome, &judgement);
     print_gaps(outcome, history);
     println!("verdict: {}", judgement.verdict());
@@ -157,8 +180,12 @@ fn print_gaps(outcome: &Outcome, history: &[Operation]) {
         );
     }
     if let Some((us, group, during)) = worst(history, windows, end_us) {
-        let group = group.map_or_else(|| "all partitions".to_owned(), |group| format!("partition {group}"));
-        println!("longest time without an acknowledged write: {} in {group}, during {during}", duration(us));
+        let group =
+            group.map_or_else(|| "all partitions".to_owned(), |group| format!("partition {group}"));
+        println!(
+            "longest time without an acknowledged write: {} in {group}, during {during}",
+            duration(us)
+        );
     }
 }
 
@@ -173,7 +200,10 @@ fn means(inside: bool, mut missing: Vec<String>, folder: &Path) -> Means {
         }
         tried.is_ok()
     };
-    let wire = works("a wire between the nodes", kontiki_chaos::kernel::network_card("probe").map(drop).map_err(text));
+    let wire = works(
+        "a wire between the nodes",
+        kontiki_chaos::kernel::network_card("probe").map(drop).map_err(text),
+    );
     let disk = kontiki_chaos::disk::Disk::create(folder.join("probe"), 16);
     let disks = works("disks of their own", disk.map(drop));
     Means { wire, disks, missing }

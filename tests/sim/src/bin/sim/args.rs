@@ -35,7 +35,8 @@ pub(crate) enum Command {
     Shrink(Shrink),
     /// Measures a large cluster while it grows, loses a zone, and restarts node by node.
     Large(Large),
-    /// Lets a scheduler roll out good and bad releases. Prints the event log of one seed, or the failures of many.
+    /// Lets a scheduler roll out good and bad releases. Prints the event log of one seed, or the
+    /// failures of many.
     Deploy(Deploy),
     /// Lists the kinds of fault.
     Kinds,
@@ -51,7 +52,8 @@ pub(crate) struct Run {
     /// Print only the statistics and the verdict, without the event log.
     #[arg(long)]
     pub(crate) quiet: bool,
-    /// Write the log lines that match this filter, such as `kontiki=debug,openraft=info`, to stderr with simulated times.
+    /// Write the log lines that match this filter, such as `kontiki=debug,openraft=info`, to stderr
+    /// with simulated times.
     #[arg(long, value_name = "FILTER")]
     pub(crate) log: Option<String>,
     /// Write the complete trace to stdout: every packet, every log line, every call of the history.
@@ -68,7 +70,8 @@ pub(crate) struct Run {
 /// Overrides of the plan that the seed determines.
 #[derive(clap::Args, Default)]
 pub(crate) struct Cut {
-    /// Override the number of nodes, 2 to 9. One is not allowed, because a lone node that loses its disk creates a new cluster.
+    /// Override the number of nodes, 2 to 9. One is not allowed, because a lone node that loses its
+    /// disk creates a new cluster.
     #[arg(long, value_parser = number(NODES))]
     nodes: Option<usize>,
     /// Override the number of partitions, up to 26.
@@ -77,8 +80,8 @@ pub(crate) struct Cut {
     /// Override the number of clients, up to 100.
     #[arg(long, value_parser = number(1..=100))]
     clients: Option<usize>,
-    /// Override the duration of the fault phase, in simulated ms. A shorter phase omits the seed's later faults, and a longer one
-    /// adds no faults.
+    /// Override the duration of the fault phase, in simulated ms. A shorter phase omits the seed's
+    /// later faults, and a longer one adds no faults.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     ms: Option<u64>,
     /// Inject only the faults with these numbers in the event log, such as `0,3,4`, or `none`.
@@ -90,8 +93,9 @@ pub(crate) struct Cut {
     /// Exclude these kinds of fault.
     #[arg(long, value_name = "KINDS")]
     without: Option<String>,
-    /// Run these optional workloads instead of those that the seed selects: `watchers`, `ends`, `recipes`, `namespaces`, `etcd`,
-    /// `backups`, `deletes`, `flushes`, `small-budgets`, `small-thresholds`, or `none`. The usual clients always run.
+    /// Run these optional workloads instead of those that the seed selects: `watchers`, `ends`,
+    /// `recipes`, `namespaces`, `etcd`, `backups`, `deletes`, `flushes`, `small-budgets`,
+    /// `small-thresholds`, or `none`. The usual clients always run.
     #[arg(long, value_name = "NAMES")]
     extras: Option<String>,
 }
@@ -101,7 +105,8 @@ impl Cut {
         let keep = self.keep.as_deref().map(|text| match text {
             "none" => Ok(BTreeSet::new()),
             text => {
-                let wrong = |_| format!("--keep {text}: give numbers of faults, such as 0,3,4, or none");
+                let wrong =
+                    |_| format!("--keep {text}: give numbers of faults, such as 0,3,4, or none");
                 text.split(',').map(|number| number.parse().map_err(wrong)).collect()
             }
         });
@@ -119,27 +124,42 @@ impl Cut {
 }
 
 fn extras(text: &str) -> Result<BTreeSet<Extra>, String> {
-    let wrong = |name| format!("there is no extra `{name}`; there are {}", Extra::ALL.map(Extra::name).join(", "));
-    let parse = |name| Extra::ALL.into_iter().find(|extra| extra.name() == name).ok_or_else(|| wrong(name));
+    let wrong = |name| {
+        format!("there is no extra `{name}`; there are {}", Extra::ALL.map(Extra::name).join(", "))
+    };
+    let parse =
+        |name| Extra::ALL.into_iter().find(|extra| extra.name() == name).ok_or_else(|| wrong(name));
     text.split(',').filter(|name| !name.is_empty() && *name != "none").map(parse).collect()
 }
 
 fn kinds(text: &str) -> Result<BTreeSet<Kind>, String> {
     let known = || Kind::all().map(|kind| kind.name()).collect::<Vec<_>>().join(", ");
-    let parse = |name| Kind::parse(name).ok_or_else(|| format!("there is no kind of fault `{name}`; there are {}", known()));
+    let parse = |name| {
+        Kind::parse(name)
+            .ok_or_else(|| format!("there is no kind of fault `{name}`; there are {}", known()))
+    };
     text.split(',').filter(|name| !name.is_empty() && *name != "none").map(parse).collect()
 }
 
 #[derive(clap::Args)]
 pub(crate) struct Sweep {
     /// The number of seeds to run.
-    #[arg(long, required_unless_present = "list", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(
+        long,
+        required_unless_present = "list",
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000)
+    )]
     pub(crate) seeds: Option<u64>,
     /// Run exactly these seeds, such as `7,12,40`.
-    #[arg(long, value_name = "SEEDS", value_delimiter = ',', conflicts_with_all = ["seeds", "from"])]
+    #[arg(
+        long,
+        value_name = "SEEDS",
+        value_delimiter = ',',
+        conflicts_with_all = ["seeds", "from"]
+    )]
     pub(crate) list: Vec<u64>,
-    /// Fail unless these situations occur: names or classes from tests/sim/situations.txt, or `none`. Default: `common,rare` if
-    /// at least 200 seeds have run without overrides.
+    /// Fail unless these situations occur: names or classes from tests/sim/situations.txt, or
+    /// `none`. Default: `common,rare` if at least 200 seeds have run without overrides.
     #[arg(long, value_name = "SITUATIONS")]
     pub(crate) reach: Option<String>,
     /// The first seed.
@@ -185,7 +205,8 @@ pub(crate) struct Large {
     /// The number of nodes after the growth, 5 to 64.
     #[arg(long, default_value_t = 64, value_parser = number(5..=64))]
     pub(crate) nodes: usize,
-    /// The number of partitions, up to 1,000. Default: 1,000 for 64 nodes, and in proportion for fewer.
+    /// The number of partitions, up to 1,000. Default: 1,000 for 64 nodes, and in proportion for
+    /// fewer.
     #[arg(long, value_parser = number(1..=1000))]
     pub(crate) partitions: Option<usize>,
     /// The seed.
@@ -216,17 +237,22 @@ pub(crate) struct Deploy {
 mod tests {
     use super::*;
 
-    /// Overrides must parse as they are printed, because a sweep passes them to each run as arguments, and a failed run prints
-    /// them in its replay command.
+    /// Overrides must parse as they are printed, because a sweep passes them to each run as
+    /// arguments, and a failed run prints them in its replay command.
     #[test]
     fn cuts_are_read_as_they_are_written() {
         for typed in [
             "",
-            " --nodes 3 --ms 4000 --keep 0,3 --only kill,wipe --without join --extras watchers,ends",
+            " --nodes 3 --ms 4000 --keep 0,3 --only kill,wipe --without join --extras \
+             watchers,ends",
             " --keep none --only none --extras none",
         ] {
-            let parsed = Args::try_parse_from(["sim", "run", "--seed", "7"].into_iter().chain(typed.split_whitespace()));
-            let Command::Run(run) = parsed.unwrap_or_else(|error| panic!("{error}")).command else { panic!("not a run") };
+            let parsed = Args::try_parse_from(
+                ["sim", "run", "--seed", "7"].into_iter().chain(typed.split_whitespace()),
+            );
+            let Command::Run(run) = parsed.unwrap_or_else(|error| panic!("{error}")).command else {
+                panic!("not a run")
+            };
             assert_eq!(run.cut.cuts().expect("good").to_string(), typed);
         }
     }

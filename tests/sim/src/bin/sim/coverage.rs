@@ -1,4 +1,5 @@
-//! What the seeds of a sweep have reached: the counts of named situations, and a few seeds that together reach them all.
+//! What the seeds of a sweep have reached: the counts of named situations, and a few seeds that
+//! together reach them all.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,19 +9,27 @@ use kontiki_sim::situations::HEADING;
 
 /// Returns the name and the class of each situation.
 fn listed() -> impl Iterator<Item = (&'static str, &'static str)> {
-    include_str!("../../../situations.txt").lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
-        let mut words = line.split_whitespace();
-        words.next().zip(words.next())
-    })
+    include_str!("../../../situations.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| {
+            let mut words = line.split_whitespace();
+            words.next().zip(words.next())
+        })
 }
 
 /// Returns the situations that a list of names and classes stands for.
 pub(crate) fn parse(text: &str) -> Result<BTreeSet<&'static str>, String> {
     let mut names = BTreeSet::new();
     for word in text.split(',').filter(|word| *word != "none") {
-        let meant: Vec<_> = listed().filter(|(name, class)| word == *name || word == *class).map(|(name, _)| name).collect();
+        let meant: Vec<_> = listed()
+            .filter(|(name, class)| word == *name || word == *class)
+            .map(|(name, _)| name)
+            .collect();
         if meant.is_empty() {
-            return Err(format!("--reach {word}: give names or classes from tests/sim/situations.txt, or none"));
+            return Err(format!(
+                "--reach {word}: give names or classes from tests/sim/situations.txt, or none"
+            ));
         }
         names.extend(meant);
     }
@@ -45,7 +54,8 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Adds a run, given the text of its report.
     pub(crate) fn add(&mut self, plan: &Plan, simulated_ms: u64, report: &str) {
-        let mut features: BTreeSet<_> = plan.kinds.iter().map(|kind| format!("fault {kind}")).collect();
+        let mut features: BTreeSet<_> =
+            plan.kinds.iter().map(|kind| format!("fault {kind}")).collect();
         features.extend(plan.extras.iter().map(|extra| format!("extra {}", extra.name())));
         features.insert(format!("replica checks {}", plan.check_period_ms.is_some()));
         features.insert(format!("spread leaders {}", plan.spreads_leaders));
@@ -79,7 +89,11 @@ impl Coverage {
         loop {
             let gain = |run: &Passed| run.features.difference(&covered).count();
             let useful = self.runs.iter().filter(|run| gain(run) > 0);
-            let Some(best) = useful.min_by_key(|run| (Reverse(gain(run)), run.simulated_ms, run.seed)) else { return seeds };
+            let Some(best) =
+                useful.min_by_key(|run| (Reverse(gain(run)), run.simulated_ms, run.seed))
+            else {
+                return seeds;
+            };
             covered.extend(best.features.iter().cloned());
             seeds.insert(best.seed);
         }

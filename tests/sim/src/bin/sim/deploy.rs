@@ -36,8 +36,10 @@ fn one(seed: u64) -> Result<bool, String> {
 }
 
 fn sweep(first: u64, count: usize, jobs: Option<usize>) -> Result<bool, String> {
-    let program = std::env::current_exe().map_err(|error| format!("where this program is: {error}"))?;
-    let jobs = jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)).max(1);
+    let program =
+        std::env::current_exe().map_err(|error| format!("where this program is: {error}"))?;
+    let jobs =
+        jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)).max(1);
     let begun = Instant::now();
     let waiting = Mutex::new((first..=u64::MAX).take(count));
     let next = || waiting.lock().next();
@@ -48,7 +50,8 @@ fn sweep(first: u64, count: usize, jobs: Option<usize>) -> Result<bool, String> 
         while let Some(seed) = next() {
             match Command::new(&program).args(["deploy", "--seed", &seed.to_string()]).output() {
                 Ok(output) if output.status.success() => {
-                    *healthy.lock() += usize::from(String::from_utf8_lossy(&output.stdout).contains(HEALTHY));
+                    *healthy.lock() +=
+                        usize::from(String::from_utf8_lossy(&output.stdout).contains(HEALTHY));
                 }
                 Ok(output) => {
                     let said = String::from_utf8_lossy(&output.stdout);
@@ -70,7 +73,8 @@ fn sweep(first: u64, count: usize, jobs: Option<usize>) -> Result<bool, String> 
     let deleted = count - healthy - failed.len();
     let seconds = begun.elapsed().as_secs();
     println!(
-        "{count} seeds from {first} in {seconds} s: {healthy} healthy, {deleted} with a deleted majority, failed: {failed:?}"
+        "{count} seeds from {first} in {seconds} s: {healthy} healthy, {deleted} with a deleted \
+         majority, failed: {failed:?}"
     );
     Ok(failed.is_empty())
 }

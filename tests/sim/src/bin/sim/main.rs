@@ -1,5 +1,5 @@
-//! `sim`: runs simulated clusters from seeds. Each run needs its own process, because libraries keep counters in statics.
-//! `sweep` and `meta` therefore start child processes of this program.
+//! `sim`: runs simulated clusters from seeds. Each run needs its own process, because libraries
+//! keep counters in statics. `sweep` and `meta` therefore start child processes of this program.
 //!
 //! ```text
 //!   sim run --seed 7              the event log of one seed, and its verdict

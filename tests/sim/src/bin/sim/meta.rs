@@ -1,5 +1,5 @@
-//! `sim meta` checks that runs are deterministic. Each seed runs in two processes at once, and their complete traces must
-//! be equal, line by line.
+//! `sim meta` checks that runs are deterministic. Each seed runs in two processes at once, and
+//! their complete traces must be equal, line by line.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufRead, BufReader};
@@ -27,7 +27,9 @@ fn compare(seed: u64, unseeded: bool) -> Result<bool, String> {
 
     // Standard error is not compared, but must be drained so that the children do not block.
     let errors = children.each_mut().map(|child| child.stderr.take());
-    let drains = errors.map(|from| std::thread::spawn(move || from.map(|from| BufReader::new(from).lines().count())));
+    let drains = errors.map(|from| {
+        std::thread::spawn(move || from.map(|from| BufReader::new(from).lines().count()))
+    });
     let [Some(first), Some(second)] = outputs else { return Err("a run has no output".to_owned()) };
     let difference = first_difference(BufReader::new(first), BufReader::new(second))?;
     for mut child in children {
@@ -39,9 +41,9 @@ fn compare(seed: u64, unseeded: bool) -> Result<bool, String> {
     drop(drains);
 
     match difference {
-        Traces::Equal { lines: 0, .. } => {
-            Err(format!("the runs of seed {seed} gave no trace; look at one: sim run --seed {seed}"))
-        }
+        Traces::Equal { lines: 0, .. } => Err(format!(
+            "the runs of seed {seed} gave no trace; look at one: sim run --seed {seed}"
+        )),
         Traces::Equal { lines, hash } => {
             println!("seed {seed}: equal, {lines} lines, {hash:016x}");
             Ok(true)
@@ -58,7 +60,10 @@ enum Traces {
     Differ(String),
 }
 
-fn first_difference(first: BufReader<ChildStdout>, second: BufReader<ChildStdout>) -> Result<Traces, String> {
+fn first_difference(
+    first: BufReader<ChildStdout>,
+    second: BufReader<ChildStdout>,
+) -> Result<Traces, String> {
     let mut first = first.split(b'\n');
     let mut second = second.split(b'\n');
     let mut before = std::collections::VecDeque::new();
@@ -70,9 +75,13 @@ fn first_difference(first: BufReader<ChildStdout>, second: BufReader<ChildStdout
         let other = second.next().transpose().map_err(failed)?;
         if one != other {
             let text = |line: Option<Vec<u8>>| {
-                line.map_or_else(|| "(the end)".to_owned(), |line| String::from_utf8_lossy(&line).into_owned())
+                line.map_or_else(
+                    || "(the end)".to_owned(),
+                    |line| String::from_utf8_lossy(&line).into_owned(),
+                )
             };
-            let before: String = before.into_iter().map(|line| format!("    {}\n", text(Some(line)))).collect();
+            let before: String =
+                before.into_iter().map(|line| format!("    {}\n", text(Some(line)))).collect();
             return Ok(Traces::Differ(format!(
                 "{before}{lines} lines are equal, and then\n  1 {}\n  2 {}",
                 text(one),

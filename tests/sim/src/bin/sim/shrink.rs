@@ -1,8 +1,9 @@
-//! `sim shrink`: finds a smaller run that fails in the same way, with a shorter faulty phase and fewer faults, clients,
-//! partitions and nodes.
+//! `sim shrink`: finds a smaller run that fails in the same way, with a shorter faulty phase and
+//! fewer faults, clients, partitions and nodes.
 //!
-//! It uses the test kit's delta debugging on the faults, and shrinks the other parameters by halving. Leaving a fault out changes
-//! the timing of everything after it, so the result is small, but not necessarily the smallest.
+//! It uses the test kit's delta debugging on the faults, and shrinks the other parameters by
+//! halving. Leaving a fault out changes the timing of everything after it, so the result is small,
+//! but not necessarily the smallest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,8 +26,8 @@ struct Shrinking {
     runs: u32,
 }
 
-/// Shrinks a failing seed. Like the other subcommands, returns `false` if the seed fails. Returns `true` if it did not fail to
-/// begin with.
+/// Shrinks a failing seed. Like the other subcommands, returns `false` if the seed fails. Returns
+/// `true` if it did not fail to begin with.
 pub(crate) fn run(args: &args::Shrink) -> Result<bool, String> {
     let cuts = args.cut.cuts()?;
     let first = one(args.seed, &cuts.to_string());
@@ -34,7 +35,13 @@ pub(crate) fn run(args: &args::Shrink) -> Result<bool, String> {
         println!("seed {}{cuts} does not fail", args.seed);
         return Ok(true);
     }
-    let mut shrinking = Shrinking { seed: args.seed, how: how(&first.output), cuts, begun: Instant::now(), runs: 1 };
+    let mut shrinking = Shrinking {
+        seed: args.seed,
+        how: how(&first.output),
+        cuts,
+        begun: Instant::now(),
+        runs: 1,
+    };
     println!("seed {} fails: {}", args.seed, shrinking.how);
     shrinking.shorter(&first.output);
     shrinking.fewer_faults();
@@ -47,11 +54,12 @@ pub(crate) fn run(args: &args::Shrink) -> Result<bool, String> {
     Ok(false)
 }
 
-/// Returns the signature by which two failures are compared, which is the first failure's message up to its first colon. For a
-/// panic or a timeout it is the whole line, which names the location or the unmet condition. Digits are removed, because they
-/// differ between runs.
+/// Returns the signature by which two failures are compared, which is the first failure's message
+/// up to its first colon. For a panic or a timeout it is the whole line, which names the location
+/// or the unmet condition. Digits are removed, because they differ between runs.
 fn how(output: &str) -> String {
-    let line = output.lines().find_map(|line| line.strip_prefix("FAILED ")).unwrap_or("it did not end");
+    let line =
+        output.lines().find_map(|line| line.strip_prefix("FAILED ")).unwrap_or("it did not end");
     let is_whole = line.starts_with("panic") || line.starts_with("not within");
     let words = if is_whole { line } else { line.split(':').next().unwrap_or_default() };
     words.chars().filter(|c| !c.is_ascii_digit()).collect::<String>().trim().to_owned()
@@ -62,8 +70,8 @@ impl Shrinking {
         Plan::draw(self.seed, &self.cuts)
     }
 
-    /// Runs the seed with the plan overrides `cuts`, and adopts them if the run still fails in the same way. Returns whether they
-    /// were adopted.
+    /// Runs the seed with the plan overrides `cuts`, and adopts them if the run still fails in the
+    /// same way. Returns whether they were adopted.
     fn keeps(&mut self, cuts: Cuts) -> bool {
         if self.begun.elapsed() > SHRINK_WITHIN {
             return false;
@@ -79,8 +87,10 @@ impl Shrinking {
     }
 
     fn shorter(&mut self, output: &str) {
-        // First drop everything after the failure. The failure time includes the second or two before the clients start.
-        let failed_ms = output.lines().find_map(|line| line.split_once(" ms simulated")?.0.parse::<u64>().ok());
+        // First drop everything after the failure. The failure time includes the second or two
+        // before the clients start.
+        let failed_ms =
+            output.lines().find_map(|line| line.split_once(" ms simulated")?.0.parse::<u64>().ok());
         let mut ms = self.plan().safety_ms;
         if let Some(failed_ms) = failed_ms.filter(|failed| *failed < ms)
             && self.keeps(Cuts { safety_ms: Some(failed_ms), ..self.cuts.clone() })
@@ -94,15 +104,24 @@ impl Shrinking {
 
     fn fewer_faults(&mut self) {
         let faults = self.plan().faults.iter().map(|(number, _)| *number).collect();
-        fewest(faults, |kept| self.keeps(Cuts { keep: Some(kept.iter().copied().collect()), ..self.cuts.clone() }));
+        fewest(faults, |kept| {
+            self.keeps(Cuts { keep: Some(kept.iter().copied().collect()), ..self.cuts.clone() })
+        });
     }
 
-    /// Reduces the number of clients, partitions or nodes. It stops at `least`, because a rejected command line would look like a
-    /// failure too.
-    fn fewer(&mut self, least: usize, cut: fn(&mut Cuts) -> &mut Option<usize>, now: fn(&Plan) -> usize) {
+    /// Reduces the number of clients, partitions or nodes. It stops at `least`, because a rejected
+    /// command line would look like a failure too.
+    fn fewer(
+        &mut self,
+        least: usize,
+        cut: fn(&mut Cuts) -> &mut Option<usize>,
+        now: fn(&Plan) -> usize,
+    ) {
         loop {
             let count = now(&self.plan());
-            let smaller = [least, count / 2, count - 1].into_iter().filter(|smaller| (least..count).contains(smaller));
+            let smaller = [least, count / 2, count - 1]
+                .into_iter()
+                .filter(|smaller| (least..count).contains(smaller));
             let tries: BTreeSet<usize> = smaller.collect();
             let kept = tries.into_iter().any(|smaller| {
                 let mut cuts = self.cuts.clone();

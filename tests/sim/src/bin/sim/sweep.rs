@@ -1,4 +1,5 @@
-//! `sim sweep`: runs many seeds, each in its own process, and by default stops at the first failure.
+//! `sim sweep`: runs many seeds, each in its own process, and by default stops at the first
+//! failure.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -14,7 +15,8 @@ use crate::single::replay;
 /// A run that takes longer than this is considered hung.
 const RUN_WITHIN: Duration = Duration::from_secs(600);
 
-/// A sweep of this many unaltered seeds must reach every situation that is not left to a scripted test.
+/// A sweep of this many unaltered seeds must reach every situation that is not left to a scripted
+/// test.
 const REACHES_ALL_FROM: usize = 200;
 
 /// The result of a finished run.
@@ -31,12 +33,19 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
     let overrides = sweep.cut.cuts()?;
     let cuts = overrides.to_string();
     let required = coverage::parse(sweep.reach.as_deref().unwrap_or("common,rare"))?;
-    let seeds = sweep.seeds.map_or_else(|| sweep.list.clone(), |count| (sweep.from..=u64::MAX).take(count as usize).collect());
+    let seeds = sweep.seeds.map_or_else(
+        || sweep.list.clone(),
+        |count| (sweep.from..=u64::MAX).take(count as usize).collect(),
+    );
 
-    let jobs = sweep.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)).max(1);
+    let jobs = sweep
+        .jobs
+        .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
+        .max(1);
     let begun = Instant::now();
     let mut waiting = seeds.iter().copied();
-    let in_time = || sweep.within.is_none_or(|seconds| begun.elapsed() < Duration::from_secs(seconds));
+    let in_time =
+        || sweep.within.is_none_or(|seconds| begun.elapsed() < Duration::from_secs(seconds));
     let (done, ended) = mpsc::channel();
     let mut running = 0;
     let mut failed = Vec::new();
@@ -74,13 +83,19 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
         }
 
         if count.is_multiple_of((seeds.len() / 10).max(1)) {
-            println!("{count} of {} seeds, {} failed, {} s", seeds.len(), failed.len(), begun.elapsed().as_secs());
+            println!(
+                "{count} of {} seeds, {} failed, {} s",
+                seeds.len(),
+                failed.len(),
+                begun.elapsed().as_secs()
+            );
         }
     }
     let wall_s = begun.elapsed().as_secs_f64();
     let simulated_s = simulated_ms as f64 / 1000.0;
     println!(
-        "{count} seeds from {}: {simulated_s:.0} s simulated in {wall_s:.0} s by {jobs} processes: {:.1} simulated s per s and process, {:.0} seeds per hour",
+        "{count} seeds from {}: {simulated_s:.0} s simulated in {wall_s:.0} s by {jobs} processes: \
+         {:.1} simulated s per s and process, {:.0} seeds per hour",
         seeds[0],
         simulated_s / wall_s / jobs as f64,
         count as f64 / wall_s * 3600.0
@@ -92,7 +107,8 @@ pub(crate) fn run(sweep: &args::Sweep) -> Result<bool, String> {
     }
 
     let is_required = sweep.reach.is_some() || (count >= REACHES_ALL_FROM && cuts.is_empty());
-    let missed: Vec<_> = required.into_iter().filter(|name| is_required && !coverage.has_reached(name)).collect();
+    let missed: Vec<_> =
+        required.into_iter().filter(|name| is_required && !coverage.has_reached(name)).collect();
     if !missed.is_empty() {
         println!("never reached: {}", missed.join(", "));
     }
@@ -110,7 +126,8 @@ pub(crate) fn one(seed: u64, cuts: &str) -> Ended {
 
 /// Starts `sim run` for a seed.
 pub(crate) fn start(seed: u64, cuts: &str, more: &[&str]) -> Result<Child, String> {
-    let program = std::env::current_exe().map_err(|error| format!("where this program is: {error}"))?;
+    let program =
+        std::env::current_exe().map_err(|error| format!("where this program is: {error}"))?;
     let seed = seed.to_string();
     let mut command = Command::new(program);
     command.args(["run", "--seed", &seed]).args(cuts.split_whitespace()).args(more);
@@ -122,9 +139,19 @@ fn wait(mut child: Child) -> Result<(bool, String), String> {
     let out = child.stdout.take();
     let err = child.stderr.take();
     let read = |from: Box<dyn std::io::Read + Send>| {
-        std::thread::spawn(move || BufReader::new(from).lines().map_while(Result::ok).map(|line| line + "\n").collect::<String>())
+        std::thread::spawn(move || {
+            BufReader::new(from)
+                .lines()
+                .map_while(Result::ok)
+                .map(|line| line + "\n")
+                .collect::<String>()
+        })
     };
-    let readers: Vec<_> = out.map(|out| read(Box::new(out))).into_iter().chain(err.map(|err| read(Box::new(err)))).collect();
+    let readers: Vec<_> = out
+        .map(|out| read(Box::new(out)))
+        .into_iter()
+        .chain(err.map(|err| read(Box::new(err))))
+        .collect();
     let begun = Instant::now();
     let status = loop {
         match child.try_wait() {
@@ -141,7 +168,10 @@ fn wait(mut child: Child) -> Result<(bool, String), String> {
     let output: String = readers.into_iter().filter_map(|reader| reader.join().ok()).collect();
     match status {
         Some(status) => Ok((status.success(), output)),
-        None => Ok((false, format!("{output}it has not ended within {} s, and was killed", RUN_WITHIN.as_secs()))),
+        None => Ok((
+            false,
+            format!("{output}it has not ended within {} s, and was killed", RUN_WITHIN.as_secs()),
+        )),
     }
 }
 

@@ -1,4 +1,5 @@
-//! One instance of the service: its process with the release's defect, and what a scheduler's probes see of it.
+//! One instance of the service: its process with the release's defect, and what a scheduler's
+//! probes see of it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,8 @@ pub(super) struct Instance {
     pub(super) host: Arc<Host>,
     /// The host name in its address.
     pub(super) name: String,
-    /// Whether the scheduler deletes the instance when its process ends. Otherwise it restarts the process.
+    /// Whether the scheduler deletes the instance when its process ends. Otherwise it restarts the
+    /// process.
     pub(super) is_deleted: bool,
     /// The process, or the time at which the next one starts.
     pub(super) process: Result<Process, u64>,
@@ -47,7 +49,11 @@ impl Instance {
     /// Prepares a new process, which the caller then starts.
     pub(super) fn prepare(&mut self, plan: &Plan, dice: &mut Dice) {
         let is_unreachable = self.release.defect == Some(Defect::Unreachable);
-        self.host.advertise(if is_unreachable { format!("{}:7777", self.name) } else { self.address() });
+        self.host.advertise(if is_unreachable {
+            format!("{}:7777", self.name)
+        } else {
+            self.address()
+        });
 
         let now = clock::now_ms();
         let fails_at_ms = match self.release.defect {
@@ -56,8 +62,13 @@ impl Instance {
             Some(Defect::Hangs) => now + dice.between(0, plan.dead_after_ms),
             Some(Defect::Unreachable) | None => u64::MAX,
         };
-        self.process =
-            Ok(Process { fails_at_ms, ready_since_ms: None, live_at_ms: now, killed_at_ms: None, has_exited: Arc::default() });
+        self.process = Ok(Process {
+            fails_at_ms,
+            ready_since_ms: None,
+            live_at_ms: now,
+            killed_at_ms: None,
+            has_exited: Arc::default(),
+        });
     }
 
     fn has_failed(&self) -> bool {
@@ -85,7 +96,8 @@ impl Instance {
     /// Returns whether the instance has been ready for this long, and has not been told to end.
     pub(super) fn is_ready_for(&self, duration_ms: u64) -> bool {
         let ready_since_ms = self.process.as_ref().ok().and_then(|process| process.ready_since_ms);
-        self.is_serving() && ready_since_ms.is_some_and(|since| clock::now_ms() >= since + duration_ms)
+        self.is_serving()
+            && ready_since_ms.is_some_and(|since| clock::now_ms() >= since + duration_ms)
     }
 
     /// Returns whether the process runs, and has not been told to end.
@@ -94,23 +106,33 @@ impl Instance {
     }
 
     pub(super) fn fails_liveness(&self) -> bool {
-        self.is_serving() && self.process.as_ref().is_ok_and(|process| clock::now_ms() > process.live_at_ms + UNLIVE_MS_MAX)
+        self.is_serving()
+            && self
+                .process
+                .as_ref()
+                .is_ok_and(|process| clock::now_ms() > process.live_at_ms + UNLIVE_MS_MAX)
     }
 
     pub(super) fn has_crashed(&self) -> bool {
-        self.process.is_ok() && ((self.has_failed() && !self.hangs()) || self.host.refused().is_some())
+        self.process.is_ok()
+            && ((self.has_failed() && !self.hangs()) || self.host.refused().is_some())
     }
 
     /// Returns whether the process has exited after SIGTERM, or has used up its grace period.
     pub(super) fn has_terminated(&self) -> bool {
         let Ok(process) = &self.process else { return false };
-        process.has_exited.load(Ordering::Relaxed) || process.killed_at_ms.is_some_and(|at| clock::now_ms() >= at)
+        process.has_exited.load(Ordering::Relaxed)
+            || process.killed_at_ms.is_some_and(|at| clock::now_ms() >= at)
     }
 
     /// Sends SIGTERM, unless the process has already received it.
     pub(super) fn terminate(&mut self, plan: &Plan) {
         let hangs = self.hangs();
-        let Some(process) = self.process.as_mut().ok().filter(|process| process.killed_at_ms.is_none()) else { return };
+        let Some(process) =
+            self.process.as_mut().ok().filter(|process| process.killed_at_ms.is_none())
+        else {
+            return;
+        };
         process.killed_at_ms = Some(clock::now_ms() + plan.grace_ms);
         if hangs {
             return;

@@ -1,5 +1,6 @@
-//! Checks the observations of the etcd clients. The events delivered to watchers of all keys form the reference history. Each
-//! acknowledged change, each read and each other watcher must agree with that history.
+//! Checks the observations of the etcd clients. The events delivered to watchers of all keys form
+//! the reference history. Each acknowledged change, each read and each other watcher must agree
+//! with that history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -58,7 +59,8 @@ impl Seen {
         self.known() < self.newest()
     }
 
-    /// Returns a revision to compact at, and records that watchers may find the history compacted up to it from now on.
+    /// Returns a revision to compact at, and records that watchers may find the history compacted
+    /// up to it from now on.
     pub(crate) fn will_compact(&mut self, behind: i64) -> i64 {
         self.compacted = self.compacted.max(self.known() - behind).max(FIRST_REVISION);
         self.compacted
@@ -66,7 +68,8 @@ impl Seen {
 
     pub(crate) fn tell(&mut self, watcher: usize, told: Told) {
         if let (true, Told::Events(events)) = (self.watches[watcher].has_all, &told) {
-            for of_one in pairs(events).chunk_by(|one, next| one.mod_revision == next.mod_revision) {
+            for of_one in pairs(events).chunk_by(|one, next| one.mod_revision == next.mod_revision)
+            {
                 if of_one[0].mod_revision == self.known() + 1 {
                     self.history.push(of_one.to_vec());
                 }
@@ -82,14 +85,17 @@ impl Seen {
     }
 
     fn state(&self, revision: i64) -> BTreeMap<&Bytes, &KeyValue> {
-        let mut state: BTreeMap<_, _> = self.changes(0, revision).map(|pair| (&pair.key, pair)).collect();
+        let mut state: BTreeMap<_, _> =
+            self.changes(0, revision).map(|pair| (&pair.key, pair)).collect();
         state.retain(|_, pair| pair.version > 0);
         state
     }
 
     /// Checks all observations, and returns the number of events checked.
     pub fn check(&self) -> Result<usize, String> {
-        let checked = self.check_history().and_then(|()| self.watches.iter().map(|watched| self.check_watch(watched)).sum());
+        let checked = self
+            .check_history()
+            .and_then(|()| self.watches.iter().map(|watched| self.check_watch(watched)).sum());
         checked.map_err(|why| format!("etcd: {why}"))
     }
 
@@ -99,26 +105,46 @@ impl Seen {
         let mut revisions = BTreeSet::new();
         for pair in self.history.iter().flatten() {
             let before = last.insert(&pair.key, pair).filter(|before| before.version > 0);
-            let due = before.map_or((pair.mod_revision, 1), |before| (before.create_revision, before.version + 1));
-            let follows = if pair.version == 0 { before.is_some() } else { due == (pair.create_revision, pair.version) };
+            let due = before.map_or((pair.mod_revision, 1), |before| {
+                (before.create_revision, before.version + 1)
+            });
+            let follows = if pair.version == 0 {
+                before.is_some()
+            } else {
+                due == (pair.create_revision, pair.version)
+            };
             if !follows || (pair.version > 0 && !values.insert(&pair.value)) {
                 return Err(format!("{pair:?} is applied twice, or does not follow {before:?}"));
             }
         }
         for (revision, written) in &self.acknowledged {
-            let told: Vec<_> = self.changes(revision - 1, *revision).map(|pair| (pair.key.clone(), pair.value.clone())).collect();
+            let told: Vec<_> = self
+                .changes(revision - 1, *revision)
+                .map(|pair| (pair.key.clone(), pair.value.clone()))
+                .collect();
             if !revisions.insert(revision) || (*revision <= self.known() && told != *written) {
-                return Err(format!("revision {revision} is acknowledged twice, or for {written:?} and watched as {told:?}"));
+                return Err(format!(
+                    "revision {revision} is acknowledged twice, or for {written:?} and watched as \
+                     {told:?}"
+                ));
             }
         }
-        match self.reads.iter().find(|(at, read)| *at <= self.known() && !self.state(*at).into_values().eq(read)) {
-            Some((at, read)) => Err(format!("a range at {at} has {read:?}, and the events make {:?}", self.state(*at))),
+        match self
+            .reads
+            .iter()
+            .find(|(at, read)| *at <= self.known() && !self.state(*at).into_values().eq(read))
+        {
+            Some((at, read)) => Err(format!(
+                "a range at {at} has {read:?}, and the events make {:?}",
+                self.state(*at)
+            )),
             None => Ok(()),
         }
     }
 
-    /// Checks a watcher's guarantees: events are delivered in order and exactly once, no revision is delivered in part, and no
-    /// event is at or below the revision of an earlier progress notification.
+    /// Checks a watcher's guarantees: events are delivered in order and exactly once, no revision
+    /// is delivered in part, and no event is at or below the revision of an earlier progress
+    /// notification.
     fn check_watch(&self, Watched { keys, start, told, .. }: &Watched) -> Result<usize, String> {
         let mut reached = start - 1;
         let mut count = 0;
@@ -130,9 +156,15 @@ impl Seen {
                 }
                 Told::Created(_) => continue,
                 Told::Compacted(at) if reached + 1 < *at && *at <= self.compacted => break,
-                Told::Compacted(at) => return Err(format!("a watcher that has all up to {reached} is canceled at {at}")),
+                Told::Compacted(at) => {
+                    return Err(format!(
+                        "a watcher that has all up to {reached} is canceled at {at}"
+                    ));
+                }
                 Told::Progress(upto) => (reached.max(*upto), &[][..]),
-                Told::Events(events) => (pairs(events).last().map_or(0, |last| last.mod_revision), &events[..]),
+                Told::Events(events) => {
+                    (pairs(events).last().map_or(0, |last| last.mod_revision), &events[..])
+                }
             };
 
             let due = self.changes(reached, upto).filter(|pair| keys.contains(&pair.key));
@@ -140,13 +172,20 @@ impl Seen {
             let is_behind = got.first().is_some_and(|first| first.mod_revision <= reached);
             got.retain(|pair| pair.mod_revision <= self.known());
             if is_behind || !due.eq(&got) {
-                return Err(format!("a watcher of {keys:?} from {start} that has all up to {reached} is told {told:?}"));
+                return Err(format!(
+                    "a watcher of {keys:?} from {start} that has all up to {reached} is told \
+                     {told:?}"
+                ));
             }
 
             for (event, pair) in events.iter().zip(&got) {
-                let before = self.changes(0, pair.mod_revision - 1).filter(|other| other.key == pair.key).last();
+                let before = self
+                    .changes(0, pair.mod_revision - 1)
+                    .filter(|other| other.key == pair.key)
+                    .last();
                 let may_lack = event.prev_kv.is_none() && pair.mod_revision <= self.compacted;
-                if event.prev_kv.as_ref() != before.filter(|before| before.version > 0) && !may_lack {
+                if event.prev_kv.as_ref() != before.filter(|before| before.version > 0) && !may_lack
+                {
                     return Err(format!("{event:?} follows {before:?}"));
                 }
             }
@@ -164,7 +203,14 @@ mod tests {
 
     fn put(key: &'static str, revision: i64) -> Event {
         let value = format!("{key}{revision}").into();
-        let pair = KeyValue { key: key.into(), value, create_revision: revision, mod_revision: revision, version: 1, lease: 0 };
+        let pair = KeyValue {
+            key: key.into(),
+            value,
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            lease: 0,
+        };
         Event { kv: Some(pair), ..Event::default() }
     }
 
@@ -177,7 +223,12 @@ mod tests {
         let judged = |told: Vec<Told>| {
             let mut seen = Seen::default();
             for (has_all, told) in [(true, vec![events(&[&a, &b, &c])]), (false, told)] {
-                seen.watches.push(Watched { keys: "a".into().."z".into(), has_all, start: 2, told: Vec::new() });
+                seen.watches.push(Watched {
+                    keys: "a".into().."z".into(),
+                    has_all,
+                    start: 2,
+                    told: Vec::new(),
+                });
                 told.into_iter().for_each(|told| seen.tell(seen.watches.len() - 1, told));
             }
             seen.check()

@@ -1,5 +1,5 @@
-//! A consumer that maintains a copy of whichever namespace has a given name, using a watch and a stored resume token.
-//! Meanwhile the namespace is renamed, deleted, undeleted and replaced.
+//! A consumer that maintains a copy of whichever namespace has a given name, using a watch and a
+//! stored resume token. Meanwhile the namespace is renamed, deleted, undeleted and replaced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,8 +32,9 @@ impl Consumer {
         self.watch = None;
     }
 
-    /// Updates this consumer's copy of a namespace by watching it through the client `own`. The namespace must still exist.
-    /// Returns whether the copy includes every write acknowledged before the call, or a description of a violation.
+    /// Updates this consumer's copy of a namespace by watching it through the client `own`. The
+    /// namespace must still exist. Returns whether the copy includes every write acknowledged
+    /// before the call, or a description of a violation.
     pub(super) async fn catch_up(&mut self, shared: &Shared, own: &Client) -> Result<bool, String> {
         let id = own.namespace_id();
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != id) {
@@ -41,36 +42,54 @@ impl Consumer {
         }
         match self.follow(shared).await {
             Ok(has_caught_up) => Ok(has_caught_up),
-            // The watch may have been running while the namespace was deleted. Its resume token stays valid.
-            Err(error) if error.kind() == ErrorKind::NoNamespace || is_transient(&error) => Ok(false),
-            // Only the first page of the initial snapshot can fail because its version is no longer retained. If that happens on
-            // a later page, the watch restarts by itself.
-            Err(error) if self.stored.is_none() && has_outlived_history(shared, &error, None) => Ok(false),
+            // The watch may have been running while the namespace was deleted. Its resume token
+            // stays valid.
+            Err(error) if error.kind() == ErrorKind::NoNamespace || is_transient(&error) => {
+                Ok(false)
+            }
+            // Only the first page of the initial snapshot can fail because its version is no longer
+            // retained. If that happens on a later page, the watch restarts by itself.
+            Err(error) if self.stored.is_none() && has_outlived_history(shared, &error, None) => {
+                Ok(false)
+            }
             Err(error) => Err(format!("the watch of {id} ends with: {error}")),
         }
     }
 
-    /// Checks that a running watch stops once all nodes have confirmed the deletion or replacement of its namespace.
-    pub(super) async fn check_ended(&mut self, shared: &Shared, ended: NamespaceId) -> Result<(), String> {
-        // The watch may still belong to a namespace that was abandoned after a change with an unknown outcome.
+    /// Checks that a running watch stops once all nodes have confirmed the deletion or replacement
+    /// of its namespace.
+    pub(super) async fn check_ended(
+        &mut self,
+        shared: &Shared,
+        ended: NamespaceId,
+    ) -> Result<(), String> {
+        // The watch may still belong to a namespace that was abandoned after a change with an
+        // unknown outcome.
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != ended) {
             return Ok(());
         }
         match self.follow(shared).await {
-            Ok(true) => Err("a watch catches up after its namespace was deleted or replaced".to_owned()),
-            Err(error) if error.kind() != ErrorKind::NoNamespace && !is_transient(&error) && self.stored.is_some() => {
+            Ok(true) => {
+                Err("a watch catches up after its namespace was deleted or replaced".to_owned())
+            }
+            Err(error)
+                if error.kind() != ErrorKind::NoNamespace
+                    && !is_transient(&error)
+                    && self.stored.is_some() =>
+            {
                 Err(format!("the watch of a deleted or replaced namespace ends with: {error}"))
             }
             _ => Ok(()),
         }
     }
 
-    /// Starts a watch from the stored resume token. A token from an earlier namespace of the same name must be rejected, and the
-    /// copy is then rebuilt from scratch.
+    /// Starts a watch from the stored resume token. A token from an earlier namespace of the same
+    /// name must be rejected, and the copy is then rebuilt from scratch.
     async fn resume(&mut self, own: &Client) -> Result<Watch, String> {
         let from_start = WatchOptions::prefix("").rows_first();
         let Some((mark, of)) = self.stored.clone() else { return Ok(own.watch(from_start)) };
-        let mark: Mark = mark.parse().map_err(|why| format!("the mark {mark} is not read back: {why}"))?;
+        let mark: Mark =
+            mark.parse().map_err(|why| format!("the mark {mark} is not read back: {why}"))?;
         let mut watch = own.watch(from_start.clone().after(mark));
         if of == own.namespace_id() {
             return Ok(watch);
@@ -80,12 +99,14 @@ impl Consumer {
                 *self = Self::default();
                 Ok(own.watch(from_start))
             }
-            other => Err(format!("a mark of {of} is answered in {} with {other:?}", own.namespace_id())),
+            other => {
+                Err(format!("a mark of {of} is answered in {} with {other:?}", own.namespace_id()))
+            }
         }
     }
 
-    /// Applies updates until one proves that every write acknowledged before the call has been delivered, or until the
-    /// timeout.
+    /// Applies updates until one proves that every write acknowledged before the call has been
+    /// delivered, or until the timeout.
     async fn follow(&mut self, shared: &Shared) -> Result<bool, Error> {
         let Some((mut watch, id)) = self.watch.take() else { return Ok(false) };
         let since_us = clock::now_us();
@@ -93,8 +114,10 @@ impl Consumer {
         let mut has_caught_up = false;
         while !has_caught_up && let Ok(Some(update)) = timeout_at(until, watch.next()).await {
             let update = update?;
-            let complete_us = update.age.map(|age| clock::now_us().saturating_sub(age.as_micros() as u64));
-            has_caught_up = complete_us.is_some_and(|at_us| at_us > since_us && !follows_leap(shared, at_us));
+            let complete_us =
+                update.age.map(|age| clock::now_us().saturating_sub(age.as_micros() as u64));
+            has_caught_up =
+                complete_us.is_some_and(|at_us| at_us > since_us && !follows_leap(shared, at_us));
             self.take(update, id);
         }
         self.watch = Some((watch, id));

@@ -1,4 +1,5 @@
-//! Tests which replica `recover` chooses when the replicas stopped at different stages of a split or merge.
+//! Tests which replica `recover` chooses when the replicas stopped at different stages of a split
+//! or merge.
 
 use kontiki::{Epoch, Role, key};
 use kontiki_client::Route;
@@ -7,15 +8,21 @@ use super::*;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-/// Builds the descriptor of a partition on three nodes. `keys` has the form `start..end`, where an empty bound means unbounded.
+/// Builds the descriptor of a partition on three nodes. `keys` has the form `start..end`, where an
+/// empty bound means unbounded.
 fn partition(id: u64, keys: &str, bounds: u64) -> Descriptor {
     let (start, end) = keys.split_once("..").expect("two ends");
     let internal = |user: &str| key::internal(NamespaceId::DEFAULT, user.as_bytes());
-    let range = KeyRange::new(internal(start), if end.is_empty() { Bytes::new() } else { internal(end) });
-    Descriptor { epoch: Epoch { conf: 1, bounds }, ..Descriptor::new(PartitionId(id), range, &NODES) }
+    let range =
+        KeyRange::new(internal(start), if end.is_empty() { Bytes::new() } else { internal(end) });
+    Descriptor {
+        epoch: Epoch { conf: 1, bounds },
+        ..Descriptor::new(PartitionId(id), range, &NODES)
+    }
 }
 
-/// A replica that has applied its whole log, and knows it to be committed. Its replica id equals its node id.
+/// A replica that has applied its whole log, and knows it to be committed. Its replica id equals
+/// its node id.
 fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> Held {
     let last = LogEnd { term, leader: ReplicaId(0), index };
     let replica = ReplicaId(node);
@@ -30,7 +37,11 @@ fn on(node: u64, descriptor: Descriptor, term: u64, index: u64) -> Held {
         clock,
         finding: None,
     };
-    Held { committed: Some(descriptor), applied_index: (term > 0).then_some(index), ..Held::new(NodeId(node), found) }
+    Held {
+        committed: Some(descriptor),
+        applied_index: (term > 0).then_some(index),
+        ..Held::new(NodeId(node), found)
+    }
 }
 
 fn empty(node: u64, descriptor: Descriptor) -> Held {
@@ -40,9 +51,14 @@ fn empty(node: u64, descriptor: Descriptor) -> Held {
 /// Describes the choice for each range of user keys, one line per range.
 fn chosen(held: &[Held], map: &[Descriptor]) -> Vec<String> {
     let line = |piece: &Piece| {
-        let user = |bound: &Bytes| String::from_utf8_lossy(bound.get(4..).unwrap_or_default()).into_owned();
+        let user = |bound: &Bytes| {
+            String::from_utf8_lossy(bound.get(4..).unwrap_or_default()).into_owned()
+        };
         let id = piece.partition.as_ref().map_or("?".to_owned(), |known| known.id.to_string());
-        let source = piece.source.as_ref().map_or("nothing".to_owned(), |source| format!("{} on {}", source.now.id, source.node));
+        let source = piece
+            .source
+            .as_ref()
+            .map_or("nothing".to_owned(), |source| format!("{} on {}", source.now.id, source.node));
         let whole = if piece.has_quorum() { ", whole" } else { "" };
         format!("{id} {}..{} from {source}{whole}", user(&piece.keys.start), user(&piece.keys.end))
     };
@@ -65,17 +81,24 @@ fn a_lagging_parent_gives_only_the_keys_that_nothing_newer_holds() {
     assert_eq!(chosen(&unknown, &[]), ["p2 ..m from p2 on n2, whole", "p2 m.. from p2 on n1"]);
     assert_eq!(chosen(&unknown[1..], &[wide]), ["p2 ..m from p2 on n2", "p2 m.. from nothing"]);
     assert_eq!(chosen(&unknown[1..], &[]), ["p2 ..m from p2 on n2", "? m.. from nothing"]);
-    assert_eq!(chosen(&[empty(1, child.clone()), on(3, child, 1, 0)], &[])[1], "p3 m.. from p3 on n3, whole");
+    assert_eq!(
+        chosen(&[empty(1, child.clone()), on(3, child, 1, 0)], &[])[1],
+        "p3 m.. from p3 on n3, whole"
+    );
 }
 
 #[test]
 fn a_split_that_was_never_committed_loses_to_one_that_was() {
-    let stale = |descriptor, committed| Held { committed, clock: Version(9), ..on(1, descriptor, 1, 11) };
+    let stale =
+        |descriptor, committed| Held { committed, clock: Version(9), ..on(1, descriptor, 1, 11) };
     let parent = stale(partition(2, "..m", 2), Some(partition(2, "..", 1)));
     let held = [parent, stale(partition(3, "m..", 2), None), on(2, partition(4, "g..", 2), 2, 3)];
     assert_eq!(chosen(&held, &[]), ["p2 ..g from p2 on n1", "p4 g.. from p4 on n2"]);
     let older = [on(1, partition(2, "..", 1), 1, 11), on(2, partition(2, "..", 1), 2, 11)];
-    assert_eq!(to_replay(&older).map(Held::name).collect::<Vec<_>>(), [(NodeId(2), PartitionId(2))]);
+    assert_eq!(
+        to_replay(&older).map(Held::name).collect::<Vec<_>>(),
+        [(NodeId(2), PartitionId(2))]
+    );
 }
 
 #[test]
@@ -86,7 +109,10 @@ fn a_merge_counts_unless_the_right_partition_has_gone_on() {
     let seal = Seal { into: Route { partition: left.id, epoch: left.epoch }, index: 7 };
     let behind = [on(1, left, 1, 20), Held { seal: Some(seal), ..on(1, right.clone(), 2, 7) }];
     let with = |other: Held| [behind[0].clone(), behind[1].clone(), other];
-    assert_eq!(chosen(&behind, std::slice::from_ref(&joint)), ["p2 ..m from p2 on n1", "p2 m.. from p3 on n1"]);
+    assert_eq!(
+        chosen(&behind, std::slice::from_ref(&joint)),
+        ["p2 ..m from p2 on n1", "p2 m.. from p3 on n1"]
+    );
     assert_eq!(chosen(&with(on(2, joint.clone(), 1, 25)), &[]), ["p2 .. from p2 on n2, whole"]);
     for (other, expected, why) in [
         (on(2, joint, 1, 25), false, "it is merged there"),
@@ -97,7 +123,10 @@ fn a_merge_counts_unless_the_right_partition_has_gone_on() {
     ] {
         assert_eq!(is_given_up(&with(other), NodeId(1), right.id, seal), expected, "{why}");
     }
-    assert!(is_given_up(&[on(1, right.clone(), 2, 8)], NodeId(1), right.id, seal), "unsealed on the same node");
+    assert!(
+        is_given_up(&[on(1, right.clone(), 2, 8)], NodeId(1), right.id, seal),
+        "unsealed on the same node"
+    );
 }
 
 #[test]
@@ -108,15 +137,17 @@ fn an_empty_replica_is_a_source_only_in_a_partition_that_has_never_changed() {
     assert_eq!(chosen(&[empty(1, first)], &[]), ["p2 .. from nothing"]);
 }
 
-/// Builds the recovery choice for a partition with voters 1, 2 and 3 that is replacing 2 and 3 with 4 and 5. `sets` are the voter
-/// sets in the log, and `seen` are the surviving nodes.
+/// Builds the recovery choice for a partition with voters 1, 2 and 3 that is replacing 2 and 3 with
+/// 4 and 5. `sets` are the voter sets in the log, and `seen` are the surviving nodes.
 fn changing(sets: &[&[u64]], seen: &[u64]) -> Piece {
-    let mut descriptor = Descriptor::new(PartitionId(2), partition(2, "..", 1).range, &[1, 2, 3, 4, 5].map(NodeId));
+    let mut descriptor =
+        Descriptor::new(PartitionId(2), partition(2, "..", 1).range, &[1, 2, 3, 4, 5].map(NodeId));
     for replica in &mut descriptor.replicas[3..] {
         replica.role = Role::Joining;
     }
     let set = |ids: &&[u64]| ids.iter().map(|id| (ReplicaId(*id), NodeId(*id))).collect();
-    let mut held: Vec<Held> = seen.iter().map(|node| on(*node, descriptor.clone(), 3, 17)).collect();
+    let mut held: Vec<Held> =
+        seen.iter().map(|node| on(*node, descriptor.clone(), 3, 17)).collect();
     held[0].found.voters = sets.iter().map(set).collect();
     pieces(&held, &[]).remove(1)
 }
@@ -144,7 +175,11 @@ fn an_outvoted_replica_loses_a_tie_and_is_named_if_it_is_the_source() {
         finding.replaced = vec![*whole.replica_on(NodeId(1)).expect("a voter")];
         let held = on(node, whole.clone(), 1, index);
         let found = FoundReplica { finding: Some(finding), ..held.found.clone() };
-        Held { committed: held.committed, applied_index: held.applied_index, ..Held::new(held.node, found) }
+        Held {
+            committed: held.committed,
+            applied_index: held.applied_index,
+            ..Held::new(held.node, found)
+        }
     };
     let source = |held: &[Held]| {
         let source = pieces(held, &[]).remove(1).source.expect("a source");

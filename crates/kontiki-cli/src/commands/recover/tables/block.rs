@@ -6,7 +6,8 @@
 //!   entry      bytes shared with the previous key, further bytes, length of the value (varints) │ key │ value
 //! ```
 //!
-//! Each form shows where it ends. RocksDB describes them in `table/format.h` and `table/block_based/block_builder.cc`.
+//! Each form shows where it ends. RocksDB describes them in `table/format.h` and
+//! `table/block_based/block_builder.cc`.
 
 use std::borrow::Cow;
 use std::io::Read as _;
@@ -30,8 +31,8 @@ const CONTENTS_BYTES_MAX: usize = 256 << 20;
 pub struct Block<'a> {
     /// The length in the file.
     pub size_bytes: usize,
-    /// The salt with which the checksum would be right. RocksDB draws one for each table, so the block is intact only if this is
-    /// the salt of its table.
+    /// The salt with which the checksum would be right. RocksDB draws one for each table, so the
+    /// block is intact only if this is the salt of its table.
     pub salt: u32,
     contents: Cow<'a, [u8]>,
 }
@@ -56,8 +57,10 @@ impl<'a> Block<'a> {
         input.u8().filter(|found| *found == compression)?;
         let checksum = input.u32()?;
 
-        let unsalted = XxHash3_64::oneshot(stored) as u32 ^ u32::from(compression).wrapping_mul(CHECKSUM_PRIME);
-        let salt = checksum.wrapping_sub(unsalted) ^ (offset as u32).wrapping_add((offset >> 32) as u32);
+        let unsalted = XxHash3_64::oneshot(stored) as u32
+            ^ u32::from(compression).wrapping_mul(CHECKSUM_PRIME);
+        let salt =
+            checksum.wrapping_sub(unsalted) ^ (offset as u32).wrapping_add((offset >> 32) as u32);
         Some(Self { size_bytes: bytes.len() - input.0.len(), salt, contents })
     }
 
@@ -74,7 +77,8 @@ impl<'a> Block<'a> {
     }
 }
 
-/// Visits the entries of the uncompressed contents at the start of `bytes`, and returns the length of those contents.
+/// Visits the entries of the uncompressed contents at the start of `bytes`, and returns the length
+/// of those contents.
 fn walk<'a>(bytes: &'a [u8], mut visit: impl FnMut(usize, &'a [u8], &'a [u8])) -> Option<usize> {
     let mut input = Input(bytes);
     let mut key_bytes = 0;
@@ -89,7 +93,8 @@ fn walk<'a>(bytes: &'a [u8], mut visit: impl FnMut(usize, &'a [u8], &'a [u8])) -
         entries += 1;
     }
 
-    // The offset of a restart point exceeds its number, so the first number that counts its predecessors is the last.
+    // The offset of a restart point exceeds its number, so the first number that counts its
+    // predecessors is the last.
     input.u32()?;
     for restarts in 1..=entries {
         if input.u32()? == restarts {
@@ -99,7 +104,8 @@ fn walk<'a>(bytes: &'a [u8], mut visit: impl FnMut(usize, &'a [u8], &'a [u8])) -
     None
 }
 
-/// Decompresses an LZ4 block of `length` bytes. Libraries need the compressed length, which only the table's index has.
+/// Decompresses an LZ4 block of `length` bytes. Libraries need the compressed length, which only
+/// the table's index has.
 fn lz4(input: &mut Input<'_>, length: usize) -> Option<Vec<u8>> {
     const MATCH_BYTES_MIN: usize = 4;
 
@@ -118,7 +124,8 @@ fn lz4(input: &mut Input<'_>, length: usize) -> Option<Vec<u8>> {
 
         let distance = input.u16().filter(|distance| *distance > 0)?;
         let start = out.len().checked_sub(distance.into())?;
-        let end = Some(out.len() + lz4_length(input, token & 0xf)? + MATCH_BYTES_MIN).filter(|end| *end <= length)?;
+        let end = Some(out.len() + lz4_length(input, token & 0xf)? + MATCH_BYTES_MIN)
+            .filter(|end| *end <= length)?;
         // A match may overlap its own output, which then repeats.
         while out.len() < end {
             let count = (out.len() - start).min(end - out.len());

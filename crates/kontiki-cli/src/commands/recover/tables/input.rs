@@ -1,4 +1,5 @@
-//! Decodes the numbers and byte strings of RocksDB's files. Every method returns `None` if the input ends too early.
+//! Decodes the numbers and byte strings of RocksDB's files. Every method returns `None` if the
+//! input ends too early.
 
 /// The bytes that have not been read yet.
 #[derive(Clone, Copy)]
@@ -47,7 +48,8 @@ impl<'a> Input<'a> {
     }
 }
 
-/// A key as RocksDB stores it: the engine's key, followed by a sequence number and the kind of the record.
+/// A key as RocksDB stores it: the engine's key, followed by a sequence number and the kind of the
+/// record.
 #[derive(Clone, Copy)]
 pub struct StoredKey<'a> {
     pub key: &'a [u8],

@@ -1,5 +1,5 @@
-//! Reads RocksDB's manifest, a log of edits to the list of live tables. RocksDB describes it in `db/log_format.h` and
-//! `db/version_edit.cc`.
+//! Reads RocksDB's manifest, a log of edits to the list of live tables. RocksDB describes it in
+//! `db/log_format.h` and `db/version_edit.cc`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -65,7 +65,9 @@ impl Manifest {
             while input.0.len() >= FRAGMENT_HEADER_BYTES {
                 let checksum = input.u32()?;
                 let length = input.u16()?;
-                let fragment = input.take(1 + usize::from(length)).filter(|fragment| masked_crc32c(fragment) == checksum)?;
+                let fragment = input
+                    .take(1 + usize::from(length))
+                    .filter(|fragment| masked_crc32c(fragment) == checksum)?;
 
                 let (kind, payload) = fragment.split_first()?;
                 edit.extend_from_slice(payload);
@@ -75,7 +77,8 @@ impl Manifest {
                 }
             }
 
-            // Only a full page ends in padding. Elsewhere, these bytes are what is left of a fragment's header.
+            // Only a full page ends in padding. Elsewhere, these bytes are what is left of a
+            // fragment's header.
             if page.len() < PAGE_BYTES && !input.0.is_empty() {
                 return None;
             }
@@ -119,12 +122,16 @@ impl Manifest {
         }
 
         let keys = first.key.to_vec()..=last.key.to_vec();
-        self.tables.insert(number, Listing { keys, is_end_excluded: last.kind == StoredKey::DELETE_RANGE, sequences });
+        self.tables.insert(
+            number,
+            Listing { keys, is_end_excluded: last.kind == StoredKey::DELETE_RANGE, sequences },
+        );
         Some(())
     }
 }
 
-/// Computes CRC-32C, masked as in RocksDB's `util/crc32c.h`. A manifest is small, so one bit at a time is fast enough.
+/// Computes CRC-32C, masked as in RocksDB's `util/crc32c.h`. A manifest is small, so one bit at a
+/// time is fast enough.
 fn masked_crc32c(bytes: &[u8]) -> u32 {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     const MASK_DELTA: u32 = 0xa282_ead8;

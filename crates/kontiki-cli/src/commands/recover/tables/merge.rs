@@ -1,4 +1,5 @@
-//! Merges tables as RocksDB does: of a key's records, the one with the highest sequence number counts.
+//! Merges tables as RocksDB does: of a key's records, the one with the highest sequence number
+//! counts.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -46,10 +47,21 @@ pub struct Merge<'a> {
 impl<'a> Merge<'a> {
     /// Starts a merge of tables that are ordered by their numbers.
     pub fn new(tables: &'a [Table]) -> Self {
-        let cursors = tables.iter().map(|table| Cursor { table, next_block: 0, records: Vec::new().into_iter() }).collect();
-        let mut ahead: Vec<&RangeTombstone> = tables.iter().flat_map(|table| &table.tombstones).collect();
+        let cursors = tables
+            .iter()
+            .map(|table| Cursor { table, next_block: 0, records: Vec::new().into_iter() })
+            .collect();
+        let mut ahead: Vec<&RangeTombstone> =
+            tables.iter().flat_map(|table| &table.tombstones).collect();
         ahead.sort_by(|one, other| other.keys.start.cmp(&one.keys.start));
-        Self { cursors, heads: BTreeMap::new(), due: (0..tables.len()).collect(), previous: Vec::new(), ahead, open: Vec::new() }
+        Self {
+            cursors,
+            heads: BTreeMap::new(),
+            due: (0..tables.len()).collect(),
+            previous: Vec::new(),
+            ahead,
+            open: Vec::new(),
+        }
     }
 
     fn next_live(&mut self) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
@@ -60,7 +72,10 @@ impl<'a> Merge<'a> {
                 }
             }
 
-            let Some(((key, Reverse(sequence), Reverse(index)), value)) = self.heads.pop_first() else { return Ok(None) };
+            let Some(((key, Reverse(sequence), Reverse(index)), value)) = self.heads.pop_first()
+            else {
+                return Ok(None);
+            };
             self.due.push(index);
             if key == self.previous {
                 continue;
@@ -75,7 +90,9 @@ impl<'a> Merge<'a> {
 
     /// Returns whether a range tombstone deletes a record. Keys must be given in ascending order.
     fn is_deleted(&mut self, key: &[u8], sequence: u64) -> bool {
-        while let Some(tombstone) = self.ahead.pop_if(|tombstone| tombstone.keys.start.as_slice() <= key) {
+        while let Some(tombstone) =
+            self.ahead.pop_if(|tombstone| tombstone.keys.start.as_slice() <= key)
+        {
             self.open.push(tombstone);
         }
         self.open.retain(|tombstone| key < tombstone.keys.end.as_slice());

@@ -4,8 +4,8 @@
 //!   data │ data │ ... │ filter │ index │ range tombstones │ properties │ metaindex │ footer
 //! ```
 //!
-//! The file is read from its start. After bytes that are no intact block, every following offset is tried. So rows are lost only
-//! with their own block.
+//! The file is read from its start. After bytes that are no intact block, every following offset is
+//! tried. So rows are lost only with their own block.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -60,7 +60,8 @@ pub fn all_keys() -> RangeInclusive<Vec<u8>> {
 impl Table {
     /// Examines the `bytes` of a file, which the manifest may have a `listing` for.
     pub fn scan(path: PathBuf, bytes: &[u8], listing: Option<&Listing>) -> Self {
-        let unlisted = || Listing { keys: all_keys(), is_end_excluded: true, sequences: 0..=u64::MAX };
+        let unlisted =
+            || Listing { keys: all_keys(), is_end_excluded: true, sequences: 0..=u64::MAX };
         let salt = find_salt(bytes);
         let mut table = Self {
             path,
@@ -85,10 +86,13 @@ impl Table {
         table
     }
 
-    /// Returns the keys of `other` that a lost range tombstone of this table may have deleted. `other` may be this table, because
-    /// a compaction keeps deleted records beside their tombstone while a view needs them.
+    /// Returns the keys of `other` that a lost range tombstone of this table may have deleted.
+    /// `other` may be this table, because a compaction keeps deleted records beside their tombstone
+    /// while a view needs them.
     pub fn may_have_deleted(&self, other: &Self) -> Option<RangeInclusive<Vec<u8>>> {
-        if self.has_all_tombstones || other.listing.sequences.start() >= self.listing.sequences.end() {
+        if self.has_all_tombstones
+            || other.listing.sequences.start() >= self.listing.sequences.end()
+        {
             return None;
         }
         let first = self.listing.keys.start().max(other.listing.keys.start());
@@ -99,16 +103,25 @@ impl Table {
     /// Reads the intact data block with this number. Returns `None` after the last one.
     pub fn read(&self, number: usize) -> io::Result<Option<Vec<Record>>> {
         let Some(position) = self.blocks.get(number) else { return Ok(None) };
-        let failed = |why: &dyn std::fmt::Display| format!("{} at byte {}: {why}", self.path.display(), position.start);
+        let failed = |why: &dyn std::fmt::Display| {
+            format!("{} at byte {}: {why}", self.path.display(), position.start)
+        };
 
-        // The file is not kept open, because a database may have more tables than a process has descriptors.
+        // The file is not kept open, because a database may have more tables than a process has
+        // descriptors.
         let mut bytes = vec![0; position.len()];
-        let read = File::open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, position.start as u64));
+        let read = File::open(&self.path)
+            .and_then(|file| file.read_exact_at(&mut bytes, position.start as u64));
         read.map_err(|error| io::Error::new(error.kind(), failed(&error)))?;
 
-        let block = Block::parse(&bytes, position.start as u64).filter(|block| block.salt == self.salt);
-        let records = block.and_then(|block| block.entries()?.iter().map(|(key, value)| self.record(key, value)).collect());
-        records.map(Some).ok_or_else(|| io::Error::other(failed(&"the disk returns different bytes each time")))
+        let block =
+            Block::parse(&bytes, position.start as u64).filter(|block| block.salt == self.salt);
+        let records = block.and_then(|block| {
+            block.entries()?.iter().map(|(key, value)| self.record(key, value)).collect()
+        });
+        records
+            .map(Some)
+            .ok_or_else(|| io::Error::other(failed(&"the disk returns different bytes each time")))
     }
 
     fn record(&self, key: &[u8], value: &[u8]) -> Option<Record> {
@@ -134,13 +147,18 @@ impl Table {
     /// Records an intact block, whose kind shows in its keys.
     fn note(&mut self, offset: usize, block: &Block<'_>) {
         let Some(entries) = block.entries() else { return };
-        let keys: Vec<StoredKey<'_>> = entries.iter().filter_map(|(key, _)| StoredKey::parse(key)).collect();
-        let are_all = |kinds: &[u8]| keys.len() == entries.len() && keys.iter().all(|key| kinds.contains(&key.kind));
+        let keys: Vec<StoredKey<'_>> =
+            entries.iter().filter_map(|(key, _)| StoredKey::parse(key)).collect();
+        let are_all = |kinds: &[u8]| {
+            keys.len() == entries.len() && keys.iter().all(|key| kinds.contains(&key.kind))
+        };
 
         if are_all(&[StoredKey::PUT, StoredKey::DELETE]) {
             self.note_data(offset..offset + block.size_bytes, &keys);
         } else if are_all(&[StoredKey::DELETE_RANGE]) {
-            keys.iter().zip(&entries).for_each(|(start, (_, end))| self.note_tombstone(*start, end));
+            keys.iter()
+                .zip(&entries)
+                .for_each(|(start, (_, end))| self.note_tombstone(*start, end));
         } else {
             self.note_metadata(&entries);
         }
@@ -166,23 +184,29 @@ impl Table {
         if !self.listing.is_end_excluded {
             limit.push(0);
         }
-        let keys = start.key.max(self.listing.keys.start().as_slice()).to_vec()..limit.min(end.to_vec());
+        let keys =
+            start.key.max(self.listing.keys.start().as_slice()).to_vec()..limit.min(end.to_vec());
         self.tombstones.push(RangeTombstone { keys, sequence: self.sequence(start) });
         self.has_all_tombstones = true;
     }
 
-    /// Records what the properties or the metaindex say. Either one can show that the table has no range tombstones.
+    /// Records what the properties or the metaindex say. Either one can show that the table has no
+    /// range tombstones.
     fn note_metadata(&mut self, entries: &[(Vec<u8>, &[u8])]) {
-        let field = |name: &str| entries.iter().find(|(key, _)| key == name.as_bytes()).map(|(_, value)| Input(value));
+        let field = |name: &str| {
+            entries.iter().find(|(key, _)| key == name.as_bytes()).map(|(_, value)| Input(value))
+        };
         let number = |name: &str| field(name)?.length();
 
         self.data_bytes = self.data_bytes.or(number("rocksdb.data.size"));
         self.has_all_tombstones |= number("rocksdb.num.range-deletions") == Some(0);
-        self.has_all_tombstones |= field("rocksdb.properties").is_some() && field("rocksdb.range_del").is_none();
+        self.has_all_tombstones |=
+            field("rocksdb.properties").is_some() && field("rocksdb.range_del").is_none();
     }
 }
 
-/// Returns the salt of a table's checksums: the first that two blocks agree on, or a block and the footer.
+/// Returns the salt of a table's checksums: the first that two blocks agree on, or a block and the
+/// footer.
 fn find_salt(bytes: &[u8]) -> Option<u32> {
     let of_footer = bytes.last_chunk::<SALT_FROM_END>().and_then(|footer| Input(footer).u32());
     let mut seen: BTreeSet<u32> = of_footer.into_iter().collect();
@@ -190,10 +214,15 @@ fn find_salt(bytes: &[u8]) -> Option<u32> {
 }
 
 /// Returns the blocks that `accepts` is true for, with their offsets.
-fn blocks<'a>(bytes: &'a [u8], accepts: impl Fn(&Block<'a>) -> bool) -> impl Iterator<Item = (usize, Block<'a>)> {
+fn blocks<'a>(
+    bytes: &'a [u8],
+    accepts: impl Fn(&Block<'a>) -> bool,
+) -> impl Iterator<Item = (usize, Block<'a>)> {
     let mut next = 0;
     std::iter::from_fn(move || {
-        let at = |offset: usize| Some((offset, Block::parse(&bytes[offset..], offset as u64).filter(&accepts)?));
+        let at = |offset: usize| {
+            Some((offset, Block::parse(&bytes[offset..], offset as u64).filter(&accepts)?))
+        };
         let (offset, block) = (next..bytes.len()).find_map(at)?;
         next = offset + block.size_bytes;
         Some((offset, block))

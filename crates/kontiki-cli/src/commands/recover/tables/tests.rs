@@ -1,4 +1,5 @@
-//! Damages the files of a real database everywhere, and compares what is read with what RocksDB returned before.
+//! Damages the files of a real database everywhere, and compares what is read with what RocksDB
+//! returned before.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +29,10 @@ fn key(number: u64) -> Vec<u8> {
 
 /// The first half of the keys has values that compress, and the second half has values that do not.
 fn value(number: u64, round: u64) -> Vec<u8> {
-    let word = |at: u64| XxHash3_64::oneshot_with_seed(round, &[number, at].map(u64::to_le_bytes).concat()).to_le_bytes();
+    let word = |at: u64| {
+        XxHash3_64::oneshot_with_seed(round, &[number, at].map(u64::to_le_bytes).concat())
+            .to_le_bytes()
+    };
     (0..32).flat_map(|at| word(if number < KEYS / 2 { at % 8 } else { at })).collect()
 }
 
@@ -65,7 +69,10 @@ impl Database {
             match step {
                 Step::Write(numbers, stride) => {
                     batch.clear();
-                    numbers.clone().step_by(stride).for_each(|number| batch.put(&key(number), &value(number, round)));
+                    numbers
+                        .clone()
+                        .step_by(stride)
+                        .for_each(|number| batch.put(&key(number), &value(number, round)));
                     numbers.step_by(5 * stride).for_each(|number| batch.delete(&key(number)));
                     engine.write(&batch).and_then(|()| engine.flush()).expect("writes");
                 }
@@ -80,10 +87,12 @@ impl Database {
             }
         }
 
-        let stored = |number| Some((key(number), engine.get(&key(number)).expect("reads")?.to_vec()));
+        let stored =
+            |number| Some((key(number), engine.get(&key(number)).expect("reads")?.to_vec()));
         let records = (0..KEYS).filter_map(stored).collect();
 
-        // Releasing a view starts a compaction, which would race with closing. Only a compacted database is idle while it is open.
+        // Releasing a view starts a compaction, which would race with closing. Only a compacted
+        // database is idle while it is open.
         if !matches!(history.last(), Some(Step::Compact)) {
             views.clear();
         }
@@ -93,26 +102,41 @@ impl Database {
     fn files(&self, part: &str) -> Vec<PathBuf> {
         let mut names = names(self.folder.path()).expect("lists");
         names.sort();
-        names.iter().filter(|name| name.contains(part)).map(|name| self.folder.path().join(name)).collect()
+        names
+            .iter()
+            .filter(|name| name.contains(part))
+            .map(|name| self.folder.path().join(name))
+            .collect()
     }
 
-    /// Checks that every key outside the gaps is right. Returns the numbers of wrong keys and of gaps.
+    /// Checks that every key outside the gaps is right. Returns the numbers of wrong keys and of
+    /// gaps.
     #[track_caller]
     fn read(&self, case: &str) -> (usize, usize) {
         let tables = Tables::scan(self.folder.path()).expect("scans");
         let found: Records = tables.records().collect::<Result<_, _>>().expect("reads");
         assert!(found.keys().all(|key| key.starts_with(b"key/")), "{case}: a record is invented");
 
-        let wrong: Vec<Vec<u8>> = (0..KEYS).map(key).filter(|key| found.get(key) != self.records.get(key)).collect();
+        let wrong: Vec<Vec<u8>> =
+            (0..KEYS).map(key).filter(|key| found.get(key) != self.records.get(key)).collect();
         for key in &wrong {
-            assert!(tables.gaps.iter().any(|gap| gap.contains(key)), "{case}: {} is wrong and in no gap", key.escape_ascii());
+            assert!(
+                tables.gaps.iter().any(|gap| gap.contains(key)),
+                "{case}: {} is wrong and in no gap",
+                key.escape_ascii()
+            );
         }
         (wrong.len(), tables.gaps.len())
     }
 
     /// Reads the database while one file has other contents.
     #[track_caller]
-    fn read_with(&self, file: &Path, case: &str, damage: impl FnOnce(&mut Vec<u8>)) -> (usize, usize) {
+    fn read_with(
+        &self,
+        file: &Path,
+        case: &str,
+        damage: impl FnOnce(&mut Vec<u8>),
+    ) -> (usize, usize) {
         let good = fs::read(file).expect("readable");
         let mut bad = good.clone();
         damage(&mut bad);
@@ -153,8 +177,12 @@ fn a_bad_byte_costs_at_most_its_own_data_block() {
 
     let length = fs::read(table).expect("readable").len();
     for offset in offsets(table) {
-        let (wrong, gaps) = database.read_with(table, &format!("byte {offset}"), |bytes| bytes[offset] ^= 0x40);
-        assert!(wrong <= BLOCK_RECORDS_MAX && gaps == usize::from(wrong > 0), "byte {offset}: {wrong} keys, {gaps} gaps");
+        let (wrong, gaps) =
+            database.read_with(table, &format!("byte {offset}"), |bytes| bytes[offset] ^= 0x40);
+        assert!(
+            wrong <= BLOCK_RECORDS_MAX && gaps == usize::from(wrong > 0),
+            "byte {offset}: {wrong} keys, {gaps} gaps"
+        );
         assert!(wrong == 0 || offset < length - 1000, "byte {offset} is no data");
     }
     assert_eq!(database.read_with(table, "the end", |bytes| bytes.truncate(length - 1000)).0, 0);
@@ -169,9 +197,12 @@ fn no_older_record_returns_outside_the_gaps() {
         for offset in offsets(&file).step_by(2) {
             database.read_with(&file, &format!("byte {offset}"), |bytes| bytes[offset] ^= 0x40);
 
-            // A manifest that ends between two edits is sound: a crash before the next edit leaves the same files.
+            // A manifest that ends between two edits is sound: a crash before the next edit leaves
+            // the same files.
             let length = offset + usize::from(is_between_edits(&file, offset));
-            database.read_with(&file, &format!("the first {length} bytes"), |bytes| bytes.truncate(length));
+            database.read_with(&file, &format!("the first {length} bytes"), |bytes| {
+                bytes.truncate(length)
+            });
         }
     }
 
@@ -187,7 +218,8 @@ fn no_older_record_returns_outside_the_gaps() {
 fn a_lost_range_tombstone_may_have_deleted_records_of_its_own_table() {
     let database = Database::new(&[Step::View, Step::Replace(40..70), Step::Compact]);
     let table = &database.files(".sst")[0];
-    let (wrong, _) = database.read_with(table, "the end", |bytes| bytes.truncate(bytes.len() - 2000));
+    let (wrong, _) =
+        database.read_with(table, "the end", |bytes| bytes.truncate(bytes.len() - 2000));
     assert!(wrong >= 29, "only {wrong} deleted records have returned");
 }
 
@@ -225,7 +257,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Returns a kind of damage, its distance from the end of the file, and its length. Half of them hit a table's metadata.
+/// Returns a kind of damage, its distance from the end of the file, and its length. Half of them
+/// hit a table's metadata.
 fn damage() -> impl Strategy<Value = (Damage, usize, usize)> {
     let kind = prop_oneof![
         prop_oneof![Just(0), Just(0xff), any::<u8>()].prop_map(Damage::Fill),
@@ -237,7 +270,11 @@ fn damage() -> impl Strategy<Value = (Damage, usize, usize)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 16,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn after_any_history_and_damage_the_keys_outside_the_gaps_are_right(
@@ -263,7 +300,9 @@ proptest! {
 
 #[test]
 fn a_block_that_is_compressed_with_zstd_is_read() {
-    let bytes = hex::decode("7228b52ffd2072ad0000780003646b657976000000000100000001002005460700000000").expect("is hex");
+    let bytes =
+        hex::decode("7228b52ffd2072ad0000780003646b657976000000000100000001002005460700000000")
+            .expect("is hex");
     let followed = [&bytes[..], b"the next block"].concat();
     let block = Block::parse(&followed, 0).expect("is a block");
     assert_eq!(block.size_bytes, bytes.len());

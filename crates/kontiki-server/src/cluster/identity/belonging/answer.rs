@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::{ClientOptions, Dial, Endpoint as _, NodeStatus, Remote};
 use kontiki_types::address::canonical;
-use kontiki_types::{CallError, ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version};
+use kontiki_types::{
+    CallError, ClusterId, Level, NodeId, NodeState, PartitionId, PartitionMap, StoreId, Version,
+};
 
 use crate::base::remote::remote;
 use crate::directory::cluster_ids::{began_alone, have_same_list};
@@ -40,9 +42,11 @@ pub(crate) struct Answer {
     pub has_fault: bool,
     /// Whether its program does not know the floor, so that no cluster can be created with it.
     pub is_too_old: bool,
-    /// The version of the newest write of a client. Reads leave the clock of a new partition at zero.
+    /// The version of the newest write of a client. Reads leave the clock of a new partition at
+    /// zero.
     pub written: Version,
-    /// The address of each member, and whether a data directory was ever registered for it. Empty if the node has no map.
+    /// The address of each member, and whether a data directory was ever registered for it. Empty
+    /// if the node has no map.
     pub members: BTreeMap<String, bool>,
     /// The addresses of the nodes that have left.
     pub former: BTreeSet<String>,
@@ -76,7 +80,12 @@ impl Answer {
             is_too_old: status.known_level < Level::OLDEST,
             written,
             members: members().map(|node| (canonical(&node.addr), node.store.is_some())).collect(),
-            former: map.nodes.iter().filter(|node| !node.state.is_member()).map(|node| canonical(&node.addr)).collect(),
+            former: map
+                .nodes
+                .iter()
+                .filter(|node| !node.state.is_member())
+                .map(|node| canonical(&node.addr))
+                .collect(),
             vacant: members()
                 .filter(|node| node.store.is_none() && node.state == NodeState::Active)
                 .map(|node| node.id)
@@ -99,45 +108,59 @@ impl Answer {
             && unlisted <= usize::from(!self.members.contains_key(&self.addr))
     }
 
-    /// Whether the node runs on this store. A copy that its cluster has refused serves nothing, and must not stop the original.
+    /// Whether the node runs on this store. A copy that its cluster has refused serves nothing, and
+    /// must not stop the original.
     pub(super) fn serves_from(&self, store: Option<StoreId>) -> bool {
         self.store == store && !self.has_fault
     }
 
-    /// Whether the cluster counts a node of another cluster among its members. A restore may have changed the name.
+    /// Whether the cluster counts a node of another cluster among its members. A restore may have
+    /// changed the name.
     pub(crate) fn claims(&self, other: &Self) -> bool {
         have_same_list(self.cluster, other.cluster)
             || (self.cluster_name == other.cluster_name && self.members.contains_key(&other.addr))
-            || ((began_alone(self.cluster) || began_alone(other.cluster)) && self.lacks(&other.addr))
+            || ((began_alone(self.cluster) || began_alone(other.cluster))
+                && self.lacks(&other.addr))
     }
 }
 
-/// Returns a node's status and its map, which are of the same cluster. `None` means that the node is silent.
+/// Returns a node's status and its map, which are of the same cluster. `None` means that the node
+/// is silent.
 pub(crate) async fn ask(node: &Remote, timeout: Duration) -> Option<(NodeStatus, PartitionMap)> {
     try_ask(node, timeout).await.ok()
 }
 
 /// Like [`ask`], but says why there is no answer.
-pub(crate) async fn try_ask(node: &Remote, timeout: Duration) -> Result<(NodeStatus, PartitionMap), CallError> {
+pub(crate) async fn try_ask(
+    node: &Remote,
+    timeout: Duration,
+) -> Result<(NodeStatus, PartitionMap), CallError> {
     let status = node.status(timeout).await?;
     match node.clone().in_cluster(status.cluster).map(timeout).await {
         Ok(map) => Ok((status, map)),
-        // A node that is rejected, or not verified yet, withholds its map. It still proves that a cluster exists.
+        // A node that is rejected, or not verified yet, withholds its map. It still proves that a
+        // cluster exists.
         Err(CallError::Retry(_)) if has_had_map(&status) => Ok((status, PartitionMap::default())),
         Err(error) => Err(error),
     }
 }
 
 fn has_had_map(status: &NodeStatus) -> bool {
-    status.cluster_level > Level::FIRST || status.partitions.iter().any(|replica| replica.id != PartitionId::SYSTEM)
+    status.cluster_level > Level::FIRST
+        || status.partitions.iter().any(|replica| replica.id != PartitionId::SYSTEM)
 }
 
 /// Returns the answers of those nodes that respond.
-pub(crate) async fn ask_all(dial: &Arc<dyn Dial>, addrs: &[String], timeout: Duration) -> Vec<Answer> {
+pub(crate) async fn ask_all(
+    dial: &Arc<dyn Dial>,
+    addrs: &[String],
+    timeout: Duration,
+) -> Vec<Answer> {
     let mut asked = Vec::new();
     for addr in addrs {
         asked.push(async move {
-            let (status, map) = ask(&remote(dial, addr, None, &ClientOptions::default()).ok()?, timeout).await?;
+            let (status, map) =
+                ask(&remote(dial, addr, None, &ClientOptions::default()).ok()?, timeout).await?;
             Some(Answer::new(addr, &status, &map))
         });
     }

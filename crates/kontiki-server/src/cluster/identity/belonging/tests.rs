@@ -22,7 +22,11 @@ fn answer(at: u32, count: u32, cluster: u8) -> Answer {
 
 #[test]
 fn another_cluster_is_a_rival_only_if_it_has_the_same_members() {
-    let stranger = Answer { cluster: cluster_id("other", &[]), cluster_name: "other".to_owned(), ..answer(3, 4, 2) };
+    let stranger = Answer {
+        cluster: cluster_id("other", &[]),
+        cluster_name: "other".to_owned(),
+        ..answer(3, 4, 2)
+    };
     let others = [answer(1, 4, 1), answer(2, 4, 2), stranger];
     let expected = Decision::Serve { rivals: vec![&others[1]], strangers: vec![&others[2]] };
     assert_eq!(decide(Holding::Data(&answer(0, 4, 1)), &others), expected);
@@ -33,7 +37,10 @@ fn of_two_processes_on_one_store_the_one_behind_or_else_the_younger_stops() {
     let younger = answer(0, 3, 1);
     let both = [Answer { nonce: 7, uptime_ms: 1, ..younger.clone() }, younger];
     assert_eq!(decide(Holding::Data(&both[1]), &both), Decision::StopAsCopy(&both[0]));
-    assert_eq!(decide(Holding::Data(&both[0]), &both), Decision::Serve { rivals: vec![], strangers: vec![] });
+    assert_eq!(
+        decide(Holding::Data(&both[0]), &both),
+        Decision::Serve { rivals: vec![], strangers: vec![] }
+    );
     let ahead = [Answer { written: Version(1), ..both[1].clone() }];
     assert_eq!(decide(Holding::Data(&both[0]), &ahead), Decision::StopAsCopy(&ahead[0]));
 }
@@ -64,7 +71,11 @@ fn check_applicant(own: &Applicant, there: &[There]) {
             There::Restarted => Some(Answer { stage: Stage::HadMap, ..member }),
             There::Member => Some(member),
             There::Restored => Some(Answer { cluster: restored_id(), ..member }),
-            There::Stranger => Some(Answer { cluster: cluster_id("other", &[]), cluster_name: "other".to_owned(), ..member }),
+            There::Stranger => Some(Answer {
+                cluster: cluster_id("other", &[]),
+                cluster_name: "other".to_owned(),
+                ..member
+            }),
         }
     };
 
@@ -73,7 +84,9 @@ fn check_applicant(own: &Applicant, there: &[There]) {
     let are_all_empty = there.iter().all(|there| *there == There::Empty);
     let is_right = match decide(Holding::Nothing(own), &answers) {
         decision if has(There::Member) => decision == Decision::Replace,
-        decision if has(There::Restored) => matches!(decision, Decision::Join | Decision::JoinRestored(_)),
+        decision if has(There::Restored) => {
+            matches!(decision, Decision::Join | Decision::JoinRestored(_))
+        }
         Decision::Create => are_all_empty,
         Decision::Wait => !are_all_empty,
         _ => false,
@@ -83,9 +96,18 @@ fn check_applicant(own: &Applicant, there: &[There]) {
 
 #[test]
 fn an_empty_member_of_up_to_five_joins_what_exists_and_creates_only_with_all_others() {
-    let kinds = [There::Silent, There::Empty, There::Restarted, There::Member, There::Restored, There::Stranger];
+    let kinds = [
+        There::Silent,
+        There::Empty,
+        There::Restarted,
+        There::Member,
+        There::Restored,
+        There::Stranger,
+    ];
     for count in 1..=5_u32 {
-        for (voters, is_list_plain) in (1..=count).step_by(2).flat_map(|voters| [(voters, false), (voters, true)]) {
+        for (voters, is_list_plain) in
+            (1..=count).step_by(2).flat_map(|voters| [(voters, false), (voters, true)])
+        {
             let own = Applicant {
                 id: NodeId(0),
                 cluster: cluster_id("kontiki", &[]),
@@ -95,7 +117,9 @@ fn an_empty_member_of_up_to_five_joins_what_exists_and_creates_only_with_all_oth
                 is_list_plain,
             };
             for case in 0..kinds.len().pow(count - 1) {
-                let there: Vec<_> = (0..count - 1).map(|at| kinds[case / kinds.len().pow(at) % kinds.len()]).collect();
+                let there: Vec<_> = (0..count - 1)
+                    .map(|at| kinds[case / kinds.len().pow(at) % kinds.len()])
+                    .collect();
                 check_applicant(&own, &there);
             }
         }
@@ -105,7 +129,8 @@ fn an_empty_member_of_up_to_five_joins_what_exists_and_creates_only_with_all_oth
 #[test]
 fn another_cluster_keeps_only_a_node_without_peers_from_starting() {
     let Answer { cluster, .. } = answer(0, 3, 1);
-    let own = Unopened { cluster, store: StoreId([0; 16]), has_peers: true, expects_applicants: false };
+    let own =
+        Unopened { cluster, store: StoreId([0; 16]), has_peers: true, expects_applicants: false };
     let others = [1, 2].map(|at| answer(at, 3, 2));
     assert!(matches!(decide(Holding::Unopened(&own), &others), Decision::Serve { .. }));
     let alone = Unopened { has_peers: false, ..own };

@@ -1,4 +1,5 @@
-//! Compares a partition's replicas before all but one are removed. Otherwise the planner could keep the only damaged copy.
+//! Compares a partition's replicas before all but one are removed. Otherwise the planner could keep
+//! the only damaged copy.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::state::this_node::ThisNode;
 /// The timeout for one span of the check.
 const SPAN_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long the planner attends to other partitions after a failed check. Its finding is listed as a problem.
+/// How long the planner attends to other partitions after a failed check. Its finding is listed as
+/// a problem.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The placement driver's checks.
@@ -26,7 +28,8 @@ pub(crate) struct LastCopy {
 }
 
 impl LastCopy {
-    /// Hides the partitions whose check has just failed, so that they do not hold up the steps for all others.
+    /// Hides the partitions whose check has just failed, so that they do not hold up the steps for
+    /// all others.
     pub(crate) fn leave_out_failed(&mut self, view: &mut View) {
         self.failed_at.retain(|_, at| at.elapsed() < RETRY_AFTER);
         view.leaders.retain(|partition, _| !self.failed_at.contains_key(partition));
@@ -35,22 +38,37 @@ impl LastCopy {
     /// Returns whether a step may run now. If it needs a check first, starts the check.
     pub(crate) fn allows(&mut self, this: &ThisNode, view: &View, step: &Step) -> bool {
         let Step::ChangeReplicas { partition, add, remove, .. } = step else { return true };
-        let Some(descriptor) = view.map.get(*partition).filter(|one| !one.is_changing()) else { return true };
+        let Some(descriptor) = view.map.get(*partition).filter(|one| !one.is_changing()) else {
+            return true;
+        };
         let leaves_one = add.is_empty() && descriptor.replicas.len() == remove.len() + 1;
         let is_sound = |node| {
-            let condition = if node == this.node { Some(this.fitness.own()) } else { this.peers.condition(node) };
-            !view.stopped.contains(&(*partition, node)) && condition.is_none_or(|condition| !condition.is_damaged)
+            let condition = if node == this.node {
+                Some(this.fitness.own())
+            } else {
+                this.peers.condition(node)
+            };
+            !view.stopped.contains(&(*partition, node))
+                && condition.is_none_or(|condition| !condition.is_damaged)
         };
-        let drops_sound = remove.iter().filter_map(|replica| descriptor.node_of(*replica)).any(is_sound);
+        let drops_sound =
+            remove.iter().filter_map(|replica| descriptor.node_of(*replica)).any(is_sound);
         // A check needs every replica.
         let can_check = descriptor.replicas.iter().all(|one| view.alive.contains(&one.node));
         if !(leaves_one && drops_sound && can_check) {
             return true;
         }
         self.running.take_if(|(checked, _)| *checked != descriptor.route());
-        self.running
-            .get_or_insert_with(|| (descriptor.route(), AbortOnDropHandle::new(tokio::spawn(passes(this.clone(), *partition)))));
-        let finished = self.running.take_if(|(_, check)| check.is_finished()).and_then(|(_, check)| check.now_or_never());
+        self.running.get_or_insert_with(|| {
+            (
+                descriptor.route(),
+                AbortOnDropHandle::new(tokio::spawn(passes(this.clone(), *partition))),
+            )
+        });
+        let finished = self
+            .running
+            .take_if(|(_, check)| check.is_finished())
+            .and_then(|(_, check)| check.now_or_never());
         if matches!(finished, Some(Ok(Ok(false)))) {
             self.failed_at.insert(*partition, Instant::now());
         }

@@ -1,11 +1,13 @@
-//! Compares the replicas of a partition soon after a majority of them has restarted. They may have been restored from snapshots
-//! of different ages. Two histories can then give the same term and index to different entries, which only the data shows.
+//! Compares the replicas of a partition soon after a majority of them has restarted. They may have
+//! been restored from snapshots of different ages. Two histories can then give the same term and
+//! index to different entries, which only the data shows.
 //!
 //! ```text
 //!   the first leader after the restart starts an urgent round ── each leader checks span after span, while all voters respond
 //! ```
 //!
-//! A round's urgency is replicated with its progress, so it outlasts restarts, changes of the leader, and a voter that returns late.
+//! A round's urgency is replicated with its progress, so it outlasts restarts, changes of the
+//! leader, and a voter that returns late.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +21,8 @@ use super::span::{self, Pace, URGENT, is_urgent};
 use crate::state::KnownPeers;
 use crate::state::this_node::ThisNode;
 
-/// The polling interval. It is short, because placement soon moves leaderships to a node that has started later.
+/// The polling interval. It is short, because placement soon moves leaderships to a node that has
+/// started later.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The timeout for starting a round, or for checking one span.
 const STEP_WITHIN: Duration = Duration::from_secs(15);
@@ -27,7 +30,8 @@ const STEP_WITHIN: Duration = Duration::from_secs(15);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Runs until the node stops. It must begin when the node starts, because it takes the open replicas for restarted ones.
+/// Runs until the node stops. It must begin when the node starts, because it takes the open
+/// replicas for restarted ones.
 pub(super) async fn run(this: &ThisNode) {
     let completed_ms = |group: &Group| group.reader().check_state().completed_ms;
     // The replicas that may need a round, each with its last complete one.
@@ -43,17 +47,34 @@ pub(super) async fn run(this: &ThisNode) {
         sleep(if is_watching { LOOK_EVERY } else { RETRY_MIN }).await;
 
         restarted.retain(|partition, before| {
-            this.replicas.get(*partition).is_some_and(|group| completed_ms(&group) == *before && needs_round(&group))
+            this.replicas
+                .get(*partition)
+                .is_some_and(|group| completed_ms(&group) == *before && needs_round(&group))
         });
-        failed.retain(|partition, _| this.replicas.get(*partition).is_some_and(|group| group.is_leader()));
+        failed.retain(|partition, _| {
+            this.replicas.get(*partition).is_some_and(|group| group.is_leader())
+        });
 
         has_work = false;
-        for partition in this.replicas.all().iter().filter(|group| group.is_leader()).map(Group::partition).collect::<Vec<_>>() {
-            let (failures, retry_at) = failed.get(&partition).copied().unwrap_or((0, Instant::now()));
-            let Some(group) = this.replicas.get(partition).filter(|_| retry_at <= Instant::now()) else { continue };
+        for partition in this
+            .replicas
+            .all()
+            .iter()
+            .filter(|group| group.is_leader())
+            .map(Group::partition)
+            .collect::<Vec<_>>()
+        {
+            let (failures, retry_at) =
+                failed.get(&partition).copied().unwrap_or((0, Instant::now()));
+            let Some(group) = this.replicas.get(partition).filter(|_| retry_at <= Instant::now())
+            else {
+                continue;
+            };
             let starts = restarted.contains_key(&partition);
             // Start all rounds before the first span, which may take seconds.
-            let is_due = || is_urgent(&group.reader().check_state()) && !is_starting(this, &restarted, &failed);
+            let is_due = || {
+                is_urgent(&group.reader().check_state()) && !is_starting(this, &restarted, &failed)
+            };
             if !(starts || (is_due() && all_voters_respond(this.node, &this.peers, &group))) {
                 continue;
             }
@@ -66,22 +87,34 @@ pub(super) async fn run(this: &ThisNode) {
                     failed.remove(&partition);
                 }
                 Err(error) => {
-                    tracing::debug!(%partition, %error, "the replica check after a restart is postponed");
-                    failed.insert(partition, (failures + 1, Instant::now() + backoff(RETRY_MIN, RETRY_MAX, failures)));
+                    tracing::debug!(
+                        %partition,
+                        %error,
+                        "the replica check after a restart is postponed"
+                    );
+                    failed.insert(
+                        partition,
+                        (failures + 1, Instant::now() + backoff(RETRY_MIN, RETRY_MAX, failures)),
+                    );
                 }
             }
         }
     }
 }
 
-/// Returns whether a restarted replica may have to start a round. In a rolling restart, it finds a leader at work.
+/// Returns whether a restarted replica may have to start a round. In a rolling restart, it finds a
+/// leader at work.
 fn needs_round(group: &Group) -> bool {
     let voters = group.descriptor().replicas.iter().filter(|replica| replica.votes()).count();
     voters > 1 && !group.has_found_established_leader() && !is_urgent(&group.reader().check_state())
 }
 
 /// Returns whether this node leads a partition whose round it has yet to start.
-fn is_starting(this: &ThisNode, restarted: &BTreeMap<PartitionId, u64>, failed: &BTreeMap<PartitionId, (u32, Instant)>) -> bool {
+fn is_starting(
+    this: &ThisNode,
+    restarted: &BTreeMap<PartitionId, u64>,
+    failed: &BTreeMap<PartitionId, (u32, Instant)>,
+) -> bool {
     let mut untried = restarted.keys().filter(|partition| !failed.contains_key(partition));
     untried.any(|partition| this.replicas.get(*partition).is_some_and(|group| group.is_leader()))
 }
@@ -89,7 +122,8 @@ fn is_starting(this: &ThisNode, restarted: &BTreeMap<PartitionId, u64>, failed: 
 fn all_voters_respond(node: NodeId, peers: &KnownPeers, group: &Group) -> bool {
     let answered = peers.answered();
     let descriptor = group.descriptor();
-    let mut others = descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != node);
+    let mut others =
+        descriptor.replicas.iter().filter(|replica| replica.votes() && replica.node != node);
     others.all(|replica| answered.get(&replica.node) == Some(&true))
 }
 

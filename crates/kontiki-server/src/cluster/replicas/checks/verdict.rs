@@ -10,25 +10,40 @@ use super::page::MALFORMED_RECORD;
 pub(super) enum Verdict {
     /// All replicas have this digest.
     Equal(Digest),
-    /// A majority or every readable replica has the digest `agreed`, and the replicas in `replaced` do not.
+    /// A majority or every readable replica has the digest `agreed`, and the replicas in `replaced`
+    /// do not.
     Outvoted { agreed: Digest, replaced: Vec<Replica>, detail: String },
     /// No digest has a majority.
     Undecided { detail: String },
 }
 
-/// Compares the replies. `voters` is the number of voting replicas, including those that were not asked.
+/// Compares the replies. `voters` is the number of voting replicas, including those that were not
+/// asked.
 pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdict {
     let holders = |digest: &Digest| -> Vec<Replica> {
-        replies.iter().filter(|(_, reply)| reply.as_ref() == Ok(digest)).map(|(replica, _)| *replica).collect()
+        replies
+            .iter()
+            .filter(|(_, reply)| reply.as_ref() == Ok(digest))
+            .map(|(replica, _)| *replica)
+            .collect()
     };
-    let commonest = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()).max_by_key(|digest| holders(digest).len());
+    let commonest = replies
+        .iter()
+        .filter_map(|(_, reply)| reply.as_ref().ok())
+        .max_by_key(|digest| holders(digest).len());
     let agreeing = commonest.map(holders).unwrap_or_default();
-    let damage =
-        |(replica, reply): &(Replica, PageReply)| Some(format!("{} is damaged: {}", name(replica), reply.as_ref().err()?));
+    let damage = |(replica, reply): &(Replica, PageReply)| {
+        Some(format!("{} is damaged: {}", name(replica), reply.as_ref().err()?))
+    };
 
-    // Failed checksums say which copies are wrong, so they need no majority. The damaged replicas are needed as voters though, and
-    // are replaced one at a time. All partitions begin with the same node, which recovers only once it has no replica left.
-    let failed = || replies.iter().filter(|(_, reply)| reply.as_ref().is_err_and(|why| !why.starts_with(MALFORMED_RECORD)));
+    // Failed checksums say which copies are wrong, so they need no majority. The damaged replicas
+    // are needed as voters though, and are replaced one at a time. All partitions begin with the
+    // same node, which recovers only once it has no replica left.
+    let failed = || {
+        replies.iter().filter(|(_, reply)| {
+            reply.as_ref().is_err_and(|why| !why.starts_with(MALFORMED_RECORD))
+        })
+    };
 
     // A diverged replica goes first, because it does not vote.
     let votes = |reply: &PageReply| !reply.as_ref().is_err_and(|why| why == DIVERGED);
@@ -40,20 +55,37 @@ pub(super) fn compare(replies: &[(Replica, PageReply)], voters: usize) -> Verdic
         Some(digest) if agreeing.len() == replies.len() => Verdict::Equal(digest.clone()),
         Some(digest) if agreeing.len() * 2 > voters => {
             let outvoted = || replies.iter().filter(|(replica, _)| !agreeing.contains(replica));
-            let differs = |replica| format!("{} differs from the replicas on {}", name(replica), nodes(&agreeing));
-            let details: Vec<_> = outvoted().map(|reply| damage(reply).unwrap_or_else(|| differs(&reply.0))).collect();
+            let differs = |replica| {
+                format!("{} differs from the replicas on {}", name(replica), nodes(&agreeing))
+            };
+            let details: Vec<_> = outvoted()
+                .map(|reply| damage(reply).unwrap_or_else(|| differs(&reply.0)))
+                .collect();
             let replaced = outvoted().map(|(replica, _)| *replica).collect();
             Verdict::Outvoted { agreed: digest.clone(), replaced, detail: details.join("; ") }
         }
         Some(digest) if next.is_some() => {
             let replaced = next.iter().map(|(replica, _)| *replica).collect();
-            Verdict::Outvoted { agreed: digest.clone(), replaced, detail: next.and_then(damage).unwrap_or_default() }
+            Verdict::Outvoted {
+                agreed: digest.clone(),
+                replaced,
+                detail: next.and_then(damage).unwrap_or_default(),
+            }
         }
         _ => {
-            let readable: Vec<_> = replies.iter().filter(|(_, reply)| reply.is_ok()).map(|(replica, _)| *replica).collect();
-            let difference = (agreeing.len() < readable.len()).then(|| format!("the replicas on {} differ", nodes(&readable)));
+            let readable: Vec<_> = replies
+                .iter()
+                .filter(|(_, reply)| reply.is_ok())
+                .map(|(replica, _)| *replica)
+                .collect();
+            let difference = (agreeing.len() < readable.len())
+                .then(|| format!("the replicas on {} differ", nodes(&readable)));
             Verdict::Undecided {
-                detail: difference.into_iter().chain(replies.iter().filter_map(damage)).collect::<Vec<_>>().join("; "),
+                detail: difference
+                    .into_iter()
+                    .chain(replies.iter().filter_map(damage))
+                    .collect::<Vec<_>>()
+                    .join("; "),
             }
         }
     }
@@ -75,8 +107,8 @@ mod tests {
 
     use super::*;
 
-    /// Compares replies that are written as one character each. Equal letters stand for equal digests, `!` for damage,
-    /// and `~` for a diverged replica.
+    /// Compares replies that are written as one character each. Equal letters stand for equal
+    /// digests, `!` for damage, and `~` for a diverged replica.
     fn compared(replies: &str, voters: usize) -> String {
         let reply = |c| {
             let mut digest = Digest::default();
@@ -88,9 +120,14 @@ mod tests {
             }
         };
         let replica = |id| Replica { id: ReplicaId(id), node: NodeId(id), role: Role::Voter };
-        match compare(&(1..).map(replica).zip(replies.chars().map(reply)).collect::<Vec<_>>(), voters) {
+        match compare(
+            &(1..).map(replica).zip(replies.chars().map(reply)).collect::<Vec<_>>(),
+            voters,
+        ) {
             Verdict::Equal(_) => "equal".to_owned(),
-            Verdict::Outvoted { replaced, detail, .. } => format!("replace {}: {detail}", nodes(&replaced)),
+            Verdict::Outvoted { replaced, detail, .. } => {
+                format!("replace {}: {detail}", nodes(&replaced))
+            }
             Verdict::Undecided { detail } => format!("undecided: {detail}"),
         }
     }
@@ -106,16 +143,25 @@ mod tests {
             (
                 "ab!aa",
                 5,
-                "replace n2, n3: replica r2 on n2 differs from the replicas on n1, n4, n5; replica r3 on n3 is damaged: bad block",
+                "replace n2, n3: replica r2 on n2 differs from the replicas on n1, n4, n5; replica \
+                 r3 on n3 is damaged: bad block",
             ),
             ("a!!", 3, "replace n2: replica r2 on n2 is damaged: bad block"),
-            ("a!~", 3, "replace n3: replica r3 on n3 is damaged: it has diverged from the majority"),
+            (
+                "a!~",
+                3,
+                "replace n3: replica r3 on n3 is damaged: it has diverged from the majority",
+            ),
             ("!", 1, "undecided: replica r1 on n1 is damaged: bad block"),
             ("a!", 2, "undecided: replica r2 on n2 is damaged: bad block"),
             ("ab", 2, "undecided: the replicas on n1, n2 differ"),
             ("abc", 3, "undecided: the replicas on n1, n2, n3 differ"),
             ("aab", 4, "undecided: the replicas on n1, n2, n3 differ"),
-            ("ab!", 3, "undecided: the replicas on n1, n2 differ; replica r3 on n3 is damaged: bad block"),
+            (
+                "ab!",
+                3,
+                "undecided: the replicas on n1, n2 differ; replica r3 on n3 is damaged: bad block",
+            ),
         ] {
             assert_eq!(compared(replies, voters), expected, "{replies} of {voters}");
         }

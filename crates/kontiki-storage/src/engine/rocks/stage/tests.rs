@@ -1,9 +1,13 @@
-//! Tests the ingestion of many staged tables over older data, with a crash at each step. The tables are tiny, so that there are
-//! many.
-#![allow(clippy::disallowed_methods, reason = "the tests copy a database's files as a crash would leave them")]
+//! Tests the ingestion of many staged tables over older data, with a crash at each step. The tables
+//! are tiny, so that there are many.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the tests copy a database's files as a crash would leave them"
+)]
 
 use kontiki_types::{
-    Bytes, Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, ReplicaId, Version, Write, encoding, key,
+    Bytes, Command, Descriptor, KeyRange, NamespaceId, NodeId, Op, PartitionId, ReplicaId, Version,
+    Write, encoding, key,
 };
 
 use super::*;
@@ -12,13 +16,19 @@ use crate::machine::{Entry, Import, Load, Machine};
 
 const ROWS: u32 = 600;
 const VALUE_BYTES: usize = 100;
-/// The number of evenly spaced offsets at which a simulated crash truncates the bytes appended to the MANIFEST.
+/// The number of evenly spaced offsets at which a simulated crash truncates the bytes appended to
+/// the MANIFEST.
 const MANIFEST_CUTS: usize = 8;
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Old and new rows alternate, so that a gap between two range tombstones would leave an old row.
 fn rows(is_new: bool) -> Rows {
-    let row = |at: u32| (format!("m{:05}", 2 * at + u32::from(is_new)).into_bytes(), vec![u8::from(is_new); VALUE_BYTES]);
+    let row = |at: u32| {
+        (
+            format!("m{:05}", 2 * at + u32::from(is_new)).into_bytes(),
+            vec![u8::from(is_new); VALUE_BYTES],
+        )
+    };
     (0..ROWS).map(row).collect()
 }
 
@@ -39,7 +49,8 @@ fn content(engine: &RocksEngine) -> Rows {
     found
 }
 
-/// Returns an engine with the old state in level 0, and a staging area that starts a new table every ten rows.
+/// Returns an engine with the old state in level 0, and a staging area that starts a new table
+/// every ten rows.
 fn begin(path: &Path) -> (Arc<RocksEngine>, Box<RocksStage>) {
     let engine = RocksEngine::open(path, RocksOptions::default()).expect("opens");
     let mut old = Batch::new();
@@ -61,11 +72,16 @@ fn copy(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("lists").map(|entry| entry.expect("an entry")) {
         let from = entry.path();
         let to = to.join(entry.file_name());
-        if from.is_dir() { copy(&from, &to) } else { std::fs::copy(from, to).map(drop).expect("copies") }
+        if from.is_dir() {
+            copy(&from, &to)
+        } else {
+            std::fs::copy(from, to).map(drop).expect("copies")
+        }
     }
 }
 
-/// Opens a copy of the engine's files, as a crash now would leave them. No compaction may be running.
+/// Opens a copy of the engine's files, as a crash now would leave them. No compaction may be
+/// running.
 fn after_crash(path: &Path, check: impl FnOnce(&RocksEngine)) {
     let image = tempfile::tempdir().expect("a directory");
     copy(path, image.path());
@@ -76,24 +92,38 @@ fn after_crash(path: &Path, check: impl FnOnce(&RocksEngine)) {
 
 /// Stops compactions from changing a database's files, so that they can be copied.
 fn disable_compactions(engine: &RocksEngine) {
-    engine.store().db.set_options(&[("disable_auto_compactions", "true")]).expect("an option of a running database");
+    engine
+        .store()
+        .db
+        .set_options(&[("disable_auto_compactions", "true")])
+        .expect("an option of a running database");
 }
 
 fn files_named(path: &Path, part: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(path).expect("lists").map(|entry| entry.expect("an entry"));
-    entries.filter(|entry| entry.file_name().to_string_lossy().contains(part)).map(|entry| entry.path()).collect()
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().contains(part))
+        .map(|entry| entry.path())
+        .collect()
 }
 
-/// Runs `install`, and then opens the database as crashes during that call would have left it. RocksDB first adds the flushed and
-/// the staged tables to its directory, and then appends to the MANIFEST. So each simulated crash leaves a disk image with all
-/// those tables, the staging directory, and a prefix of the appended bytes.
+/// Runs `install`, and then opens the database as crashes during that call would have left it.
+/// RocksDB first adds the flushed and the staged tables to its directory, and then appends to the
+/// MANIFEST. So each simulated crash leaves a disk image with all those tables, the staging
+/// directory, and a prefix of the appended bytes.
 ///
-/// Returns the distinct database contents in the order of the crashes. Calls `retry` on the last image that lacks the ingested
-/// tables.
-fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: impl FnOnce(Arc<RocksEngine>)) -> Vec<Rows> {
+/// Returns the distinct database contents in the order of the crashes. Calls `retry` on the last
+/// image that lacks the ingested tables.
+fn contents_after_crashes(
+    engine: &RocksEngine,
+    install: impl FnOnce(),
+    retry: impl FnOnce(Arc<RocksEngine>),
+) -> Vec<Rows> {
     let path = engine.store().path.clone();
     let staged = tempfile::tempdir().expect("a directory");
-    let [manifest] = &files_named(&path, "MANIFEST-")[..] else { panic!("a database has one MANIFEST") };
+    let [manifest] = &files_named(&path, "MANIFEST-")[..] else {
+        panic!("a database has one MANIFEST")
+    };
     let before = std::fs::read(manifest).expect("reads").len();
     copy(&directory(&path), staged.path());
     install();
@@ -107,14 +137,19 @@ fn contents_after_crashes(engine: &RocksEngine, install: impl FnOnce(), retry: i
         let image = tempfile::tempdir().expect("a directory");
         copy(&path, image.path());
         copy(staged.path(), &directory(image.path()));
-        std::fs::write(image.path().join(manifest.file_name().expect("a name")), &whole[..length]).expect("writes");
+        std::fs::write(image.path().join(manifest.file_name().expect("a name")), &whole[..length])
+            .expect("writes");
 
         let reopened = RocksEngine::open(image.path(), RocksOptions::default()).expect("opens");
         assert!(!directory(image.path()).exists(), "staged tables are left");
         contents.push(content(&reopened));
         if contents.last() != Some(&installed) {
             let live = reopened.store().db.live_files().expect("lists");
-            assert_eq!(files_named(image.path(), ".sst").len(), live.len(), "tables that were never installed are left");
+            assert_eq!(
+                files_named(image.path(), ".sst").len(),
+                live.len(),
+                "tables that were never installed are left"
+            );
             last_old = Some((reopened, image));
         }
     }
@@ -132,8 +167,12 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new_one() {
     let new = rows(true);
     let store = engine.store();
     disable_compactions(&engine);
-    let is_old = |step: &str| after_crash(dir.path(), |engine| assert!(content(engine) == state(false), "{step}"));
-    for (step, rows) in [("rows in memory", 0..2), ("an open table", 2..7), ("finished tables", 7..new.len())] {
+    let is_old = |step: &str| {
+        after_crash(dir.path(), |engine| assert!(content(engine) == state(false), "{step}"))
+    };
+    for (step, rows) in
+        [("rows in memory", 0..2), ("an open table", 2..7), ("finished tables", 7..new.len())]
+    {
         put(&mut stage, &new[rows]);
         is_old(step);
     }
@@ -174,38 +213,61 @@ fn a_crash_during_the_ingestion_installs_all_tables_or_none() {
         assert!(content(&reopened) == flushed(true), "the second attempt");
     };
     let contents = contents_after_crashes(&engine, || stage.install().expect("installs"), retry);
-    assert!(contents == [state(false), flushed(false), flushed(true)], "{} distinct states", contents.len());
+    assert!(
+        contents == [state(false), flushed(false), flushed(true)],
+        "{} distinct states",
+        contents.len()
+    );
 }
 
 /// Creates a replica of `[start, end)`, with one session and one entry for each of the keys.
-fn replica(engine: &Arc<RocksEngine>, id: PartitionId, [start, end]: [&str; 2], keys: &[&str]) -> Machine {
+fn replica(
+    engine: &Arc<RocksEngine>,
+    id: PartitionId,
+    [start, end]: [&str; 2],
+    keys: &[&str],
+) -> Machine {
     let range = KeyRange::in_namespace(NamespaceId::DEFAULT, start.as_bytes(), end.as_bytes());
     let descriptor = Descriptor::new(id, range, &[NodeId(1)]);
     let write = |name: &&str| {
-        let ops = vec![Op::Put { key: key::internal(NamespaceId::DEFAULT, name.as_bytes()), value: Bytes::from("value") }];
+        let ops = vec![Op::Put {
+            key: key::internal(NamespaceId::DEFAULT, name.as_bytes()),
+            value: Bytes::from("value"),
+        }];
         let write = Write { epoch: descriptor.epoch, request: None, conditions: vec![], ops };
         Command::Writes { stamp_ms: 1, writes: vec![write] }
     };
-    let mut machine = Machine::create(engine.clone(), descriptor.clone(), ReplicaId(1)).expect("creates");
-    for (index, command) in (1..).zip([Command::OpenSession { stamp_ms: 1 }].into_iter().chain(keys.iter().map(write))) {
+    let mut machine =
+        Machine::create(engine.clone(), descriptor.clone(), ReplicaId(1)).expect("creates");
+    for (index, command) in
+        (1..).zip([Command::OpenSession { stamp_ms: 1 }].into_iter().chain(keys.iter().map(write)))
+    {
         let command = encoding::encode(&command);
-        machine.apply(&[Entry { index, position: b"p", membership: None, command: Some(&command) }]).expect("applies");
+        machine
+            .apply(&[Entry { index, position: b"p", membership: None, command: Some(&command) }])
+            .expect("applies");
     }
     machine
 }
 
 fn content_hash(engine: &RocksEngine, partition: PartitionId) -> u64 {
-    Machine::export(engine.view(), partition).expect("reads").expect("a replica").content_hash().expect("reads")
+    Machine::export(engine.view(), partition)
+        .expect("reads")
+        .expect("a replica")
+        .content_hash()
+        .expect("reads")
 }
 
-/// A snapshot's rows are written out before the replica's metadata and the removal of its former keys are staged, so they end up
-/// in different tables.
+/// A snapshot's rows are written out before the replica's metadata and the removal of its former
+/// keys are staged, so they end up in different tables.
 #[test]
 fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
     let own = PartitionId(2);
     let other = PartitionId(3);
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    let [source, target] = dirs.each_ref().map(|dir| RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens"));
+    let [source, target] = dirs
+        .each_ref()
+        .map(|dir| RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens"));
     disable_compactions(&target);
     // The partition was split at `m` in the entries that the snapshot skips.
     replica(&source, own, ["a", "m"], &["b", "c", "d", "e"]);
@@ -227,7 +289,8 @@ fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
         import
     };
     let is_new = |engine: &RocksEngine| {
-        (content_hash(engine, own), content_hash(engine, other)) == (content_hash(&source, own), neighbour)
+        (content_hash(engine, own), content_hash(engine, other))
+            == (content_hash(&source, own), neighbour)
     };
     let retry = |reopened: Arc<RocksEngine>| {
         let mut machine = Machine::open(reopened.clone(), own).expect("opens").expect("a replica");
@@ -235,7 +298,8 @@ fn a_crash_during_the_ingestion_leaves_a_whole_replica_and_its_neighbour() {
         assert!(is_new(&reopened), "the second attempt");
     };
     let import = receive(&target);
-    let contents = contents_after_crashes(&target, || drop(stale.install(import).expect("installs")), retry);
+    let contents =
+        contents_after_crashes(&target, || drop(stale.install(import).expect("installs")), retry);
     assert!(contents == [old, flushed, content(&target)], "{} distinct states", contents.len());
     assert!(is_new(&target));
 }
@@ -276,19 +340,23 @@ fn the_tables_of_a_load_cover_their_rows_and_nothing_else() {
     assert_eq!(first, Some(b"m00001".to_vec()), "a range tombstone would start at `m`");
 }
 
-/// Small namespaces must not share a table, because that table would then overlap the table of a large namespace between them.
+/// Small namespaces must not share a table, because that table would then overlap the table of a
+/// large namespace between them.
 #[test]
 fn a_load_lands_in_the_last_level_whatever_the_order_of_its_namespaces() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = RocksEngine::open(dir.path(), RocksOptions::default()).expect("opens");
-    for descriptor in kontiki_types::partition::initial_partitions(&[Bytes::from("m")], &[NodeId(1)]) {
+    for descriptor in
+        kontiki_types::partition::initial_partitions(&[Bytes::from("m")], &[NodeId(1)])
+    {
         Machine::create(engine.clone(), descriptor, ReplicaId(1)).expect("creates");
     }
     let mut load = Load::begin(engine.clone(), Version(7)).expect("begins");
     for (namespace, rows) in [(7, 3), (1, 3), (4, 3000), (2, 3), (3, 3)] {
         for row in 0..rows {
             let ttl_ms = (row == 1).then_some(60_000);
-            load.put(NamespaceId(namespace), format!("{row:05}").as_bytes(), &[7; 1000], ttl_ms).expect("a row");
+            load.put(NamespaceId(namespace), format!("{row:05}").as_bytes(), &[7; 1000], ttl_ms)
+                .expect("a row");
         }
     }
     load.finish().expect("finishes");
