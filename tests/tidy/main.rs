@@ -7,7 +7,7 @@
 //!   crates/*/src              ── folders        the layers inside a crate
 //!                             ── cycles         no modules import each other
 //!                             ── levels         no cluster level below the floor is named
-//!   every .rs file            ── sources        confined dependencies, I/O interfaces (seams), file layout
+//!   every .rs file            ── sources        confined dependencies and I/O, file layout
 //!   cargo metadata            ── packages       what a client compiles
 //!   tests/sim/planted/*.patch ── planted        each still applies, and is documented
 //! ```

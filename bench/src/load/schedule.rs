@@ -1,8 +1,7 @@
 //! The open loop: requests are due at fixed times, whether or not earlier ones have completed.
 //!
 //! ```text
-//!   thread     releases the due requests every 0.1 ms (tokio's timers have a resolution of only
-//!              1 ms)
+//!   thread     releases the due requests every 0.1 ms (tokio's timers resolve only 1 ms)
 //!   callers    take the next request, send it, and measure from the time at which it was due
 //! ```
 //!

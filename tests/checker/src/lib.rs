@@ -11,9 +11,8 @@
 //!      ├─ session               read your writes, monotonic reads, monotonic writes
 //!      ├─ causal                whether each write's version exceeds all that its caller has seen
 //!      ├─ age                   whether stale reads respect their bounds
-//!      └─ availability          the longest time without a success, and the recovery time after a fault
-//!   watch                       whether each watch delivers every write once, and reports a true
-//!                               age
+//!      └─ availability          the longest outage, and the recovery time after a fault
+//!   watch                       whether each watch delivers every write once, with a true age
 //!   expiry                      whether leases and keys with a TTL expire on time, and never early
 //!   turns                       whether a lock has one holder, and a queue completes each job once
 //!                               and in order

@@ -12,8 +12,7 @@
 //!   programs                         the Rust examples that need real files and ports, and the
 //!                                    tutorial
 //!   grpc                             the requests of the grpcurl examples
-//!   coverage                         every block is run by a test, or is exempt for a stated
-//!                                    reason
+//!   coverage                         every block is run by a test, or is exempt with a reason
 //!   statements                       the pages' links, limits and lists agree with the code
 //! ```
 #![allow(

@@ -2,8 +2,7 @@
 //! features cannot: whether ordinary programs commit, in fair time and on every instance.
 //!
 //! ```text
-//!   shop, identity, jobs    each defines its requests twice: as a transaction, and on a plain
-//!                           model
+//!   shop, identity, jobs    each defines its requests twice: as a transaction, and on a model
 //!   deployment              instances that serve drawn requests, and the replay of their journal
 //!                           on the model
 //!   application             what the two have in common

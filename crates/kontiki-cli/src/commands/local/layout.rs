@@ -1,8 +1,7 @@
 //! The files and ports of a local cluster.
 //!
 //! ```text
-//!   cluster.env      the initial numbers of nodes and partitions, and the base port; they never
-//!                    change
+//!   cluster.env      the initial numbers of nodes and partitions, and the base port; never changed
 //!   options.json     the options of the nodes, if any were given
 //!   node-N/          the data directory, with node-N.log and node-N.pid beside it
 //!   node-N.added     exists if the node is not one of the initial nodes
