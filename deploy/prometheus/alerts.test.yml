@@ -249,3 +249,23 @@ tests:
               summary: A partition has lost its leader three times in ten minutes.
               runbook: docs/operate/monitoring.md#kontikielectionsrepeated
       - { eval_time: 12m, alertname: KontikiElectionsRepeated, exp_alerts: [] }
+
+  - name: pods that share one host raise an alert after an hour, unlike a single pod or nodes with a chosen zone
+    interval: 1m
+    input_series:
+      - { series: 'kontiki_node_info{job="kontiki", instance="a", zone="h1@a"}', values: 1x61 }
+      - { series: 'kontiki_node_info{job="kontiki", instance="b", zone="h1@a"}', values: 1x61 }
+      - { series: 'kontiki_node_info{job="kontiki", instance="c", zone="h2@a"}', values: _x61 1 }
+      - { series: 'kontiki_node_info{job="kontiki-single", instance="a", zone="h1@a"}', values: 1x61 }
+      - { series: 'kontiki_node_info{job="kontiki-chosen", instance="a", zone="a"}', values: 1x61 }
+      - { series: 'kontiki_node_info{job="kontiki-chosen", instance="b", zone="a"}', values: 1x61 }
+    alert_rule_test:
+      - { eval_time: 59m, alertname: KontikiPodsOnOneHost, exp_alerts: [] }
+      - eval_time: 60m
+        alertname: KontikiPodsOnOneHost
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kontiki }
+            exp_annotations:
+              summary: All 2 pods run on one host.
+              runbook: docs/operate/monitoring.md#kontikipodsononehost
+      - { eval_time: 61m, alertname: KontikiPodsOnOneHost, exp_alerts: [] }

@@ -65,6 +65,17 @@ groups:
           summary: A partition has lost its leader three times in ten minutes.
           runbook: docs/operate/monitoring.md#kontikielectionsrepeated
 
+      # `zone-risk` is only a note when one place holds the whole cluster, which is usually intended. For the chart's pods, whose
+      # zones are HOST@ZONE, it is usually the result of a drain.
+      - alert: KontikiPodsOnOneHost
+        expr: max by (job) (count by (job, zone) (kontiki_node_info{zone=~".+@.+"}) > 1) == count by (job) (kontiki_node_info)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "All {{ $value }} pods run on one host."
+          runbook: docs/operate/monitoring.md#kontikipodsononehost
+
       # The outcome `unavailable` is left out, because it includes ordinary redirects to the leader.
       - alert: KontikiCallsFailing
         expr: |
