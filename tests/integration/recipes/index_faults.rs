@@ -127,7 +127,7 @@ async fn scenario(cluster: Cluster) -> Outcome<()> {
     for row in rows(&client, "users/")
         .await?
         .into_iter()
-        .filter(|row| !row.key.starts_with(b"users/.schema"))
+        .filter(|row| !row.key.starts_with(b"users/.schema") && row.value != "witnesses")
     {
         let Some(id) = row.key.strip_prefix(b"users/.rows/") else {
             stored.insert(row.key.to_vec(), row.value.to_vec());
