@@ -196,7 +196,7 @@ impl Pair {
                 let is_bound = self.parts.holder(&at).descriptor().range.start == at;
                 match self.parts.split(at, child_is_left) {
                     Reply::Split(halves) => {
-                        drop(self.clocks.insert(halves[1].id, self.clocks[&halves[0].id]))
+                        self.clocks.insert(halves[1].id, self.clocks[&halves[0].id]);
                     }
                     refused => assert!(is_bound, "{refused:?}"),
                 }

@@ -547,7 +547,7 @@ impl Walk {
             ),
             2..5 => self.keep(&home),
             5..10 if !self.sent.is_empty() => {
-                drop(self.deliver(self.sent[recent(self.sent.len(), 30)].clone()))
+                self.deliver(self.sent[recent(self.sent.len(), 30)].clone());
             }
             10 => drop(self.flying.pop()),
             11 => self.kill(pick),

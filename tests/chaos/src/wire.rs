@@ -128,7 +128,7 @@ impl Wire {
             match next {
                 None => self.0.changed.wait(&mut waiting),
                 Some(at) if at > Instant::now() => {
-                    drop(self.0.changed.wait_until(&mut waiting, at))
+                    self.0.changed.wait_until(&mut waiting, at);
                 }
                 Some(_) => {
                     if let Some(Reverse((_, _, to, packet))) = waiting.packets.pop() {
