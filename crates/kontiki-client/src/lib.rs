@@ -47,6 +47,7 @@
 //!   client/      user keys, public errors, token; scans, changes, watches, leases, operator calls
 //!   remote/      an endpoint over gRPC: connection, shared stream, circuit breaker      (the local endpoint is in kontiki-server)
 //!   router/      locate (map_cache) -> choose (leaders, replicas) -> send -> retry -> again
+//!   places       limits the reads of each partition that are in flight
 //!   endpoint/    the interface to one node: its requests and responses
 //!   dial/        the network abstraction; distinguishes a slow connection from a dead one
 //!   options
