@@ -163,7 +163,7 @@ def test_jobs_have_the_shared_bytes_and_their_keys_numbers(kontiki_client: Clien
     [
         ({"queue": ""}, "cannot name a queue"),
         ({"queue": "a/.queue/b"}, "cannot name a queue"),
-        ({"order_key": "k" * 1025}, "has 1001 bytes"),
+        ({"order_key": "k" * 1025}, "has 1025 bytes"),
         ({"body": bytes(1020 * 1024 + 1)}, "at most 1044480"),
         ({"delay": -1}, "0 to 366 days"),
         ({"at": datetime(2030, 1, 1)}, "time zone"),
