@@ -656,8 +656,10 @@ impl Remote {
         message: v1::ScanRequest,
         timeout: Duration,
     ) -> Result<v1::ScanResponse, CallError> {
+        // The holder of a turn needs no place, because the reads that have one may wait for it.
+        let holds_turn = message.turn.as_ref().is_some_and(|turn| turn.holds_others);
         let until = self.deadline_for(timeout);
-        let _place = self.take_place(partition, until).await?;
+        let _place = if holds_turn { None } else { Some(self.take_place(partition, until).await?) };
 
         // Boxed, to keep the futures of the reads that wait for a place small.
         let timeout = time_left(timeout, until);

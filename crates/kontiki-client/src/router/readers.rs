@@ -1,7 +1,8 @@
 //! Learns which transactions only read. They take no turns, because writers would wait for their
 //! closures. A transaction does not declare this, so the type of its closure stands for it.
 //!
-//! **Invariant:** a wrong guess costs one conflict, or one turn.
+//! **Invariant:** a writer that is taken for a reader takes turns again once a run has reached a
+//! write. If conflicts keep interrupting it earlier, a read barrier lets it get that far.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;

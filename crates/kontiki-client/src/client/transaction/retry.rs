@@ -126,7 +126,8 @@ impl Transaction {
 
         // After the first conflict, the turn paces the next run. A further one may show a rival
         // that takes no turns.
-        let was_reader = !retries.is_writer && (has_finished || retries.is_known_reader);
+        let awaits_barrier = retries.is_known_reader && suits_snapshot;
+        let was_reader = !retries.is_writer && (has_finished || awaits_barrier);
         let mut changed = suspects.first().filter(|_| suspects.len() == 1).cloned();
         if retries.conflicts > 1 && !retries.barriers.is_due() {
             let spare = (left - needed) / 4;
