@@ -352,6 +352,29 @@ fn a_pinned_transaction_pays_little_for_ranges_that_it_does_not_read() {
 }
 
 #[test]
+fn several_range_comparisons_are_weighed_to_their_ends() {
+    let (_folder, engine) = rocks();
+    let mut machine = pinned_machine(engine);
+    pinned_fill(&mut machine, KEYS);
+
+    let mut weigh = |keys| {
+        let compare = pinned::Compare {
+            range: pinned_range(0, keys).range,
+            relation: pinned::Relation::Greater,
+            target: pinned::Target::Version(0),
+        };
+        let command =
+            pinned_block(pinned::Block { compares: vec![compare; 2], ..pinned::Block::default() });
+        let mut survey =
+            Survey::of(&machine.reader().descriptor(), &command.steps()[0]).expect("it has ranges");
+        while !machine.survey(&mut survey, 1000) {}
+        survey.condition_bytes()
+    };
+    let (half, whole) = (weigh(KEYS / 2), weigh(KEYS));
+    assert!(whole > half * 19 / 10, "{whole} bytes, and {half} for half the keys");
+}
+
+#[test]
 fn an_apply_stops_after_the_entry_that_fills_its_batch_and_surveys_once() {
     let (_folder, engine) = rocks();
     let mut machine = machine(&engine);

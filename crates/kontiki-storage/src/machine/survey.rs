@@ -202,8 +202,13 @@ impl Survey {
                 add(range, Reach::reading(usize::MAX))
             }
             pinned::Change::Txn(txn) => {
+                // One comparison reads the namespace at most once. Several could multiply that,
+                // so their ranges are weighed to the end.
+                let ranges = txn.compares().filter(|compare| !compare.range.is_one_key()).count();
+                let keys_max = if ranges > 1 { usize::MAX } else { UNCERTAIN_KEYS_MAX };
+                let compared = Reach { conditions: 1, ..Reach::reading(keys_max) };
+
                 for (at, block) in txn.blocks.iter().enumerate() {
-                    let compared = Reach { conditions: 1, ..Reach::reading(UNCERTAIN_KEYS_MAX) };
                     block.compares.iter().for_each(|compare| add(&compare.range, compared));
                     let is_unconditional = block.compares.is_empty();
                     let live_max =
