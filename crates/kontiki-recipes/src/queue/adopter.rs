@@ -166,14 +166,15 @@ async fn last_move_ms(context: &Context<'_>, since: Version) -> Result<u64, Erro
 pub(super) async fn run(context: &Context<'_>) -> Result<(), Error> {
     loop {
         let Err(error) = follow(context).await;
+        // After a lost race, a pause would let later pushes overtake the jobs that are left.
         if error.kind() != ErrorKind::ConditionFailed {
             tracing::warn!(
                 queue = context.reporter.queue,
                 %error,
                 "a worker cannot adopt delayed jobs, and tries again"
             );
+            sleep(RESTART_AFTER).await;
         }
-        sleep(RESTART_AFTER).await;
     }
 }
 
