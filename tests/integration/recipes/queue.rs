@@ -403,15 +403,20 @@ fn a_failure_that_a_full_namespace_refuses_is_recorded_when_there_is_room() {
         // With such keys, a dead letter adds more than a full namespace allows a job.
         let queue = Queue::new(&client, "q".repeat(1024)).attempts(1);
         queue.push([b'k'; 1024], "").await?;
+        queue.push_after(5 * SECOND, "other", "").await?;
 
-        let work = queue.work(1, async |_| {
+        let work = queue.work(1, async |job| {
+            if job.order_key == "other" {
+                return Ok(WriteBatch::new());
+            }
             limit(1).await?;
             sleep(3 * SECOND).await;
             Err("e".repeat(1000).into())
         });
         let make_room = async {
             sleep(7 * SECOND).await;
-            assert_eq!(queue.dead_letters(1).await?, []);
+            let stats = queue.stats().await?;
+            assert_eq!([stats.due, stats.delayed, stats.running, stats.dead], [0, 0, 1, 0]);
             limit(1 << 30).await?;
             sleep(4 * SECOND).await;
             queue.dead_letters(1).await

@@ -45,7 +45,7 @@ pub(super) async fn write(client: &Client, batch: WriteBatch) -> Result<Version,
 pub(super) async fn write_despite(
     client: &Client,
     batch: WriteBatch,
-    may_pass: fn(&Error) -> bool,
+    mut may_pass: impl FnMut(&Error) -> bool,
 ) -> Result<Version, Error> {
     let mut doubt = None;
     let mut tries = 0u64;

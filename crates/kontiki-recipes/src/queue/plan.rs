@@ -126,7 +126,7 @@ impl<'a> Plan<'a> {
                     self.started.push(Started {
                         stored: Stored { key, ..first.clone() },
                         slot,
-                        _suspect: suspect,
+                        suspect,
                     });
                 }
                 Err(_) => {

@@ -40,7 +40,7 @@ const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and the
 pub(super) struct Started<'a> {
     pub(super) stored: Stored,
     pub(super) slot: SemaphorePermit<'a>,
-    pub(super) _suspect: Option<SemaphorePermit<'a>>,
+    pub(super) suspect: Option<SemaphorePermit<'a>>,
 }
 
 /// Runs a job, and stores the result.
@@ -55,7 +55,7 @@ pub(super) async fn run(
         return Err(lease_lost("no renewal was answered within the TTL"));
     }
 
-    let Started { stored, slot, _suspect } = started;
+    let Started { stored, slot, suspect } = started;
     let attempt = Arc::new(Attempt {
         namespace: context.client.namespace_id(),
         completion: context.guarded(stored.removal()),
@@ -68,8 +68,9 @@ pub(super) async fn run(
 
     // Such a completion needs only the lane's partition, so it cannot fall far behind the starts
     // that take its slot.
-    let _slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
-    settle(context, &stored, attempt.commits.load(Relaxed) > 0, result).boxed().await?;
+    let slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
+    let permits = slot.into_iter().chain(suspect).collect();
+    settle(context, &stored, attempt.commits.load(Relaxed) > 0, result, permits).boxed().await?;
 
     let lane = lane_of(&stored.job.order_key);
     context.jobs[lane].lock().remove(&stored.job.order_key);
@@ -82,6 +83,7 @@ async fn settle(
     stored: &Stored,
     may_have_committed: bool,
     result: Handled,
+    permits: Vec<SemaphorePermit<'_>>,
 ) -> Result<(), Error> {
     if may_have_committed
         && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none()
@@ -111,7 +113,7 @@ async fn settle(
             )),
         },
     };
-    requeue(context, Stored { losses: 0, ..stored.clone() }, Some(failure)).await
+    requeue(context, Stored { losses: 0, ..stored.clone() }, Some(failure), permits).await
 }
 
 async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> Result<(), Error> {
@@ -134,6 +136,7 @@ async fn requeue(
     context: &Context<'_>,
     mut stored: Stored,
     failure: Option<JobFailure>,
+    permits: Vec<SemaphorePermit<'_>>,
 ) -> Result<(), Error> {
     let Context { keys, policy, .. } = context;
     let has_failed = failure.is_some();
@@ -149,7 +152,7 @@ async fn requeue(
         batch =
             batch.put(keys.filed(order_key, Place::started(*number)), stored.filed_value(pause_ms));
     }
-    record(context, batch, has_failed.then_some((&stored, is_dead))).await
+    record(context, batch, has_failed.then_some((&stored, is_dead)), permits).await
 }
 
 /// Moves the row that an error names as undecodable to a dead letter. Returns any other error.
@@ -176,18 +179,25 @@ async fn report_mistake(
 ) -> Result<(), Error> {
     letter.job.failures = 0;
     let batch = batch.put(context.keys.dead_letter(letter.job.number), letter.dead_value());
-    record(context, batch, Some((&letter, true))).await
+    record(context, batch, Some((&letter, true)), Vec::new()).await
 }
 
 /// Writes the end of an attempt, and reports the failed job and whether it is dead. A condition
 /// fails if the job was cancelled, or completed by a write whose response was lost. In a full
-/// store, the write waits for room.
+/// store, the write waits for room without its permits, so that other jobs can make some.
 async fn record(
     context: &Context<'_>,
     batch: WriteBatch,
     failed: Option<(&Stored, bool)>,
+    mut permits: Vec<SemaphorePermit<'_>>,
 ) -> Result<(), Error> {
-    let may_pass = |error: &Error| error.is_transient() || error.kind() == ErrorKind::QuotaExceeded;
+    let may_pass = |error: &Error| {
+        let is_full = error.kind() == ErrorKind::QuotaExceeded;
+        if is_full {
+            permits.clear();
+        }
+        is_full || error.is_transient()
+    };
     match io::write_despite(context.client, context.guarded(batch), may_pass).await {
         Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
         Err(error) if !error.is_transient() => return Err(error),
@@ -233,5 +243,5 @@ async fn rescue(context: &Context<'_>, key: &Bytes, is_lost: bool) -> Result<(),
     let Some(row) = context.client.get(key.clone()).await? else { return Ok(()) };
     let mut stored = Stored::read(&context.keys, &row)?;
     stored.losses = stored.losses.saturating_add(is_lost.into());
-    requeue(context, stored, is_lost.then(|| JobFailure::plain(LOST.to_owned()))).await
+    requeue(context, stored, is_lost.then(|| JobFailure::plain(LOST.to_owned())), Vec::new()).await
 }
