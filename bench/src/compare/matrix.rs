@@ -180,7 +180,6 @@ pub fn of_targets() -> Vec<Cell> {
 /// measured in the first round only.
 pub fn sustained() -> Vec<Cell> {
     let puts = of(&[Way::Grpc, Way::Etcd], Operation::Put, &[64], &[1]);
-    // From 2 KiB on, a node would take the puts for an import, and defer its compactions.
     puts.into_iter().map(|cell| Cell { value_bytes: 2000, is_sustained: true, ..cell }).collect()
 }
 

@@ -16,8 +16,6 @@ use crate::usage::Usage;
 /// Servers count as having finished their background work once each averages less than 1/30 of a
 /// CPU core for this long.
 const QUIET_FOR: Duration = Duration::from_secs(3);
-/// A node begins the compactions that it has deferred within this time after an import.
-const COMPACTS_WITHIN: Duration = Duration::from_secs(13);
 /// The time limit for servers to finish their background work.
 const QUIET_WITHIN: Duration = Duration::from_secs(600);
 
@@ -91,7 +89,6 @@ impl Cluster {
     /// Waits for the compactions that earlier writes have caused, which would otherwise use CPU
     /// time during the next measurements.
     pub(super) async fn await_compactions(&self, run: &Run<'_>) -> Result<(), Failure> {
-        sleep(COMPACTS_WITHIN).await;
         let waited = await_quiet(&self.servers.pids()).await?;
         (run.say)(&format!("waited {} s for compactions", waited.as_secs()));
         Ok(())

@@ -1,16 +1,13 @@
-//! Prevents ingested table files and deferred compactions from causing a write stall.
+//! Prevents ingested table files from causing a write stall.
 //!
 //! Tables that replace existing data must be placed above it, often in level 0. Many tables in
 //! level 0 slow writes down (see `throttle`) and finally stop them, because they suggest that
 //! compaction is not keeping up with flushes. Ingested tables say nothing about the write rate, and
 //! do not overlap each other. The slowdown and stop thresholds are therefore raised until
-//! compaction has moved the tables down. The same holds for the tables that an import collects on
-//! purpose (see `deferral`).
+//! compaction has moved the tables down.
 //!
 //! **Invariant:** only thresholds change. No data is touched, and a failure costs nothing but
 //! speed.
-
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::DB;
@@ -21,11 +18,8 @@ pub(super) const STOP_TABLES: u32 = 64;
 const FEW_TABLES: u64 = 10;
 
 /// The number of level 0 tables by which the write stall thresholds are currently raised.
-#[derive(Default)]
 pub(super) struct Level0 {
     installed: Mutex<u64>,
-    /// Changes only while `installed` is locked.
-    deferred: AtomicU64,
 }
 
 impl Level0 {
@@ -35,7 +29,7 @@ impl Level0 {
         let extra = Some(tables(db))
             .filter(|tables| *tables >= 2 * FEW_TABLES)
             .inspect(|tables| raise(db, *tables));
-        Self { installed: Mutex::new(extra.unwrap_or(0)), ..Self::default() }
+        Self { installed: Mutex::new(extra.unwrap_or(0)) }
     }
 
     /// Raises the write stall thresholds by twice `installed`: once for the tables to be ingested,
@@ -45,7 +39,7 @@ impl Level0 {
         let mut extra = self.installed.lock();
         if tables(db) + installed as u64 >= FEW_TABLES {
             *extra += 2 * installed as u64;
-            raise(db, *extra + self.deferred.load(Ordering::Relaxed));
+            raise(db, *extra);
         }
         extra
     }
@@ -55,29 +49,19 @@ impl Level0 {
         self.installed.is_locked()
     }
 
-    /// Makes room for the tables that an import `collects`, and lowers the thresholds again as
-    /// compaction catches up.
-    pub(super) fn adjust(&self, db: &DB, collects: Option<u64>) {
+    /// Lowers the thresholds again once compaction has caught up.
+    pub(super) fn adjust(&self, db: &DB) {
         let Some(mut installed) = self.installed.try_lock() else { return };
-        let tables = tables(db);
-        let deferred = self.deferred.load(Ordering::Relaxed);
-        let before = *installed + deferred;
-        if tables < FEW_TABLES {
+        if *installed > 0 && tables(db) < FEW_TABLES {
             *installed = 0;
-        }
-        let deferred = deferred.min(tables.saturating_sub(FEW_TABLES)).max(collects.unwrap_or(0));
-        self.deferred.store(deferred, Ordering::Relaxed);
-        if *installed + deferred != before {
-            raise(db, *installed + deferred);
+            raise(db, 0);
         }
     }
 
     /// Returns the number of tables by which the write stall thresholds are raised, or `None` while
     /// tables are being ingested.
     pub(super) fn extra(&self) -> Option<u64> {
-        self.installed
-            .try_lock()
-            .map(|installed| *installed + self.deferred.load(Ordering::Relaxed))
+        self.installed.try_lock().map(|installed| *installed)
     }
 }
 

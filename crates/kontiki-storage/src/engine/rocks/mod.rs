@@ -12,7 +12,6 @@
 //! The `errors` module converts errors to faults. It recognises a full disk, and maps corruption to
 //! `Fault::Corrupt`.
 
-mod deferral;
 mod errors;
 mod filter;
 mod headroom;
@@ -46,7 +45,6 @@ use rocksdb::{
     WriteOptions,
 };
 
-use self::deferral::{Deferral, LARGE_VALUE_BYTES};
 use self::errors::fault;
 use self::headroom::Headroom;
 use self::info_log::InfoLog;
@@ -121,7 +119,6 @@ struct Store {
     info_log: InfoLog,
     level0: Level0,
     priority: Priority,
-    deferral: Deferral,
     headroom: Headroom,
     open_tables: OpenTables,
     range_tombstones: RangeTombstones,
@@ -259,7 +256,6 @@ impl Store {
             info_log,
             level0,
             priority: Priority::default(),
-            deferral: Deferral::new(),
             headroom: Headroom::default(),
             background_jobs,
             open_tables,
@@ -317,19 +313,13 @@ impl Store {
         // Reserve room for RocksDB's framing of each change, so that the buffer is allocated only
         // once.
         let mut rocks = WriteBatch::with_capacity_bytes(batch.size_bytes() + 16 * batch.len() + 16);
-        let mut large_bytes = 0;
         for change in batch.changes() {
             match change {
-                Change::Put { key, value } => {
-                    large_bytes +=
-                        if LARGE_VALUE_BYTES.contains(&value.len()) { value.len() } else { 0 };
-                    rocks.put(key, value);
-                }
+                Change::Put { key, value } => rocks.put(key, value),
                 Change::Delete { key } => rocks.delete(key),
             }
         }
         self.db.write_opt(rocks, options)?;
-        self.deferral.note_write(batch.size_bytes(), large_bytes);
         if self.pace.wrote(batch.size_bytes()) {
             self.set_pace();
         }
@@ -477,7 +467,7 @@ impl Engine for RocksEngine {
             // tables that they pinned, and the extra hard links that throttle the deletion must
             // exist until then.
             store.iterators.clear();
-            store.set_thresholds(|| store.room(&self.options));
+            store.set_thresholds();
             store.range_tombstones.narrow(&store.db, &store.horizons);
             has_more
         })
@@ -518,7 +508,6 @@ impl Engine for RocksEngine {
         }
         let _reading = self.disk_reads.begin();
         self.with(|store| {
-            store.deferral.note_read();
             let value =
                 store.db.get_pinned(key).map_err(|error| store.fault("reading a key", error))?;
             Ok(value.map(|value| Bytes::copy_from_slice(&value)))
@@ -528,7 +517,6 @@ impl Engine for RocksEngine {
     fn newest(&self, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, Fault> {
         let reading = self.may_read_disk().then(|| self.disk_reads.begin());
         self.with(|store| {
-            store.deferral.note_read();
             store
                 .iterators
                 .newest(&store.db, from, reading.is_some())
@@ -537,13 +525,12 @@ impl Engine for RocksEngine {
     }
 
     fn cursor<'a>(&'a self, from: &[u8], to: &[u8]) -> Result<Box<dyn Cursor + 'a>, Fault> {
-        self.with(|store| {
-            store.deferral.note_cursor();
-            match self.may_read_disk() {
-                true => Ok(Box::new(Watched::new(store, from, to, self.disk_reads.slot()))
-                    as Box<dyn Cursor>),
-                false => Ok(Box::new(StoreCursor::in_cache(store, from, to))),
+        self.with(|store| match self.may_read_disk() {
+            true => {
+                Ok(Box::new(Watched::new(store, from, to, self.disk_reads.slot()))
+                    as Box<dyn Cursor>)
             }
+            false => Ok(Box::new(StoreCursor::in_cache(store, from, to))),
         })
     }
 

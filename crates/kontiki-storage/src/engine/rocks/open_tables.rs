@@ -18,7 +18,7 @@ pub(super) fn limit(options: &RocksOptions) -> u32 {
 
 /// The limit of an open database, and whether its tables exceed it.
 pub(super) struct OpenTables {
-    pub(super) limit: u32,
+    limit: u32,
     is_exceeded: AtomicBool,
 }
 

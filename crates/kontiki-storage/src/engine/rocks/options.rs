@@ -33,7 +33,7 @@ const SHARD_BYTES_MIN: usize = 4 * 1024 * 1024;
 const SHARD_BITS_MAX: u32 = 6;
 /// The estimated compaction debt at which RocksDB slows writes down. It stops them at twice as
 /// much. The estimate multiplies the size of level 0 by about ten for each level, so an import into
-/// a large store would reach the default (see `deferral`).
+/// a large store would reach the default.
 pub(super) const DEBT_BYTES_MAX: u64 = 512 << 30;
 
 /// - `avoid_flush_during_shutdown` makes a dropped engine lose exactly its unflushed writes, like a

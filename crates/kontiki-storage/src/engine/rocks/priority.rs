@@ -9,7 +9,7 @@
 //!
 //! A higher trigger lowers the score. But it also leaves more tables for every read to search. So
 //! the trigger is raised only when compaction falls behind, and restored when compaction has
-//! nothing left to do. An import of large values raises it further (see `deferral`).
+//! nothing left to do.
 //!
 //! RocksDB runs one compaction at a time until level 0 is well above the trigger: 8 tables for the
 //! usual one, but 34 for a trigger of 24, where writes have long been throttled. So while the
@@ -21,7 +21,6 @@
 use parking_lot::Mutex;
 use rocksdb::DB;
 
-use super::deferral::Portion;
 use super::options::DEBT_BYTES_MAX;
 use super::pace::TABLES_USUAL;
 use super::throttle::TABLES_MIN;
@@ -29,46 +28,21 @@ use super::throttle::TABLES_MIN;
 /// The level 0 compaction trigger while compaction is behind. It is near the number of tables at
 /// which a bulk load settles.
 const TABLES_BEHIND: u64 = 24;
-/// RocksDB's default for the size of the level below level 0. Level 0 is also compacted when it
-/// reaches this size.
-const BASE_BYTES: u64 = 256 * 1024 * 1024;
-
-/// When level 0 is compacted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Trigger {
-    #[default]
-    Usual,
-    Behind,
-    Deferred(Portion),
-}
-
-impl Trigger {
-    fn tables_and_bytes(self) -> (u64, u64) {
-        match self {
-            Self::Usual => (TABLES_USUAL, BASE_BYTES),
-            Self::Behind => (TABLES_BEHIND, BASE_BYTES),
-            Self::Deferred(Portion { tables, table_bytes }) => {
-                (tables.max(TABLES_BEHIND), BASE_BYTES.max(tables * table_bytes))
-            }
-        }
-    }
-}
 
 #[derive(Clone, Copy, Default)]
 struct Thresholds {
-    trigger: Trigger,
+    is_behind: bool,
     is_parallel: bool,
 }
 
 impl Thresholds {
-    fn options(self) -> [(&'static str, u64); 3] {
-        let (tables, bytes) = self.trigger.tables_and_bytes();
+    fn options(self) -> [(&'static str, u64); 2] {
+        let tables = if self.is_behind { TABLES_BEHIND } else { TABLES_USUAL };
         // Without a soft limit, RocksDB always compacts in parallel. It accepts that value only
         // once the database is open.
         let debt_bytes = if self.is_parallel { 0 } else { DEBT_BYTES_MAX };
         [
             ("level0_file_num_compaction_trigger", tables),
-            ("max_bytes_for_level_base", bytes),
             ("soft_pending_compaction_bytes_limit", debt_bytes),
         ]
     }
@@ -80,35 +54,20 @@ pub(super) struct Priority(Mutex<Thresholds>);
 
 impl Priority {
     /// Raises or restores the level 0 compaction trigger, given the number of flushed tables in
-    /// level 0 and the portion that an import collects there. Blocks, because RocksDB writes its
-    /// options file.
-    pub(super) fn adjust(
-        &self,
-        db: &DB,
-        tables: u64,
-        portion: Option<Portion>,
-        may_be_parallel: bool,
-    ) {
+    /// level 0. Blocks, because RocksDB writes its options file.
+    pub(super) fn adjust(&self, db: &DB, tables: u64, may_be_parallel: bool) {
         let is = |name: &str| db.property_int_value(name).ok().flatten().unwrap_or(0) > 0;
         let mut thresholds = self.0.lock();
         // Check for a pending compaction first. If it starts in between, the second check counts
         // it.
-        let is_behind = match thresholds.trigger {
-            Trigger::Behind => {
-                is("rocksdb.compaction-pending") || is("rocksdb.num-running-compactions")
-            }
-            Trigger::Usual | Trigger::Deferred(_) => {
-                tables >= TABLES_MIN && is("rocksdb.num-running-compactions")
-            }
+        let is_behind = if thresholds.is_behind {
+            is("rocksdb.compaction-pending") || is("rocksdb.num-running-compactions")
+        } else {
+            tables >= TABLES_MIN && is("rocksdb.num-running-compactions")
         };
-        let trigger = portion
-            .map_or(if is_behind { Trigger::Behind } else { Trigger::Usual }, Trigger::Deferred);
-        let wanted =
-            Thresholds { trigger, is_parallel: may_be_parallel && trigger != Trigger::Usual };
+        let wanted = Thresholds { is_behind, is_parallel: may_be_parallel && is_behind };
         let before = std::mem::replace(&mut *thresholds, wanted);
 
-        // Only changes are set, because a small volume, which never defers compactions, has its own
-        // size for the level.
         for ((name, before), (_, now)) in before.options().into_iter().zip(wanted.options()) {
             if before != now {
                 // The option takes effect even if RocksDB cannot write its options file, which is
@@ -181,17 +140,13 @@ mod tests {
         let closed = gate.lock();
         flush(&db, TABLES_USUAL);
         has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
-        priority.adjust(&db, tables(), None, false);
-        assert_eq!(
-            priority.0.lock().trigger,
-            Trigger::Usual,
-            "a compaction of few tables is not behind"
-        );
+        priority.adjust(&db, tables(), false);
+        assert!(!priority.0.lock().is_behind, "a compaction of few tables is not behind");
         flush(&db, TABLES_MIN);
-        priority.adjust(&db, tables(), None, false);
+        priority.adjust(&db, tables(), false);
         drop(closed);
         assert!(tables_at_rest() >= TABLES_MIN, "the tables that arrived meanwhile wait");
-        priority.adjust(&db, tables(), None, false);
+        priority.adjust(&db, tables(), false);
         assert!(tables_at_rest() < TABLES_USUAL, "they are compacted once nothing else is due");
     }
 
@@ -204,7 +159,7 @@ mod tests {
         let _closed = gate.lock();
         flush(&db, TABLES_USUAL);
         has_begun.recv_timeout(Duration::from_secs(60)).expect("a compaction begins");
-        Priority::default().adjust(&db, TABLES_MIN, None, true);
+        Priority::default().adjust(&db, TABLES_MIN, true);
 
         // These are enough for a second compaction, but too few for RocksDB to give it a thread by
         // itself.

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicBool;
 
 use kontiki_types::{Descriptor, KeyRange, NamespaceId, NodeId, PartitionId, ReplicaId};
 
-use super::deferral::Room;
 use super::errors::kind_of;
 use super::options::{has_key_part, key_part};
 use super::*;
@@ -478,56 +477,6 @@ fn a_compaction_or_an_installation_that_writes_wait_for_is_watched_like_a_flush(
         while_writes_go_on.is_none() && while_writes_wait.is_some(),
         "{while_writes_go_on:?}, {while_writes_wait:?}"
     );
-}
-
-#[test]
-fn an_import_collects_tables_without_slowing_down_until_somebody_reads() {
-    const TABLES: u64 = level0::STOP_TABLES as u64 + 2;
-    let folder = tempfile::tempdir().expect("a folder");
-    let engine = RocksEngine::open(folder.path(), RocksOptions::default()).expect("opens");
-    let store = engine.store();
-    let write_table = |values: u16| {
-        let mut batch = Batch::new();
-        (0..values).for_each(|number| batch.put(&number.to_be_bytes(), &[7; 4096]));
-        assert!(engine.write_now(&batch).expect("writes"), "the write had to wait");
-        engine.flush().expect("flushes");
-    };
-    let decide = || {
-        store.deferral.end_window();
-        store.set_thresholds(|| {
-            Some(Room {
-                free_bytes: u64::MAX,
-                open_tables_max: 1024,
-                table_sizes: vec![1 << 20; 8],
-            })
-        });
-    };
-    let tables_at_rest = || {
-        store
-            .db
-            .wait_for_compact(&rocksdb::WaitForCompactOptions::default())
-            .expect("compactions end");
-        store.property("rocksdb.num-files-at-level0")
-    };
-    write_table(2000);
-    decide();
-    (2..TABLES).for_each(|_| write_table(2));
-    write_table(2000);
-    assert_eq!(tables_at_rest(), TABLES);
-    assert_eq!(
-        store.room(&engine.options).expect("the cache has room").table_sizes.len() as u64,
-        TABLES
-    );
-    assert!(
-        store.room(&RocksOptions { block_cache_bytes: 1024, ..RocksOptions::default() }).is_none()
-    );
-
-    (0..500).for_each(|_| drop(engine.newest(b"key").expect("reads")));
-    decide();
-    write_table(2);
-    assert!(tables_at_rest() < pace::TABLES_USUAL);
-    decide();
-    assert_eq!(store.level0.extra(), Some(0), "the thresholds are the usual ones again");
 }
 
 #[test]

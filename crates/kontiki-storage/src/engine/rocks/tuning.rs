@@ -1,7 +1,6 @@
 //! Feeds the state of an open database to its throttles and thresholds.
 
-use super::deferral::Room;
-use super::{RocksOptions, Store, headroom};
+use super::{Store, headroom};
 
 impl Store {
     /// Adjusts the compaction throttle and the write throttle to the number of level 0 tables, and
@@ -11,8 +10,8 @@ impl Store {
         let extra = self.level0.extra();
         let is_due = self.property("rocksdb.compaction-pending") > 0;
         let is_running = self.property("rocksdb.num-running-compactions") > 0;
-        // Waiting helps only while compaction has work to do. Ingested and deferred tables have
-        // their own checks of the space.
+        // Waiting helps only while compaction has work to do. Ingested tables have their own
+        // check of the space.
         if (is_due || is_running) && extra == Some(0) {
             tables = tables.max(self.headroom.as_tables(self.pace.written_bytes()));
         }
@@ -29,12 +28,11 @@ impl Store {
     }
 
     /// Adjusts the sizes of level 0 at which it is compacted, and at which writes are slowed down.
-    pub(super) fn set_thresholds(&self, room: impl FnOnce() -> Option<Room>) {
-        let portion = self.deferral.portion(room);
-        self.level0.adjust(&self.db, portion.map(|portion| portion.tables));
+    pub(super) fn set_thresholds(&self) {
+        self.level0.adjust(&self.db);
         if let Some(extra) = self.level0.extra() {
             let tables = self.property("rocksdb.num-files-at-level0").saturating_sub(extra);
-            self.priority.adjust(&self.db, tables, portion, self.may_compact_in_parallel());
+            self.priority.adjust(&self.db, tables, self.may_compact_in_parallel());
         }
     }
 
@@ -46,25 +44,6 @@ impl Store {
             && self
                 .headroom
                 .fits_compactions(compactions, self.property("rocksdb.live-sst-files-size"))
-    }
-
-    /// Returns the room for deferring compactions. There is none once half of the cache is pinned,
-    /// as level 0's indexes are.
-    pub(super) fn room(&self, options: &RocksOptions) -> Option<Room> {
-        if self.property("rocksdb.block-cache-pinned-usage") > options.block_cache_bytes as u64 / 2
-        {
-            return None;
-        }
-        let tables = self.db.live_files().ok()?;
-        Some(Room {
-            free_bytes: crate::disk::free_bytes(&self.path).ok()??,
-            open_tables_max: self.open_tables.limit.into(),
-            table_sizes: tables
-                .iter()
-                .filter(|table| table.level == 0)
-                .map(|table| table.size as u64)
-                .collect(),
-        })
     }
 
     /// Measures the space for compactions. Blocks. After an error, the previous measurement stays.
