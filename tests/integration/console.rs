@@ -540,7 +540,7 @@ async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
     comes_to_say("", &["No problems"]).await;
 
     kill(Pid::from_raw(cluster.node(3).pid().expect("it runs") as i32), Signal::SIGSTOP).unwrap();
-    comes_to_say("", &["n3 does not respond", "under-replicated: 3 of 3"]).await;
+    comes_to_say("", &["n3 does not respond", "too few working replicas: 3 of 3"]).await;
     comes_to_say("?page=slow", &["The slow calls of n3 are missing"]).await;
     cluster.node(2).kill().await;
     comes_to_say("", &["no majority: 3 of 3", "n2 does not respond", "n3 does not respond"]).await;

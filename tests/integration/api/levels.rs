@@ -53,11 +53,7 @@ async fn at_least(case: &Case) {
     future.observe(case.partition("i/token"), Version(u64::MAX - 1));
     let client = case.client.with_timeout(Duration::from_millis(600));
     let waited = client.get_with(case.key("i/token"), ReadLevel::AtLeast(future)).await;
-    refused(
-        waited,
-        ErrorKind::Unavailable,
-        "unavailable: no answer within 600ms, after * attempts; the last: *",
-    );
+    refused(waited, ErrorKind::Unavailable, "unavailable: no answer within 600ms*");
 }
 
 /// A bounded-staleness read reports a staleness within the bound, and sees every write that was

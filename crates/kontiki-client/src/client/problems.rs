@@ -132,7 +132,7 @@ impl Health {
 
         let remedy = "bring the missing nodes back, reconnect them or replace them, because \
                       another failure may stop these partitions";
-        add(code::UNDER_REPLICATED, Warning, "under-replicated", remedy, |one| {
+        add(code::UNDER_REPLICATED, Warning, "too few working replicas", remedy, |one| {
             one.state == PartitionState::UnderReplicated
         });
 

@@ -243,11 +243,13 @@ impl Call {
         let timeout = Duration::from_millis(
             self.timeout.as_micros().div_ceil(1000).try_into().unwrap_or(u64::MAX),
         );
-        let attempts = self.attempts;
-        let reason = format!(
-            "no answer within {timeout:?}, after {attempts} attempts; the last: {}",
-            self.last()
-        );
+        let last = self.last();
+        let reason = match self.attempts {
+            0 | 1 => format!("no answer within {timeout:?}: {last}"),
+            count => {
+                format!("no answer within {timeout:?}, after {count} attempts; the last: {last}")
+            }
+        };
         match self.last_error.as_deref() {
             _ if self.may_be_applied => CallError::ambiguous(reason),
             Some(CallError::Retry(Retry::Overloaded { what, limit, retry_after_ms })) => {
