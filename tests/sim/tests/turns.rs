@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
-use kontiki_testing::{Cluster, Outcome};
+use kontiki_testing::{Cluster, Machine, Outcome};
 use kontiki_types::{Error, ErrorKind, NodeId, PartitionId, Row};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -176,6 +176,30 @@ fn a_holder_that_hangs_delays_the_others_briefly() {
         assert!(plain < SECOND / 10, "plain calls have waited for {plain:?}");
         assert!((SECOND / 10..SECOND / 2).contains(&all), "the transaction has waited for {all:?}");
         Ok(())
+    });
+}
+
+#[test]
+fn a_distant_transaction_of_many_reads_commits_beside_a_busy_one() {
+    play(async |cluster, client| {
+        cluster.delay(cluster.nodes(), [Machine::Test], SECOND / 20).await?;
+
+        let ordering = client.with_timeout(20 * SECOND);
+        let ordering = ordering.transact(async |tx| {
+            raise(tx, "a/1").await?;
+            for item in 0..20 {
+                tx.get(format!("item/{item}")).await?;
+            }
+            Ok(())
+        });
+        let raising = cluster.on(LEADER, async |node| {
+            while node.client().transact(async |tx| raise(tx, "a/1").await).await.is_ok() {}
+        });
+        tokio::select! {
+            biased;
+            ordered = ordering => Ok(ordered?),
+            _ = raising => Err("a transaction beside the leader has failed".into()),
+        }
     });
 }
 

@@ -11,6 +11,7 @@ mod reshapes;
 mod stopped;
 mod streams;
 mod tunnel;
+mod turns;
 mod wire;
 mod writes;
 

@@ -1,4 +1,4 @@
-//! Serves the reads of transactions, which wait for their turns on busy keys (`state/turns.rs`).
+//! Serves the reads of transactions, which wait for their turns on busy keys (`TurnTable`).
 //!
 //! Such a call is authorized and asks the quorum first, so that neither happens during a turn. It
 //! then reads what the previous holders have written.
@@ -10,14 +10,13 @@ use kontiki_client::{Answer, Endpoint as _};
 use kontiki_types::command::Route;
 use kontiki_types::read::ReadData;
 use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
-use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Retry, Token, Version, limits};
+use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Token, Version, limits};
 use tokio::time::Instant;
 
 use super::Local;
-use crate::state::turns::{Contender, KEY_WAITERS_MAX, WAIT_MAX, Waited};
 
-/// How long a first run may keep a turn: this time, and as many round trips as several reads and a
-/// two-phase commit take.
+/// How long a first run may keep a turn without a read at this node: this time, and as many round
+/// trips as several reads elsewhere and a two-phase commit take.
 const FIRST_TURN: Duration = Duration::from_millis(100);
 const FIRST_TURN_ROUND_TRIPS: u32 = 12;
 
@@ -39,6 +38,7 @@ impl Local {
 
         let keys = turn_keys(&read);
         let turns = self.this.transactions.turns();
+        turns.note_read(&turn);
         let is_busy = |at: &u32| turn.contended.contains(at) || turns.is_busy(&keys[*at as usize]);
         let busy: Vec<_> = (0..keys.len() as u32).filter(is_busy).take(TURNS_MAX).collect();
         if busy.is_empty() || !self.leads(route) {
@@ -49,7 +49,7 @@ impl Local {
         }
 
         let local = self.clone();
-        async move { local.read_busy(route, level, &read, busy, &turn, timeout).await }.boxed()
+        async move { local.read_busy(route, level, &read, busy, turn, timeout).await }.boxed()
     }
 
     fn leads(&self, route: Route) -> bool {
@@ -101,8 +101,8 @@ impl Local {
         route: Route,
         level: ReadLevel,
         read: &Read,
-        mut busy: Vec<u32>,
-        turn: &TurnRequest,
+        busy: Vec<u32>,
+        mut turn: TurnRequest,
         timeout: Duration,
     ) -> Result<InTurn, CallError> {
         let since = Instant::now();
@@ -110,46 +110,20 @@ impl Local {
         let left = || timeout.saturating_sub(since.elapsed());
         let token = self.confirm(route, level, read, timeout).await?;
 
-        let contender = Contender {
-            transaction: turn.transaction,
-            run: turn.run,
-            began: since.checked_sub(turn.age).unwrap_or(since),
-            first_turn: self.this.network.allow(FIRST_TURN, FIRST_TURN_ROUND_TRIPS),
-            holds_others: turn.holds_others || busy.len() > 1,
-        };
-        let until = Instant::now() + WAIT_MAX.min(left() / 2);
+        turn.age = turn.age.saturating_add(since.elapsed());
+        let first_turn = self.this.network.allow(FIRST_TURN, FIRST_TURN_ROUND_TRIPS);
         let turns = self.this.transactions.turns();
+        let held = turns.take_all(keys, busy, &turn, first_turn, left()).await?;
 
-        // Gets of the same keys take them in the same order, and so form no cycle.
-        busy.sort_by_key(|at| &keys[*at as usize]);
-        let mut held = Vec::new();
-        let served = async {
-            for at in busy {
-                match turns
-                    .take(&keys[at as usize], contender, turn.contended.contains(&at), until)
-                    .await
-                {
-                    Waited::Granted => held.push(at),
-                    Waited::NotBusy => {}
-                    Waited::Behind => return Err(behind()),
-                }
-            }
-            if !self.leads(route) {
-                return Err(self.redirect(route.partition));
-            }
+        let served = if self.leads(route) {
             self.read(route, ReadLevel::AtLeast(token), read.clone(), left()).await
+        } else {
+            Err(self.redirect(route.partition))
         };
-
-        let served = served.await;
         if served.is_err() {
             held.iter()
                 .for_each(|at| turns.give_up(&keys[*at as usize], turn.transaction, turn.run));
         }
         Ok((served?, held))
     }
-}
-
-fn behind() -> CallError {
-    let what = "the queue of transactions for a busy key".to_owned();
-    Retry::Overloaded { what, limit: KEY_WAITERS_MAX as u64, retry_after_ms: 0 }.into()
 }

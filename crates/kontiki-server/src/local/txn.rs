@@ -3,6 +3,7 @@
 use std::mem::take;
 use std::time::Duration;
 
+use kontiki_client::Ending;
 use kontiki_raft::Group;
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
@@ -15,7 +16,6 @@ use kontiki_types::{
 use super::Local;
 use crate::cluster::namespaces::full;
 use crate::cluster::replicas::disk_space;
-use crate::state::turns::Ending;
 use crate::txn::coordinator;
 
 /// How long a `Prepare` waits for locks. That is long enough for many commits, but short enough

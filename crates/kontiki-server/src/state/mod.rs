@@ -35,7 +35,6 @@ pub(crate) mod system_partition;
 pub(crate) mod tenants;
 pub(crate) mod this_node;
 pub(crate) mod transactions;
-pub(crate) mod turns;
 pub(crate) mod usage;
 
 pub(crate) use self::access::Access;

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kontiki_client::TurnTable;
 use kontiki_types::PartitionId;
 use kontiki_types::txn::TxnId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::commit_queue::CommitQueue;
-use super::turns::Turns;
 
 /// When the resolver first saw each transaction's lock or commit decision on this node's replicas.
 pub(crate) type FirstSeen = BTreeMap<(PartitionId, TxnId), Instant>;
@@ -18,7 +18,7 @@ pub(crate) type FirstSeen = BTreeMap<(PartitionId, TxnId), Instant>;
 /// The node's in-memory transaction state.
 #[derive(Default)]
 pub(crate) struct Transactions {
-    turns: Turns,
+    turns: TurnTable,
     queue: CommitQueue,
     resolved: Mutex<BTreeSet<TxnId>>,
     preparing: Mutex<Vec<TxnId>>,
@@ -38,8 +38,8 @@ impl Drop for Preparing<'_> {
 }
 
 impl Transactions {
-    /// The turns on busy keys.
-    pub(crate) fn turns(&self) -> &Turns {
+    /// The turns on the busy keys that this node leads.
+    pub(crate) fn turns(&self) -> &TurnTable {
         &self.turns
     }
 

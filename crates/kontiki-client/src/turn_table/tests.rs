@@ -12,13 +12,13 @@ const TURN: Duration = Duration::from_millis(100);
 
 /// Transactions with lower numbers are older.
 struct Rivals {
-    turns: Turns,
+    turns: TurnTable,
     began: Instant,
 }
 
 impl Rivals {
     fn new() -> Self {
-        Self { turns: Turns::default(), began: Instant::now() }
+        Self { turns: TurnTable::default(), began: Instant::now() }
     }
 
     async fn ask(
@@ -87,6 +87,38 @@ async fn a_holder_that_hangs_costs_one_turn() {
         join_all([rivals.ask("k", 2, false, false), rivals.ask("k", 3, true, false)]).await;
     assert_eq!(waited, [Waited::NotBusy, Waited::Granted]);
     assert!((TURN..2 * TURN).contains(&rivals.began.elapsed()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_that_keeps_reading_costs_a_few_turns() {
+    let rivals = Rivals::new();
+    rivals.hold("k", 1).await;
+
+    let read = TurnRequest { transaction: 1, holds_others: true, ..Default::default() };
+    let reading = async {
+        loop {
+            sleep(TURN / 2).await;
+            rivals.turns.note_read(&read);
+        }
+    };
+    tokio::select! {
+        biased;
+        waited = rivals.ask("k", 2, true, false) => assert_eq!(waited, Waited::Granted),
+        () = reading => {}
+    }
+    assert!((LENGTHS_MAX * TURN..(LENGTHS_MAX + 1) * TURN).contains(&rivals.began.elapsed()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_waiters_of_a_forgotten_key_go_on() {
+    let rivals = Rivals::new();
+    rivals.hold("k", 1).await;
+
+    let mut waiter = pin!(rivals.ask("k", 2, true, false));
+    assert_eq!(waiter.as_mut().now_or_never(), None);
+    rivals.turns.forget(b"k");
+    assert_eq!(waiter.now_or_never(), Some(Waited::NotBusy));
+    assert!(!rivals.turns.is_busy(b"k"));
 }
 
 #[tokio::test(start_paused = true)]

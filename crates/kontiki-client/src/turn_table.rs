@@ -1,4 +1,5 @@
-//! Which transaction may read a busy key next?
+//! Which transaction may read a busy key next? Each node has such a table for the keys that it
+//! leads, and each client for the keys whose leaders grant no turns (`router/turns.rs`).
 //!
 //! ```text
 //!   a conflict ──> the next run names the key ──> the key is busy: transactions read it one at a time, oldest first
@@ -16,8 +17,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kontiki_types::txn::TURNS_MAX;
-use kontiki_types::{Bytes, Condition, Op};
+use kontiki_types::txn::{TURNS_MAX, TurnRequest};
+use kontiki_types::{Bytes, CallError, Condition, Op, Retry};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -25,17 +26,22 @@ use tokio::time::{Instant, timeout_at};
 /// A key stops being busy if no transaction has had a conflict on it, or has waited for it, for
 /// this long.
 const BUSY_FOR: Duration = Duration::from_secs(2);
+/// The minimum time between two sweeps.
+const SWEEP_EVERY: Duration = Duration::from_millis(100);
 /// The longest wait of one call. It is below `BUSY_FOR`, so that a key with waiters stays busy.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of busy keys.
 const KEYS_MAX: usize = 2048;
 /// The maximum numbers of waiters, for one key and for all. They leave room on a multiplexed stream
 /// for the holders' commits.
-pub(crate) const KEY_WAITERS_MAX: usize = 256;
+const KEY_WAITERS_MAX: usize = 256;
 const WAITERS_MAX: usize = 768;
 /// A transaction's turn lasts twice as long in each of this many further runs, so that a slow
 /// closure can finish too.
 const DOUBLINGS_MAX: u32 = 3;
+/// Each read of a holder renews its turn, up to this many times the turn's length. A distant client
+/// needs that time for its round trips.
+const LENGTHS_MAX: u32 = 4;
 /// A waiter that may be in a cycle waits for a younger holder only for the turn's length divided by
 /// this.
 const CYCLE_DIVISOR: u32 = 4;
@@ -48,15 +54,15 @@ const CREDIT_MAX: u32 = 16;
 
 /// One run of a transaction.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Contender {
-    pub(crate) transaction: u64,
-    pub(crate) run: u32,
+struct Contender {
+    transaction: u64,
+    run: u32,
     /// When the first run began.
-    pub(crate) began: Instant,
-    /// How long a first run may keep a turn.
-    pub(crate) first_turn: Duration,
+    began: Instant,
+    /// How long a first run may keep a turn without a read.
+    first_turn: Duration,
     /// Whether it may hold other turns, here or on another node.
-    pub(crate) holds_others: bool,
+    holds_others: bool,
 }
 
 impl Contender {
@@ -74,7 +80,7 @@ impl Contender {
 
 /// The result of waiting for a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waited {
+enum Waited {
     Granted,
     /// The key needs no turn.
     NotBusy,
@@ -84,11 +90,11 @@ pub(crate) enum Waited {
 
 /// The turns that a write ends if it is applied: the keys, each with its holder.
 #[derive(Default)]
-pub(crate) struct Ending(Vec<(Bytes, u64)>);
+pub struct Ending(Vec<(Bytes, u64)>);
 
-/// The busy keys of the partitions that this node leads.
+/// The busy keys, with their holders and waiters.
 #[derive(Default)]
-pub(crate) struct Turns {
+pub struct TurnTable {
     table: Mutex<Table>,
     /// Whether the table has keys. Without any, no call takes the lock.
     is_used: AtomicBool,
@@ -99,6 +105,9 @@ struct Table {
     keys: BTreeMap<Bytes, BusyKey>,
     /// The waiters for all keys, oldest first.
     waiters: Vec<Waiter>,
+    /// When each recent holder has last read, or was granted a turn.
+    renewals: BTreeMap<u64, Instant>,
+    swept_at: Option<Instant>,
 }
 
 struct BusyKey {
@@ -124,16 +133,73 @@ enum End {
     Overdue,
 }
 
-impl Turns {
+impl TurnTable {
     /// Returns whether a transaction may have to wait for a key.
-    pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
+    pub fn is_busy(&self, key: &[u8]) -> bool {
         self.is_used.load(Relaxed)
             && self.table.lock().keys.get(key).is_some_and(|busy| busy.credit > 0)
     }
 
+    /// Renews the turns of a transaction that reads.
+    pub fn note_read(&self, turn: &TurnRequest) {
+        if turn.holds_others
+            && self.is_used.load(Relaxed)
+            && let Some(at) = self.table.lock().renewals.get_mut(&turn.transaction)
+        {
+            *at = Instant::now();
+        }
+    }
+
+    /// Makes a key busy.
+    pub(crate) fn note_conflict(&self, key: &[u8]) {
+        let mut table = self.table.lock();
+        table.note_conflict(key);
+        self.is_used.store(true, Relaxed);
+    }
+
+    /// Waits for the turns on the keys at the positions `busy`, and returns the positions of those
+    /// that are granted. It leaves at least half of `timeout` for the read. After an error, the run
+    /// holds none of them, but keeps its rank if it asks again.
+    pub async fn take_all(
+        &self,
+        keys: &[Bytes],
+        mut busy: Vec<u32>,
+        turn: &TurnRequest,
+        first_turn: Duration,
+        timeout: Duration,
+    ) -> Result<Vec<u32>, CallError> {
+        let now = Instant::now();
+        let until = now + WAIT_MAX.min(timeout / 2);
+        let contender = Contender {
+            transaction: turn.transaction,
+            run: turn.run,
+            began: now.checked_sub(turn.age).unwrap_or(now),
+            first_turn,
+            holds_others: turn.holds_others || busy.len() > 1,
+        };
+
+        // Gets of the same keys take them in the same order, and so form no cycle.
+        busy.sort_by_key(|at| &keys[*at as usize]);
+        let mut held = Vec::new();
+        for at in busy {
+            let has_conflicted = turn.contended.contains(&at);
+            match self.take(&keys[at as usize], contender, has_conflicted, until).await {
+                Waited::Granted => held.push(at),
+                Waited::NotBusy => {}
+                Waited::Behind => {
+                    for at in held {
+                        self.give_up(&keys[at as usize], turn.transaction, turn.run);
+                    }
+                    return Err(behind());
+                }
+            }
+        }
+        Ok(held)
+    }
+
     /// Waits for the turn on a key, at most until `until`. If the transaction `has_conflicted` on
     /// the key, it becomes busy.
-    pub(crate) async fn take(
+    async fn take(
         &self,
         key: &Bytes,
         contender: Contender,
@@ -165,7 +231,7 @@ impl Turns {
     }
 
     /// Ends a run's turn on a key that it has not written.
-    pub(crate) fn give_up(&self, key: &[u8], transaction: u64, run: u32) {
+    pub fn give_up(&self, key: &[u8], transaction: u64, run: u32) {
         let mut table = self.table.lock();
         if table
             .holder(key)
@@ -178,7 +244,7 @@ impl Turns {
     /// Returns the current turns on the keys of a write that is about to be proposed, and on the
     /// ranges that it has read and changes. The write need not be their holder's, because any write
     /// outdates what the holder has read.
-    pub(crate) fn ending_with<'a>(
+    pub fn ending_with<'a>(
         &self,
         conditions: impl Iterator<Item = &'a Condition<Bytes>>,
         ops: impl Iterator<Item = &'a Op<Bytes>> + Clone,
@@ -208,22 +274,56 @@ impl Turns {
 
     /// Ends turns after their write has been applied.
     #[inline]
-    pub(crate) fn note_written(&self, ending: Ending) {
+    pub fn note_written(&self, ending: Ending) {
         for (key, transaction) in ending.0 {
-            let mut table = self.table.lock();
-            if table.holder(&key).is_some_and(|holder| holder.transaction == transaction) {
-                table.end(&key, End::Written);
-            }
+            self.end_written(&key, transaction);
+        }
+    }
+
+    /// Ends a transaction's turn on a key that has been written.
+    pub(crate) fn end_written(&self, key: &[u8], transaction: u64) {
+        let mut table = self.table.lock();
+        if table.holder(key).is_some_and(|holder| holder.transaction == transaction) {
+            table.end(key, End::Written);
+        }
+    }
+
+    /// Forgets a key, and lets its waiters go on.
+    pub(crate) fn forget(&self, key: &[u8]) {
+        if !self.is_used.load(Relaxed) {
+            return;
+        }
+
+        let mut table = self.table.lock();
+        table.keys.remove(key);
+        for waiter in table.waiters.extract_if(.., |waiter| waiter.key == key) {
+            waiter.answer(Waited::NotBusy);
         }
     }
 
     /// Forgets the keys that are no longer wanted.
-    pub(crate) fn sweep(&self) {
+    pub fn sweep(&self) {
+        if !self.is_used.load(Relaxed) {
+            return;
+        }
+
         let mut table = self.table.lock();
-        table.keys.retain(|_, busy| busy.wanted_at.elapsed() < BUSY_FOR);
+        let now = Instant::now();
+        if table.swept_at.is_some_and(|at| now - at < SWEEP_EVERY) {
+            return;
+        }
+
+        table.swept_at = Some(now);
+        table.keys.retain(|_, busy| now - busy.wanted_at < BUSY_FOR);
         table.waiters.retain(|waiter| !waiter.wake.is_closed());
+        table.renewals.retain(|_, at| now - *at < BUSY_FOR);
         self.is_used.store(!table.keys.is_empty(), Relaxed);
     }
+}
+
+fn behind() -> CallError {
+    let what = "the queue of transactions for a busy key".to_owned();
+    Retry::Overloaded { what, limit: KEY_WAITERS_MAX as u64, retry_after_ms: 0 }.into()
 }
 
 impl Table {
@@ -256,7 +356,7 @@ impl Table {
         match busy.holder {
             Some((holder, _)) if holder.transaction == contender.transaction => {
                 if holder.run < contender.run {
-                    busy.holder = Some((contender, Instant::now()));
+                    busy.grant(contender, &mut self.renewals);
                 }
                 waiter.answer(Waited::Granted);
             }
@@ -267,7 +367,7 @@ impl Table {
                 self.end_if_overdue(&key, &contender);
             }
             None => {
-                busy.holder = Some((contender, Instant::now()));
+                busy.grant(contender, &mut self.renewals);
                 waiter.answer(Waited::Granted);
             }
         }
@@ -315,7 +415,9 @@ impl Table {
 
     fn end_if_overdue(&mut self, key: &[u8], waiter: &Contender) {
         let Some((holder, since)) = self.keys.get(key).and_then(|busy| busy.holder) else { return };
-        if since.elapsed() >= waiter.patience_with(&holder) {
+        let renewed = self.renewals.get(&holder.transaction).copied().unwrap_or(since);
+        let patience = waiter.patience_with(&holder);
+        if renewed.elapsed() >= patience || since.elapsed() >= patience * LENGTHS_MAX {
             self.end(key, End::Overdue);
         }
     }
@@ -342,12 +444,20 @@ impl Table {
         while let Some(at) = self.waiters.iter().position(|waiter| waiter.key == key) {
             let next = self.waiters.remove(at);
             if next.wake.send(Waited::Granted).is_ok() {
-                busy.holder = Some((next.contender, Instant::now()));
+                busy.grant(next.contender, &mut self.renewals);
                 // Newcomers must respect this turn.
                 busy.credit = busy.credit.max(1);
                 return;
             }
         }
+    }
+}
+
+impl BusyKey {
+    fn grant(&mut self, contender: Contender, renewals: &mut BTreeMap<u64, Instant>) {
+        let now = Instant::now();
+        self.holder = Some((contender, now));
+        renewals.insert(contender.transaction, now);
     }
 }
 
