@@ -270,8 +270,9 @@ async fn an_export_has_its_tables_and_jobs() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes test data with the library of this tree: docs/internals/formats/README.md"]
 async fn keep() {
-    let mut cluster =
-        Cluster::of(|folder| vec![Server::alone_with(folder, &Cuts::At(vec!["n".to_owned()]))]);
+    // The rows of `users` lie apart from its schema record, and so get a witness.
+    let cuts = Cuts::At(["n", "users/.s"].map(str::to_owned).to_vec());
+    let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &cuts)]);
     cluster.node(1).run_by(&released());
     cluster.start_all();
     cluster.all_ready().await;
