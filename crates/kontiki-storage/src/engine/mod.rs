@@ -206,6 +206,8 @@ pub trait Engine: Send + Sync + 'static {
     /// as far as the GC horizons allow. Reads at or above the horizons are unaffected. Blocks for
     /// as long as it takes to rewrite the range, while other calls proceed concurrently. An empty
     /// bound means unbounded.
+    ///
+    /// Tables that an automatic compaction writes meanwhile are skipped, and may keep some garbage.
     fn compact(&self, from: &[u8], to: &[u8]) -> Result<(), Fault>;
 
     /// Returns the engine's statistics. Cheap enough to call every second, but may block while the
