@@ -1,7 +1,7 @@
 # Build from the root of the repository: docker build --file deploy/Dockerfile --tag kontiki:0.1.12 .
 
 # Both stages use the same Debian release, because the program links to its C and C++ libraries.
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends g++ libclang-dev make \
     && rm -rf /var/lib/apt/lists/*

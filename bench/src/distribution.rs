@@ -1,8 +1,8 @@
 //! The distributions from which a load chooses its keys.
 
 use clap::ValueEnum;
-use rand::Rng;
 use rand::distr::Distribution as _;
+use rand::{Rng, RngExt as _};
 use rand_distr::Zipf;
 use serde::Serialize;
 

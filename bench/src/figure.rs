@@ -89,7 +89,7 @@ impl Figure {
 /// Formats figures and their limits as a table.
 pub fn table(figures: &[Figure]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::ASCII_MARKDOWN);
+    table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["experiment", "what", "figure", "limit", "met", "details"]);
     for figure in figures {
         let shown = figure.shown();

@@ -11,8 +11,9 @@ use kontiki_launcher::ports::try_free_port;
 use kontiki_launcher::{ASK_EVERY, DEADLINE, Process, log_to, tail, until};
 use nix::sys::signal::Signal;
 use nix::unistd::{User, chown, geteuid};
-use rand::rngs::OsRng;
-use rand::{Rng as _, TryRngCore as _};
+use rand::RngExt as _;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
 use tempfile::TempDir;
 
 use crate::Failure;
@@ -155,7 +156,7 @@ impl PostgresServers {
 
         // The superuser can run commands, so other users of this machine must not be able to log
         // in.
-        let password = format!("{:032x}", OsRng.unwrap_err().random::<u128>());
+        let password = format!("{:032x}", UnwrapErr(SysRng).random::<u128>());
         let file = directory.path().join("password");
         std::fs::write(&file, &password)
             .map_err(Failure::doing(format!("writing {}", file.display())))?;

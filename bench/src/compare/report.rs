@@ -276,7 +276,7 @@ impl Report {
 
     fn table(&self) -> Table {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN);
+        table.load_style(presets::ASCII_MARKDOWN);
         table.set_header(
             ["what", "by", "ops/s", "range", "x etcd"]
                 .into_iter()

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki::{Client, Node, SettingsChange, SplitLimit, WriteBatch};
 use kontiki_recipes::Lock;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -110,7 +110,7 @@ impl Instance {
 
     /// Returns the number of calls that have ended in time.
     async fn call_until(self, call: Call, end: Instant) -> Outcome<u32> {
-        let mut dice = SmallRng::from_os_rng();
+        let mut dice = rand::make_rng::<SmallRng>();
         let mut calls = 0;
         loop {
             self.call(call, dice.random()).await?;

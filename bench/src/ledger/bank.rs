@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki::{Client, ErrorKind, Node, Transaction, WriteBatch};
 use kontiki_recipes::Table;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -115,7 +115,7 @@ impl Instance {
         method: Method,
         end: Instant,
     ) -> Result<Counts, kontiki::Error> {
-        let mut dice = SmallRng::from_os_rng();
+        let mut dice = rand::make_rng::<SmallRng>();
         let mut counts = Counts::default();
         while Instant::now() < end {
             let began = Instant::now();

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use kontiki_tls::{Certificates, Credentials, Secret, UserToken};
 use kontiki_types::{Error, ErrorKind};
+use rand::RngExt as _;
+use rand::rand_core::UnwrapErr;
 
 /// Settings of a [`crate::Client`].
 #[derive(Clone, Debug, PartialEq)]
@@ -115,13 +117,11 @@ impl ClientOptions {
 
     /// Returns the configured seed, or a random one.
     #[allow(
-        clippy::disallowed_methods,
+        clippy::disallowed_types,
         reason = "the one place where a client that was given no seed draws one"
     )]
     pub(crate) fn seed_or_random(&self) -> u64 {
-        self.seed.unwrap_or_else(|| {
-            rand::Rng::random(&mut <rand::rngs::SmallRng as rand::SeedableRng>::from_os_rng())
-        })
+        self.seed.unwrap_or_else(|| UnwrapErr(rand::rngs::SysRng).random())
     }
 }
 

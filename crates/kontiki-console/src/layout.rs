@@ -1,6 +1,6 @@
 //! The frame of a page, and the parts that several pages share.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::query::{Link, Query};
 use crate::text;
@@ -41,7 +41,7 @@ impl Tone {
     }
 }
 
-pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Markup) -> Markup {
+pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Html) -> Html {
     let title = SECTIONS
         .iter()
         .find(|(page, ..)| *page == section)
@@ -83,7 +83,7 @@ pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Ma
 
 /// A table with the given rows. A heading that starts with `>` is aligned to the right, like the
 /// cells of class `number`.
-pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
+pub(crate) fn table(headings: &[&str], rows: Html) -> Html {
     html! {
         div.card.scroll { table {
             thead { tr {
@@ -96,11 +96,11 @@ pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
     }
 }
 
-pub(crate) fn pill(tone: Tone, word: &str) -> Markup {
+pub(crate) fn pill(tone: Tone, word: &str) -> Html {
     html! { span class={ "pill " (tone.class()) } { (word) } }
 }
 
-pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Markup {
+pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Html {
     html! {
         div class={ "notice " (tone.class()) } {
             strong { (title) } @if !detail.is_empty() { p { (detail) } }
@@ -109,34 +109,34 @@ pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Markup {
 }
 
 /// Renders a placeholder for a table that has no rows.
-pub(crate) fn empty(sentence: &str) -> Markup {
+pub(crate) fn empty(sentence: &str) -> Html {
     html! { p.card.empty { (sentence) } }
 }
 
-pub(crate) fn tile(label: &str, figure: &str) -> Markup {
+pub(crate) fn tile(label: &str, figure: &str) -> Html {
     html! { div.card { dt { (label) } dd { (figure) } } }
 }
 
 /// Renders a stored key for a table cell, shortened if it is long.
-pub(crate) fn key(key: &[u8]) -> Markup {
+pub(crate) fn key(key: &[u8]) -> Html {
     html! { code.key { (text::short(key, 96)) } }
 }
 
 /// Renders a formatted tuple for a table cell, shortened if it is long.
-pub(crate) fn tuple(formatted: &str) -> Markup {
+pub(crate) fn tuple(formatted: &str) -> Html {
     html! { code.key { (text::shorten(formatted, 96)) } }
 }
 
 /// Renders the start of a value for a table cell.
-pub(crate) fn preview(value: &[u8], bytes_max: usize) -> Markup {
+pub(crate) fn preview(value: &[u8], bytes_max: usize) -> Html {
     html! { code.value { (text::preview(value, bytes_max)) } }
 }
 
 /// Names the namespace in a heading, if the query has chosen one.
-pub(crate) fn namespace(query: &Query) -> Markup {
+pub(crate) fn namespace(query: &Query) -> Html {
     html! { @if let Some(name) = &query.namespace { small { "namespace " (name) } } }
 }
 
-pub(crate) fn more(link: &Link, label: &str) -> Markup {
+pub(crate) fn more(link: &Link, label: &str) -> Html {
     html! { p.actions { a.button rel="next" href=(link) { (label) } } }
 }

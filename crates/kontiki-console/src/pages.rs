@@ -22,7 +22,7 @@ use bytes::Bytes;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, REFRESH};
 use http::{HeaderValue, Response, StatusCode};
 use kontiki_client::{Client, Error, ErrorKind};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 
 use crate::health::Health;
@@ -69,7 +69,7 @@ pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> R
         page => page,
     };
 
-    let framed = |status, content: Markup| {
+    let framed = |status, content: Html| {
         let page = layout::frame(&query, section, shows_keys, &content);
         response(status, "text/html; charset=utf-8", page.into_string().into())
     };
@@ -146,16 +146,16 @@ fn refreshing(mut response: Response<Bytes>) -> Response<Bytes> {
 }
 
 enum PageContent {
-    Page(Markup),
+    Page(Html),
     /// A page that the browser loads again by itself.
-    Refreshing(Markup),
+    Refreshing(Html),
     /// A page about something that does not exist.
-    Missing(Markup),
+    Missing(Html),
     File(Bytes),
 }
 
 impl PageContent {
-    fn refreshing_if(condition: bool, content: Markup) -> Self {
+    fn refreshing_if(condition: bool, content: Html) -> Self {
         if condition { Self::Refreshing(content) } else { Self::Page(content) }
     }
 }
@@ -198,7 +198,7 @@ async fn in_namespace(client: &Client, query: &Query) -> Result<Client, Error> {
     }
 }
 
-fn explained(error: &Error) -> (StatusCode, Markup) {
+fn explained(error: &Error) -> (StatusCode, Html) {
     let (status, tone, title) = match error.kind() {
         ErrorKind::Denied => (StatusCode::FORBIDDEN, Tone::Warning, "You may not see this page"),
         ErrorKind::Invalid => (StatusCode::BAD_REQUEST, Tone::Warning, "The request is invalid"),
@@ -219,7 +219,7 @@ fn explained(error: &Error) -> (StatusCode, Markup) {
 
 /// Explains why the cluster has not answered. The error of the call is shown only if no problem of
 /// the cluster does that.
-async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Markup {
+async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Html {
     let problems =
         Health::survey(client, shows_keys).await.ok().map(|health| Problems::of(&health));
     let problems = problems.filter(|problems| !problems.are_harmless());
@@ -232,7 +232,7 @@ async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Markup {
     }
 }
 
-fn stale_notice(age_ms: u64) -> Markup {
+fn stale_notice(age_ms: u64) -> Html {
     let detail = format!(
         "No leader has answered, so this is one replica's data. It is at most {} old.",
         text::duration(age_ms)

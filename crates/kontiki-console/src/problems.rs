@@ -2,7 +2,7 @@
 
 use kontiki_client::{Problem, Severity};
 use kontiki_types::problem::code;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::health::Health;
 use crate::layout::{self, Tone};
@@ -24,13 +24,13 @@ impl Problems {
         self.0.iter().any(|problem| problem.severity == Severity::Critical)
     }
 
-    pub(crate) fn render(&self) -> Markup {
+    pub(crate) fn render(&self) -> Html {
         html! { @for problem in &self.0 { (notice(problem, &problem.summary)) } }
     }
 
     /// Renders the critical problems, and only names the others, most of which follow from those.
     /// Without a critical problem, it renders all in full.
-    pub(crate) fn render_briefly(&self) -> Markup {
+    pub(crate) fn render_briefly(&self) -> Html {
         let (critical, others): (Vec<_>, Vec<_>) =
             self.0.iter().partition(|problem| problem.severity == Severity::Critical);
         if critical.is_empty() {
@@ -56,7 +56,7 @@ fn headline(problem: &Problem) -> &str {
     }
 }
 
-fn notice(problem: &Problem, title: &str) -> Markup {
+fn notice(problem: &Problem, title: &str) -> Html {
     let tone = match problem.severity {
         Severity::Note => Tone::Note,
         Severity::Warning => Tone::Warning,

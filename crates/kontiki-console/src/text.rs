@@ -41,9 +41,7 @@ pub(crate) fn path_bytes(key: &[u8]) -> usize {
 
 /// Returns the start of a text, with at most `bytes_max` bytes.
 pub(crate) fn start_of(text: &str, bytes_max: usize) -> &str {
-    &text[..(0..=text.len().min(bytes_max))
-        .rfind(|end| text.is_char_boundary(*end))
-        .unwrap_or_default()]
+    &text[..text.floor_char_boundary(bytes_max)]
 }
 
 /// Formats the start of a value: as it is if it is text, and otherwise like a key.

@@ -49,7 +49,7 @@ impl Front {
     pub async fn run(self) {
         let Current { host, settings, stopping, opened, .. } = &*self.current;
         let run = async {
-            for served in 0_u64.. {
+            for served in 0..u64::MAX {
                 let client = self.find(served > 0).await;
                 // Use a new seed for each namespace served. Otherwise new leases would get the ids
                 // that clients of the previous namespace are still renewing.

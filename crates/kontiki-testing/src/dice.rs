@@ -2,7 +2,7 @@
 //! name, so drawing more from one stream does not change the others.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 /// One stream of random numbers.
 #[derive(Clone, Debug)]

@@ -32,7 +32,7 @@ use crate::dice::Dice;
 use crate::story::Story;
 
 /// The default period of replica checks, which is a week as in production.
-const CHECK_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const CHECK_PERIOD: Duration = Duration::from_hours(7 * 24);
 
 /// How a process dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::mem::discriminant;
 use std::net::IpAddr;
 
 use x509_cert::der::asn1::{Any, ObjectIdentifier};
-use x509_cert::der::{Tag, Tagged as _};
+use x509_cert::der::{Encode as _, Tag, Tagged as _};
 use x509_cert::ext::pkix::NameConstraints;
 use x509_cert::ext::pkix::constraints::name::GeneralSubtrees;
 use x509_cert::ext::pkix::name::GeneralName;
@@ -29,11 +29,11 @@ impl From<&x509_cert::name::Name> for DistinguishedName {
                 .to_ascii_lowercase()
                 .into_bytes(),
             // UTF-8 never contains 0xff, so this cannot collide with a string value.
-            None => [&[0xff, value.tag().octet()], value.value()].concat(),
+            None => [vec![0xff], value.to_der().unwrap_or_default()].concat(),
         };
-        let parts = name.0.iter().map(|part| {
+        let parts = name.iter_rdn().map(|part| {
             let mut attributes: Vec<_> =
-                part.0.iter().map(|attribute| (attribute.oid, folded(&attribute.value))).collect();
+                part.iter().map(|attribute| (attribute.oid, folded(&attribute.value))).collect();
             attributes.sort();
             attributes
         });

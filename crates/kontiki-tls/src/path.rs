@@ -143,8 +143,12 @@ impl<'a> Path<'a> {
     }
 
     fn check_critical(&self, depth: usize) -> Result<(), String> {
-        for extension in
-            self.certificates[depth].certificate.tbs_certificate.extensions.iter().flatten()
+        for extension in self.certificates[depth]
+            .certificate
+            .tbs_certificate()
+            .extensions()
+            .into_iter()
+            .flatten()
         {
             let id = extension.extn_id;
             if id == PROXY || depth == 0 && RESOURCES.contains(&id) {
@@ -209,7 +213,7 @@ impl<'a> Path<'a> {
         usage: Usage,
     ) -> Result<(), String> {
         let authority = self.certificates[depth];
-        let is_version_1_root = authority.certificate.tbs_certificate.version == Version::V1
+        let is_version_1_root = authority.certificate.tbs_certificate().version() == Version::V1
             && authority.claims_self_signature();
 
         // OpenSSL accepts a root without `basicConstraints` as an authority if it has `keyUsage` or
@@ -326,14 +330,14 @@ pub(crate) fn is_for(extensions: &Extensions, usage: Usage) -> bool {
 /// alternative names. For a leaf without a DNS name, the result also includes each common name that
 /// is a host name.
 fn constrained_names(certificate: &Parsed, is_leaf: bool) -> Result<Vec<Name>, String> {
-    let subject = &certificate.certificate.tbs_certificate.subject;
+    let subject = certificate.certificate.tbs_certificate().subject();
     let mut all = certificate.alt_names.clone();
     let has_host_in_subject = is_leaf && !all.iter().any(|name| matches!(name, Name::Dns(_)));
     let malformed = || {
         "has a malformed subject, which cannot be compared with name constraints; issue it again"
             .to_owned()
     };
-    for attribute in subject.0.iter().flat_map(|part| part.0.iter()) {
+    for attribute in subject.iter() {
         let text = names::text(&attribute.value).filter(|text| !text.contains('\0'));
         if attribute.oid == EMAIL_ADDRESS {
             all.push(Name::Email(
@@ -345,7 +349,7 @@ fn constrained_names(certificate: &Parsed, is_leaf: bool) -> Result<Vec<Name>, S
         }
     }
     all.extend(
-        (!subject.0.is_empty())
+        (!subject.is_empty())
             .then(|| Name::Directory(certificate.subject.clone(), subject.to_string())),
     );
     Ok(all)

@@ -31,8 +31,8 @@ fn value(of: &impl EncodeValue) -> Vec<u8> {
 
 /// Returns whether the certificate's signature algorithm matches the issuer's key type.
 fn fits_key_type(certificate: &Parsed, issuer: &Parsed) -> bool {
-    let key = issuer.certificate.tbs_certificate.subject_public_key_info.algorithm.oid;
-    let both = [key, certificate.certificate.signature_algorithm.oid]
+    let key = issuer.certificate.tbs_certificate().subject_public_key_info().algorithm.oid;
+    let both = [key, certificate.certificate.signature_algorithm().oid]
         .map(|id| id.arcs().collect::<Vec<_>>());
     both[0] == both[1]
         || [RSA, ECDSA].iter().any(|family| both.iter().all(|arcs| arcs.starts_with(family)))
@@ -48,7 +48,7 @@ impl Parsed {
 
 /// Rejects a key with explicit curve parameters, because it could impersonate a well-known key.
 pub(crate) fn check_curve_is_named(certificate: &Parsed) -> Result<(), String> {
-    let key = &certificate.certificate.tbs_certificate.subject_public_key_info.algorithm;
+    let key = &certificate.certificate.tbs_certificate().subject_public_key_info().algorithm;
     let is_elliptic = key.oid.arcs().collect::<Vec<_>>().starts_with(ECDSA);
     if is_elliptic && key.parameters.as_ref().is_some_and(|curve| curve.tag() == Tag::Sequence) {
         return Err(
@@ -62,7 +62,7 @@ pub(crate) fn check_curve_is_named(certificate: &Parsed) -> Result<(), String> {
 /// Checks that the certificate's key has a supported type and size.
 pub(crate) fn check_key(certificate: &Parsed, algorithms: Algorithms) -> Result<(), String> {
     check_curve_is_named(certificate)?;
-    let key = &certificate.certificate.tbs_certificate.subject_public_key_info.algorithm;
+    let key = &certificate.certificate.tbs_certificate().subject_public_key_info().algorithm;
     let encoded = value(key);
     if !algorithms.iter().any(|one| one.public_key_alg_id().as_ref() == encoded) {
         return Err(format!(
@@ -91,7 +91,7 @@ pub(crate) fn has_signed(
     signature: &[u8],
     algorithms: Algorithms,
 ) -> bool {
-    let key = value(&certificate.certificate.tbs_certificate.subject_public_key_info.algorithm);
+    let key = value(&certificate.certificate.tbs_certificate().subject_public_key_info().algorithm);
     let mut fitting = algorithms.iter().filter(|one| one.public_key_alg_id().as_ref() == key);
     fitting.any(|one| one.verify_signature(certificate.raw_key(), message, signature).is_ok())
 }
@@ -105,19 +105,19 @@ pub(crate) fn is_signed_by(
 ) -> Result<bool, String> {
     let whole = &certificate.certificate;
     let Some(signature) = whole
-        .signature
+        .signature()
         .as_bytes()
-        .filter(|_| whole.signature_algorithm == whole.tbs_certificate.signature)
+        .filter(|_| whole.signature_algorithm() == whole.tbs_certificate().signature())
     else {
         return Err("has a malformed signature; issue it again".to_owned());
     };
 
-    let key = value(&issuer.certificate.tbs_certificate.subject_public_key_info.algorithm);
-    let method = value(&whole.signature_algorithm);
+    let key = value(&issuer.certificate.tbs_certificate().subject_public_key_info().algorithm);
+    let method = value(whole.signature_algorithm());
     let mut fitting =
         algorithms.iter().filter(|one| one.signature_alg_id().as_ref() == method).peekable();
     if fitting.peek().is_none() {
-        let name = match whole.signature_algorithm.oid.to_string().as_str() {
+        let name = match whole.signature_algorithm().oid.to_string().as_str() {
             "1.2.840.113549.1.1.5"
             | "1.2.840.10045.4.1"
             | "1.2.840.10040.4.3"

@@ -299,7 +299,8 @@ fn build(
 /// Returns the time from which a certificate should be replaced. A short-lived one is due in the
 /// last quarter of its life, because tools such as cert-manager renew it when a third is left.
 fn due_ms(one: &Parsed) -> u64 {
-    let is_backdated = one.certificate.tbs_certificate.issuer.to_string().contains(AUTHORITY_NAME);
+    let is_backdated =
+        one.certificate.tbs_certificate().issuer().to_string().contains(AUTHORITY_NAME);
     let issued_ms = one.begins_ms + if is_backdated { YEAR_MS } else { 0 };
     one.expires_ms - EXPIRY_WARNING_MS.min(one.expires_ms.saturating_sub(issued_ms) / 4)
 }

@@ -114,8 +114,9 @@ impl Extensions {
 impl Parsed {
     pub(crate) fn from_der(bytes: &[u8]) -> der::Result<Self> {
         let certificate = Certificate::from_der(bytes)?;
-        let body = &certificate.tbs_certificate;
-        let alt_names = body.get::<SubjectAltName>()?.map(|(_, names)| names.0).unwrap_or_default();
+        let body = certificate.tbs_certificate();
+        let alt_names =
+            body.get_extension::<SubjectAltName>()?.map(|(_, names)| names.0).unwrap_or_default();
         let alt_names: Vec<_> = alt_names.iter().map(Name::from).collect();
         let mut hosts = Vec::new();
         let mut uris = Vec::new();
@@ -131,16 +132,16 @@ impl Parsed {
         let ms = |time: Time| time.to_unix_duration().as_secs().saturating_mul(1000);
         Ok(Self {
             signed: SliceReader::new(AnyRef::from_der(bytes)?.value())?.tlv_bytes()?.to_vec(),
-            public_key: body.subject_public_key_info.to_der()?,
-            subject: (&body.subject).into(),
-            issuer: (&body.issuer).into(),
-            common_name: common_name(&body.subject),
+            public_key: body.subject_public_key_info().to_der()?,
+            subject: body.subject().into(),
+            issuer: body.issuer().into(),
+            common_name: common_name(body.subject()),
             alt_names,
             hosts,
             uris,
-            begins_ms: ms(body.validity.not_before),
-            expires_ms: ms(body.validity.not_after),
-            extensions: Extensions::read(body.extensions.as_deref().unwrap_or_default()),
+            begins_ms: ms(body.validity().not_before),
+            expires_ms: ms(body.validity().not_after),
+            extensions: Extensions::read(body.extensions().map_or(&[], Vec::as_slice)),
             certificate,
         })
     }
@@ -151,7 +152,7 @@ impl Parsed {
 
     /// Returns the public key without its algorithm identifier.
     pub(crate) fn raw_key(&self) -> &[u8] {
-        self.certificate.tbs_certificate.subject_public_key_info.subject_public_key.raw_bytes()
+        self.certificate.tbs_certificate().subject_public_key_info().subject_public_key.raw_bytes()
     }
 
     /// All its names, the common name first.
@@ -161,12 +162,12 @@ impl Parsed {
 
     /// Its subject, for a message.
     pub(crate) fn shown(&self) -> String {
-        shown(&self.certificate.tbs_certificate.subject)
+        shown(self.certificate.tbs_certificate().subject())
     }
 
     /// Its issuer, for a message.
     pub(crate) fn shown_issuer(&self) -> String {
-        shown(&self.certificate.tbs_certificate.issuer)
+        shown(self.certificate.tbs_certificate().issuer())
     }
 
     pub(crate) fn name_constraints(&self) -> Option<&Constraints> {
@@ -189,7 +190,7 @@ impl Parsed {
             GeneralName::DirectoryName(name) => Some(DistinguishedName::from(name)),
             _ => None,
         });
-        let serial_number = &other.certificate.tbs_certificate.serial_number;
+        let serial_number = other.certificate.tbs_certificate().serial_number();
         id.key_identifier.as_ref().zip(key_id).is_none_or(|(named, actual)| named == actual)
             && id.authority_cert_serial_number.as_ref().is_none_or(|named| named == serial_number)
             && issuer.is_none_or(|named| named == other.issuer)
@@ -203,10 +204,6 @@ fn shown(name: &RawName) -> String {
 /// Returns the common name. If there are several, the last is used, because it is the most
 /// specific.
 fn common_name(name: &RawName) -> Option<String> {
-    let found = name
-        .0
-        .iter()
-        .flat_map(|part| part.0.iter())
-        .rfind(|attribute| attribute.oid == COMMON_NAME)?;
+    let found = name.iter().filter(|attribute| attribute.oid == COMMON_NAME).last()?;
     String::from_utf8(found.value.value().to_vec()).ok()
 }

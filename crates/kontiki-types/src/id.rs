@@ -28,24 +28,32 @@ macro_rules! number_id {
 number_id!(
     /// Identifies a node, which is one process with one data directory. The cluster assigns ids
     /// from 1 and never reuses them.
-    NodeId, u64, "n"
+    NodeId,
+    u64,
+    "n"
 );
 number_id!(
     /// Identifies a partition and the Raft group that replicates it. Ids start at 1, the system
     /// partition, and are never reused.
-    PartitionId, u64, "p"
+    PartitionId,
+    u64,
+    "p"
 );
 number_id!(
     /// Identifies a replica within its Raft group, and serves as openraft's node id. It is
     /// allocated from a counter in the partition's descriptor and never reused, even when a
     /// partition moves back to a node that it left. With reused ids, an old membership could form a
     /// second quorum.
-    ReplicaId, u64, "r"
+    ReplicaId,
+    u64,
+    "r"
 );
 number_id!(
     /// Identifies a namespace, which is a named key space. 0 is the system namespace and 1 is
     /// `default`.
-    NamespaceId, u32, "ns"
+    NamespaceId,
+    u32,
+    "ns"
 );
 
 impl PartitionId {

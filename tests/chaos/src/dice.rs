@@ -3,7 +3,7 @@
 //! deterministic, so a seed reproduces the planned faults but not the exact execution.
 
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// A stream of random numbers.
 #[derive(Clone, Debug)]

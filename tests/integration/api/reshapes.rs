@@ -295,7 +295,7 @@ fn a_split_or_merge_reports_its_change_beside_other_audited_changes() {
     }
 
     async fn change_settings(client: &Client) {
-        for bytes in 1 << 30.. {
+        for bytes in 1 << 30..u64::MAX {
             client
                 .change_partition_settings(
                     SettingsChange::default().split_size(SplitLimit::At(bytes)),

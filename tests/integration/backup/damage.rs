@@ -16,7 +16,7 @@ use kontiki_storage::engine::{Batch, Engine as _, RocksEngine, RocksOptions};
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::program;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
 use super::{STORAGE, State, json, text};

@@ -14,7 +14,7 @@ use kontiki::{
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE};
 use kontiki_tests::small_disk::SmallDisk;
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ASK_EVERY, State, state};

@@ -43,7 +43,7 @@ use kontiki_tests::program::{self, Said};
 use kontiki_tests::small_disk::SmallDisk;
 use kontiki_types::{Bytes, ErrorKind, PartitionMap, ReadLevel, Role, Version};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 /// The exit code for storage errors.

@@ -25,7 +25,7 @@ async fn a_flush_that_hangs_beside_working_probes_makes_the_node_unready() {
     );
 
     let write = async {
-        for number in 0_u32.. {
+        for number in 0..u32::MAX {
             // Writes fail once the engine stalls them.
             let _ = client.put(format!("key/{number}"), vec![7; 1_000_000]).await;
         }

@@ -12,6 +12,7 @@ use std::io::{self, Read as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use digest_io::IoWrapper;
 use kontiki_types::Error;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -124,11 +125,11 @@ pub(super) fn load(file: &Location, length: u64) -> Result<(Manifest, u32), Erro
     }
 
     let checksum_at = length - CHECKSUM_BYTES;
-    let mut checksum = Sha256::new();
+    let mut checksum = IoWrapper(Sha256::new());
     let hashed = local::open_range(&file.path, 0, checksum_at)
         .and_then(|mut range| io::copy(&mut range, &mut checksum));
     hashed.map_err(|error| failed("reading", file, &error))?;
-    if checksum.finalize().to_vec() != read(file, checksum_at, CHECKSUM_BYTES)? {
+    if checksum.0.finalize().to_vec() != read(file, checksum_at, CHECKSUM_BYTES)? {
         return Err(damaged("its checksum does not match"));
     }
 

@@ -7,9 +7,9 @@ use kontiki_types::problem::{Problem, Severity, code};
 
 use crate::format::chain::LINKS_MAX;
 
-const HOUR: Duration = Duration::from_secs(3600);
-pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
-const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+const HOUR: Duration = Duration::from_hours(1);
+pub(super) const DAY: Duration = Duration::from_hours(24);
+const WEEK: Duration = Duration::from_hours(7 * 24);
 
 /// Which chains are kept. A chain expires once neither field needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

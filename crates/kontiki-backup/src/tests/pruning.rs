@@ -16,7 +16,7 @@ use crate::schedule::name;
 use crate::schedule::policy::Keep;
 use crate::schedule::shelf::Shelf;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 async fn shelf(root: &Location, now_ms: u64) -> Shelf {
     Shelf::new(Catalog::default().survey(root, &[]).await.expect("listed"), CLUSTER, 0, now_ms)

@@ -18,7 +18,7 @@ use crate::log::say;
 use crate::output::{Output, Stop};
 
 /// The default validity of a node's certificate.
-const NODE_VALID: Duration = Duration::from_secs(365 * 24 * 3600);
+const NODE_VALID: Duration = Duration::from_hours(365 * 24);
 
 /// Prints a new secret.
 pub fn secret(output: Output) -> Result<(), Stop> {

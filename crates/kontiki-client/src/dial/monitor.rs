@@ -81,7 +81,7 @@ pub struct KeepAlive {
 
 impl KeepAlive {
     /// The ping timeout to give the HTTP/2 library, so that it leaves the decision to the monitor.
-    pub const LIBRARY_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+    pub const LIBRARY_TIMEOUT: Duration = Duration::from_hours(24);
 
     /// Creates settings that ping after `interval` and wait `timeout` for the acknowledgement.
     pub const fn new(interval: Duration, timeout: Duration) -> Self {

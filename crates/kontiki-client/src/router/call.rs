@@ -25,7 +25,7 @@ impl Drop for CallSpan {
 
 /// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a
 /// limited range.
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const TIMEOUT_MAX: Duration = Duration::from_hours(24);
 
 /// The deadline, settings and retry state of one call.
 pub(crate) struct Call {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use kontiki_types::{CallError, Denial, Denied, NodeId, Reject, Retry};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 /// What the router does about an error.
 #[derive(Clone, Debug, PartialEq, Eq)]

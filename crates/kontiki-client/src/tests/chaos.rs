@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use kontiki_types::{CallError, ErrorKind, NodeId, Retry, Version};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 use super::fake::{Cluster, Fault, NODES, addr};
 use super::options;

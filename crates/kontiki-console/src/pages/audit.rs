@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, Error};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::query::Query;
 use crate::{layout, text};
 
 const ROWS_MAX: usize = 50;
 
-pub(super) async fn page(client: &Client, query: &Query) -> Result<Markup, Error> {
+pub(super) async fn page(client: &Client, query: &Query) -> Result<Html, Error> {
     // The audit log can only be read forward, so showing the newest page means reading the whole
     // log, at most `AUDIT_ROWS_MAX` rows. One extra row is kept, to show whether there is an older
     // page.

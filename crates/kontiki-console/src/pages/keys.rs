@@ -6,7 +6,7 @@ use kontiki_client::access::Right;
 use kontiki_client::namespace::Selection;
 use kontiki_client::{Client, Error, ErrorKind, ReadLevel, key};
 use kontiki_recipes::inspect::{TableKey, format_tuple};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{PageContent, stale_notice};
 use crate::listing::{Entry, Listing};
@@ -74,7 +74,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
     Ok(PageContent::refreshing_if(is_stale, content))
 }
 
-fn row(query: &Query, entry: &Entry) -> Markup {
+fn row(query: &Query, entry: &Entry) -> Html {
     // Show each key relative to the listed folder. A key that equals the folder's prefix is shown
     // in full.
     let folder_bytes = query.key[..text::path_bytes(&query.key)]
@@ -101,7 +101,7 @@ fn row(query: &Query, entry: &Entry) -> Markup {
     }
 }
 
-pub(super) fn form(query: &Query) -> Markup {
+pub(super) fn form(query: &Query) -> Html {
     html! {
         form {
             input type="hidden" name="page" value="keys";
@@ -124,7 +124,7 @@ pub(super) fn form(query: &Query) -> Markup {
 }
 
 /// Shows the key or prefix of the query, with a link to each folder that contains it.
-pub(super) fn path(query: &Query) -> Markup {
+pub(super) fn path(query: &Query) -> Html {
     let key = &query.key[..];
     let mut offsets = vec![0];
     offsets.extend(
@@ -147,7 +147,7 @@ pub(super) fn path(query: &Query) -> Markup {
 
 /// Lists the prefixes that the caller may read, as a hint for a user who was denied a listing.
 /// Returns `None` if there is none, or after an error.
-pub(super) async fn readable(client: &Client) -> Option<Markup> {
+pub(super) async fn readable(client: &Client) -> Option<Html> {
     let users = client.users().await.ok()?;
     let list = client.list_namespaces(Selection::All).await.ok()?;
     let grants = users.users.values().flat_map(|user| &user.grants);

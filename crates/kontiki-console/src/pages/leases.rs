@@ -2,7 +2,7 @@
 
 use kontiki_client::{Client, Error};
 use kontiki_types::lease::{Listing, page_of};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageContent;
 use crate::layout::{self, Tone};
@@ -12,7 +12,7 @@ use crate::text;
 /// The maximum number of rows in each table: of leases, and of the keys of one lease.
 const ROWS_MAX: usize = 100;
 
-pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
+pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> {
     // Fetch only one page of leases. `Client::leases` would fetch all pages.
     let (mut leases, is_full) = page_of(client.list_leases(Listing::From(query.lease)).await?);
     let after = leases.last().filter(|_| is_full).and_then(|last| last.id.0.checked_add(1));

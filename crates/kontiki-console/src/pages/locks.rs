@@ -3,7 +3,7 @@
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, Error};
 use kontiki_recipes::inspect::{self, LockEntry};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageContent;
 use super::names::{self, NAMES_MAX};
@@ -13,7 +13,7 @@ use crate::{clock, text};
 
 const ENTRIES_MAX: usize = 100;
 
-pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
+pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> {
     let after = Some(&query.from[..]).filter(|from| !from.is_empty());
     let page = inspect::locks(client, &query.key, after, NAMES_MAX).await?;
     let rows = html! {
@@ -75,7 +75,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     }))
 }
 
-fn cells(entry: &LockEntry) -> Markup {
+fn cells(entry: &LockEntry) -> Html {
     html! {
         td.wide {
             @if entry.label.is_empty() { span.muted { "no label" } } @else {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_client::{Client, Error, key};
 use kontiki_recipes::inspect::{Kind, Search};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::layout::{self, Tone};
 use crate::query::Query;
@@ -34,7 +34,7 @@ impl Names {
     }
 
     /// Renders the list of a page, which has one of `rows` for each name.
-    pub(super) fn render(&self, query: &Query, headings: &[&str], rows: Markup) -> Markup {
+    pub(super) fn render(&self, query: &Query, headings: &[&str], rows: Html) -> Html {
         let detail = "The namespace has too many other keys to read them all now. Enter the start \
                       of a name to search fewer.";
         html! {
@@ -55,7 +55,7 @@ impl Names {
     }
 }
 
-pub(super) fn form(query: &Query) -> Markup {
+pub(super) fn form(query: &Query) -> Html {
     html! {
         form {
             input type="hidden" name="page" value=(query.page);
@@ -75,7 +75,7 @@ pub(super) fn form(query: &Query) -> Markup {
 }
 
 /// Links to the names after `last`, if there are any.
-pub(super) fn next_page(query: &Query, last: Option<&Bytes>) -> Markup {
+pub(super) fn next_page(query: &Query, last: Option<&Bytes>) -> Html {
     html! {
         @if let Some(last) = last {
             (layout::more(
@@ -87,6 +87,6 @@ pub(super) fn next_page(query: &Query, last: Option<&Bytes>) -> Markup {
 }
 
 /// Renders the heading of the page about one table, queue or lock.
-pub(super) fn heading(query: &Query, kind: &str) -> Markup {
+pub(super) fn heading(query: &Query, kind: &str) -> Html {
     html! { h1 { (kind) span.key { (key::escape(&query.key)) } (layout::namespace(query)) } }
 }

@@ -2,13 +2,13 @@
 
 use kontiki_client::namespace::{Namespace, Selection, Usage};
 use kontiki_client::{Client, Error, ErrorKind, Quotas};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::layout::{self, Tone};
 use crate::query::Link;
 use crate::text;
 
-pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Markup, Error> {
+pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Html, Error> {
     // Measuring the usage requires a response from every node. If the measurement fails, fall back
     // to the plain list, which needs only the system partition.
     let (list, is_measured) = match client.list_namespaces(Selection::Measured).await {
@@ -50,7 +50,7 @@ pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Markup, Er
     })
 }
 
-fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Markup {
+fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Html {
     let quotas = namespace.quotas;
     let share = |used: Option<u64>, limit: u64, show: fn(u64) -> String| {
         html! {

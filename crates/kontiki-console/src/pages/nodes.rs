@@ -1,13 +1,13 @@
 //! The nodes, and the round-trip times between them.
 
 use kontiki_client::key;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::health::Health;
 use crate::problems::Problems;
 use crate::{layout, text};
 
-pub(super) fn page(health: &Health) -> Markup {
+pub(super) fn page(health: &Health) -> Html {
     let programs = html! {
         @for status in health.statuses() {
             tr {
@@ -53,7 +53,7 @@ pub(super) fn page(health: &Health) -> Markup {
     }
 }
 
-pub(super) fn table(health: &Health) -> Markup {
+pub(super) fn table(health: &Health) -> Html {
     let rows = html! {
         @for node in &health.nodes {
             @let (tone, word) = crate::health::of_node(node);
@@ -97,7 +97,7 @@ pub(super) fn table(health: &Health) -> Markup {
     )
 }
 
-fn round_trips(health: &Health) -> Markup {
+fn round_trips(health: &Health) -> Html {
     let targets: Vec<String> =
         health.nodes.iter().map(|node| format!(">To {}", node.info.id)).collect();
     let headings: Vec<&str> =

@@ -1,7 +1,7 @@
 //! The overview page: problems, totals, the diagram of the partitions, and the nodes.
 
 use kontiki_client::key;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{nodes, picture};
 use crate::health::{Health, Partition};
@@ -9,7 +9,7 @@ use crate::layout::{self, Tone};
 use crate::problems::Problems;
 use crate::text;
 
-pub(super) fn page(health: &Health) -> Markup {
+pub(super) fn page(health: &Health) -> Html {
     let problems = Problems::of(health);
     let first = health.statuses().next();
     let serving = health.statuses().filter(|status| status.ready && status.fault.is_none()).count();

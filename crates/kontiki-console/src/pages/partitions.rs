@@ -1,7 +1,7 @@
 //! The partitions in key order, with their state, size, load and replicas.
 
 use kontiki_client::{BoundaryReason, NamespaceId, PartitionId, key};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::picture;
 use crate::health::{Health, Partition};
@@ -9,7 +9,7 @@ use crate::layout::{self, Tone};
 use crate::problems::Problems;
 use crate::text;
 
-pub(super) fn page(health: &Health, shows_keys: bool) -> Markup {
+pub(super) fn page(health: &Health, shows_keys: bool) -> Html {
     let mut headings =
         vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Checked", "Boundary"];
     headings.extend(shows_keys.then_some("First key"));
@@ -26,7 +26,7 @@ pub(super) fn page(health: &Health, shows_keys: bool) -> Markup {
     }
 }
 
-fn row(partition: &Partition, shows_keys: bool) -> Markup {
+fn row(partition: &Partition, shows_keys: bool) -> Html {
     let id = partition.descriptor.id;
     let (tone, word) = crate::health::of_partition(partition);
     html! {
@@ -68,7 +68,7 @@ fn row(partition: &Partition, shows_keys: bool) -> Markup {
     }
 }
 
-fn internal_key(internal: &[u8]) -> Markup {
+fn internal_key(internal: &[u8]) -> Html {
     let (namespace, user) = key::split_internal(internal).unwrap_or((NamespaceId::DEFAULT, &[]));
     html! {
         @if namespace != NamespaceId::DEFAULT { span.muted { (namespace) " " } }

@@ -3,7 +3,7 @@
 //! partitions, the columns wrap into several horizontal bands, so that a cell never becomes too
 //! small to read.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::health::{Health, Partition, ReplicaState};
 use crate::query::Link;
@@ -37,7 +37,7 @@ const LEGEND: [ReplicaState; 8] = [
     ReplicaState::CutOff,
 ];
 
-pub(super) fn draw(health: &Health) -> Markup {
+pub(super) fn draw(health: &Health) -> Html {
     let count = health.partitions.len().max(1);
     let columns = count.div_ceil(count.div_ceil(COLUMNS_MAX));
     let full_bytes =
@@ -71,7 +71,7 @@ pub(super) fn draw(health: &Health) -> Markup {
     }
 }
 
-fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64) -> Markup {
+fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64) -> Html {
     let bottom = TOP + health.nodes.len() * ROW + BAR + GAP;
     let width = step - GAP;
     html! {

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use kontiki_client::{Client, Error, ErrorKind};
 use kontiki_recipes::inspect::{Kind, queue_exists};
 use kontiki_recipes::{JobState, ListedJob, Queue, QueueStats};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 
 use super::PageContent;
@@ -71,7 +71,7 @@ fn oldest_due(stats: &QueueStats) -> String {
     stats.oldest_due.map_or_else(|| "–".to_owned(), |age| text::duration(age.as_millis() as u64))
 }
 
-pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
+pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> {
     let found = Names::find(client, query, Kind::Queue).await?;
     let reads: Vec<_> = found.names.iter().map(|name| summary(client, query, name)).collect();
     let rows = join_all(reads).await;
@@ -82,7 +82,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
 }
 
 /// A queue whose jobs cannot be counted is still listed.
-async fn summary(client: &Client, query: &Query, name: &[u8]) -> Markup {
+async fn summary(client: &Client, query: &Query, name: &[u8]) -> Html {
     let queue = Queue::new(client, name);
     let stats = timeout(STATS_BUDGET, queue.stats()).await.ok().and_then(Result::ok);
     html! {
@@ -181,7 +181,7 @@ fn chosen_tab(query: &Query, stats: &QueueStats) -> Result<&'static Tab, Error> 
         .ok_or_else(|| Error::new(ErrorKind::Invalid, why()))
 }
 
-fn row(listed: &ListedJob) -> Markup {
+fn row(listed: &ListedJob) -> Html {
     let job = &listed.job;
     html! {
         tr {

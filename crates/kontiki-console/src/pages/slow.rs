@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use kontiki_client::{CallReport, Client, Error, ErrorKind, Millis, StageTime};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::clock::now_ms;
 use crate::layout::{self, Tone};
@@ -19,7 +19,7 @@ const NOTHING: &str = "No slow call has been recorded. A call that takes longer 
                        threshold, 250 ms by default, appears here with the disk, peer or lock that \
                        it waited for.";
 
-pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
+pub(super) async fn page(client: &Client) -> Result<Html, Error> {
     let answers = client.slow_calls().await?;
     let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
     let mut all = Vec::new();
@@ -87,7 +87,7 @@ fn notable(call: &CallReport) -> impl Iterator<Item = &StageTime> {
     call.stages.iter().filter(|time| time.took >= call.took / 100)
 }
 
-fn bar(call: &CallReport) -> Markup {
+fn bar(call: &CallReport) -> Html {
     let total = notable(call).map(|time| time.took.as_secs_f64()).sum::<f64>();
     let parts = notable(call).scan(0.0, |end, time| {
         let start = *end;
@@ -105,7 +105,7 @@ fn bar(call: &CallReport) -> Markup {
     }
 }
 
-fn described(time: &StageTime) -> Markup {
+fn described(time: &StageTime) -> Html {
     html! {
         div {
             i class={ "stage " (time.stage.name()) } {}

@@ -6,7 +6,7 @@ use kontiki_client::{Client, Error, ErrorKind, key};
 use kontiki_recipes::inspect::{
     IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple, parse_tuple,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::PageContent;
 use super::names::{self, Names};
@@ -29,7 +29,7 @@ fn view(client: &Client, name: &[u8]) -> Result<TableView, Error> {
     TableView::new(client, str::from_utf8(name).map_err(invalid)?)
 }
 
-pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error> {
+pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> {
     let found = Names::find(client, query, Kind::Table).await?;
     let reads: Vec<_> = found.names.iter().map(|name| summary(client, query, name)).collect();
     let rows = join_all(reads).await;
@@ -44,7 +44,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Markup, Error
 }
 
 /// A table whose record cannot be read is still listed.
-async fn summary(client: &Client, query: &Query, name: &[u8]) -> Markup {
+async fn summary(client: &Client, query: &Query, name: &[u8]) -> Html {
     let schema = async { view(client, name)?.schema().await }.await;
     html! {
         tr {
@@ -61,7 +61,7 @@ async fn summary(client: &Client, query: &Query, name: &[u8]) -> Markup {
     }
 }
 
-fn indexes(indexes: &[IndexInfo]) -> Markup {
+fn indexes(indexes: &[IndexInfo]) -> Html {
     html! {
         @if indexes.is_empty() { "–" }
         @for (number, index) in indexes.iter().enumerate() {
@@ -117,7 +117,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     }))
 }
 
-fn form(query: &Query, schema: Option<&TableSchema>) -> Markup {
+fn form(query: &Query, schema: Option<&TableSchema>) -> Html {
     let finished =
         schema.into_iter().flat_map(|schema| &schema.indexes).filter(|index| index.is_finished);
     html! {
@@ -156,7 +156,7 @@ fn form(query: &Query, schema: Option<&TableSchema>) -> Markup {
     }
 }
 
-async fn rows(table: &TableView, query: &Query) -> Result<Markup, Error> {
+async fn rows(table: &TableView, query: &Query) -> Result<Html, Error> {
     let selection = RowSelection {
         index: query.index.clone(),
         prefix: query.find.as_deref().map(parse_tuple).transpose()?.unwrap_or_default(),
@@ -205,7 +205,7 @@ async fn rows(table: &TableView, query: &Query) -> Result<Markup, Error> {
     })
 }
 
-fn row(query: &Query, row: &TableRow) -> Markup {
+fn row(query: &Query, row: &TableRow) -> Html {
     html! {
         tr {
             @if let Some(indexed) = &row.indexed { td { (layout::tuple(&format_tuple(indexed))) } }

@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 
 use kontiki_client::{Client, Error, ErrorKind, NamespaceId};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::layout::{self, Tone};
 use crate::text;
 
 const ROWS_MAX: usize = 200;
 
-pub(super) async fn page(client: &Client) -> Result<Markup, Error> {
+pub(super) async fn page(client: &Client) -> Result<Html, Error> {
     let answers = client.transactions().await?;
     let has_answer = answers.iter().any(|(_, answer)| answer.is_ok());
     let mut all = Vec::new();

@@ -5,7 +5,7 @@ use kontiki_client::{
     Client, Error, ErrorKind, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key,
 };
 use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{PageContent, keys, stale_notice};
 use crate::layout::{self, Tone};
@@ -128,7 +128,7 @@ fn before(query: &Query, version: Version) -> Link {
 }
 
 /// Shows the key as it can be typed, and what it is in its table.
-fn whole_key(query: &Query) -> Markup {
+fn whole_key(query: &Query) -> Html {
     html! {
         dl.card.whole {
             dt { "Key" }
@@ -153,7 +153,7 @@ fn whole_key(query: &Query) -> Markup {
     }
 }
 
-fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Markup {
+fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Html {
     html! {
         dl.tiles.compact {
             (layout::tile("Size", &text::size(row.value.len() as u64)))
@@ -180,7 +180,7 @@ fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Markup {
     }
 }
 
-fn contents(value: &[u8]) -> Markup {
+fn contents(value: &[u8]) -> Html {
     let (shown, shown_bytes, class) = match text::as_text(value) {
         Some(whole) => {
             let start = text::start_of(whole, TEXT_BYTES_MAX);

@@ -71,7 +71,7 @@ const CLOCK_AHEAD_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// The longest wait for a lock. It is needed because adding a caller's timeout to an instant could
 /// overflow.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(3600);
+const LOCK_WAIT_MAX: Duration = Duration::from_hours(1);
 
 /// A handle on one replica. Cheap to clone.
 #[derive(Clone)]

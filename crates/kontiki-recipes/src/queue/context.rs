@@ -26,7 +26,7 @@ use crate::lease_guard::LeaseGuard;
 pub(super) const SERVING: &str = "serving";
 /// How long a clean stop is remembered. If no worker has looked at its jobs by then, their attempts
 /// count.
-const STOP_KEPT_FOR: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const STOP_KEPT_FOR: Duration = Duration::from_hours(30 * 24);
 
 /// Returns the error with which a worker cancels its jobs, and joins again.
 pub(super) fn lease_lost(why: &str) -> Error {

@@ -14,7 +14,7 @@ use super::job::JobError;
 use super::report::{OnReport, WorkerReport};
 use super::stored::{NEVER, Stored};
 
-const HOUR: Duration = Duration::from_secs(60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The result of an attempt.
 pub(super) type Handled = Result<WriteBatch, JobFailure>;

@@ -221,9 +221,7 @@ pub(super) fn new_value(
 }
 
 fn encode(header: &[u8], failures: u32, order_key: &[u8], error: &str, body: &[u8]) -> Bytes {
-    let end =
-        (0..=error.len().min(ERROR_BYTES_MAX)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0);
-    let error = &error.as_bytes()[..end];
+    let error = &error.as_bytes()[..error.floor_char_boundary(ERROR_BYTES_MAX)];
     [
         header,
         &[PLAIN],

@@ -47,8 +47,10 @@ pub(super) fn parts(json: &[u8]) -> Vec<&[u8]> {
 
 pub(super) fn fields(json: &[u8]) -> Vec<Field<'_>> {
     parts(json)
-        .chunks_exact(2)
-        .map(|pair| Field { quoted: pair[0], name: scalar(pair[0]), value: pair[1] })
+        .as_chunks()
+        .0
+        .iter()
+        .map(|&[quoted, value]| Field { quoted, name: scalar(quoted), value })
         .collect()
 }
 

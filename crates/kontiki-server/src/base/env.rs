@@ -39,8 +39,9 @@ use kontiki_storage::disk::{Disk, FileDisk, FileLock, create_private_dir};
 use kontiki_storage::engine::{Engine, RocksOptions};
 use kontiki_storage::open_files;
 use kontiki_types::{Error, ErrorKind, Fault};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::RngExt as _;
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
 use tokio::net::TcpListener;
 
 use crate::base::layout::FORMER_PREFIX;
@@ -72,7 +73,7 @@ impl Env {
                     .duration_since(UNIX_EPOCH)
                     .map_or(0, |since| since.as_millis() as u64)
             }),
-            seed: SmallRng::from_os_rng().random(),
+            seed: UnwrapErr(SysRng).random(),
             dial: Arc::new(TcpDial),
             listen: Arc::new(TcpListen),
             data_dirs: Arc::new(LocalDirs),

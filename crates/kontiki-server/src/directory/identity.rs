@@ -18,7 +18,7 @@ use kontiki_client::Joined;
 use kontiki_storage::disk::Disk;
 use kontiki_types::{ClusterId, Error, NodeId, PartitionMap, StoreId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use crate::base::env::DataDir;

@@ -18,7 +18,7 @@ use std::io;
 
 use kontiki_types::{Error, Incarnation, Level, Lineage, StoreId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 
 use crate::base::env::DataDir;
 use crate::base::layout::{LINEAGE_FILE, OPENED_FILE, STARTS_FILE};

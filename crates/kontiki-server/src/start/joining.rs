@@ -192,7 +192,7 @@ impl Newcomer<'_> {
     ) -> Result<Option<(Joined, Option<NodeId>)>, Error> {
         let Self { env, probes, .. } = *self;
         let others = restored::others(&options.members, options.node_id);
-        let former = Some(options.node_id).filter(|_| !options.members.is_empty());
+        let former = (!options.members.is_empty()).then_some(options.node_id);
         if let Some(Readmitted { cluster, cluster_name, members, .. }) = &self.readmitted {
             // The options come first, because the members may have been replaced since.
             let mut seen = BTreeSet::from([&join.addr]);

@@ -166,19 +166,9 @@ impl Slots {
     }
 
     fn take(&self, count: usize) -> Option<Admitted<'_>> {
-        let mut taken = self.taken.load(Ordering::Relaxed);
-        loop {
-            let with_count = taken.checked_add(count).filter(|taken| *taken <= self.max)?;
-            match self.taken.compare_exchange_weak(
-                taken,
-                with_count,
-                Ordering::Acquire,
-                Ordering::Relaxed,
-            ) {
-                Ok(_) => return Some(Admitted { slots: self, count }),
-                Err(now) => taken = now,
-            }
-        }
+        let add = |taken: usize| taken.checked_add(count).filter(|taken| *taken <= self.max);
+        self.taken.try_update(Ordering::Acquire, Ordering::Relaxed, add).ok()?;
+        Some(Admitted { slots: self, count })
     }
 
     fn room(&self, count: usize) -> Option<Room<'_>> {

@@ -85,7 +85,9 @@ impl InlineBudget {
     /// Takes `amount` of the budget. `None` means that the call must run in a task of its own.
     pub(crate) fn take(&self, amount: usize) -> Option<InlineShare> {
         let before = self.taken.fetch_add(amount, Ordering::Relaxed);
-        Some(InlineShare(Some(self.taken.clone()), amount)).filter(|_| before + amount <= self.max)
+        // Dropping a refused share gives its amount back.
+        let share = InlineShare(Some(self.taken.clone()), amount);
+        (before + amount <= self.max).then_some(share)
     }
 
     /// Returns whether another call may run inside its caller's future, through

@@ -33,7 +33,7 @@ const ADMITTED_BYTES_MIN: usize = 16 * 1024;
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// The maximum running time of a coordinator. A coordinator outlives its caller, whose timeout may
 /// be unbounded.
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const TIMEOUT_MAX: Duration = Duration::from_hours(1);
 /// From this round trip on, the network counts as slow. Below it, a conflict is cheap, and fits
 /// into one attempt of the caller.
 const SLOW_FROM: Duration = Duration::from_millis(50);

@@ -16,7 +16,7 @@ use kontiki_storage::engine::{Engine, Health, RocksEngine, RocksOptions};
 use kontiki_types::check::Finding;
 use kontiki_types::{Bytes, Error, Fault, Level, NodeId, PartitionMap, Role};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 use crate::three::start;
 use crate::{PATIENCE, eventually, stop, three_options};

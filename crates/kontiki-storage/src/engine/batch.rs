@@ -133,7 +133,7 @@ mod tests {
         assert!(batch.is_empty());
         batch.put(b"a", b"");
         batch.delete(b"b");
-        batch.put_with(|key| key.extend([b'c', b'c']), |value| value.extend(b"value"));
+        batch.put_with(|key| key.extend(*b"cc"), |value| value.extend(b"value"));
         let expected = [
             Change::Put { key: b"a", value: b"" },
             Change::Delete { key: b"b" },

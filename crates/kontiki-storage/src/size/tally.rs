@@ -77,11 +77,11 @@ impl Tally {
             return;
         }
         if self.stretches.len() == STRETCHES_MAX {
-            let join = |pair: &[Stretch]| Stretch {
-                from: pair[0].from.clone(),
-                bytes: pair[0].bytes + pair[1].bytes,
+            let join = |[first, second]: &[Stretch; 2]| Stretch {
+                from: first.from.clone(),
+                bytes: first.bytes + second.bytes,
             };
-            self.stretches = self.stretches.chunks_exact(2).map(join).collect();
+            self.stretches = self.stretches.as_chunks().0.iter().map(join).collect();
             self.stretch_bytes = self.live_bytes / self.stretches.len() as u64;
         }
         self.stretches.push(Stretch { from: part.to_vec(), bytes });

@@ -292,7 +292,7 @@ fn the_floor_of_a_restore_passes_through_splits_and_merges() {
         Event::Snapshots,
     ]);
     let opened_at = |version| SessionId { partition: PartitionId(9), opened: Version(version) };
-    for key in [b'c', b'd'] {
+    for key in *b"cd" {
         assert_eq!(
             [cluster.adopt(key, opened_at(100)), cluster.adopt(key, opened_at(101))],
             [false, true]

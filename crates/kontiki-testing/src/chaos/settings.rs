@@ -22,7 +22,7 @@ use crate::builder::{Builder, Outcome};
 const COUNT_MAX: u32 = 100;
 /// The longest simulated time for recovery, and for background work. An hour takes minutes to
 /// simulate.
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const WAIT_MAX: Duration = Duration::from_hours(1);
 /// The real time that `verify` spends on shrinking by default.
 const SHRINK_FOR: Duration = Duration::from_secs(60);
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -118,7 +118,7 @@ fn some<'a>(
     counts: std::ops::RangeInclusive<usize>,
 ) -> Vec<&'a str> {
     let count = rng.random_range(counts);
-    of.choose_multiple(rng, count).copied().collect()
+    of.sample(rng, count).copied().collect()
 }
 
 fn other_extension(rng: &mut SmallRng, draft: Draft) -> Draft {
@@ -323,11 +323,11 @@ impl Case {
         let Ok(leaf) = Parsed::from_der(&sent[0]) else { return false };
 
         let may_sign = |one: &Parsed| {
-            let body = &one.certificate.tbs_certificate;
+            let body = one.certificate.tbs_certificate();
             matches!(
-                body.get(),
+                body.get_extension(),
                 Ok(Some((_, x509_cert::ext::pkix::BasicConstraints { ca: true, .. })))
-            ) || body.extensions.is_none() && one.is_issued_by(one)
+            ) || body.extensions().is_none() && one.is_issued_by(one)
         };
 
         let authorities = as_der(&self.listed)
@@ -342,7 +342,7 @@ impl Case {
             return true;
         }
 
-        if leaf.certificate.tbs_certificate.version == Version::V1 {
+        if leaf.certificate.tbs_certificate().version() == Version::V1 {
             return authorities.iter().any(|(one, _)| {
                 leaf.is_issued_by(one)
                     && one.name_constraints().is_none()

@@ -3,7 +3,7 @@
 //! **Invariant:** all charts have the same time scale, so that simultaneous events line up
 //! vertically.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::series::{Bucket, Series, quantile};
 use crate::nemesis::Window;
@@ -39,7 +39,7 @@ impl Time<'_> {
 
     /// Shades the time span of each fault. Environment faults (links, clocks and leader transfers)
     /// are styled differently from node faults, so that overlapping faults can be told apart.
-    fn shades(&self) -> Markup {
+    fn shades(&self) -> Html {
         let height = HEIGHT - TOP - BOTTOM;
         let mut last = f64::MIN;
         let mut numbered = |x: f64, number: usize| {
@@ -73,7 +73,7 @@ impl Time<'_> {
         }
     }
 
-    fn axis(&self) -> Markup {
+    fn axis(&self) -> Html {
         let step = nice(self.end_us as f64 / 1e6 / 12.0).max(1.0);
         let ticks = (0..)
             .map(|at| f64::from(at) * step)
@@ -87,7 +87,7 @@ impl Time<'_> {
         }
     }
 
-    fn frame(&self, name: &str, levels: &[(f64, String)], inside: &Markup) -> Markup {
+    fn frame(&self, name: &str, levels: &[(f64, String)], inside: &Html) -> Html {
         html! {
             svg class="chart" viewBox=(format!("0 0 {WIDTH} {HEIGHT}")) role="img"
                 aria-label=(name)
@@ -121,7 +121,7 @@ fn nice(least: f64) -> f64 {
 }
 
 /// Draws calls per second as stacked bars: answered, failed and unknown.
-pub(super) fn throughput(time: &Time<'_>, series: &Series) -> Markup {
+pub(super) fn throughput(time: &Time<'_>, series: &Series) -> Html {
     let per_second = 1e6 / series.length_us as f64;
     let total =
         |bucket: &Bucket| (bucket.answered + bucket.failed + bucket.unknown) as f64 * per_second;
@@ -155,7 +155,7 @@ pub(super) fn throughput(time: &Time<'_>, series: &Series) -> Markup {
 }
 
 /// Draws the median, 99th percentile and maximum latency on a logarithmic scale.
-pub(super) fn latency(time: &Time<'_>, series: &Series, of: fn(&Bucket) -> &[u64]) -> Markup {
+pub(super) fn latency(time: &Time<'_>, series: &Series, of: fn(&Bucket) -> &[u64]) -> Html {
     let worst =
         series.buckets.iter().filter_map(|bucket| of(bucket).last().copied()).max().unwrap_or(1)
             as f64;

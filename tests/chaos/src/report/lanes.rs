@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_checker::history::{Operation, Outcome};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::duration;
 
@@ -20,7 +20,7 @@ const LETTER: f64 = 7.3;
 const STEP: f64 = 14.0;
 
 /// Draws the calls, or returns `None` if there are none or too many.
-pub(super) fn lanes(operations: &[Operation]) -> Option<Markup> {
+pub(super) fn lanes(operations: &[Operation]) -> Option<Html> {
     if operations.is_empty() || operations.len() > CALLS_MAX {
         return None;
     }
@@ -46,7 +46,7 @@ pub(super) fn lanes(operations: &[Operation]) -> Option<Markup> {
     })
 }
 
-fn bar(operation: &Operation, columns: &BTreeMap<u64, f64>, right: f64, y: f64) -> Markup {
+fn bar(operation: &Operation, columns: &BTreeMap<u64, f64>, right: f64, y: f64) -> Html {
     let from = columns[&operation.start_us];
     let is_open = matches!(operation.outcome, Outcome::Unknown { .. });
     // A call with an unknown outcome may take effect at any time or never, so its bar extends to

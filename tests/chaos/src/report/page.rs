@@ -1,7 +1,7 @@
 //! Renders the HTML report: the verdict, then its evidence, then the commands that repeat the run.
 
 use kontiki_checker::history::Operation;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::chart::{Time, latency, throughput};
 use super::duration;
@@ -13,7 +13,7 @@ use crate::run::Outcome;
 
 const STYLE: &str = include_str!("style.css");
 
-pub(super) fn page(outcome: &Outcome, history: &[Operation], judgement: &Judgement) -> Markup {
+pub(super) fn page(outcome: &Outcome, history: &[Operation], judgement: &Judgement) -> Html {
     let verdict = judgement.verdict();
     let gaps = gaps(history, &outcome.windows, outcome.stopped_us);
     html! {
@@ -23,7 +23,7 @@ pub(super) fn page(outcome: &Outcome, history: &[Operation], judgement: &Judgeme
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "Kontiki chaos: " (verdict) ", seed " (outcome.order.seed) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 main {
@@ -48,7 +48,7 @@ fn class(verdict: Verdict) -> &'static str {
     }
 }
 
-fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Markup {
+fn head(outcome: &Outcome, judgement: &Judgement, verdict: Verdict) -> Html {
     let counts = &judgement.counts;
     let sentence = match verdict {
         Verdict::Pass => "Every promise that was looked at was kept.",
@@ -114,7 +114,7 @@ fn grouped(number: u64) -> String {
     text
 }
 
-fn anomalies(judgement: &Judgement) -> Markup {
+fn anomalies(judgement: &Judgement) -> Html {
     let failed: Vec<&Check> =
         judgement.checks.iter().filter(|check| check.verdict != Verdict::Pass).collect();
     html! {
@@ -137,7 +137,7 @@ fn anomalies(judgement: &Judgement) -> Markup {
     }
 }
 
-fn anomaly(finding: &Finding) -> Markup {
+fn anomaly(finding: &Finding) -> Html {
     let drawing = lanes(&finding.operations);
     html! {
         p class="what" { (finding.what) }
@@ -168,7 +168,7 @@ fn anomaly(finding: &Finding) -> Markup {
     }
 }
 
-fn checks(judgement: &Judgement) -> Markup {
+fn checks(judgement: &Judgement) -> Html {
     html! {
         h2 { "What was looked at" }
         table {
@@ -186,7 +186,7 @@ fn checks(judgement: &Judgement) -> Markup {
     }
 }
 
-fn charts(outcome: &Outcome, history: &[Operation]) -> Markup {
+fn charts(outcome: &Outcome, history: &[Operation]) -> Html {
     let time = Time {
         end_us: outcome.stopped_us,
         windows: &outcome.windows,
@@ -224,11 +224,11 @@ fn charts(outcome: &Outcome, history: &[Operation]) -> Markup {
     }
 }
 
-fn or_never(us: Option<u64>) -> Markup {
+fn or_never(us: Option<u64>) -> Html {
     html! { @match us { Some(us) => (duration(us)), None => { span class="fail" { "never" } } } }
 }
 
-fn availability(outcome: &Outcome, gaps: &[Gap]) -> Markup {
+fn availability(outcome: &Outcome, gaps: &[Gap]) -> Html {
     html! {
         h2 { "How long nobody could write" }
         p class="small" {
@@ -287,7 +287,7 @@ fn availability(outcome: &Outcome, gaps: &[Gap]) -> Markup {
     }
 }
 
-fn again(outcome: &Outcome) -> Markup {
+fn again(outcome: &Outcome) -> Html {
     html! {
         h2 { "Again" }
         p class="small" {
@@ -341,7 +341,7 @@ fn command(outcome: &Outcome) -> String {
     )
 }
 
-fn around(outcome: &Outcome) -> Markup {
+fn around(outcome: &Outcome) -> Html {
     let means = &outcome.means;
     html! {
         h2 { "How it was done" }

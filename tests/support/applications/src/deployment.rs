@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use kontiki_client::{Client, Error, Key, Row, ScanOptions};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
 
 use crate::application::{Answer, Application, Clock, Contents, Size};

@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use kontiki_client::{Client, Error, ScanOptions, Transaction, WriteBatch};
 use kontiki_recipes::{Index, Job, JobError, Queue, Table};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;

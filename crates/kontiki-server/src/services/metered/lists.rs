@@ -111,7 +111,7 @@ impl HttpBody for Checked {
 mod tests {
     use kontiki_proto::v1;
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::super::tests::{framed, in_pieces};
     use super::*;

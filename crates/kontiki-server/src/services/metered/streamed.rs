@@ -122,7 +122,7 @@ impl HttpBody for Streamed {
 mod tests {
     use bytes::BufMut as _;
     use rand::rngs::SmallRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use bytes::{BufMut as _, Bytes};
 use futures::{Stream, StreamExt as _, stream};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 use tonic::body::Body;
 

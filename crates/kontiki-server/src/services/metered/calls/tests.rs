@@ -10,7 +10,7 @@ use kontiki_proto::v1;
 use kontiki_proto::v1::stream_call::Request as Question;
 use kontiki_types::Retry;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::super::tests::{body_of, framed, in_pieces};
 use super::*;
