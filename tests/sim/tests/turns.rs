@@ -2,8 +2,8 @@
 //! follower, and remote.
 
 use std::future::pending;
-use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use futures::future::try_join_all;
@@ -187,7 +187,7 @@ fn a_distant_transaction_of_many_reads_commits_beside_a_busy_one() {
         let ordering = client.with_timeout(20 * SECOND);
         let ordering = ordering.transact(async |tx| {
             raise(tx, "a/1").await?;
-            for item in 0..20 {
+            for item in 0..45 {
                 tx.get(format!("item/{item}")).await?;
             }
             Ok(())
@@ -227,6 +227,60 @@ fn writers_of_a_busy_key_do_not_wait_for_slow_readers() {
             3 * beside >= 2 * alone,
             "{beside} commits beside a reader, and {alone} without it"
         );
+        Ok(())
+    });
+}
+
+/// A write through the client denies the closure the read barrier that lets readers finish.
+#[test]
+fn a_writer_that_was_taken_for_a_reader_commits_beside_a_busy_one() {
+    play(async |cluster, client| {
+        let writes = AtomicBool::new(false);
+        let mostly_read = async |tx: &mut Transaction| {
+            if writes.load(Relaxed) {
+                client.put("log", "begun").await?;
+            }
+            tx.get("a/1").await?;
+            sleep(SECOND / 20).await;
+            tx.get("a/2").await?;
+            if writes.load(Relaxed) { raise(tx, "a/1").await } else { Ok(()) }
+        };
+        for _ in 0..3 {
+            client.transact(mostly_read).await?;
+        }
+
+        writes.store(true, Relaxed);
+        let raising = cluster.on(LEADER, async |node| {
+            let both =
+                async |tx: &mut Transaction| run(tx, Work::RaiseBoth(["a/1", "a/2"]), 0).await;
+            while node.client().transact(both).await.is_ok() {}
+        });
+        tokio::select! {
+            biased;
+            written = client.transact(mostly_read) => Ok(written?),
+            _ = raising => Err("a transaction beside the leader has failed".into()),
+        }
+    });
+}
+
+/// There are more transactions than the client sends scans at once.
+#[test]
+fn the_scans_of_a_holder_do_not_queue_behind_those_that_wait_for_its_turn() {
+    const TRANSACTIONS: u32 = 200;
+    play(async |_, client| {
+        let runs = AtomicU32::new(0);
+        let scan_twice = async |tx: &mut Transaction| {
+            runs.fetch_add(1, Relaxed);
+            run(tx, Work::RaiseInRange, 0).await?;
+            tx.scan(ScanOptions::prefix("b/")).await.map(drop)
+        };
+        let patient = client.with_timeout(60 * SECOND);
+        let since = Instant::now();
+        try_join_all((0..TRANSACTIONS).map(|_| patient.transact(scan_twice))).await?;
+
+        let (runs, took) = (runs.into_inner(), since.elapsed());
+        assert!(runs <= 2 * TRANSACTIONS + 20 && took < SECOND * 5 / 4, "{runs} runs in {took:?}");
+        assert_eq!(number(client.get("a/1").await?.as_ref()), TRANSACTIONS);
         Ok(())
     });
 }
