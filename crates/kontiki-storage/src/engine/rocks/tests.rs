@@ -12,6 +12,14 @@ use super::*;
 use crate::machine::{Entry, Machine};
 use crate::schema;
 
+fn until(what: &str, is_so: &dyn Fn() -> bool) {
+    let since = std::time::Instant::now();
+    while !is_so() {
+        assert!(since.elapsed() < Duration::from_secs(20), "{what}");
+        std::thread::yield_now();
+    }
+}
+
 #[test]
 fn messages_name_the_kind_of_error() {
     let kinds = [
@@ -441,13 +449,6 @@ fn a_compaction_or_an_installation_that_writes_wait_for_is_watched_like_a_flush(
         engine.write(&batch).expect("written");
         engine.flush().expect("flushed");
     }
-    let until = |what: &str, is_so: &dyn Fn() -> bool| {
-        let since = std::time::Instant::now();
-        while !is_so() {
-            assert!(since.elapsed() < Duration::from_secs(20), "{what}");
-            std::thread::yield_now();
-        }
-    };
     until("the flush ends", &|| engine.flush_progress().is_none());
     let installing = store.level0.make_room(&store.db, 1);
     assert!(engine.flush_progress().is_some());
@@ -540,4 +541,31 @@ fn the_filter_is_suspended_only_where_a_range_tombstone_is_left() {
     drop(view);
     engine.compact(b"", b"").expect("compacts");
     assert_eq!(suspended(), [false, false]);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn an_installation_goes_before_the_next_page_of_a_sweep() {
+    let horizons = Horizons::default();
+    // An unfair lock also lets a waiter in now and then.
+    for _ in 0..20 {
+        let waiter = std::sync::OnceLock::new();
+        let has_installed = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let page = horizons.replacing();
+            scope.spawn(|| {
+                waiter.get_or_init(|| std::fs::canonicalize("/proc/thread-self").expect("exists"));
+                let _alone = horizons.replacing();
+                has_installed.store(true, Ordering::SeqCst);
+            });
+            let status = waiter.wait().join("status");
+            until("the installation waits", &|| {
+                std::fs::read_to_string(&status).expect("reads").contains("(sleeping)")
+            });
+
+            drop(page);
+            let _next_page = horizons.replacing();
+            assert!(has_installed.load(Ordering::SeqCst));
+        });
+    }
 }
