@@ -1,5 +1,6 @@
 //! Derives a server's defaults from the memory that its process may use.
 
+use std::hint::black_box;
 use std::path::Path;
 
 use kontiki::limits::MEMORY_BYTES_MIN;
@@ -11,6 +12,9 @@ use crate::settings::Budget;
 /// or for freed memory that the allocator retains. Each of these two overheads can waste about
 /// 100 MB.
 const SMALL_BELOW_BYTES: usize = 512 << 20;
+/// jemalloc's `oversize_threshold`. Blocks from this size on, such as the responses to etcd's large
+/// range reads, are seldom reused, and a second's worth of them can take over 100 MB.
+const LARGE_BLOCK_BYTES_MIN: usize = 8 << 20;
 
 /// Returns the default memory budget: half of the memory that the process may use. The rest is left
 /// for the page cache, through which the storage engine reads its files. Returns `None` on a system
@@ -85,19 +89,21 @@ pub(super) fn fit_pages_to(budget: &Budget) {
 #[cfg(not(target_os = "linux"))]
 pub(super) fn fit_pages_to(_: &Budget) {}
 
-/// If the memory budget is small, makes the allocator return freed memory to the system
-/// immediately.
+/// Makes the allocator return large freed blocks to the system immediately, and all freed memory if
+/// the memory budget is small.
 pub(super) fn fit_allocator_to(budget: &Budget) {
-    if budget.bytes >= SMALL_BELOW_BYTES {
-        return;
-    }
-    if let Err(error) = "arenas.dirty_decay_ms\0".name().write(0_isize) {
+    // The arena for large blocks is the last one, and exists only once it has been used.
+    drop(black_box(Vec::<u8>::with_capacity(LARGE_BLOCK_BYTES_MIN)));
+    let count = arenas::narenas::read().unwrap_or(0);
+    let is_small = budget.bytes < SMALL_BELOW_BYTES;
+
+    if is_small && let Err(error) = "arenas.dirty_decay_ms\0".name().write(0_isize) {
         tracing::warn!(
             %error,
             "the allocator could not be configured; the process may exceed its memory budget"
         );
     }
-    for arena in 0..arenas::narenas::read().unwrap_or(0) {
+    for arena in (0..count).filter(|arena| is_small || arena + 1 == count) {
         // This fails for a jemalloc arena that does not exist yet. Such an arena will use the
         // default that was set above.
         let _ = format!("arena.{arena}.dirty_decay_ms\0").name().write(0_isize);
@@ -110,14 +116,19 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(optimised), ignore = "an unoptimised build may have no jemalloc: make test-all")]
-    fn only_a_small_budget_makes_the_allocator_return_memory_at_once() {
-        let decay_ms = |bytes| -> [isize; 2] {
+    fn large_blocks_return_at_once_and_others_only_under_a_small_budget() {
+        let large = tikv_jemalloc_ctl::opt::narenas::read().expect("known");
+        let returns_at_once = |bytes| {
             fit_allocator_to(&Budget { bytes, source: String::new() });
-            ["arenas.dirty_decay_ms\0", "arena.0.dirty_decay_ms\0"]
-                .map(|name| name.name().read().expect("known"))
+            drop(black_box(vec![1_u8; 32 << 20]));
+            ["arenas", "arena.0", &format!("arena.{large}")].map(|arena| {
+                let decay_ms: isize =
+                    format!("{arena}.dirty_decay_ms\0").name().read().expect("known");
+                decay_ms == 0
+            })
         };
-        assert!(decay_ms(SMALL_BELOW_BYTES).iter().all(|ms| *ms > 0));
-        assert_eq!(decay_ms(SMALL_BELOW_BYTES - 1), [0, 0]);
+        assert_eq!(returns_at_once(SMALL_BELOW_BYTES), [false, false, true]);
+        assert_eq!(returns_at_once(SMALL_BELOW_BYTES - 1), [true, true, true]);
     }
 
     fn budget(files: &[(&str, &str)]) -> (usize, String) {
