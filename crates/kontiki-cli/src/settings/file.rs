@@ -18,7 +18,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
     let text = text::decode(&bytes)
         .map_err(|why| Failure::config(format!("the settings {shown} cannot be read: {why}")))?;
     toml::from_str(&text).map_err(|error| {
-        let error = error.to_string();
+        let error = error.to_string().replace("\r\n", "\n");
         // The error quotes the offending line, which may contain a secret.
         if is_confidential(&error) {
             return Failure::config(format!(

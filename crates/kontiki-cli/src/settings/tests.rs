@@ -504,6 +504,7 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
         ("data = [\"a\"]", "one value"),
         ("dataa = \"x\"", "dataa"),
         ("data = x", "settings are TOML"),
+        ("data = x\r\n", "| data = x\n"),
         ("data = \"x\"\nnode_id = 1\nnode-id = 1", "duplicate"),
         ("", "no data directory"),
     ] {
