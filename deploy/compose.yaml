@@ -9,7 +9,7 @@ x-credentials: &credentials
   KONTIKI_INSECURE: "${KONTIKI_INSECURE:-}"
 
 x-node: &node
-  image: kontiki:0.1.12
+  image: kontiki:0.1.13
   # The service n1 builds the image.
   pull_policy: never
   command:

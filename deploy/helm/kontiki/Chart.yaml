@@ -2,7 +2,7 @@ apiVersion: v2
 name: kontiki
 description: A partitioned, Raft-replicated key-value store
 type: application
-version: 0.1.12
-appVersion: "0.1.12"
+version: 0.1.13
+appVersion: "0.1.13"
 kubeVersion: ">=1.27.0-0"
 keywords: [database, key-value, raft]

@@ -62,13 +62,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+fn cluster_secret() -> String {
+    std::env::var("KONTIKI_SECRET").expect("the test exports a secret")
+}
+
 /// Starts one of the two members that the examples leave to other machines.
 async fn other_member(at: usize) -> Result<kontiki::Node, kontiki::Error> {
     let members = ["10.0.0.1:7601", "10.0.0.2:7601", "10.0.0.3:7601"];
     kontiki::Node::builder(format!("./{at}"))
         .listen(members[at])
         .member_addresses(members)
-        .insecure()
+        .secret(cluster_secret())
         .start()
         .await
 }
@@ -88,7 +92,7 @@ mod three_nodes {
     pub(crate) async fn run() -> Result<(), kontiki::Error> {
         let (first, _second, _third) =
             tokio::try_join!(start(0), super::other_member(1), super::other_member(2))?;
-        first.ready(std::time::Duration::from_secs(30)).await?;
+        assert!(first.status().ready, "the example returns a node that serves");
         Ok(())
     }
 }
@@ -123,7 +127,8 @@ mod member {
     example!("docs/develop/embedding.md", 2);
 
     pub(crate) async fn start_three() -> Result<(Node, Node, Node), Error> {
-        tokio::try_join!(start(), super::other_member(1), super::other_member(2))
+        let secret = super::cluster_secret();
+        tokio::try_join!(start(&secret), super::other_member(1), super::other_member(2))
     }
 }
 
@@ -133,7 +138,8 @@ mod replaced {
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
         let _nodes = super::member::start_three().await?;
-        instance("10.0.0.1:7602", "10.0.0.2:7601", async |client| {
+        let secret = super::cluster_secret();
+        instance("10.0.0.1:7602", "10.0.0.2:7601", &secret, async |client| {
             assert!(client.put("k", "v").await.is_ok())
         })
         .await
@@ -146,7 +152,7 @@ mod remote_client {
     #[tokio::main]
     pub(crate) async fn run() -> Result<(), Error> {
         let _nodes = super::member::start_three().await?;
-        call().await
+        call(&super::cluster_secret()).await
     }
 }
 
