@@ -1,6 +1,6 @@
-//! Today's workers take a queue over from workers of the released library
-//! (`programs/queue-worker.rs`), in a rolling deploy. The queue has waiting, delayed, failing and
-//! dead jobs, and producers of both versions go on pushing.
+//! Today's workers share a queue with workers of the released library (`programs/queue-worker.rs`),
+//! and replace them in a rolling deploy. The queue has waiting, delayed, failing and dead jobs, and
+//! producers of both versions go on pushing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -133,8 +133,8 @@ async fn no_job_is_lost_repeated_or_reordered() {
     first.push(&mut Pushed::default(), "tomorrow", DAY_MS).await;
     pushed.round(&mut first, &mail).await;
     let has_failed = async || {
-        let due = mail.jobs(JobState::Due, None, 100).await.expect("listed");
-        ensure(due.iter().any(|due| due.job.failures > 0), "a job has failed")
+        let delayed = mail.jobs(JobState::Delayed, None, 100).await.expect("listed");
+        ensure(delayed.iter().any(|delayed| delayed.job.failures > 0), "a job has failed")
     };
     until(DEADLINE, ASK_EVERY, has_failed).await.unwrap_or_else(|why| panic!("{why}"));
 
@@ -151,21 +151,21 @@ async fn no_job_is_lost_repeated_or_reordered() {
 
     // Each released worker is killed while it has a backlog.
     let mut workers = vec![start_worker(&client)];
-    until_rows(&client, "mail/.queue/crew/member/", 1).await;
     pushed.round(&mut second, &mail).await;
     drop(first);
     workers.push(start_worker(&client));
-    let done = until_rows(&client, "done/", 60).await;
-    assert!(done.iter().all(|done| done.ends_with("released")), "{done:?}");
+    until_rows(&client, "done/", 60).await;
     pushed.round(&mut second, &mail).await;
     drop(second);
     pushed.round(&mut producer, &mail).await;
 
-    // A released worker that returns gets no job.
+    // A released worker returns, as in a rollback.
     until_rows(&client, "done/", pushed.0.values().sum::<usize>() - 1).await;
-    pushed.round(&mut Released::start(&node, 100), &mail).await;
+    let mut returned = Released::start(&node, 100);
+    for order_key in WAITING_KEYS.repeat(10) {
+        returned.push(&mut pushed, order_key, 0).await;
+    }
     let done = until_rows(&client, "done/", pushed.0.values().sum::<usize>() - 1).await;
-    assert!(done[done.len() - 54..].iter().all(|done| done.contains("current")), "{done:?}");
 
     for (order_key, count) in &pushed.0 {
         let bodies = done.iter().filter_map(|done| {

@@ -13,7 +13,7 @@
 //!   admin      counts, lists, retry, cancel and pause
 //!   push_at    jobs that are due at a time
 //!   worker     a worker's main loop under one lease
-//!   adopter    takes over from the workers and delayed jobs of Kontiki 0.1.12
+//!   adopter    adopts the delayed jobs of earlier formats
 //!   sweep      restores missing hints
 //!   lane       the reads and the write of each step in a lane
 //!   plan       what a step starts and files
@@ -136,9 +136,6 @@ impl Queue {
 
     /// Like [`Queue::push`], but the job is due once `delay` has passed on the cluster's clock. The
     /// delay may be up to 366 days.
-    ///
-    /// Below cluster level 18, the delay is at least 500 ms, and a worker of Kontiki 0.1.12 gives
-    /// the job another number when it is due.
     #[doc(alias = "delay")]
     pub async fn push_after(
         &self,
@@ -184,9 +181,6 @@ impl Queue {
         order_key: &[u8],
         body: &[u8],
     ) -> Result<WriteBatch, Error> {
-        if let Some(delay_ms) = adopter::old_delay_ms(&self.client, schedule) {
-            return adopter::pushing(&self.keys()?, delay_ms, order_key, body);
-        }
         Ok(WriteBatch::new().append(
             self.inbox(schedule, order_key)?,
             stored::new_value(schedule, order_key, body)?,
@@ -199,12 +193,6 @@ impl Queue {
         order_key: &[u8],
         body: &[u8],
     ) -> Result<u128, Error> {
-        if let Some(delay_ms) = adopter::old_delay_ms(&self.client, schedule) {
-            let batch = adopter::pushing(&self.keys()?, delay_ms, order_key, body)?;
-            let version = self.client.write(batch).boxed().await?.version;
-            return Ok(adopter::number(delay_ms, order_key, version, 1));
-        }
-
         let slot = append_slot(&self.inbox(schedule, order_key)?);
         let size_bytes = slot.len() + order_key.len() + body.len();
         let (version, index) = self

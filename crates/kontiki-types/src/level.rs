@@ -76,8 +76,6 @@ impl Level {
     pub const WITNESSES: Self = Self(18);
     /// Short scans on the multiplexed stream.
     pub const STREAMED_SCANS: Self = Self(18);
-    /// Delayed jobs in a queue's inboxes, where older workers do not see them.
-    pub const SCHEDULED_JOBS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 

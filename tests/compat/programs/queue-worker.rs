@@ -44,7 +44,9 @@ async fn main() -> Result<(), JobError> {
     let attempts = attempts.parse()?;
     let mail = Queue::new(&Client::connect([address]).await?, "mail")
         .ttl(Duration::from_secs(5))
-        .attempts(attempts);
+        .attempts(attempts)
+        .backoff(Duration::from_millis(500), Duration::from_secs(1))
+        .skip_dead_jobs();
     tokio::select! {
         pushed = push(&mail) => pushed,
         worked = mail.work(4, run), if attempts > 0 => Ok(worked?),

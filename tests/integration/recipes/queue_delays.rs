@@ -3,16 +3,14 @@
 use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures::future::try_join;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{
-    Client, Error, ErrorKind, Level, NamespaceChange, QuotaChange, ReadLevel, ScanOptions,
-    WriteBatch,
+    Client, Error, ErrorKind, NamespaceChange, QuotaChange, ReadLevel, ScanOptions, WriteBatch,
 };
 use kontiki_recipes::{JobState, Queue};
 use tokio::time::{sleep, timeout};
 
-use super::{SECOND, TTL, assert_invalid, rows, text, until_rows};
+use super::{SECOND, assert_invalid, rows, text, until_rows};
 
 const DELAYED: &str = "mail/.queue/delayed/";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -142,41 +140,11 @@ fn delays_and_backoffs_go_on_after_a_clock_was_far_ahead() {
     });
 }
 
-/// Adds a delayed job as Kontiki 0.1.12 pushes it.
+/// Adds a delayed job as Kontiki 0.1.12 pushes it, and 0.1.13 before it knows the cluster level.
 fn pushing(batch: WriteBatch, delay: Duration, job: u32) -> WriteBatch {
     let prefix = format!("{DELAYED}{:011}/", delay.as_millis());
     let timer = batch.append_for(delay, format!("{prefix}timer/"), "");
     timer.append(format!("{prefix}waiting/"), format!("\x01\0\0\0\0\0\x03key\0\0{job}"))
-}
-
-#[test]
-fn below_level_18_a_delayed_job_is_pushed_in_the_previous_format() {
-    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(
-        |cluster| async move {
-            let client = cluster.client().await?;
-            let mail = Queue::new(&client, "mail");
-            for (asked, stored) in [(SECOND / 10, SECOND / 2), (366 * DAY, 366 * DAY)] {
-                assert_eq!(
-                    mail.pushing_after(asked, "key", "7")?,
-                    pushing(WriteBatch::new(), stored, 7)
-                );
-            }
-
-            let cancelled = mail.push_after(SECOND, "key", "").await?;
-            let number = mail.push_after(SECOND, "key", "").await?;
-            assert_eq!(rows(&client, DELAYED).await?.len(), 4);
-            assert!(mail.cancel("key", cancelled).await?);
-
-            let work = mail
-                .work(1, async |job| Ok(WriteBatch::new().append("sent/", job.number.to_string())));
-            timeout(4 * SECOND, work).await.unwrap_err();
-            assert_eq!(
-                Vec::from_iter(rows(&client, "sent/").await?.iter().map(|row| text(&row.value))),
-                [number.to_string()]
-            );
-            Ok(())
-        },
-    );
 }
 
 #[test]
@@ -202,32 +170,6 @@ fn an_overdue_job_of_the_previous_format_keeps_its_place() {
         sleep(5 * SECOND).await;
         mail.push("key", "3").await?;
         assert_eq!(work_until(&client, 4).await?, ["0", "1", "2", "3"]);
-        Ok(())
-    });
-}
-
-#[test]
-fn a_job_that_falls_due_after_an_old_worker_was_killed_keeps_its_place() {
-    Cluster::builder().nodes(1).run(|cluster| async move {
-        let client = cluster.client().await?;
-        let mail = Queue::new(&client, "mail");
-        let lease = client.new_lease("mail/.queue/crew/", TTL);
-        let join = WriteBatch::new().put_with(&lease, "mail/.queue/crew/worker/old", "1");
-        client
-            .write([0, 1].into_iter().fold(join, |batch, job| pushing(batch, SECOND, job)))
-            .await?;
-
-        let old_worker = async {
-            // It is so far behind that it moves only the first of two overdue jobs.
-            sleep(4 * SECOND).await;
-            let first = rows(&client, "mail/.queue/delayed/00000001000/waiting/").await?.remove(0);
-            client.write(pushing(mail.pushing("key", "0")?.delete(first.key), SECOND, 2)).await?;
-            sleep(2 * SECOND).await;
-            mail.push("key", "3").await?;
-            sleep(SECOND).await;
-            Ok(lease.end().await?)
-        };
-        assert_eq!(try_join(work_until(&client, 4), old_worker).await?.0, ["0", "1", "2", "3"]);
         Ok(())
     });
 }

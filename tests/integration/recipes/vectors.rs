@@ -58,8 +58,6 @@ fn keys_have_the_shared_bytes() {
 fn jobs_and_tables_have_the_shared_bytes() {
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
-        // The format depends on the cluster level, which is known after a call.
-        client.get("any").await?;
         let mail = Queue::new(&client, "mail");
         for job in vectors("jobs") {
             let (order_key, body) = (string(&job["order_key"]), string(&job["body"]));

@@ -18,12 +18,11 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::adopter::{self, Takeover};
 use super::context::{Context, SERVING, lease_lost};
 use super::job::{Job, JobError};
 use super::report::Reporter;
 use super::stored::{LANES, Slot};
-use super::{Queue, lane, run, sweep};
+use super::{Queue, adopter, lane, run, sweep};
 use crate::mirror::{Mirror, next_update};
 
 /// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or
@@ -116,8 +115,9 @@ async fn follow_jobs(context: &Context<'_>, mut puts: Watch) -> Result<(), Error
 /// is running when its lane moves finishes where it is.
 async fn follow_crew(context: &Context<'_>) -> Result<(), Error> {
     let Context { client, keys, id, .. } = context;
+    adopter::catch_up(context).await?;
+
     let mut crew = Mirror::in_order(client, WatchOptions::prefix(keys.below("crew/")));
-    let mut takeover = Takeover::default();
     loop {
         while !crew.next().await?.1 {}
         let serving: Vec<_> = crew
@@ -131,9 +131,8 @@ async fn follow_crew(context: &Context<'_>) -> Result<(), Error> {
             .map_err(|_| lease_lost("it is no longer registered"))?;
         let lanes = (rank..LANES).step_by(serving.len()).map(|lane| 1 << lane).sum();
 
-        let is_serving =
-            takeover.advance(context, &crew.rows).await? && !crew.rows.contains_key(&keys.paused());
-        context.lanes.store(if is_serving { lanes } else { 0 }, Relaxed);
+        let is_paused = crew.rows.contains_key(&keys.paused());
+        context.lanes.store(if is_paused { 0 } else { lanes }, Relaxed);
         context.wakes.iter().for_each(Notify::notify_one);
     }
 }

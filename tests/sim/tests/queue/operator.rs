@@ -83,7 +83,7 @@ pub(super) async fn run(cluster: Cluster) -> Outcome<String> {
 
 impl Operator {
     async fn operate(&mut self) -> Outcome<String> {
-        self.take_over().await?;
+        self.begin().await?;
         for _ in 0..ACTIONS {
             for _ in 0..self.dice.between(1, 6) {
                 self.push_one().await?;
@@ -363,27 +363,16 @@ impl Operator {
         Ok(())
     }
 
-    /// Starts the workers beside the keys of a worker of Kontiki 0.1.12, which then leaves.
-    async fn take_over(&mut self) -> Outcome {
-        let lease = self.client.new_lease("q/.queue/crew/", TTL);
-        let id = lease.id().to_string();
-        let join = WriteBatch::new().put_with(&lease, format!("q/.queue/crew/worker/{id}"), "1");
-        let claim = |batch: WriteBatch, lane: u64| {
-            batch.put_with(&lease, format!("q/.queue/crew/lane/{lane:02}"), id.clone())
-        };
-        self.client.write((0..self.dice.between(0, 64)).fold(join, claim)).await?;
-
-        self.world.lock().has_no_workers = false;
+    /// Starts the workers on a queue that has jobs of both formats.
+    async fn begin(&mut self) -> Outcome {
         self.push_as_before().await?;
         for _ in 0..5 {
             self.push_one().await?;
         }
         self.split().await?;
-        self.wait(SECOND).await?;
-        if !self.world.lock().history.starts.is_empty() {
-            return Err("a job has started beside an old worker".into());
-        }
-        Ok(lease.end().await?)
+        sleep(Duration::from_millis(self.dice.below(2000))).await;
+        self.world.lock().has_no_workers = false;
+        Ok(())
     }
 
     /// Waits until only dead letters and their successors are left, clears those, and repeats that
@@ -481,8 +470,7 @@ impl Operator {
 async fn copy(rows: &[Row], to: &Client, at_once: usize) -> Outcome {
     let mut batch = WriteBatch::new();
     for row in rows {
-        let is_of_takeover = row.value == "taken over" || row.key == "q/.queue/crew/relieved";
-        let is_leased = row.key.starts_with(b"q/.queue/crew/") && !is_of_takeover;
+        let is_leased = row.key.starts_with(b"q/.queue/crew/");
         let expires = is_leased || row.key.starts_with(b"q/.queue/delayed/00000001000/timer/");
         let (key, value) = (row.key.clone(), row.value.clone());
         batch = if expires { batch.put_for(TTL, key, value) } else { batch.put(key, value) };
