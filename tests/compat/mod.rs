@@ -2,7 +2,7 @@
 //! be upgraded node by node.
 //!
 //! ```text
-//!   open        the data directories, logs and backups in `data`, with the current program      `make test`
+//!   open        the data directories, logs and backups in `data`, with the current program      `make test-all`
 //!   logged      the logs in `data` have every command among their unapplied entries             `make test-all`
 //!   recipes     the tables and queues in `data`                                                 `make test-all`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`

@@ -11,7 +11,6 @@ mod crash_import;
 mod embedding;
 mod etcd;
 mod founding;
-mod kill;
 mod manual;
 mod mistakes;
 mod nodes;

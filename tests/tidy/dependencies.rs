@@ -139,6 +139,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "kontiki-workload",
         ],
     ),
+    ("kontiki-basics", &["kontiki", "kontiki-checker", "kontiki-testing", "kontiki-tests"]),
     ("kontiki-bench", &["kontiki", "kontiki-client", "kontiki-launcher", "kontiki-recipes"]),
     (
         "kontiki-micro",
