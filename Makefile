@@ -20,7 +20,7 @@ SEED ?= 1
 ARGS ?=
 # Only the command line sets this, because some systems export a variable of the same name.
 NAME :=
-RELEASES ?= 90e4bab
+RELEASES ?= e42a0d97
 
 help: ## Print this list
 	@grep -hE '^[a-z-]+:.*## ' Makefile | sed -E 's/:.*## /:/' | while IFS=: read -r name text; do printf '  make %-9s %s\n' "$$name" "$$text"; done
@@ -68,7 +68,7 @@ build: setup ## Build the optimised programs and tests, for test-all, drill, upg
 
 RUN_TESTS = CARGO=$(CARGO) PROPTEST_RNG_SEED=$(SEED) scripts/run_tests.py
 
-test: setup ## Run the core tests in the demo's build (ARGS=backup:: selects tests; SEED=7 gives property tests other cases)
+test: setup ## Run the core tests in the demo's build (ARGS=kill:: selects tests; SEED=7 gives property tests other cases)
 	$(RUN_TESTS) --tier first $(ARGS)
 
 # With ARGS, it selects from all tiers, and needs only the optimised build.

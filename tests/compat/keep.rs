@@ -92,9 +92,7 @@ async fn fill(mut cluster: Cluster, backups: Option<&Path>) -> (Cluster, Left) {
     pinned::end(&client).await;
     pinned::logins(&client).await;
     left::raised_limits(&client).await;
-    if level >= Level::KEPT_TTLS {
-        left::strict(&client).await;
-    }
+    left::strict(&client).await;
 
     let mut left = Left {
         has_logins: true,

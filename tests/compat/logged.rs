@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kontiki::{Client, ErrorKind, Level, WriteBatch};
+use kontiki::{Client, ErrorKind, WriteBatch};
 use kontiki_server::env::Env;
 use kontiki_server::offline::Survivor;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
@@ -80,7 +80,7 @@ fn the_samples_replay_every_command() {
 
 /// Makes the writes whose outcome depends on a limit of 4,096 keys, which a replay must apply as
 /// the old program did.
-async fn exceed_limits(client: &Client, level: Level) {
+async fn exceed_limits(client: &Client) {
     for part in 0..2 {
         let batch = (0..2050)
             .fold(WriteBatch::new(), |batch, at| batch.put(format!("b/many/{part}{at:04}"), ""));
@@ -89,13 +89,8 @@ async fn exceed_limits(client: &Client, level: Level) {
 
     left::raised_limits(client).await;
 
-    if level >= Level::WHOLE_BATCHES {
-        let batch = WriteBatch::new().delete_prefix("b/many/").put("b/erased", "never");
-        assert_eq!(
-            client.write(batch).await.expect_err("too many keys").kind(),
-            ErrorKind::Invalid
-        );
-    }
+    let batch = WriteBatch::new().delete_prefix("b/many/").put("b/erased", "never");
+    assert_eq!(client.write(batch).await.expect_err("too many keys").kind(), ErrorKind::Invalid);
 
     // A page of a paged delete leaves four of these keys.
     let [start, end] =
@@ -109,12 +104,12 @@ async fn exceed_limits(client: &Client, level: Level) {
     client.commit_or_page(page.into(), true).await.expect("written");
 }
 
-/// Uses each feature of the cluster's level. It makes no merge, because a merge flushes.
-async fn fill(client: &Client, addrs: Vec<String>, level: Level) -> Left {
+/// Uses each feature. It makes no merge, because a merge flushes.
+async fn fill(client: &Client, addrs: Vec<String>) -> Left {
     left::namespaces(client).await;
     pinned::begin(client).await;
     pinned::end(client).await;
-    exceed_limits(client, level).await;
+    exceed_limits(client).await;
 
     let mut counted = Vec::new();
     for half in left::HALVES {
@@ -122,9 +117,7 @@ async fn fill(client: &Client, addrs: Vec<String>, level: Level) -> Left {
         counted.push(left::counters(client, half).await);
     }
 
-    if level >= Level::KEPT_TTLS {
-        left::strict(client).await;
-    }
+    left::strict(client).await;
 
     let adopted = left::adopted(client).await;
     pinned::logins(client).await;
@@ -160,13 +153,13 @@ async fn keep() {
     cluster.all_ready().await;
     let client = cluster.client().await.with_timeout(DEADLINE);
     left::begin(&client).await;
-    let level = progress::level_risen(&client, DEADLINE).await.expect("the level rises");
+    progress::level_risen(&client, DEADLINE).await.expect("the level rises");
     for id in 2..=3 {
         let server = as_released(Server::joining(cluster.folder(), id, &cluster.addrs()));
         cluster.add(server).await;
     }
 
-    let left = fill(&client, cluster.addrs(), level).await;
+    let left = fill(&client, cluster.addrs()).await;
     cluster.kill_all().await;
 
     let to = sample::new_folder();

@@ -1,9 +1,9 @@
 //! A restored token belongs to the secret that its backup names, or else to that of the new
 //! cluster.
 
-use kontiki::access::{AuthorityId, Right};
-use kontiki::{Client, ClientOptions, Error, Level, Node, Secret, SplitLimit};
-use kontiki_launcher::DEADLINE;
+use kontiki::access::AuthorityId;
+use kontiki::{Client, ClientOptions, Error, Node, Secret, SplitLimit, UserToken};
+use kontiki_launcher::{ASK_EVERY, DEADLINE, ensure, until};
 
 use super::sample;
 
@@ -36,27 +36,31 @@ async fn a_saved_backup_keeps_its_settings_and_the_secret_of_its_token() {
     node.stop().await;
 }
 
+/// The backup is from cluster level 17, which stored no authorities.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_without_an_authority_works_after_a_restore() -> Result<(), Error> {
+async fn a_token_without_an_authority_is_bound_to_the_secret_after_a_restore() -> Result<(), Error>
+{
     let scratch = tempfile::tempdir().expect("a folder");
     let at = |name: &str| scratch.path().join(name);
-    let builder = |name: &str| {
-        Node::builder(at(name)).listen("127.0.0.1:0").secret(Secret::from_bytes([2; 32]))
-    };
+    sample::unpack(&sample::folder().join("unbound-token-backup.tar.gz"), scratch.path());
+    let line = |name: &str| std::fs::read_to_string(at(name)).expect("readable").trim().to_owned();
+    let token = UserToken::from(line("token"));
 
-    let old = builder("old").level_max(Level(17)).start().await?;
-    let root = old.client().with_timeout(DEADLINE);
-    let (token, _) = root.add_user("ann", None).await?;
-    root.grant("ann", [Right::Write.everywhere()]).await?;
-    let backup = kontiki_backup::Backup::new(&root, at("backup")).run().await?;
-    old.stop().await;
+    kontiki_backup::Restore::new(at("full")).into_directory(at("restored")).run().await?;
+    let builder = Node::builder(at("restored")).listen("127.0.0.1:0");
+    let node = builder.secret(line("secret")).start().await?;
+    node.ready(DEADLINE).await?;
 
-    kontiki_backup::Restore::new(&backup.location).into_directory(at("restored")).run().await?;
-    let restored = builder("restored").start().await?;
-    restored.ready(DEADLINE).await?;
+    let authority = token.key()?.authority;
     let options =
         ClientOptions { token: Some(token), timeout: DEADLINE, ..ClientOptions::default() };
-    Client::connect_with([restored.addr()], options).await?.put("k", "v").await?;
-    restored.stop().await;
+    Client::connect_with([node.addr()], options).await?.put("k", "v").await?;
+    until(DEADLINE, ASK_EVERY, async || {
+        let users = node.client().users().await.expect("listed").users;
+        ensure(authority.is_some() && users["ann"].keys[0].authority == authority, "no authority")
+    })
+    .await
+    .expect("the token is bound");
+    node.stop().await;
     Ok(())
 }

@@ -170,7 +170,6 @@ pub trait Endpoint: Send + Sync + 'static {
     ) -> Answer<ReadReply>;
 
     /// Like [`Endpoint::read`], for a page of few rows, which may share a stream with other calls.
-    /// Needs `Level::STREAMED_SCANS`.
     fn read_short_page(
         &self,
         route: Route,

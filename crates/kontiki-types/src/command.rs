@@ -170,8 +170,8 @@ impl<B> Command<B> {
             | Self::TrackEvictions { .. }
             | Self::AdoptSession { .. }
             | Self::Check(_)
-            | Self::Raised { .. } => Level::OLDEST,
-            Self::Strict { .. } => Level::KEPT_TTLS,
+            | Self::Raised { .. }
+            | Self::Strict { .. } => Level::OLDEST,
             Self::OpenSession { .. }
             | Self::AdvanceClock { .. }
             | Self::SetDescriptor { .. }

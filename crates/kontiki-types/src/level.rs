@@ -52,30 +52,11 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// The floor, which is the lowest level at which this program serves. It is the newest level of
     /// the previous release.
-    pub const OLDEST: Self = Self(17);
+    pub const OLDEST: Self = Self(18);
 
-    /// The authority of a token's key, in its user's record, in the file `ACCESS` and in backups.
-    pub const TOKEN_AUTHORITIES: Self = Self(18);
-    /// Backups that hold the time that a key has left. Older programs take it for a difference from
-    /// the key's full TTL.
-    pub const REMAINING_TTLS: Self = Self(18);
-    /// Every leader rejects a write whose range delete would stop early, so a transaction need not
-    /// add a condition to that end.
-    pub const WHOLE_BATCHES: Self = Self(18);
-    /// `Command::Strict`, in which a put that keeps a TTL fails for an absent key.
-    pub const KEPT_TTLS: Self = Self(18);
-    /// Checks that replace a diverged replica only if their request says so. An older leader
-    /// ignores that field.
-    pub const KEEPING_CHECKS: Self = Self(18);
-    /// The operation that gives a key a new TTL without its value.
-    pub const TOUCH: Self = Self(18);
-    /// Backups that hold the replication factors and the split limits.
-    pub const SAVED_SETTINGS: Self = Self(18);
     /// Writes to tables that rely on a witness in place of the schema record. It keeps older
     /// programs from upgrading them.
     pub const WITNESSES: Self = Self(18);
-    /// Short scans on the multiplexed stream.
-    pub const STREAMED_SCANS: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(18);
 

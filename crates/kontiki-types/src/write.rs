@@ -211,8 +211,8 @@ impl<B> Op<B> {
             | Self::Grant { .. }
             | Self::End { .. }
             | Self::Add { .. }
-            | Self::PutKeepingTtl { .. } => Level::OLDEST,
-            Self::Touch { .. } => Level::TOUCH,
+            | Self::PutKeepingTtl { .. }
+            | Self::Touch { .. } => Level::OLDEST,
         }
     }
 

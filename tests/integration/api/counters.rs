@@ -7,8 +7,8 @@ use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Machine, Outcome};
 use kontiki::{
-    AddRefusal, Branch, Bytes, ErrorKind, Increment, Level, OpResult, QuotaChange, Ttl,
-    WatchOptions, WriteBatch, WriteReply,
+    AddRefusal, Branch, Bytes, ErrorKind, Increment, OpResult, QuotaChange, Ttl, WatchOptions,
+    WriteBatch, WriteReply,
 };
 use kontiki_proto::error;
 use kontiki_proto::v1::leases_client::LeasesClient;
@@ -296,20 +296,6 @@ fn a_touch_replaces_the_expiry_and_revives_nothing() {
         refused(client.write(many).await, ErrorKind::Invalid, "*values that a write touches*");
         Ok(())
     });
-}
-
-#[test]
-fn a_cluster_below_level_18_refuses_a_touch() {
-    Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST)).run(
-        |cluster| async move {
-            refused(
-                cluster.client().await?.touch("a", SECOND).await,
-                ErrorKind::Unavailable,
-                "*need cluster level 18*",
-            );
-            Ok(())
-        },
-    );
 }
 
 fn write(ops: impl IntoIterator<Item = Op>) -> v1::WriteRequest {

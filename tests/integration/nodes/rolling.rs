@@ -162,7 +162,7 @@ async fn can_stop_follows_the_majority_and_readiness_does_not() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn level_max_holds_the_cluster_level_until_it_is_taken_away() {
-    let held = Level(Level::NEWEST.0 - 1);
+    let held = Level::OLDEST;
     let mut cluster = Cluster::of(|folder| vec![Server::alone(folder)]);
     cluster.node(1).set_env("KONTIKI_LEVEL_MAX", &held.to_string());
     cluster.start_all();
@@ -179,6 +179,10 @@ async fn level_max_holds_the_cluster_level_until_it_is_taken_away() {
     cluster.node(1).start();
     until("the level rises", &cluster, &client, |map| map.level == Level::NEWEST).await;
 
+    // A version that adds no level has none to go back to.
+    if held == Level::NEWEST {
+        return;
+    }
     assert!(cluster.node(1).stop().await.success());
     cluster.node(1).add("--level-max", &held.to_string());
     let (code, said) = cluster.node(1).refuses().await;

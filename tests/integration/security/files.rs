@@ -297,11 +297,10 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_from_a_lower_level_ends_with_its_secret_also_in_a_restored_cluster() {
+async fn a_token_ends_with_its_secret_also_in_a_restored_cluster() {
     let mut cluster = Cluster::prepare(1, Cuts::Even(1));
     let [old, new] = [(); 2].map(|()| Secret::generate().unwrap());
     cluster.node(1).set_env("KONTIKI_SECRET", old.expose());
-    cluster.node(1).add("--level-max", "17");
     cluster.start_all();
     cluster.all_ready().await;
     let root = cluster
@@ -312,32 +311,14 @@ async fn a_token_from_a_lower_level_ends_with_its_secret_also_in_a_restored_clus
         })
         .await;
     let (token, _) = root.add_user("ann", None).await.unwrap();
-    let authority = async || root.users().await.unwrap().users["ann"].keys[0].authority;
-    assert_eq!(authority().await, None, "an older program could not read it");
-    let copy = |name: &str| {
-        format!(
-            "KONTIKI_SECRET={} kontiki backup --to {name}.backup; kontiki restore --from \
-             {name}.backup --data {name}",
-            old.expose()
-        )
-    };
-    shell(&cluster, &copy("unbound")).await.expect_ok();
-
-    cluster.node(1).stop().await;
-    cluster.node(1).remove("--level-max");
-    cluster.node(1).start();
-    until("the token is bound", async || authority().await == token.key().unwrap().authority).await;
-    shell(&cluster, &copy("bound")).await.expect_ok();
+    let copy = "kontiki backup --to backup; kontiki restore --from backup --data restored";
+    shell(&cluster, &format!("KONTIKI_SECRET={} {copy}", old.expose())).await.expect_ok();
 
     cluster.node(1).stop().await;
     cluster.node(1).remove("--members");
-    for (data, secret, words) in [
-        ("bound", &new, "no longer in use"),
-        ("bound", &old, "ann may not read"),
-        ("unbound", &old, "ann may not read"),
-    ] {
-        let data = cluster.folder().join(data);
-        cluster.node(1).set("--data", &data.to_string_lossy());
+    let data = cluster.folder().join("restored");
+    cluster.node(1).set("--data", &data.to_string_lossy());
+    for (secret, words) in [(&new, "no longer in use"), (&old, "ann may not read")] {
         cluster.node(1).set_env("KONTIKI_SECRET", secret.expose());
         cluster.node(1).start();
         cluster.all_ready().await;

@@ -270,7 +270,6 @@ class Client:
             start, end = key, encode(key) + b"\0"
         start, end = bounds(prefix, start, end)
         create = watch_pb2.CreateWatch(start=start, end=end, rows_first=rows_first, keys_only=keys_only, unordered=not in_order)
-        create.in_order = in_order and key is None  # Older nodes must be told, and admit only 64 such watches.
         if isinstance(after, Data):
             create.mark = _mark(after)
         elif after is not None:

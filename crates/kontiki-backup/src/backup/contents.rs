@@ -11,9 +11,7 @@ use kontiki_types::access::{Fingerprint, Mode, Users};
 use kontiki_types::logins::Logins;
 use kontiki_types::namespace::{DEFAULT_NAME, Namespace, Quotas, Selection};
 use kontiki_types::pinned::{Call, Freshness, Query};
-use kontiki_types::{
-    ClusterId, Descriptor, Error, ErrorKind, Level, NamespaceId, NodeId, Version, key,
-};
+use kontiki_types::{ClusterId, Descriptor, Error, ErrorKind, NamespaceId, NodeId, Version, key};
 
 use crate::error::ErrorExt as _;
 use crate::format::manifest::{Base, Manifest};
@@ -278,10 +276,7 @@ async fn users_of(client: &Client, reporter: &Reporter) -> Result<Users, Error> 
     }
 }
 
-/// Returns the replication factors and the split limits, if every node can read them in a backup.
+/// Returns the replication factors and the split limits.
 async fn settings_of(client: &Client) -> Result<SavedSettings, Error> {
-    if client.map().level < Level::SAVED_SETTINGS {
-        return Ok(SavedSettings::default());
-    }
     Ok(SavedSettings::new(&client.replication().await?, client.partition_settings().await?))
 }

@@ -10,7 +10,7 @@ use kontiki_types::lease::Lifetime;
 use kontiki_types::namespace::{Namespace, Selection};
 use kontiki_types::pinned::{Call, Freshness, Op, Query, Range, Refusal, Revision};
 use kontiki_types::{
-    Change, Error, ErrorKind, KeyRange, Level, NamespaceId, ReadLevel, Row, Version, key,
+    Change, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Row, Version, key,
 };
 use tokio::time::Instant;
 
@@ -40,17 +40,11 @@ pub(super) struct Age {
 }
 
 impl Age {
-    /// Measures the age by the cluster's clock. Returns `None` while the backup must hold full
-    /// TTLs.
-    pub(super) async fn of(client: &Client, manifest: &Manifest) -> Result<Option<Self>, Error> {
-        if client.map().level < Level::REMAINING_TTLS {
-            return Ok(None);
-        }
+    /// Measures the age by the cluster's clock.
+    pub(super) async fn of(client: &Client, manifest: &Manifest) -> Result<Self, Error> {
         let measured_at = Instant::now();
-        Ok(Some(Self {
-            measured_at,
-            ms: client.users().await?.now_ms.saturating_sub(manifest.time_ms()),
-        }))
+        let ms = client.users().await?.now_ms.saturating_sub(manifest.time_ms());
+        Ok(Self { measured_at, ms })
     }
 
     fn now_ms(self) -> u64 {
@@ -62,7 +56,7 @@ impl Age {
 pub(super) fn pages(
     client: &Client,
     manifest: &Manifest,
-    age: Option<Age>,
+    age: Age,
     base: Option<&Arc<Stored>>,
     reporter: Reporter,
 ) -> Pages {
@@ -239,7 +233,7 @@ fn of_namespace(
     from: Bytes,
     after: Option<Version>,
     version: Version,
-    age: Option<Age>,
+    age: Age,
 ) -> Pages {
     let read = if let Some(after) = after {
         let changes = client.changes(ChangesOptions::after(after).at(version).range(from, ""));
@@ -260,10 +254,8 @@ fn of_namespace(
                 version,
             )
             .await?;
-            let age_ms = age.map(Age::now_ms);
-            let lifetime = |key: &Bytes| {
-                ends.get(key).map(|row| age_ms.map_or(row.lifetime, |age_ms| row.remaining(age_ms)))
-            };
+            let age_ms = age.now_ms();
+            let lifetime = |key: &Bytes| ends.get(key).map(|row| row.remaining(age_ms));
             let entry = |Change { key, value, version }| match lifetime(&key) {
                 None => Some(Entry { key, value, version, ttl_ms: None }),
                 Some(Lifetime::Timed { ttl_ms }) => {

@@ -227,9 +227,8 @@ impl WriteBatch {
 
     /// Sets a key, and keeps its remaining TTL or its lease.
     ///
-    /// From cluster level 18, the whole write fails with `ErrorKind::ConditionFailed` if the key is
-    /// absent, even if the write has an else branch. An expired key therefore never comes back as a
-    /// permanent one.
+    /// The whole write fails with `ErrorKind::ConditionFailed` if the key is absent, even if the
+    /// write has an else branch. An expired key therefore never comes back as a permanent one.
     #[doc(alias = "ignore_lease", alias = "keep_ttl")]
     pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         self.op(Op::PutKeepingTtl { key: stored(key), value: value.into() })

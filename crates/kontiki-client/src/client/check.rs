@@ -1,18 +1,12 @@
 //! Replica checks that a caller starts explicitly. A check compares the data of a partition's
 //! replicas.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use futures::future::join_all;
-use kontiki_types::check::{CheckedSpan, DIVERGED, PageReply, PageRequest};
+use kontiki_types::check::{CheckedSpan, PageReply, PageRequest};
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, Error, KeyRange, Level, NodeId, PartitionId, Reject};
+use kontiki_types::{CallError, Descriptor, Error, KeyRange, NodeId, PartitionId, Reject};
 
 use super::Client;
-
-/// The timeout of a request for a node's status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A comparison of replicas in progress. It advances only while [`ReplicaCheck::next`] is awaited.
 #[derive(Debug)]
@@ -107,52 +101,10 @@ impl Client {
         resume: Option<&(Route, Bytes)>,
         discard_diverged: bool,
     ) -> Result<(Descriptor, CheckedSpan), Error> {
-        // The leader may be of a release that discards a diverged replica unasked.
-        if !discard_diverged
-            && resume.is_none()
-            && self.map().level < Level::KEEPING_CHECKS
-            && let Some(found) = self.find_diverged(key).await
-        {
-            return Ok(found);
-        }
         self.router()
             .check_span(key, resume, discard_diverged, self.call())
             .await
             .map_err(|error| self.failed(error))
-    }
-
-    /// Looks for diverged replicas of the partition that holds `key` in the statuses of its nodes.
-    /// Silent nodes are skipped, because a check fails without them.
-    async fn find_diverged(&self, key: &[u8]) -> Option<(Descriptor, CheckedSpan)> {
-        let map = self.refresh_map().await.ok()?;
-        let descriptor = map.lookup(key)?;
-        let brief = self.with_timeout(STATUS_TIMEOUT);
-        let asked: Vec<_> = descriptor
-            .replicas
-            .iter()
-            .map(|one| brief.router().status(&map, one.node, brief.call()))
-            .collect();
-
-        let mut diverged = Vec::new();
-        for (replica, status) in descriptor.replicas.iter().zip(join_all(asked).await) {
-            let Ok(status) = status else { continue };
-            let fault = status
-                .partitions
-                .iter()
-                .find(|one| one.id == descriptor.id)
-                .and_then(|one| one.fault.as_ref());
-            if fault.is_some_and(|fault| fault.contains(DIVERGED)) {
-                diverged.push(*replica);
-            }
-        }
-
-        if diverged.is_empty() {
-            return None;
-        }
-        Some((
-            descriptor.clone(),
-            CheckedSpan::of_diverged(descriptor.id, descriptor.replicas.len(), diverged, 0),
-        ))
     }
 
     /// Asks one node for the digest of one page of its replica's data, on behalf of the partition's

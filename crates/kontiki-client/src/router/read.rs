@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::{
-    CallError, KeyRange, Level, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject,
-    Token, Version,
+    CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token,
+    Version,
 };
 
 use super::token::{level_for, suffices};
@@ -63,10 +63,7 @@ fn level_at(call: &Call, level: &ReadLevel, target: &Target, needs_turn: bool) -
 
 fn send_read(target: &Target, level: ReadLevel, read: Read, time: Duration) -> Answer<ReadReply> {
     match read {
-        Read::Scan(scan)
-            if scan.rows_max <= SHORT_PAGE_ROWS_MAX
-                && target.view.map.level >= Level::STREAMED_SCANS =>
-        {
+        Read::Scan(scan) if scan.rows_max <= SHORT_PAGE_ROWS_MAX => {
             target.endpoint.read_short_page(target.route, level, scan, time)
         }
         read => target.endpoint.read(target.route, level, read, time),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    CallError, Level, NamespaceId, NodeId, PartitionId, PartitionMap, Reject, RequestId, SessionId,
+    CallError, NamespaceId, NodeId, PartitionId, PartitionMap, Reject, RequestId, SessionId,
     Version, WriteReply, limits,
 };
 use tokio::time::{Instant, timeout_at};
@@ -57,11 +57,6 @@ impl Router {
         limits::check_txn(txn).map_err(CallError::from)?;
         call.name("write");
         let allowance = limits::replication_allowance(txn.size_bytes());
-
-        // Older nodes cannot decode newer operations, so wait until all members support them.
-        if txn.ops().any(|op| op.level() == Level::TOUCH) {
-            Box::pin(self.await_level(Level::TOUCH, "touches", call)).await?;
-        }
 
         // Order the write after everything that this client has seen, in any partition.
         let demanded = txn.after;

@@ -34,8 +34,7 @@ pub(crate) mod kind {
     pub(crate) const TRANSFER_LEADER_REPLY: u32 = 7;
     pub(crate) const SNAPSHOT: u32 = 8;
     pub(crate) const SNAPSHOT_REPLY: u32 = 9;
-    pub(crate) const VOTED: u32 = 10;
-    pub(crate) const VOTED_REPLY: u32 = 11;
+    // 10 and 11 are reserved.
     pub(crate) const APPENDS: u32 = 12;
     pub(crate) const APPENDS_REPLY: u32 = 13;
     pub(crate) const VOTES: u32 = 14;
@@ -403,12 +402,6 @@ pub(crate) fn decode_vote_reply(payload: &[u8]) -> Result<VoteReply, TransportEr
     let wire: WireVoteReply =
         encoding::decode(payload).map_err(|error| refused("vote reply", error))?;
     Ok(VoteReply::new(Vote::from(wire.vote), wire.last.map(LogId::from), wire.granted))
-}
-
-/// Encodes a replica's vote as the reply to [`kind::VOTED`], which a node of 0.1.12 sends until it
-/// has learned the cluster level.
-pub(crate) fn encode_voted(vote: Option<&Vote>) -> Bytes {
-    bytes(&vote.map(WireVote::from))
 }
 
 /// openraft's leadership transfer request.

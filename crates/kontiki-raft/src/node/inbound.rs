@@ -74,7 +74,6 @@ impl Groups {
                 group.quiescence().note_heard();
                 (kind::TRANSFER_LEADER_REPLY, codec::encode_transfer_reply(&reply))
             }
-            kind::VOTED => (kind::VOTED_REPLY, codec::encode_voted(group.log().vote().as_ref())),
             freshness::PROBE => {
                 (freshness::PROBE_REPLY, freshness::encode(group.staleness().probe_reply()))
             }

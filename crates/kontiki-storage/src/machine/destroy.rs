@@ -23,8 +23,7 @@ impl Machine {
     /// first, and its state machine must no longer be used.
     ///
     /// Returns the replica's descriptor, or `None` if there was no replica. The disk space is freed
-    /// by the next compaction of the descriptor's range, which the caller may
-    /// [request](crate::engine::Horizons::request_compaction).
+    /// by the next compaction of the descriptor's range.
     pub fn destroy(
         engine: &dyn Engine,
         partition: PartitionId,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures::future::try_join;
 use kontiki_client::ErrorKind;
 use kontiki_testing::{Builder, Cluster, Hang, Outcome};
+use kontiki_types::NodeId;
 use kontiki_types::check::Finding;
-use kontiki_types::{Level, NodeId};
 use tokio::time::sleep;
 
 use self::scene::{KEY, PARTITION, RIGHT, Scene, WRONG, internal, run};
@@ -190,11 +190,9 @@ fn a_restart_of_all_nodes_compares_the_replicas_and_a_rolling_one_does_not() {
 
 #[test]
 fn a_requested_check_keeps_a_replica_that_differs_until_it_is_told_to_discard_it() {
-    // The first node leads. At the lower level, the client finds a diverged replica without the
-    // leader.
-    for (node, level) in [(N3, Level::NEWEST), (N1, Level::NEWEST), (N3, Level::OLDEST)] {
-        let builder =
-            Cluster::builder().configure(move |node| node.balance(false).level_max(level));
+    // The first node leads.
+    for node in [N3, N1] {
+        let builder = Cluster::builder().configure(|node| node.balance(false));
         run(
             builder.machines(|host| host.set_check_period(Duration::MAX)),
             move |scene| async move {

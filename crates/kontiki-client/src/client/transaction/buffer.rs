@@ -9,9 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kontiki_types::{
-    Condition, Epoch, KeyRange, Level, Op, Reject, Row, Version, Write, counter, limits,
-};
+use kontiki_types::{Condition, Epoch, KeyRange, Op, Reject, Row, Version, Write, counter};
 
 use crate::client::keys::user;
 
@@ -191,38 +189,14 @@ impl Buffer {
         Ok(rows)
     }
 
-    /// Returns the write that commits the transaction. The caller's conditions follow `reads`.
-    pub(super) fn into_write(self, reads: Vec<Condition<Bytes>>, level: Level) -> Write<Bytes> {
-        let Self { plain, mut ops, positions, cleared, appends, conditions: required, mistake: _ } =
-            self;
-        let mut conditions = reads;
+    /// Returns the write that commits the transaction. Its own conditions follow the given ones.
+    pub(super) fn into_write(self, mut conditions: Vec<Condition<Bytes>>) -> Write<Bytes> {
+        let Self { plain, ops, appends, conditions: required, .. } = self;
         conditions.extend(required);
-        // If a write has only plain puts and deletes, an older leader truncates an oversized range
-        // delete instead of rejecting the write. To get a rejection, add a range condition that
-        // always holds: the cluster rejects a condition whose range exceeds the same size limit.
-        // That condition counts only stored keys, so also drop the transaction's own puts that a
-        // range delete would remove.
-        if level < Level::WHOLE_BATCHES
-            && !cleared.is_empty()
-            && ops.iter().chain(&appends).all(Op::is_plain)
-        {
-            let last: Vec<_> =
-                positions.values().flatten().map(|position| ops[*position].clone()).collect();
-            ops.retain(|op| matches!(op, Op::DeleteRange { .. }));
-            ops.extend(last);
-            conditions.extend(cleared.into_iter().map(|KeyRange { start, end }| {
-                Condition::Unchanged { start, end, since: Version::MAX }
-            }));
-        }
         let ops = appends.into_iter().chain(ops).chain(plain.into_iter().map(plain_op)).collect();
         Write { epoch: Epoch::default(), request: None, conditions, ops }
     }
 }
-
-const _: () = assert!(
-    limits::CONDITION_RANGE_KEYS_MAX <= limits::DELETE_RANGE_KEYS_MAX,
-    "`into_write` relies on this"
-);
 
 fn plain_op((key, value): (Bytes, Option<Bytes>)) -> Op<Bytes> {
     match value {

@@ -162,23 +162,13 @@ impl Groups {
             self.same_replica(machine.replica(), replica, partition)?;
         }
 
-        let is_sound = open.as_ref().is_some_and(|group| group.corruption().is_none());
         let changing = self.replicas.clone().lock_owned().await;
         let gone = run_blocking(self.exec(), move || {
             let _changing = changing;
             if let Some(reader) = reader {
                 reader.retire();
             }
-            let gone = Machine::destroy(engine.as_ref(), partition)?;
-
-            // After a rollback to a release up to 0.1.11, records of another history would make
-            // compactions drop live ones.
-            if let Some(descriptor) =
-                gone.as_ref().filter(|_| !is_sound && engine.damage().is_none())
-            {
-                engine.horizons().request_compaction(&descriptor.range);
-            }
-            Ok(gone)
+            Machine::destroy(engine.as_ref(), partition)
         });
 
         let gone = match gone.await.ok_or_else(|| executor_gone("removing a replica"))? {

@@ -88,7 +88,7 @@ async fn what_is_newer_than_the_cluster_level_is_refused_before_it_waits() {
     let (sender, mut queue) = mpsc::channel(16);
     let load = Arc::default();
     let in_flight = Arc::new(InFlight::new(Latency(Arc::new(crate::testing::Wires::default()))));
-    let level = ClusterLevel::new(Level(0), Level::NEWEST);
+    let level = ClusterLevel::new(kontiki_types::Level(0), kontiki_types::Level::NEWEST);
     let proposer = Proposer {
         partition: PartitionId(2),
         sender,

@@ -89,12 +89,7 @@ pub(crate) async fn change(
         conditions.push(Condition::Absent { key: system::node_key(map.next_node()) });
     }
 
-    let mut rules = change.apply(policy.rules().clone(), this.wall_ms())?;
-    if !this.level.allows(Level::TOKEN_AUTHORITIES)
-        && let Some(user) = change.user().and_then(|name| rules.users.get_mut(name))
-    {
-        user.keys.iter_mut().for_each(|key| key.authority = None);
-    }
+    let rules = change.apply(policy.rules().clone(), this.wall_ms())?;
     let ops = change.user().map(|name| set_user(name, rules.users.get(name))).into_iter().collect();
     let mut logins = policy.logins().clone();
     if let AccessChange::RemoveUser { user } = change {
@@ -420,7 +415,7 @@ pub(crate) async fn bind_tokens(access: &Access, level: &ClusterLevel, system: &
     let unbound =
         users.iter().filter(|(_, user)| user.keys.iter().any(|key| key.authority.is_none()));
     let unbound: Vec<_> = unbound.take(BOUND_AT_ONCE).collect();
-    if unbound.is_empty() || !level.allows(Level::TOKEN_AUTHORITIES) {
+    if unbound.is_empty() || !level.allows(Level::OLDEST) {
         return;
     }
     let Some(authority) = authority_id(&access.own().authority) else { return };
