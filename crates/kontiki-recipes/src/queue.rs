@@ -1,12 +1,12 @@
 //! A durable job queue, built on one rule: **a job's row is its whole state, and a worker records
 //! the attempt before it runs the job.** The first row of an order key may run once its time has
-//! come. The order keys are hashed into shards, called lanes, which the workers divide among
-//! themselves.
+//! come. The order keys are hashed into shards, which the workers divide among themselves.
 //!
 //! ```text
 //!   push --> inbox --- if nothing is ahead of it ---> running --> deleted with the job's batch
 //!              |                                       ^   |
-//!              '--> line of its order key, by due time-'   '--> back to the front of its line, for a retry or dead
+//!              '--> wait list of its order key --------'   '--> front of its wait list, for a
+//!                                                               retry or dead
 //! ```
 //!
 //! ```text
@@ -14,9 +14,10 @@
 //!   push_at    jobs that are due at a time
 //!   worker     a worker's main loop under one lease
 //!   adopter    adopts the delayed jobs of earlier formats
-//!   sweep      restores missing hints
-//!   lane       the reads and the write of each step in a lane
-//!   plan       what a step starts and files
+//!   sweep      restores missing timers
+//!   clock_sync readings of the cluster's time, and storing them
+//!   shard      the reads and the write of each step in a shard
+//!   plan       what a step starts and defers
 //!   run        one attempt at a job, and the write that ends it
 //!   context    what these parts share, and joining and leaving
 //!   policy     settings, and what becomes of a failed job
@@ -31,16 +32,17 @@
 mod admin;
 mod adopter;
 mod clock;
+mod clock_sync;
 mod combiner;
 mod context;
 mod io;
 mod job;
-mod lane;
 mod plan;
 mod policy;
 mod push_at;
 mod report;
 mod run;
+mod shard;
 mod stored;
 mod sweep;
 mod worker;
@@ -65,7 +67,7 @@ pub use self::policy::JobFailure;
 use self::policy::Policy;
 use self::report::Reporter;
 pub use self::report::WorkerReport;
-use self::stored::{Keys, PUSHED, SCHEDULED, Schedule, lane_of, number_of};
+use self::stored::{Keys, PUSHED, SCHEDULED, Schedule, number_of, shard_of};
 use crate::calls::RETRY_AFTER;
 
 /// A durable job queue. Each job ends exactly once: completed, dead or cancelled. Jobs that were
@@ -147,7 +149,8 @@ impl Queue {
     }
 
     /// Returns the batch that [`Queue::push`] would write. Combine it with other writes using
-    /// `WriteBatch::and`, or return it from a job.
+    /// `WriteBatch::and`, or return it from a job. A write or a transaction in another namespace
+    /// refuses it.
     pub fn pushing(
         &self,
         order_key: impl AsRef<[u8]>,
@@ -168,8 +171,8 @@ impl Queue {
     }
 
     fn inbox(&self, schedule: Option<Schedule>, order_key: &[u8]) -> Result<Bytes, Error> {
-        Ok(self.keys()?.in_lane(
-            lane_of(order_key),
+        Ok(self.keys()?.in_shard(
+            shard_of(order_key),
             if schedule.is_some() { SCHEDULED } else { PUSHED },
             &[],
         ))
@@ -181,10 +184,9 @@ impl Queue {
         order_key: &[u8],
         body: &[u8],
     ) -> Result<WriteBatch, Error> {
-        Ok(WriteBatch::new().append(
-            self.inbox(schedule, order_key)?,
-            stored::new_value(schedule, order_key, body)?,
-        ))
+        let value = stored::new_value(schedule, order_key, body)?;
+        let push = WriteBatch::new().append(self.inbox(schedule, order_key)?, value);
+        Ok(push.only_in(self.client.namespace_id()))
     }
 
     async fn send(
@@ -199,7 +201,7 @@ impl Queue {
             .pushes
             .write(&self.client, &slot, self.batch(schedule, order_key, body)?, size_bytes)
             .await?;
-        Ok(number_of(lane_of(order_key), schedule.is_some(), version, index))
+        Ok(number_of(shard_of(order_key), schedule.is_some(), version, index))
     }
 }
 

@@ -10,6 +10,7 @@ mod lock;
 mod queries;
 mod queue;
 mod queue_control;
+mod queue_costs;
 mod queue_delays;
 mod queue_waits;
 mod registry;

@@ -160,7 +160,7 @@ fn a_failing_job_pauses_holds_up_only_its_key_and_becomes_a_dead_letter() {
         mail.push("key", "behind").await?;
         mail.push("other", "refused").await?;
 
-        // Use so many order keys that some map to the same lane (a shard of the queue) as the
+        // Use so many order keys that some map to the same shard as the
         // failing job's.
         let beside = (0..300).map(|key| mail.pushing(key.to_string(), "beside"));
         client
@@ -277,7 +277,7 @@ fn rows_that_are_no_jobs_become_dead_letters_and_hold_back_nothing() {
         {
             batch = batch.put(format!("mail/.queue/{key}"), "text");
         }
-        // The second job's order key belongs to another lane.
+        // The second job's order key belongs to another shard.
         for value in ["text", "\x01\0\0\0\0\0\x04anna\0\0text"] {
             batch = batch.append("mail/.queue/jobs/29/", value);
         }
@@ -311,7 +311,7 @@ fn a_refused_push_does_not_fail_those_beside_it() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
-        // For 4 s, this split refuses the appends for "k". The lane of "anna" is a later one.
+        // For 4 s, this split refuses the appends for "k". The shard of "anna" is a later one.
         let soon = Version::from_ms(client.put("now", "").await?.ms() + 4000);
         client.split_at(WriteBatch::appended("mail/.queue/jobs/29/", soon, 0)).await?;
         client.refresh_map().await?;
@@ -446,9 +446,9 @@ fn a_job_that_completes_in_a_transaction_changes_an_indexed_table_once() {
             });
             counted.await?;
 
-            // Neither a crash nor an error after the commit repeats the job.
+            // A crash after the commit does not repeat the job.
             sleep(SECOND / 2).await;
-            if id == 0 { Err("too late".into()) } else { Ok(WriteBatch::new()) }
+            Ok(WriteBatch::new())
         });
         worked.await.expect("a worker outlasts all faults");
     });
@@ -507,15 +507,70 @@ fn a_job_is_completed_only_by_a_transaction_that_commits_and_only_once() {
             ["first"]
         );
         let dead = mail.dead_letters(9).await?;
-        assert!(dead.len() == 2 && dead[1].error.contains("then returned a batch"), "{dead:?}");
-        assert!(
-            !mail.retry("key", dead[1].job.number).await?,
-            "its transaction must not run again"
-        );
+        assert!(dead.len() == 2 && dead[1].error.contains("has returned a batch"), "{dead:?}");
         assert_invalid(
             client.transact(async |tx| dead[0].job.complete_in(tx)).await,
             "is a dead letter",
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_step_that_fails_after_the_transaction_is_retried_without_its_writes() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        let number = mail.push("key", "").await?;
+        let attempts = AtomicUsize::new(0);
+        let work = mail.work(1, async |job| {
+            let pay = client.transact(async |tx| {
+                job.complete_in(tx)?;
+                tx.also(WriteBatch::new().append("paid/", ""));
+                Ok(())
+            });
+            pay.await?;
+            match attempts.fetch_add(1, Relaxed) {
+                0 | 1 => Err("the mail server is down".into()),
+                _ => Ok(WriteBatch::new().append("sent/", "")),
+            }
+        });
+        let repair = async {
+            for _ in 0..2 {
+                until_rows(&client, "mail/.queue/dead/", 1).await?;
+                let letter = mail.dead_letters(1).await?.remove(0);
+                assert!(letter.error.contains("the mail server is down"), "{letter:?}");
+                assert!(mail.retry("key", number).await?);
+            }
+            until_rows(&client, "sent/", 1).await
+        };
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = repair => done? };
+        assert_eq!((rows(&client, "paid/").await?.len(), mail.stats().await?), (1, <_>::default()));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_push_is_refused_in_another_namespace() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let jobs = client.create_namespace("jobs", QuotaChange::default()).await?;
+        let push = Queue::new(&jobs, "mail").pushing("key", "")?;
+        let order = || WriteBatch::new().put("order", "");
+        let says = "belongs to another namespace";
+
+        assert_invalid(client.write(order().and(push.clone())).await, says);
+        assert_invalid(client.write_or_else(order(), push.clone()).await, says);
+        let in_transaction = client.transact(async |tx| {
+            tx.also(order().and(push.clone()));
+            Ok(())
+        });
+        assert_invalid(in_transaction.await, says);
+        let both = Queue::new(&client, "mail").pushing("key", "")?.and(push.clone());
+        assert_invalid(jobs.write(both).await, says);
+        assert_eq!(client.scan(ScanOptions::all()).fetch().await?, []);
+
+        jobs.write(push).await?;
         Ok(())
     });
 }

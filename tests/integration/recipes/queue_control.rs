@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Error, ErrorKind, WriteBatch};
-use kontiki_recipes::{JobFailure, JobState, Queue, WorkerReport};
+use kontiki::{Client, Error, ErrorKind, NodeId, WriteBatch, key};
+use kontiki_recipes::{Job, JobFailure, JobState, Queue, WorkerReport};
 use tokio::time::{sleep, timeout};
 
 use super::queue::{JOBS, push_all};
@@ -246,7 +246,7 @@ fn a_large_queue_is_counted_in_part_and_listed() {
         for _ in 0..12 {
             push_all(&client, (0..4).map(|_| ("k", vec![0; 500_000]))).await?;
         }
-        // This order key's lane is a later one.
+        // This order key's shard is a later one.
         let delayed = mail.push_after(600 * SECOND, "123456789", "").await?;
 
         let stats = mail.stats().await?;
@@ -295,6 +295,73 @@ fn a_job_that_kills_its_worker_dies_alone() {
         until_rows(&client, "mail/.queue/dead/", 1).await?;
         let dead = mail.dead_letters(9).await?.remove(0);
         assert!(dead.job.body == "huge" && dead.error.contains("crashed"), "{dead:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_stopping_worker_hands_back_the_starts_that_were_in_flight() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        mail.push("long", "").await?;
+        let run = async |job: Job| {
+            if job.order_key == "long" {
+                pending::<()>().await;
+            }
+            Ok(WriteBatch::new().append("sent/", job.failures.to_string()))
+        };
+
+        let stopping = mail.work_until(sleep(2 * SECOND), 600 * SECOND, 16, &run);
+        let staying = async {
+            sleep(SECOND).await;
+            mail.work(16, &run).await
+        };
+        let test = async {
+            let callers = (0..8).map(async |caller| {
+                sleep(Duration::from_millis(1900 + caller)).await;
+                for job in 0..30 {
+                    mail.push(format!("{caller}-{}", job % 10), "").await?;
+                }
+                Ok::<_, Error>(())
+            });
+            try_join_all(callers).await?;
+            assert!(until_rows(&client, "sent/", 240).await? < 3 * SECOND);
+            assert!(sent(&client).await?.iter().all(|failures| failures == "0"));
+            Ok(())
+        };
+        beside(stopping, beside(staying, test)).await
+    });
+}
+
+#[test]
+fn a_dead_job_holds_back_its_successor_beside_a_lagging_replica() {
+    // The order key `k` belongs to shard 29.
+    const WAIT_LISTS: &str = "mail/.queue/jobs/29-key/";
+    let builder = Cluster::builder().boundaries([WAIT_LISTS, "mail/.queue/jobs/29-wake/"]);
+    builder.run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail");
+        mail.push("k", "dead").await?;
+        let map = client.refresh_map().await?;
+        for partition in map.partitions.iter() {
+            client.transfer_leader(partition.id, NodeId(1)).await?;
+        }
+        sleep(SECOND / 3).await;
+
+        let lagging = map.lookup(&key::internal(client.namespace_id(), WAIT_LISTS.as_bytes()));
+        let until_us = (cluster.now() + 4 * SECOND).as_micros() as u64;
+        cluster.host(3)?.applies.stall_until_us(lagging.map(|partition| partition.id), until_us);
+        let fail = async |_| Err(JobFailure::permanent("refused").into());
+        mail.work_until(sleep(SECOND), SECOND, 4, fail).await?;
+
+        mail.push("k", "successor").await?;
+        let worked = cluster.on(3, |node| async move {
+            let run = async |_| Ok(WriteBatch::new());
+            Queue::new(&node.client(), "mail").work_until(sleep(6 * SECOND), SECOND, 4, run).await
+        });
+        worked.await??;
+        assert_eq!(counts(&mail).await?, [1, 0, 0, 1]);
         Ok(())
     });
 }

@@ -140,6 +140,33 @@ fn delays_and_backoffs_go_on_after_a_clock_was_far_ahead() {
     });
 }
 
+#[test]
+fn a_delay_goes_on_across_workers_after_a_clock_was_far_ahead() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        cluster.jump_clock(1, 86_400_000).await?;
+        client.put("ahead", "").await?;
+        cluster.jump_clock(1, -86_400_000).await?;
+
+        let mail = Queue::new(&client, "mail");
+        let began = cluster.now();
+        let ran = RefCell::new(Vec::new());
+        let run = async |_| {
+            ran.borrow_mut().push((cluster.now() - began).as_secs());
+            Ok(WriteBatch::new())
+        };
+        // The second job does not gain from the readings that were stored before its push.
+        for _ in 0..2 {
+            mail.push_after(20 * SECOND, "key", "").await?;
+            for _ in 0..5 {
+                mail.work_until(sleep(6 * SECOND), SECOND, 1, &run).await?;
+            }
+        }
+        assert!(matches!(ran.borrow()[..], [20..24, 50..58]), "{ran:?}");
+        Ok(())
+    });
+}
+
 /// Adds a delayed job as Kontiki 0.1.12 pushes it, and 0.1.13 before it knows the cluster level.
 fn pushing(batch: WriteBatch, delay: Duration, job: u32) -> WriteBatch {
     let prefix = format!("{DELAYED}{:011}/", delay.as_millis());

@@ -1,4 +1,4 @@
-//! A job waits only for its own order key or a free slot, whatever other jobs do and however lanes
+//! A job waits only for its own order key or a free slot, whatever other jobs do and however shards
 //! move.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::queue::{JOBS, push_all};
 use super::{SECOND, rows, text, until_rows};
 
-/// With this many order keys, every lane has some.
+/// With this many order keys, every shard has some.
 const QUICK_JOBS: usize = 300;
 
 /// What the workers of a test share. The first letter of a job's body says what the job does, and
@@ -116,7 +116,7 @@ fn failing_jobs_and_backlogs_hold_up_only_their_order_keys() {
 }
 
 #[test]
-fn lanes_move_at_once_and_their_long_jobs_run_on() {
+fn shards_move_at_once_and_their_long_jobs_run_on() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let probe = Arc::new(Probe::default());
@@ -129,7 +129,7 @@ fn lanes_move_at_once_and_their_long_jobs_run_on() {
         .await?;
         sleep(3 * SECOND).await;
 
-        // Some lanes move twice, and some return to the worker that still runs their jobs.
+        // Some shards move twice, and some return to the worker that still runs their jobs.
         for _ in 0..2 {
             start_worker(&client, &probe);
             sleep(5 * SECOND).await;
@@ -173,8 +173,8 @@ async fn jobs_run_while_a_backlog_is_read() -> Outcome {
     }
     push_all(&client, (0..QUICK_JOBS).map(|key| (format!("quick-{key}"), ""))).await?;
 
-    // The quick jobs in the backlog's lane are found last. The first job never waits, but needs the
-    // task's cooperative budget.
+    // The quick jobs in the backlog's shard are found last. The first job never waits, but needs
+    // the task's cooperative budget.
     let (started, mut starts) = unbounded_channel();
     let has_resumed = AtomicBool::new(false);
     let mail = Queue::new(&client, "mail");

@@ -70,7 +70,9 @@ fn jobs_and_tables_have_the_shared_bytes() {
             };
             assert_eq!(
                 batch,
-                WriteBatch::new().append(string(&job["prefix"]), unhex(&job["hex"])),
+                WriteBatch::new()
+                    .append(string(&job["prefix"]), unhex(&job["hex"]))
+                    .only_in(client.namespace_id()),
                 "{job}"
             );
         }

@@ -13,7 +13,7 @@ _MARKER = b"/.queue"
 _NAME_BYTES_MAX = 1024
 _ORDER_KEY_BYTES_MAX = 1024
 _BODY_BYTES_MAX = 1020 * 1024
-_LANES = 64
+_SHARDS = 64
 _PLAIN, _SCHEDULED = 1, 3
 _SCHEDULED_BIT = 0x40
 _EPOCH = datetime.fromtimestamp(0, timezone.utc)
@@ -29,7 +29,7 @@ def push_op(queue: Data, order_key: Data, body: Data, delay: float | None, at: d
         raise InvalidError(f"the job's body has {len(body)} bytes; give at most {_BODY_BYTES_MAX}, or store it in other keys")
 
     schedule = _schedule(delay, at)
-    inbox = b"%s%s/jobs/%02d%s" % (name, _MARKER, zlib.crc32(order_key) % _LANES, b"." if schedule else b"/")
+    inbox = b"%s%s/jobs/%02d%s" % (name, _MARKER, zlib.crc32(order_key) % _SHARDS, b"." if schedule else b"/")
     # A new job has no failures, and an empty error message.
     job = struct.pack(">BIH", _PLAIN, 0, len(order_key)) + order_key + bytes(2) + body
     return kv_pb2.AppendOp(prefix=inbox, value=schedule + job)
@@ -37,8 +37,8 @@ def push_op(queue: Data, order_key: Data, body: Data, delay: float | None, at: d
 
 def job_number(push: kv_pb2.AppendOp, version: int, index: int) -> int:
     """Takes the version of the write, and the position of the push among its operations."""
-    lane = int(push.prefix[-3:-1])
-    return version << 24 | index << 8 | (_SCHEDULED_BIT if push.prefix.endswith(b".") else 0) | lane
+    shard = int(push.prefix[-3:-1])
+    return version << 24 | index << 8 | (_SCHEDULED_BIT if push.prefix.endswith(b".") else 0) | shard
 
 
 def _schedule(delay: float | None, at: datetime | None) -> bytes:

@@ -11,6 +11,9 @@ use super::bounds;
 use super::keys::{set_namespace, user};
 use super::lease::{Lease, ms};
 
+const OTHER_NAMESPACE: &str = "a batch belongs to another namespace than the write or transaction \
+                               that has it; create the queue with the client that writes";
+
 /// A lock or similar claim on which a write can be made conditional. It is represented by a key
 /// whose version stays the same for as long as the claim is held.
 #[doc(alias = "fencing_token")]
@@ -40,7 +43,9 @@ pub struct WriteBatch {
     /// The leases that the batch attaches keys to.
     pub(crate) leases: Vec<Lease>,
     /// Why the batch cannot be written, if an argument of the builder was invalid.
-    pub(super) mistake: Option<&'static str>,
+    mistake: Option<&'static str>,
+    /// The only namespace in which the batch may be written, if there is one.
+    namespace: Option<NamespaceId>,
 }
 
 impl WriteBatch {
@@ -196,11 +201,20 @@ impl WriteBatch {
         appended_key(prefix.as_ref(), version, index)
     }
 
+    /// Makes the write fail with `ErrorKind::Invalid` in any other namespace. Use it in a function
+    /// that returns a batch for the keys of a particular client.
+    pub fn only_in(mut self, namespace: NamespaceId) -> Self {
+        self.mistake = self.mistake_in(namespace);
+        self.namespace = Some(namespace);
+        self
+    }
+
     /// Adds the conditions and operations of another batch to this one.
     pub fn and(mut self, other: Self) -> Self {
         self.conditions.extend(other.conditions);
         self.ops.extend(other.ops);
         self.mistake = self.mistake.or(other.mistake);
+        self = other.namespace.into_iter().fold(self, Self::only_in);
         other.leases.iter().fold(self, Self::using)
     }
 
@@ -281,9 +295,13 @@ impl WriteBatch {
         self.ops.is_empty()
     }
 
-    /// Fails if an argument of the builder was invalid.
-    pub(super) fn check(&self) -> Result<(), Reject> {
-        self.mistake.map_or(Ok(()), |why| Err(Reject::invalid(why)))
+    /// Returns why the batch cannot be written in a namespace.
+    pub(super) fn mistake_in(&self, namespace: NamespaceId) -> Option<&'static str> {
+        self.mistake.or(self.namespace.filter(|own| *own != namespace).map(|_| OTHER_NAMESPACE))
+    }
+
+    pub(super) fn check(&self, namespace: NamespaceId) -> Result<(), Reject> {
+        self.mistake_in(namespace).map_or(Ok(()), |why| Err(Reject::invalid(why)))
     }
 
     fn delete_keys(self, range: Result<KeyRange, &'static str>) -> Self {
@@ -372,12 +390,7 @@ impl From<Write<Bytes>> for WriteBatch {
     /// Converts a write with internal keys to a batch. The write's namespace, epoch and request id
     /// are dropped.
     fn from(write: Write<Bytes>) -> Self {
-        let mut batch = Self {
-            conditions: write.conditions,
-            ops: write.ops,
-            leases: Vec::new(),
-            mistake: None,
-        };
+        let mut batch = Self { conditions: write.conditions, ops: write.ops, ..Self::new() };
         batch.move_to(NamespaceId::DEFAULT);
         batch
     }

@@ -3,20 +3,20 @@
 use std::future::ready;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::{FutureExt as _, TryStreamExt as _};
 use kontiki_client::{ScanOptions, WriteBatch};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key, limits};
 
 use super::job::Job;
 use super::stored::{
-    HINTS, Keys, LINES, NEVER, PUSHED, Place, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored,
-    foreign, lane_of, version_in,
+    COMMITTED, Keys, NEVER, PUSHED, Position, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored,
+    TIMERS, WAIT_LISTS, foreign, shard_of, version_in,
 };
 use super::{Queue, adopter, clock, io};
 
-/// `stats` counts this many rows, or rows of this size. Of the other rows of each kind and lane, it
-/// counts only the first few.
+/// `stats` counts this many rows, or rows of this size. Of the other rows of each kind and shard,
+/// it counts only the first few.
 const COUNTED_ROWS_MAX: usize = 50_000;
 const COUNTED_BYTES_MAX: usize = 16 * 1024 * 1024;
 const SAMPLE_ROWS: u32 = 32;
@@ -104,7 +104,7 @@ impl QueueStats {
     }
 }
 
-/// Selects the jobs in all states, with their hints and timers, from a key on.
+/// Selects the jobs in all states, with their timers, from a key on.
 fn from_key(keys: &Keys, from: Bytes) -> ScanOptions {
     ScanOptions::range(from, key::prefix_end(&keys.below("jobs/")))
 }
@@ -115,16 +115,16 @@ fn section_of(keys: &Keys, key: &[u8]) -> (Bytes, &'static [JobState]) {
     const WAITING: &[JobState] = &[JobState::Due, JobState::Delayed];
     let mut sections: Vec<(Bytes, &[JobState])> =
         vec![(keys.below("dead/"), &[JobState::Dead]), (keys.below("delayed/"), WAITING)];
-    if let Some((lane, _)) = keys.lane_at(key) {
-        let of_lane: [(&str, &[JobState]); 5] = [
+    if let Some((shard, _)) = keys.shard_at(key) {
+        let of_shard: [(&str, &[JobState]); 5] = [
             (RUNNING, &[JobState::Running]),
-            (LINES, WAITING),
-            (HINTS, &[]),
+            (WAIT_LISTS, WAITING),
+            (TIMERS, &[]),
             (SCHEDULED, WAITING),
             (PUSHED, &[JobState::Due]),
         ];
         sections
-            .extend(of_lane.map(|(section, states)| (keys.in_lane(lane, section, &[]), states)));
+            .extend(of_shard.map(|(section, states)| (keys.in_shard(shard, section, &[]), states)));
     }
     let section = sections.into_iter().find(|(prefix, _)| key.starts_with(prefix));
     section.map_or_else(
@@ -133,12 +133,11 @@ fn section_of(keys: &Keys, key: &[u8]) -> (Bytes, &'static [JobState]) {
     )
 }
 
-/// Decodes a row. Returns its job and that job's state if it does not wait, or `None` for a hint or
-/// a timer.
+/// Decodes a row. Returns its job and that job's state if it does not wait, or `None` for a timer.
 fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Option<JobState>)>, Error> {
-    if keys.lane_at(&row.key).is_some() {
+    if keys.shard_at(&row.key).is_some() {
         return Ok(match keys.slot(&row.key)? {
-            Slot::Hint { .. } => None,
+            Slot::Timer { .. } => None,
             slot => Some((
                 Stored::read(keys, row)?,
                 matches!(slot, Slot::Running { .. }).then_some(JobState::Running),
@@ -149,12 +148,12 @@ fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Option<JobState>)>, Er
         return Ok(adopter::read(keys, row)?.map(|(stored, _)| (stored, None)));
     };
     let letter = number.try_into().ok().and_then(|number| {
-        Stored::plain(row, Place::pushed(u128::from_be_bytes(number)), &row.value)
+        Stored::plain(row, Position::pushed(u128::from_be_bytes(number)), &row.value)
     });
     Ok(Some((letter.ok_or_else(|| foreign(&row.key))?, Some(JobState::Dead))))
 }
 
-/// Returns the job in a row, unless the row is a hint, a timer or the stand-in of a dead letter.
+/// Returns the job in a row, unless the row is a timer or the stand-in of a dead letter.
 fn listed(keys: &Keys, row: &Row, now: Version) -> Option<ListedJob> {
     let found = read(keys, row)
         .inspect_err(|error| tracing::warn!(%error, "a row of a queue is not listed"))
@@ -170,8 +169,8 @@ fn listed(keys: &Keys, row: &Row, now: Version) -> Option<ListedJob> {
     Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error })
 }
 
-fn is_filed_for_later(keys: &Keys, key: &[u8], now: Version) -> bool {
-    matches!(keys.slot(key), Ok(Slot::Filed { place, .. }) if place.due_ms > now.ms())
+fn is_deferred_for_later(keys: &Keys, key: &[u8], now: Version) -> bool {
+    matches!(keys.slot(key), Ok(Slot::Deferred { position, .. }) if position.due_ms > now.ms())
 }
 
 fn time_of(version: Version) -> SystemTime {
@@ -209,7 +208,7 @@ impl Queue {
             }
             rows += page.rows.len();
 
-            // The oldest jobs of each lane come first in its inbox, so a sample of each section
+            // The oldest jobs of each shard come first in its inbox, so a sample of each section
             // still shows who waits longest.
             if let Some(last) = page
                 .rows
@@ -226,7 +225,7 @@ impl Queue {
     }
 
     /// Returns up to `limit` jobs in a state, from the beginning or after the [`ListedJob::key`]
-    /// that ended the previous page. Dead letters come oldest first, and other jobs by lane. A job
+    /// that ended the previous page. Dead letters come oldest first, and other jobs by shard. A job
     /// that workers move between two pages may be missed or repeated. To find the due jobs that
     /// others hold back, the call reads the keys of the delayed ones.
     pub async fn jobs(
@@ -260,12 +259,12 @@ impl Queue {
             let (end, states) = section_of(&keys, &last.key);
             (range, page_rows) = if !states.contains(&state) {
                 (from_key(&keys, end), SAMPLE_ROWS)
-            } else if state == JobState::Due && is_filed_for_later(&keys, &last.key, now) {
+            } else if state == JobState::Due && is_deferred_for_later(&keys, &last.key, now) {
                 let later = ScanOptions::range(last.key.clone(), end.clone()).keys_only();
                 let mut due = self
                     .client
                     .scan(later)
-                    .try_filter(|row| ready(!is_filed_for_later(&keys, &row.key, now)));
+                    .try_filter(|row| ready(!is_deferred_for_later(&keys, &row.key, now)));
                 (from_key(&keys, due.try_next().await?.map_or(end, |row| row.key)), page_rows)
             } else {
                 (range.after(&last.key), (8 * page_rows).min(limits::SCAN_ROWS_MAX))
@@ -286,20 +285,23 @@ impl Queue {
 
     /// Makes a failed job due now. A dead letter gets all its attempts again, and runs before the
     /// waiting jobs of its order key. Returns `false` if the job is neither dead nor waiting for a
-    /// retry, or if its dead letter only reports a mistake.
+    /// retry, or if its dead letter reports a row that is no job.
     pub async fn retry(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
         let retry = |keys: &Keys, Found { mut stored, is_dead, is_blocking }| {
-            if is_dead && stored.job.failures > 0 {
+            stored.is_committed |=
+                is_dead && stored.job.failures == 0 && stored.error.starts_with(COMMITTED);
+            if is_dead && (stored.job.failures > 0 || stored.is_committed) {
                 stored.job.failures = 0;
-                let place = if is_blocking { Place::started(number) } else { stored.place };
-                return Some(
-                    stored
-                        .removal()
-                        .put(keys.filed(&stored.job.order_key, place), stored.filed_value(0)),
-                );
+                let position =
+                    if is_blocking { Position::started(number) } else { stored.position };
+                return Some(stored.removal().put(
+                    keys.deferred(&stored.job.order_key, position),
+                    stored.deferred_value(0),
+                ));
             }
             let unchanged = WriteBatch::new().if_version(stored.key.clone(), stored.version);
-            (stored.pause_ms > 0).then(|| unchanged.put(stored.key.clone(), stored.filed_value(0)))
+            (stored.pause_ms > 0)
+                .then(|| unchanged.put(stored.key.clone(), stored.deferred_value(0)))
         };
         self.change(order_key.as_ref(), number, retry).boxed().await
     }
@@ -309,9 +311,11 @@ impl Queue {
     /// are refused.
     pub async fn cancel(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
         let cancel = |keys: &Keys, Found { stored, is_blocking, .. }| {
-            let batch = stored.removal();
+            // The timer that this change adds takes over from the job's own.
+            let timer = keys.timer(stored.due_ms(), &stored.job.order_key);
+            let batch = stored.removal().and(keys.unindexing(&stored)).delete(timer);
             Some(if is_blocking {
-                batch.delete(keys.filed(&stored.job.order_key, Place::started(number)))
+                batch.delete(keys.deferred(&stored.job.order_key, Position::started(number)))
             } else {
                 batch
             })
@@ -342,7 +346,7 @@ impl Queue {
         loop {
             let Some(found) = self.find(&keys, order_key, number).await? else { return Ok(false) };
             let Some(batch) = change(&keys, found) else { return Ok(false) };
-            match self.client.write(batch.put(keys.hint(0, order_key), "")).await {
+            match self.client.write(batch.put(keys.timer(0, order_key), "")).await {
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => {}
                 written => return written.map(|_| true),
             }
@@ -357,19 +361,19 @@ impl Queue {
         order_key: &[u8],
         number: u128,
     ) -> Result<Option<Found>, Error> {
-        let lane = lane_of(order_key);
+        let shard = shard_of(order_key);
         let is_scheduled = number & SCHEDULED_BIT != 0;
         let (version, index) = (version_in(number), (number >> 8) as u16);
         let inbox = match number >> adopter::DELAY_SHIFT {
-            0 => keys.in_lane(lane, if is_scheduled { SCHEDULED } else { PUSHED }, &[]),
+            0 => keys.in_shard(shard, if is_scheduled { SCHEDULED } else { PUSHED }, &[]),
             delay_ms => adopter::waiting(keys, delay_ms),
         };
-        let stand_in = keys.filed(order_key, Place::started(number));
+        let stand_in = keys.deferred(order_key, Position::started(number));
         let letter = keys.dead_letter(number);
-        let mut places = vec![
+        let mut positions = vec![
             letter,
             stand_in,
-            keys.filed(order_key, Place::pushed(number)),
+            keys.deferred(order_key, Position::pushed(number)),
             WriteBatch::appended(inbox, version, index),
         ];
         let mut any = self.client.scan(from_key(keys, keys.below("dead/")).keys_only().limit(1));
@@ -377,24 +381,31 @@ impl Queue {
         let level = ReadLevel::Snapshot(version);
 
         // The key of a running job has its worker, and that of a scheduled one its due time.
-        let running = keys.in_lane(lane, RUNNING, &[&number.to_be_bytes()]);
-        for prefix in
-            [Some(running), is_scheduled.then(|| keys.line(order_key))].into_iter().flatten()
-        {
-            let mut rows =
-                self.client.scan(ScanOptions::prefix(prefix).keys_only().level(level.clone()));
-            while let Some(row) = rows.try_next().await? {
-                if !matches!(
-                    keys.slot(&row.key)?,
-                    Slot::Filed { place, .. } if place.number != number
-                ) {
-                    places.push(row.key);
-                    break;
-                }
+        let keys_below =
+            |prefix| self.client.scan(ScanOptions::prefix(prefix).keys_only().level(level.clone()));
+        let running = keys.in_shard(shard, RUNNING, &[&number.to_be_bytes()]);
+        positions.extend(keys_below(running).try_next().await?.map(|row| row.key));
+        let mut may_lack_index = false;
+        if is_scheduled {
+            let index = [keys.by_number(number), keys.below(adopter::TAKEN_OVER)];
+            let index = self.client.batch_get(index, level.clone()).await?;
+            let due_ms = index[0].as_ref().and_then(|row| (&row.value[..]).try_get_u64().ok());
+            positions
+                .extend(due_ms.map(|due_ms| keys.deferred(order_key, Position { due_ms, number })));
+            may_lack_index = due_ms.is_none() && index[1].is_some();
+        }
+
+        let mut rows = self.client.batch_get(positions, level.clone()).await?;
+        // Workers of 0.1.13 have served this queue, and they write no index.
+        if may_lack_index && rows.iter().all(Option::is_none) {
+            let is_job = |row: &Row| ready(row.key.ends_with(&number.to_be_bytes()));
+            if let Some(row) =
+                keys_below(keys.wait_list(order_key)).try_filter(is_job).try_next().await?
+            {
+                rows.extend(self.client.batch_get([row.key], level.clone()).await?);
             }
         }
 
-        let rows = self.client.batch_get(places, level).await?;
         let is_blocking = rows[0].is_some() && rows[1].is_some();
         let Some(row) = rows.iter().flatten().next() else { return Ok(None) };
         let found = read(keys, row)?

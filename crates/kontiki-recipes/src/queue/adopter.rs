@@ -15,7 +15,7 @@ use kontiki_types::{Error, ErrorKind, Row};
 use tokio::time::sleep;
 
 use super::context::Context;
-use super::stored::{Keys, Place, Stored, appended, foreign, lane_of, number_of};
+use super::stored::{Keys, Position, Stored, appended, foreign, number_of, shard_of};
 use super::{clock, io, run};
 use crate::calls::retry_transient;
 use crate::mirror::next_update;
@@ -32,7 +32,7 @@ const DELAY_DIGITS: usize = 11;
 pub(super) const DELAY_SHIFT: u32 = 88;
 const PAGE_ROWS: u32 = 512;
 /// Each job may be in other partitions, and a write may span 64.
-const WRITE_JOBS_MAX: usize = 30;
+const WRITE_JOBS_MAX: usize = 20;
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 
 /// Adopts the jobs that are there, because no job may start while an older one is still to be
@@ -85,12 +85,12 @@ pub(super) fn waiting(keys: &Keys, delay_ms: u128) -> Bytes {
     keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/waiting/"))
 }
 
-fn timers(keys: &Keys, delay_ms: u64) -> Bytes {
+fn ttl_keys(keys: &Keys, delay_ms: u64) -> Bytes {
     keys.below(&format!("delayed/{delay_ms:0DELAY_DIGITS$}/timer/"))
 }
 
-/// Decodes a row below `delayed/`. Returns the job with the key of its timer, or `None` if the row
-/// is a timer.
+/// Decodes a row below `delayed/`. Returns the job with its companion, an empty key whose TTL is
+/// the delay, or `None` if the row is such a key.
 pub(super) fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Bytes)>, Error> {
     let decode = || {
         let (digits, rest) =
@@ -101,20 +101,20 @@ pub(super) fn read(keys: &Keys, row: &Row) -> Result<Option<(Stored, Bytes)>, Er
         }
 
         let (version, index) = appended(rest.strip_prefix(b"/waiting/")?)?;
-        let mut stored = Stored::plain(row, Place::started(0), &row.value)?;
+        let mut stored = Stored::plain(row, Position::started(0), &row.value)?;
         stored.job.number = u128::from(delay_ms) << DELAY_SHIFT
-            | number_of(lane_of(&stored.job.order_key), true, version, index);
-        stored.place =
-            Place { due_ms: (version.ms() + delay_ms).max(1), number: stored.job.number };
+            | number_of(shard_of(&stored.job.order_key), true, version, index);
+        stored.position =
+            Position { due_ms: (version.ms() + delay_ms).max(1), number: stored.job.number };
         Some(Some((
             stored,
-            WriteBatch::appended(timers(keys, delay_ms), version, index.saturating_sub(1)),
+            WriteBatch::appended(ttl_keys(keys, delay_ms), version, index.saturating_sub(1)),
         )))
     };
     decode().ok_or_else(|| foreign(&row.key))
 }
 
-/// Files each delayed job in its line.
+/// Moves each delayed job to its wait list.
 async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
     let Context { client, keys, .. } = context;
     // One scan reads one version. With several, a job that is pushed meanwhile could be adopted
@@ -134,7 +134,8 @@ async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
             continue;
         }
 
-        // Workers of 0.1.13 must give a job the same place, so stored rows decide where they exist.
+        // Workers of 0.1.13 must give a job the same position, so stored rows decide where they
+        // exist.
         let takeover = client.get_many([keys.below(TAKEN_OVER), keys.below(RELIEVED)]).await?;
         let ended = match takeover[0].as_ref().filter(|claim| claim.value == "taken over") {
             Some(claim) => claim.version,
@@ -145,15 +146,18 @@ async fn adopt_all(context: &Context<'_>) -> Result<(), Error> {
 
         for jobs in jobs.chunks(WRITE_JOBS_MAX) {
             let mut batch = WriteBatch::new();
-            for (stored, timer) in jobs {
-                let Place { due_ms, number } = stored.place;
+            for (stored, ttl_key) in jobs {
+                let Position { due_ms, number } = stored.position;
                 let due_ms =
                     moved_ms.unwrap_or(due_ms.saturating_add(LAG_MS)).min(ended.ms()).max(due_ms);
                 let order_key = &stored.job.order_key;
-                batch = batch.and(stored.removal()).delete(timer.clone());
-                batch = batch
-                    .put(keys.filed(order_key, Place { due_ms, number }), stored.filed_value(0));
-                batch = batch.put(keys.hint(due_ms, order_key), "");
+                batch = batch.and(stored.removal()).delete(ttl_key.clone());
+                batch = batch.and(keys.deferral(
+                    order_key,
+                    Position { due_ms, number },
+                    stored.deferred_value(0),
+                ));
+                batch = batch.put(keys.timer(due_ms, order_key), "");
             }
             client.write(batch).await?;
         }

@@ -2,7 +2,8 @@
 //!
 //! Versions never decrease. After a node's clock has been far ahead, they therefore stand still
 //! until the others have caught up. So that delays and backoffs go on meanwhile, a wait is measured
-//! from the first reading after its row was written.
+//! from the first reading after its row was written. `clock_sync` passes such readings on to later
+//! workers.
 
 use std::time::Duration;
 
@@ -14,6 +15,11 @@ use tokio::time::Instant;
 /// While versions stand still, readings are thinned out, which lengthens a wait by at most one part
 /// in this many.
 const PRECISION: u32 = 8;
+/// Readings that are closer together do not show whether versions stand still.
+const STANDSTILL_MIN: Duration = Duration::from_millis(500);
+
+/// A version, and an instant at which the cluster had reached it.
+pub(super) type Reading = (Version, Instant);
 
 /// Returns a version from the present of a key's partition. The clock of an idle partition advances
 /// only with a write.
@@ -26,32 +32,59 @@ pub(super) fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-/// Versions in ascending order, each with an instant at which the cluster had reached it.
+/// Returns whether versions have kept up with the time between two readings.
+fn has_run(earlier: Reading, later: Reading) -> bool {
+    2 * Duration::from_millis(later.0.ms() - earlier.0.ms()) >= later.1 - earlier.1
+}
+
+/// Adds a reading unless a later one is known, and drops those that it makes needless.
+fn add(readings: &mut Vec<Reading>, reading @ (version, now): Reading) {
+    if readings.last().is_some_and(|(last, _)| *last >= version) {
+        return;
+    }
+
+    while readings.pop_if(|last| has_run(*last, reading)).is_some() {}
+    readings.push(reading);
+
+    for middle in (1..readings.len() - 1).rev() {
+        let before = readings[middle - 1].1;
+        let after = readings[middle + 1].1;
+        if (after - before) * PRECISION <= now - after {
+            readings.remove(middle);
+        }
+    }
+}
+
+/// Returns those of the readings that are needed, in ascending order.
+pub(super) fn thinned(readings: impl IntoIterator<Item = Reading>) -> Vec<Reading> {
+    let mut all = Vec::from_iter(readings);
+    all.sort_unstable();
+    let mut needed = Vec::new();
+    all.into_iter().for_each(|reading| add(&mut needed, reading));
+    needed
+}
+
+/// Readings in ascending order.
 #[derive(Default)]
-pub(super) struct Clock(Mutex<Vec<(Version, Instant)>>);
+pub(super) struct Clock(Mutex<Vec<Reading>>);
 
 impl Clock {
     /// Records the version of a write that has just been applied.
     pub(super) fn observe(&self, version: Version) {
+        add(&mut self.0.lock(), (version, Instant::now()));
+    }
+
+    /// Adds a reading of another worker.
+    pub(super) fn merge(&self, other: Reading) {
         let mut readings = self.0.lock();
-        if readings.last().is_some_and(|(last, _)| *last >= version) {
-            return;
-        }
+        *readings = thinned(readings.iter().copied().chain([other]));
+    }
 
-        let now = Instant::now();
-        let has_run = |(last, at): &mut (Version, Instant)| {
-            2 * Duration::from_millis(version.ms() - last.ms()) >= now - *at
-        };
-        while readings.pop_if(has_run).is_some() {}
-        readings.push((version, now));
-
-        for middle in (1..readings.len() - 1).rev() {
-            let before = readings[middle - 1].1;
-            let after = readings[middle + 1].1;
-            if (after - before) * PRECISION <= now - after {
-                readings.remove(middle);
-            }
-        }
+    pub(super) fn stands_still(&self) -> bool {
+        let readings = self.0.lock();
+        readings.first().zip(readings.last()).is_some_and(|(first, last)| {
+            last.1 - first.1 >= STANDSTILL_MIN && !has_run(*first, *last)
+        })
     }
 
     pub(super) fn now_ms(&self) -> u64 {

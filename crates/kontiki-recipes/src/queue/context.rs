@@ -13,13 +13,14 @@ use kontiki_types::{Error, ErrorKind};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::time::Instant;
 
 use super::Queue;
 use super::clock::Clock;
 use super::combiner::Combiner;
 use super::policy::Policy;
 use super::report::Reporter;
-use super::stored::{Keys, LANES};
+use super::stored::{Keys, SHARDS, shard_of};
 use crate::lease_guard::LeaseGuard;
 
 /// The value of a worker's key until it stops.
@@ -44,19 +45,20 @@ pub(super) struct Context<'a> {
     pub(super) id: String,
     guard: Mutex<Option<LeaseGuard>>,
     pub(super) clock: Clock,
-    /// A bit for each lane that this worker serves, and a signal to each that it may have work.
-    pub(super) lanes: AtomicU64,
-    pub(super) wakes: [Notify; LANES],
-    /// By lane, the order keys of the jobs that the worker has begun to start, and whose attempts
+    pub(super) joined: Instant,
+    /// A bit for each shard that this worker serves, and a signal to each that it may have work.
+    pub(super) shards: AtomicU64,
+    pub(super) wakes: [Notify; SHARDS],
+    /// By shard, the order keys of the jobs that the worker has begun to start, and whose attempts
     /// have not ended.
-    pub(super) jobs: [Mutex<BTreeSet<Bytes>>; LANES],
+    pub(super) jobs: [Mutex<BTreeSet<Bytes>>; SHARDS],
     slots: Semaphore,
-    /// Held by the one lane that waits for a slot. The slots of jobs that end together thus go to
+    /// Held by the one shard that waits for a slot. The slots of jobs that end together thus go to
     /// one step.
     next_for_slots: tokio::sync::Mutex<()>,
-    /// A worker runs one suspect at a time, so that a job which kills workers does not use up the
-    /// attempts of others.
-    pub(super) suspects: Semaphore,
+    /// A worker runs one possible poison job at a time, so that a job which kills workers does not
+    /// use up the attempts of others.
+    pub(super) quarantine: Semaphore,
 }
 
 impl<'a> Context<'a> {
@@ -86,17 +88,29 @@ impl<'a> Context<'a> {
             id,
             guard: Mutex::new(Some(guard)),
             clock: Clock::default(),
-            lanes: AtomicU64::new(0),
-            wakes: [const { Notify::const_new() }; LANES],
-            jobs: [const { Mutex::new(BTreeSet::new()) }; LANES],
+            joined: Instant::now(),
+            shards: AtomicU64::new(0),
+            wakes: [const { Notify::const_new() }; SHARDS],
+            jobs: [const { Mutex::new(BTreeSet::new()) }; SHARDS],
             slots: Semaphore::new(concurrency.min(Semaphore::MAX_PERMITS)),
             next_for_slots: tokio::sync::Mutex::new(()),
-            suspects: Semaphore::new(1),
+            quarantine: Semaphore::new(1),
         })
     }
 
-    pub(super) fn serves(&self, lane: usize) -> bool {
-        self.lanes.load(Relaxed) & (1 << lane) != 0
+    pub(super) fn serves(&self, shard: usize) -> bool {
+        self.shards.load(Relaxed) & (1 << shard) != 0
+    }
+
+    /// Notes that the worker no longer has the job of an order key, so that the next one may start.
+    pub(super) fn forget(&self, order_key: &[u8]) {
+        let shard = shard_of(order_key);
+        self.jobs[shard].lock().remove(order_key);
+        self.wakes[shard].notify_one();
+    }
+
+    pub(super) fn free_slots(&self) -> usize {
+        self.slots.available_permits()
     }
 
     /// Adds the condition that the worker still has its lease.
@@ -104,7 +118,7 @@ impl<'a> Context<'a> {
         WriteBatch::new().if_exists(self.keys.member(&self.id)).and(batch)
     }
 
-    /// Waits for a slot, and takes the free ones, up to `wanted` in all. Lanes get their slots in
+    /// Waits for a slot, and takes the free ones, up to `wanted` in all. Shards get their slots in
     /// FIFO order.
     pub(super) async fn take_slots(&self, wanted: usize) -> Vec<SemaphorePermit<'_>> {
         let _next = self.next_for_slots.lock().await;

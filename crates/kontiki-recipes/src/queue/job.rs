@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI32;
+use std::sync::atomic::{AtomicBool, AtomicI32};
 
 use bytes::Bytes;
 use kontiki_client::{Transaction, WriteBatch};
@@ -35,10 +35,14 @@ impl Job {
     /// once. Use it to change a table with indexes or a version, or to write something that depends
     /// on a read.
     ///
-    /// After the commit, return an empty batch from the job. The job is complete whatever it
-    /// returns. Any other batch is not applied, and a dead letter reports the mistake. If the
+    /// Make the transaction the job's last step, and return an empty batch. A crash or an ambiguous
+    /// commit would skip any later step, so push those as jobs in the transaction. If the
     /// transaction does not commit, the job's result counts as usual. Pass on the transaction's
     /// error, even `ErrorKind::Ambiguous`: the job runs again only if the commit was not applied.
+    ///
+    /// A job that fails after the commit, or returns another batch, leaves a dead letter that holds
+    /// back nothing. After `Queue::retry`, the job runs again from its start. Its transaction then
+    /// succeeds without writing anything, and the job's result counts.
     ///
     /// The transaction fails with `ErrorKind::ConditionFailed` if the job is already complete, or
     /// its worker has lost it. This call fails with `Invalid` for a job from a list, and for a
@@ -79,8 +83,14 @@ impl Job {
             )));
         }
 
-        tx.count_commit_in(Arc::clone(&attempt.commits));
-        tx.also(attempt.completion.clone());
+        match &attempt.completion {
+            Some(completion) => {
+                let is_acknowledged = Arc::clone(&attempt.is_acknowledged);
+                tx.count_commit_in(Arc::clone(&attempt.commits), is_acknowledged);
+                tx.also(completion.clone());
+            }
+            None => tx.discard_writes(),
+        }
         Ok(())
     }
 }
@@ -109,8 +119,11 @@ impl fmt::Debug for Job {
 /// What identifies one attempt at a job.
 pub(super) struct Attempt {
     pub(super) namespace: NamespaceId,
-    /// The conditional write that completes the job.
-    pub(super) completion: WriteBatch,
+    /// The conditional write that completes the job, unless its transaction has committed in an
+    /// earlier attempt.
+    pub(super) completion: Option<WriteBatch>,
     /// The number of the application's commits that may have completed the job.
     pub(super) commits: Arc<AtomicI32>,
+    /// Whether the application has learned that one of them has.
+    pub(super) is_acknowledged: Arc<AtomicBool>,
 }

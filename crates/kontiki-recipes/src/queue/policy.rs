@@ -140,7 +140,7 @@ impl Policy {
 
     /// Returns whether a job may be what kills its workers. A single loss is no evidence, unless
     /// the next one would be fatal.
-    pub(super) fn suspects(&self, stored: &Stored) -> bool {
+    pub(super) fn may_be_poison(&self, stored: &Stored) -> bool {
         stored.losses >= 2
             || (stored.losses == 1 && stored.job.failures.saturating_add(1) >= self.attempts)
     }

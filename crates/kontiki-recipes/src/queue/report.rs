@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::clock::Clock;
-use super::stored::Place;
+use super::stored::Position;
 use crate::panics;
 
 /// The interval at which a worker reports.
@@ -90,15 +90,15 @@ impl Reporter {
         }
     }
 
-    /// Records the wait of a lane's oldest job for each report, until the lane has its slots.
+    /// Records the wait of a shard's oldest job for each report, until the shard has its slots.
     pub(super) async fn while_waiting<T>(
         &self,
-        oldest: Place,
+        oldest: Position,
         clock: &Clock,
         slots: impl Future<Output = T>,
     ) -> T {
         let mut slots = pin!(slots);
-        // A hint may be much older than its job, which is at least as old as the lane's wait.
+        // A timer may be much older than its job, which is at least as old as the shard's wait.
         let due_ms = if oldest.number == u128::MAX { clock.now_ms() } else { oldest.due_ms };
         loop {
             match timeout(TICK, &mut slots).await {

@@ -24,7 +24,7 @@ use super::context::{Context, lease_lost};
 use super::io;
 use super::job::{Attempt, Job, JobError};
 use super::policy::{Handled, JobFailure};
-use super::stored::{Foreign, NEVER, Place, Slot, Stored, lane_of};
+use super::stored::{COMMITTED, Foreign, NEVER, Position, Slot, Stored};
 use crate::calls::retry_transient;
 use crate::panics;
 
@@ -32,15 +32,14 @@ use crate::panics;
 /// partitions stays down.
 const COMPLETE_WITHIN: Duration = Duration::from_secs(60);
 const LOST: &str = "the worker crashed or lost its lease while it ran the job";
-const RETURNED_TOO_LATE: &str = "the job was completed by `complete_in`, and then returned a \
-                                 batch, which was not applied; pass such a batch to `tx.also`, and \
-                                 cancel this dead letter";
+const RETURNED_TOO_LATE: &str =
+    "it has returned a batch, which was not applied; pass such a batch to `tx.also`";
 
 /// A job whose row records an attempt by this worker.
 pub(super) struct Started<'a> {
     pub(super) stored: Stored,
     pub(super) slot: SemaphorePermit<'a>,
-    pub(super) suspect: Option<SemaphorePermit<'a>>,
+    pub(super) quarantine: Option<SemaphorePermit<'a>>,
 }
 
 /// Runs a job, and stores the result.
@@ -55,49 +54,57 @@ pub(super) async fn run(
         return Err(lease_lost("no renewal was answered within the TTL"));
     }
 
-    let Started { stored, slot, suspect } = started;
+    let Started { stored, slot, quarantine } = started;
     let attempt = Arc::new(Attempt {
         namespace: context.client.namespace_id(),
-        completion: context.guarded(stored.removal()),
+        completion: (!stored.is_committed).then(|| context.guarded(stored.removal())),
         commits: Arc::default(),
+        is_acknowledged: Arc::default(),
     });
     let job = Job { attempt: Some(Arc::clone(&attempt)), ..stored.job.clone() };
     let handled =
         AssertUnwindSafe(context.policy.in_time(async { handler(job).await })).catch_unwind().await;
     let result = handled.unwrap_or_else(|panic| Err(JobFailure::plain(panics::describe(panic))));
 
-    // Such a completion needs only the lane's partition, so it cannot fall far behind the starts
+    // Such a completion needs only the shard's partition, so it cannot fall far behind the starts
     // that take its slot.
     let slot = (!result.as_ref().is_ok_and(|batch| *batch == WriteBatch::new())).then_some(slot);
-    let permits = slot.into_iter().chain(suspect).collect();
-    settle(context, &stored, attempt.commits.load(Relaxed) > 0, result, permits).boxed().await?;
+    let permits = slot.into_iter().chain(quarantine).collect();
+    settle(context, &stored, &attempt, result, permits).boxed().await?;
 
-    let lane = lane_of(&stored.job.order_key);
-    context.jobs[lane].lock().remove(&stored.job.order_key);
-    context.wakes[lane].notify_one();
+    context.forget(&stored.job.order_key);
+    Ok(())
+}
+
+/// Hands back a job that a stopping worker is not going to run. If that fails, the job is handed
+/// back when the worker leaves.
+pub(super) async fn give_back(context: &Context<'_>, stored: Stored) -> Result<(), Error> {
+    let order_key = stored.job.order_key.clone();
+    if requeue(context, stored, None, Vec::new()).await.is_ok() {
+        context.forget(&order_key);
+    }
     Ok(())
 }
 
 async fn settle(
     context: &Context<'_>,
     stored: &Stored,
-    may_have_committed: bool,
+    attempt: &Attempt,
     result: Handled,
     permits: Vec<SemaphorePermit<'_>>,
 ) -> Result<(), Error> {
-    if may_have_committed
+    if attempt.commits.load(Relaxed) > 0
         && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none()
     {
         context.reporter.completed();
-        if result.is_ok_and(|batch| !batch.is_empty()) {
-            report_mistake(
-                context,
-                WriteBatch::new(),
-                Stored { error: RETURNED_TOO_LATE.to_owned(), ..stored.clone() },
-            )
-            .await?;
-        }
-        return Ok(());
+        let why = match result {
+            Ok(batch) if !batch.is_empty() => RETURNED_TOO_LATE.to_owned(),
+            // Any other error is that of the commit, whose outcome the job does not know.
+            Err(failure) if attempt.is_acknowledged.load(Relaxed) => failure.to_string(),
+            _ => return Ok(()),
+        };
+        drop(permits);
+        return report_unfinished(context, WriteBatch::new(), stored.clone(), why).await;
     }
 
     let failure = match result {
@@ -131,7 +138,8 @@ async fn complete(context: &Context<'_>, stored: &Stored, batch: WriteBatch) -> 
     io::write(context.client, context.guarded(stored.removal().and(batch))).await.map(drop)
 }
 
-/// Moves a running job to the front of its line. Without a failure, the attempt does not count.
+/// Moves a running job to the front of its wait list. Without a failure, the attempt does not
+/// count.
 async fn requeue(
     context: &Context<'_>,
     mut stored: Stored,
@@ -139,18 +147,25 @@ async fn requeue(
     permits: Vec<SemaphorePermit<'_>>,
 ) -> Result<(), Error> {
     let Context { keys, policy, .. } = context;
+    let mut batch = stored.removal().put(keys.timer(0, &stored.job.order_key), "");
+    if let Some(failure) = failure.as_ref().filter(|_| stored.is_committed) {
+        drop(permits);
+        return report_unfinished(context, batch, stored, failure.to_string()).await;
+    }
+
     let has_failed = failure.is_some();
     let pause_ms = failure.map_or(0, |failure| policy.count(&mut stored, failure));
     let is_dead = pause_ms == NEVER;
 
     let Job { number, order_key, .. } = &stored.job;
-    let mut batch = stored.removal().put(keys.hint(0, order_key), "");
     if is_dead {
         batch = batch.put(keys.dead_letter(*number), stored.dead_value());
     }
     if !(is_dead && policy.skips_dead) {
-        batch =
-            batch.put(keys.filed(order_key, Place::started(*number)), stored.filed_value(pause_ms));
+        batch = batch.put(
+            keys.deferred(order_key, Position::started(*number)),
+            stored.deferred_value(pause_ms),
+        );
     }
     record(context, batch, has_failed.then_some((&stored, is_dead)), permits).await
 }
@@ -170,8 +185,20 @@ pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(),
     report_mistake(context, letter.removal(), letter).await
 }
 
-/// Writes a batch with a dead letter that has no failures. That holds back nothing, and is never
-/// retried.
+/// Leaves a dead letter for a job whose transaction has committed, and whose later steps have not.
+async fn report_unfinished(
+    context: &Context<'_>,
+    batch: WriteBatch,
+    stored: Stored,
+    why: String,
+) -> Result<(), Error> {
+    let error = format!(
+        "{COMMITTED}, and then failed: {why}. A retry repeats it without the transaction's writes"
+    );
+    report_mistake(context, batch, Stored { error, ..stored }).await
+}
+
+/// Writes a batch with a dead letter that has no failures, and holds back nothing.
 async fn report_mistake(
     context: &Context<'_>,
     batch: WriteBatch,
@@ -208,7 +235,7 @@ async fn record(
     Ok(())
 }
 
-/// Takes the keys of a lane's running jobs, and the order keys of those that this worker was
+/// Takes the keys of a shard's running jobs, and the order keys of those that this worker was
 /// running before they were read. Adds the order keys of the others, requeues those that no worker
 /// runs, and returns whether there were any.
 pub(super) async fn check_others(

@@ -1,17 +1,18 @@
 //! The keys and values of a queue, whose bytes `docs/internals/formats/recipes.md` lists.
 //!
 //! ```text
-//!   jobs/LL-busy/ number, worker, order key   a running job of lane LL
-//!   jobs/LL-key/ order key, due, number       the line of an order key: its filed jobs. After an
-//!                                             attempt, `due` is 0
-//!   jobs/LL-wake/ time, order key             a hint to look at the first job of a line
+//!   jobs/LL-busy/ number, worker, order key   a running job of shard LL
+//!   jobs/LL-key/ order key, due, number       the wait list of an order key: its deferred jobs.
+//!                                             After an attempt, `due` is 0
+//!   jobs/LL-wake/ time, order key             a timer to look at the first job of a wait list
 //!   jobs/LL. version index                    inbox: a job that was pushed with a delay or a time
 //!   jobs/LL/ version index                    inbox: a job that was pushed without
+//!   by-number/ number                         the due time of a delayed job in a wait list
 //! ```
 //!
 //! The nodes know the prefix `jobs/` and the three bytes after it. They keep splits away from the
 //! inboxes' future keys, and let workers drain a full namespace. An import writes in key order, so
-//! each job arrives before its hint and its successors.
+//! each job arrives before its timer and its successors.
 
 use bytes::{Buf as _, Bytes};
 use kontiki_client::WriteBatch;
@@ -20,21 +21,26 @@ use kontiki_types::{Error, ErrorKind, Row, Version, key, limits};
 use super::job::Job;
 use crate::calls::home;
 
-/// The number of lanes (shards) in a queue, and therefore the maximum number of workers that get
+/// The number of shards in a queue, and therefore the maximum number of workers that get
 /// jobs.
-pub(super) const LANES: usize = 64;
-/// What follows the lane in a key.
+pub(super) const SHARDS: usize = 64;
+/// What follows the shard in a key.
 pub(super) const RUNNING: &str = "-busy/";
-pub(super) const LINES: &str = "-key/";
-pub(super) const HINTS: &str = "-wake/";
+pub(super) const WAIT_LISTS: &str = "-key/";
+pub(super) const TIMERS: &str = "-wake/";
 pub(super) const SCHEDULED: &str = ".";
 pub(super) const PUSHED: &str = "/";
-/// The first byte of a job's value. The two headers are followed by a plain value.
+/// The first byte of a job's value. The headers are followed by a plain value.
 const PLAIN: u8 = 1;
-const FILED_HEADER: u8 = 2;
+const DEFERRED_HEADER: u8 = 2;
 const SCHEDULED_HEADER: u8 = 3;
-/// Set in the number of a job that was pushed with a delay or a time. A lane's two inboxes can have
-/// equal versions.
+/// Replaces `DEFERRED_HEADER` in a job whose transaction has committed. Workers of 0.1.13, which
+/// would apply the transaction again, cannot decode it.
+const COMMITTED_HEADER: u8 = 4;
+/// The beginning of the error in the dead letter of such a job.
+pub(super) const COMMITTED: &str = "the job was completed by `complete_in`";
+/// Set in the number of a job that was pushed with a delay or a time. A shard's two inboxes can
+/// have equal versions.
 pub(super) const SCHEDULED_BIT: u128 = 0x40;
 /// The pause of a row that stands in for a dead letter, to hold back its successors.
 pub(super) const NEVER: u64 = u64::MAX;
@@ -44,39 +50,43 @@ const ERROR_BYTES_MAX: usize = 1024;
 /// last error message.
 const BODY_BYTES_MAX: usize = limits::VALUE_BYTES_MAX - 4096;
 
-pub(super) fn lane_of(order_key: &[u8]) -> usize {
-    crc32fast::hash(order_key) as usize % LANES
+pub(super) fn shard_of(order_key: &[u8]) -> usize {
+    crc32fast::hash(order_key) as usize % SHARDS
 }
 
-/// Computes a job's number. It includes the lane, because lanes in different partitions can have
+/// Computes a job's number. It includes the shard, because shards in different partitions can have
 /// equal versions.
-pub(super) fn number_of(lane: usize, is_scheduled: bool, version: Version, index: u16) -> u128 {
+pub(super) fn number_of(shard: usize, is_scheduled: bool, version: Version, index: u16) -> u128 {
     u128::from(version.0) << 24
         | u128::from(index) << 8
         | if is_scheduled { SCHEDULED_BIT } else { 0 }
-        | lane as u128
+        | shard as u128
 }
 
 pub(super) fn version_in(number: u128) -> Version {
     Version((number >> 24) as u64)
 }
 
-/// The position of a job among those of its order key.
+/// The rank of a job among those of its order key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct Position {
     pub(super) due_ms: u64,
     pub(super) number: u128,
 }
 
-impl Place {
-    /// A job that has started stays ahead of all others, whatever is filed later.
+impl Position {
+    /// A job that has started stays ahead of all others, whatever is deferred later.
     pub(super) fn started(number: u128) -> Self {
         Self { due_ms: 0, number }
     }
 
-    /// Returns the place of a job that is due from the moment of its push.
+    /// Returns the position of a job that is due from the moment of its push.
     pub(super) fn pushed(number: u128) -> Self {
         Self { due_ms: version_in(number).ms().max(1), number }
+    }
+
+    fn needs_index(self) -> bool {
+        self != Self::started(self.number) && self != Self::pushed(self.number)
     }
 }
 
@@ -84,8 +94,8 @@ impl Place {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Slot {
     Running { number: u128, worker: String, order_key: Bytes },
-    Filed { order_key: Bytes, place: Place },
-    Hint { at_ms: u64, order_key: Bytes },
+    Deferred { order_key: Bytes, position: Position },
+    Timer { at_ms: u64, order_key: Bytes },
     Inbox { number: u128 },
 }
 
@@ -102,32 +112,65 @@ impl Keys {
         [&self.0, rest.as_bytes()].concat().into()
     }
 
-    pub(super) fn in_lane(&self, lane: usize, section: &str, rest: &[&[u8]]) -> Bytes {
-        let digits = [b'0' + (lane / 10) as u8, b'0' + (lane % 10) as u8];
+    pub(super) fn in_shard(&self, shard: usize, section: &str, rest: &[&[u8]]) -> Bytes {
+        let digits = [b'0' + (shard / 10) as u8, b'0' + (shard % 10) as u8];
         [&self.0[..], b"jobs/", &digits, section.as_bytes(), &rest.concat()].concat().into()
     }
 
     pub(super) fn running(&self, job: &Job, worker: &str) -> Bytes {
         let worker = worker.as_bytes();
-        self.in_lane(
-            lane_of(&job.order_key),
+        self.in_shard(
+            shard_of(&job.order_key),
             RUNNING,
             &[&job.number.to_be_bytes(), &length(worker), worker, &job.order_key],
         )
     }
 
-    pub(super) fn line(&self, order_key: &[u8]) -> Bytes {
-        self.in_lane(lane_of(order_key), LINES, &[&length(order_key), order_key])
+    pub(super) fn wait_list(&self, order_key: &[u8]) -> Bytes {
+        self.in_shard(shard_of(order_key), WAIT_LISTS, &[&length(order_key), order_key])
     }
 
-    pub(super) fn filed(&self, order_key: &[u8], place: Place) -> Bytes {
-        [&self.line(order_key)[..], &place.due_ms.to_be_bytes(), &place.number.to_be_bytes()]
-            .concat()
-            .into()
+    pub(super) fn deferred(&self, order_key: &[u8], position: Position) -> Bytes {
+        [
+            &self.wait_list(order_key)[..],
+            &position.due_ms.to_be_bytes(),
+            &position.number.to_be_bytes(),
+        ]
+        .concat()
+        .into()
     }
 
-    pub(super) fn hint(&self, at_ms: u64, order_key: &[u8]) -> Bytes {
-        self.in_lane(lane_of(order_key), HINTS, &[&at_ms.to_be_bytes(), order_key])
+    /// Returns the key that holds the due time of a deferred job, if its number does not tell that.
+    pub(super) fn by_number(&self, number: u128) -> Bytes {
+        [&self.below("by-number/")[..], &number.to_be_bytes()].concat().into()
+    }
+
+    /// Returns the write that puts a job into its wait list.
+    pub(super) fn deferral(
+        &self,
+        order_key: &[u8],
+        position: Position,
+        value: Bytes,
+    ) -> WriteBatch {
+        let batch = WriteBatch::new().put(self.deferred(order_key, position), value);
+        if position.needs_index() {
+            batch.put(self.by_number(position.number), position.due_ms.to_be_bytes().to_vec())
+        } else {
+            batch
+        }
+    }
+
+    /// Returns the write that deletes the index entries of a job that starts or is cancelled.
+    pub(super) fn unindexing(&self, stored: &Stored) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        if stored.position.needs_index() {
+            batch = batch.delete(self.by_number(stored.job.number));
+        }
+        batch
+    }
+
+    pub(super) fn timer(&self, at_ms: u64, order_key: &[u8]) -> Bytes {
+        self.in_shard(shard_of(order_key), TIMERS, &[&at_ms.to_be_bytes(), order_key])
     }
 
     pub(super) fn dead_letter(&self, number: u128) -> Bytes {
@@ -146,12 +189,12 @@ impl Keys {
         self.below("crew/paused")
     }
 
-    /// Splits a key below `jobs/` into its lane and the rest.
-    pub(super) fn lane_at<'a>(&self, key: &'a [u8]) -> Option<(usize, &'a [u8])> {
+    /// Splits a key below `jobs/` into its shard and the rest.
+    pub(super) fn shard_at<'a>(&self, key: &'a [u8]) -> Option<(usize, &'a [u8])> {
         let (digits, rest) =
             key.strip_prefix(&self.0[..])?.strip_prefix(b"jobs/")?.split_at_checked(2)?;
-        let lane = str::from_utf8(digits).ok()?.parse().ok()?;
-        (lane < LANES).then_some((lane, rest))
+        let shard = str::from_utf8(digits).ok()?.parse().ok()?;
+        (shard < SHARDS).then_some((shard, rest))
     }
 
     pub(super) fn slot(&self, key: &[u8]) -> Result<Slot, Error> {
@@ -159,29 +202,29 @@ impl Keys {
     }
 
     fn parse(&self, key: &[u8]) -> Option<Slot> {
-        let (lane, rest) = self.lane_at(key)?;
+        let (shard, rest) = self.shard_at(key)?;
         let after = |section: &str| rest.strip_prefix(section.as_bytes());
         if let Some(mut rest) = after(RUNNING) {
             let number = rest.try_get_u128().ok()?;
             let worker = str::from_utf8(part(&mut rest)?).ok()?.to_owned();
             return Some(Slot::Running { number, worker, order_key: Bytes::copy_from_slice(rest) });
         }
-        if let Some(mut rest) = after(LINES) {
+        if let Some(mut rest) = after(WAIT_LISTS) {
             let order_key = Bytes::copy_from_slice(part(&mut rest)?);
-            let place =
-                Place { due_ms: rest.try_get_u64().ok()?, number: rest.try_get_u128().ok()? };
-            return (rest.is_empty() && lane_of(&order_key) == lane)
-                .then_some(Slot::Filed { order_key, place });
+            let position =
+                Position { due_ms: rest.try_get_u64().ok()?, number: rest.try_get_u128().ok()? };
+            return (rest.is_empty() && shard_of(&order_key) == shard)
+                .then_some(Slot::Deferred { order_key, position });
         }
-        if let Some(mut rest) = after(HINTS) {
-            return Some(Slot::Hint {
+        if let Some(mut rest) = after(TIMERS) {
+            return Some(Slot::Timer {
                 at_ms: rest.try_get_u64().ok()?,
                 order_key: Bytes::copy_from_slice(rest),
             });
         }
 
         let (version, index) = appended(after(SCHEDULED).or(after(PUSHED))?)?;
-        Some(Slot::Inbox { number: number_of(lane, after(SCHEDULED).is_some(), version, index) })
+        Some(Slot::Inbox { number: number_of(shard, after(SCHEDULED).is_some(), version, index) })
     }
 }
 
@@ -241,22 +284,24 @@ fn encode(header: &[u8], failures: u32, order_key: &[u8], error: &str, body: &[u
 pub(super) struct Stored {
     pub(super) key: Bytes,
     pub(super) version: Version,
-    pub(super) place: Place,
+    pub(super) position: Position,
     pub(super) job: Job,
     pub(super) error: String,
     /// How many of the latest attempts in a row were lost with their workers.
     pub(super) losses: u8,
     /// A job that has started before may start again this long after its row was written.
     pub(super) pause_ms: u64,
+    /// Whether the transaction of `Job::complete_in` has committed in an earlier attempt.
+    pub(super) is_committed: bool,
 }
 
 impl Stored {
     /// Decodes the row of a job below `jobs/`.
     pub(super) fn read(keys: &Keys, row: &Row) -> Result<Self, Error> {
-        let lane = keys.lane_at(&row.key).map(|(lane, _)| lane);
+        let shard = keys.shard_at(&row.key).map(|(shard, _)| shard);
         let stored = Self::decode(&keys.slot(&row.key)?, row);
         stored
-            .filter(|stored| lane == Some(lane_of(&stored.job.order_key)))
+            .filter(|stored| shard == Some(shard_of(&stored.job.order_key)))
             .ok_or_else(|| foreign(&row.key))
     }
 
@@ -266,34 +311,45 @@ impl Stored {
         let number = u128::from(crc32fast::hash(&key)) << 88 | number_of(0, false, version, 0);
         let body = value.slice(..value.len().min(BODY_BYTES_MAX));
         let job = Job { number, order_key: Bytes::new(), body, failures: 0, attempt: None };
-        Self { key, version, place: Place::pushed(number), job, error, losses: 0, pause_ms: 0 }
+        Self {
+            key,
+            version,
+            position: Position::pushed(number),
+            job,
+            error,
+            losses: 0,
+            pause_ms: 0,
+            is_committed: false,
+        }
     }
 
     fn decode(slot: &Slot, row: &Row) -> Option<Self> {
-        let place = match *slot {
-            Slot::Running { number, .. } => Place::started(number),
-            Slot::Filed { place, .. } => place,
-            Slot::Hint { .. } => return None,
+        let position = match *slot {
+            Slot::Running { number, .. } => Position::started(number),
+            Slot::Deferred { position, .. } => position,
+            Slot::Timer { .. } => return None,
             Slot::Inbox { number } if number & SCHEDULED_BIT == 0 => {
-                return Self::plain(row, Place::pushed(number), &row.value);
+                return Self::plain(row, Position::pushed(number), &row.value);
             }
             Slot::Inbox { number } => {
                 let mut rest = row.value.strip_prefix(&[SCHEDULED_HEADER])?;
                 let delayed_ms =
-                    Place::pushed(number).due_ms.saturating_add(rest.try_get_u64().ok()?);
+                    Position::pushed(number).due_ms.saturating_add(rest.try_get_u64().ok()?);
                 let due_ms = delayed_ms.max(rest.try_get_u64().ok()?);
-                return Self::plain(row, Place { due_ms, number }, rest);
+                return Self::plain(row, Position { due_ms, number }, rest);
             }
         };
 
-        let mut rest = row.value.strip_prefix(&[FILED_HEADER])?;
+        let is_committed = row.value.starts_with(&[COMMITTED_HEADER]);
+        let header = if is_committed { COMMITTED_HEADER } else { DEFERRED_HEADER };
+        let mut rest = row.value.strip_prefix(&[header])?;
         let losses = rest.try_get_u8().ok()?;
         let pause_ms = rest.try_get_u64().ok()?;
-        Some(Self { losses, pause_ms, ..Self::plain(row, place, rest)? })
+        Some(Self { losses, pause_ms, is_committed, ..Self::plain(row, position, rest)? })
     }
 
     /// Decodes the part of a row's value that follows its header, if it has one.
-    pub(super) fn plain(row: &Row, place: Place, value: &[u8]) -> Option<Self> {
+    pub(super) fn plain(row: &Row, position: Position, value: &[u8]) -> Option<Self> {
         // Copy the bytes, because each part would keep the buffer of its whole page alive.
         let copy = Bytes::copy_from_slice;
         let mut rest = value.strip_prefix(&[PLAIN])?;
@@ -302,22 +358,23 @@ impl Stored {
         let error = String::from_utf8_lossy(part(&mut rest)?).into_owned();
         let fits = order_key.len() <= ORDER_KEY_BYTES_MAX && rest.len() <= BODY_BYTES_MAX;
         let job =
-            Job { number: place.number, order_key, body: copy(rest), failures, attempt: None };
+            Job { number: position.number, order_key, body: copy(rest), failures, attempt: None };
         fits.then(|| Self {
             key: copy(&row.key),
             version: row.version,
-            place,
+            position,
             job,
             error,
             losses: 0,
             pause_ms: 0,
+            is_committed: false,
         })
     }
 
     /// Returns the time from which a job that is not running may start.
     pub(super) fn due_ms(&self) -> u64 {
-        if self.place.due_ms > 0 {
-            self.place.due_ms
+        if self.position.due_ms > 0 {
+            self.position.due_ms
         } else {
             self.version.ms().saturating_add(self.pause_ms)
         }
@@ -329,9 +386,10 @@ impl Stored {
         WriteBatch::new().if_version(self.key.clone(), self.version).delete(self.key.clone())
     }
 
-    /// Encodes the job as a filed or running one.
-    pub(super) fn filed_value(&self, pause_ms: u64) -> Bytes {
-        let header = [&[FILED_HEADER, self.losses][..], &pause_ms.to_be_bytes()].concat();
+    /// Encodes the job as a deferred or running one.
+    pub(super) fn deferred_value(&self, pause_ms: u64) -> Bytes {
+        let kind = if self.is_committed { COMMITTED_HEADER } else { DEFERRED_HEADER };
+        let header = [&[kind, self.losses][..], &pause_ms.to_be_bytes()].concat();
         let (error, body) =
             if pause_ms == NEVER { ("", &[][..]) } else { (&*self.error, &self.job.body[..]) };
         encode(&header, self.job.failures, &self.job.order_key, error, body)

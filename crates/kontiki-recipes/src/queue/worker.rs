@@ -1,8 +1,8 @@
 //! The main loop of a worker, for the lifetime of one lease.
 //!
 //! ```text
-//!   watch the workers --> own lanes --+
-//!   watch the jobs -------------------+--> steps record starts --> run --> complete, or record the failure
+//!   watch the workers --> own shards --+
+//!   watch the jobs --------------------+--> steps record starts --> run --> complete, or fail
 //! ```
 
 use std::pin::{Pin, pin};
@@ -21,8 +21,8 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::context::{Context, SERVING, lease_lost};
 use super::job::{Job, JobError};
 use super::report::Reporter;
-use super::stored::{LANES, Slot};
-use super::{Queue, adopter, lane, run, sweep};
+use super::stored::{SHARDS, Slot};
+use super::{Queue, adopter, clock_sync, run, shard, sweep};
 use crate::mirror::{Mirror, next_update};
 
 /// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or
@@ -46,10 +46,13 @@ pub(super) async fn serve(
     let mut loops = FuturesUnordered::<BoxFuture<'_, Result<(), Error>>>::new();
     loops.extend([
         follow(context).boxed(),
+        clock_sync::run(context).boxed(),
         sweep::run(context).boxed(),
         adopter::run(context).boxed(),
     ]);
-    loops.extend((0..LANES).map(|lane| lane::serve(context, lane, sender.clone()).boxed()));
+    // These outlast a stop, so that a step in flight passes on the starts that it has recorded.
+    let mut shards: FuturesUnordered<_> =
+        (0..SHARDS).map(|shard| shard::serve(context, shard, sender.clone()).boxed()).collect();
 
     let mut in_doubt = pin!(context.lease.in_doubt());
     let mut runs = FuturesUnordered::new();
@@ -59,16 +62,19 @@ pub(super) async fn serve(
             biased;
             () = &mut in_doubt => return Err(lease_lost("no renewal was answered within the TTL")),
             () = &mut stop => {
+                context.shards.store(0, Relaxed);
                 loops = [stop_serving(context).boxed()].into_iter().collect();
                 deadline.push(sleep(grace));
             }
             Some(()) = deadline.next() => break,
             () = reporter.is_due() => reporter.send(runs.len()),
-            Some(started) = starts.recv(), if deadline.is_empty() => {
-                runs.push(run::run(context, started, handler))
-            }
+            Some(started) = starts.recv() => match deadline.is_empty() {
+                true => runs.push(run::run(context, started, handler)),
+                false => loops.push(run::give_back(context, started.stored).boxed()),
+            },
             Some(ran) = runs.next() => ran?,
             Some(ended) = loops.next() => ended?,
+            Some(ended) = shards.next() => if deadline.is_empty() { ended? },
         }
     }
 
@@ -82,7 +88,7 @@ pub(super) async fn serve(
 /// Follows the jobs, and then the workers too. A watch that cannot begin restarts the worker, which
 /// must not have jobs by then.
 async fn follow(context: &Context<'_>) -> Result<(), Error> {
-    // Unordered: the events only wake lanes.
+    // Unordered: the events only wake shards.
     let puts = WatchOptions::prefix(context.keys.below("jobs/"))
         .keys_only()
         .without_deletes()
@@ -93,26 +99,26 @@ async fn follow(context: &Context<'_>) -> Result<(), Error> {
     try_join(follow_jobs(context, puts), follow_crew(context)).await.map(drop)
 }
 
-/// Wakes the lanes whose rows are written, except by this worker's starts.
+/// Wakes the shards whose rows are written, except by this worker's starts.
 async fn follow_jobs(context: &Context<'_>, mut puts: Watch) -> Result<(), Error> {
     loop {
         for event in next_update(&mut puts).await?.events {
-            if let Some((lane, _)) =
-                context.keys.lane_at(&event.key).filter(|(lane, _)| context.serves(*lane))
+            if let Some((shard, _)) =
+                context.keys.shard_at(&event.key).filter(|(shard, _)| context.serves(*shard))
                 && !matches!(
                     context.keys.slot(&event.key),
                     Ok(Slot::Running { worker, .. }) if worker == context.id
                 )
             {
-                context.wakes[lane].notify_one();
+                context.wakes[shard].notify_one();
             }
         }
     }
 }
 
-/// Keeps the worker's lanes up to date. Lane `n` belongs to worker `n mod count`, with workers
+/// Keeps the worker's shards up to date. Shard `n` belongs to worker `n mod count`, with workers
 /// ordered by id. That only avoids conflicts, so workers may briefly disagree about it. A job that
-/// is running when its lane moves finishes where it is.
+/// is running when its shard moves finishes where it is.
 async fn follow_crew(context: &Context<'_>) -> Result<(), Error> {
     let Context { client, keys, id, .. } = context;
     adopter::catch_up(context).await?;
@@ -129,15 +135,15 @@ async fn follow_crew(context: &Context<'_>) -> Result<(), Error> {
         let rank = serving
             .binary_search(&&keys.member(id))
             .map_err(|_| lease_lost("it is no longer registered"))?;
-        let lanes = (rank..LANES).step_by(serving.len()).map(|lane| 1 << lane).sum();
+        let shards = (rank..SHARDS).step_by(serving.len()).map(|shard| 1 << shard).sum();
 
         let is_paused = crew.rows.contains_key(&keys.paused());
-        context.lanes.store(if is_paused { 0 } else { lanes }, Relaxed);
+        context.shards.store(if is_paused { 0 } else { shards }, Relaxed);
         context.wakes.iter().for_each(Notify::notify_one);
     }
 }
 
-/// Hands the worker's lanes to the others, while its jobs run on. If that fails, the lanes move
+/// Hands the worker's shards to the others, while its jobs run on. If that fails, the shards move
 /// when it has left.
 async fn stop_serving(context: &Context<'_>) -> Result<(), Error> {
     context

@@ -392,12 +392,13 @@ impl Operator {
                 since = self.cluster.now();
             } else if left.is_empty()
                 && self.rows("q/.queue/jobs/").await?.is_empty()
+                && self.rows("q/.queue/by-").await?.is_empty()
                 && self.rows("q/.queue/d").await?.is_empty()
             {
                 return Ok(());
             } else if self.cluster.now() > since + 60 * SECOND {
                 let keys: Vec<_> =
-                    self.rows("q/.queue/jobs/").await?.into_iter().map(|row| row.key).collect();
+                    self.rows("q/.queue/").await?.into_iter().map(|row| row.key).collect();
                 return Err(format!("progress: the queue is stuck with {keys:?}").into());
             }
             self.wait(SECOND).await?;

@@ -20,11 +20,11 @@ fn read(key: Bytes, value: impl Into<Bytes>) -> Result<Stored, Error> {
 #[test]
 fn stored_bytes_stay_as_they_are() {
     let keys = keys();
-    assert_eq!(keys.in_lane(lane_of(b"123456789"), PUSHED, &[]), "q/.queue/jobs/38/");
-    assert_eq!(keys.hint(7, b"123456789"), "q/.queue/jobs/38-wake/\0\0\0\0\0\0\0\x07123456789");
-    let filed = keys.filed(b"k", Place { due_ms: 7, number: 8 });
+    assert_eq!(keys.in_shard(shard_of(b"123456789"), PUSHED, &[]), "q/.queue/jobs/38/");
+    assert_eq!(keys.timer(7, b"123456789"), "q/.queue/jobs/38-wake/\0\0\0\0\0\0\0\x07123456789");
+    let deferred = keys.deferred(b"k", Position { due_ms: 7, number: 8 });
     assert_eq!(
-        filed,
+        deferred,
         "q/.queue/jobs/29-key/\0\x01k\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x08"
     );
 
@@ -40,15 +40,20 @@ fn stored_bytes_stay_as_they_are() {
         (NEVER, b"\x02\0\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\0\0\x01\0\x01k\0\0"),
     ];
     for (pause_ms, value) in values {
-        assert_eq!(pushed.filed_value(pause_ms), value);
-        assert_eq!(read(filed.clone(), value).unwrap().pause_ms, pause_ms);
+        assert_eq!(pushed.deferred_value(pause_ms), value);
+        assert_eq!(read(deferred.clone(), value).unwrap().pause_ms, pause_ms);
     }
+
+    let committed = Stored { is_committed: true, ..pushed }.deferred_value(7);
+    assert_eq!(committed, [b"\x04", &values[0].1[1..]].concat());
+    assert!(read(deferred, committed).unwrap().is_committed);
+    assert_eq!(keys.by_number(8), "q/.queue/by-number/\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x08");
 
     let value = new_value(Some(Schedule { delay_ms: 7, at_ms: 8 }), b"k", b"body").unwrap();
     assert_eq!(value, "\x03\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\x01\0\0\0\0\0\x01k\0\0body");
     let scheduled =
         read(WriteBatch::appended("q/.queue/jobs/29.", Version::from_ms(5), 2), value).unwrap();
-    assert_eq!(scheduled.place, Place { due_ms: 12, number: 0x0500_0000_025d });
+    assert_eq!(scheduled.position, Position { due_ms: 12, number: 0x0500_0000_025d });
 
     let old = |kind: &str, index| {
         WriteBatch::appended(
@@ -59,8 +64,8 @@ fn stored_bytes_stay_as_they_are() {
     };
     let (adopted, timer) = adopter::read(&keys, &row(old("waiting", 3), plain)).unwrap().unwrap();
     assert_eq!(
-        (adopted.place, timer),
-        (Place { due_ms: 505, number: 500 << 88 | 0x0500_0000_035d }, old("timer", 2))
+        (adopted.position, timer),
+        (Position { due_ms: 505, number: 500 << 88 | 0x0500_0000_035d }, old("timer", 2))
     );
 }
 
@@ -70,14 +75,16 @@ proptest! {
         failures: u32, losses: u8, pause_ms: u32, number: u128, order_key: Vec<u8>, error in ".{0,600}", body: Vec<u8>,
     ) {
         let inbox =
-            WriteBatch::appended(keys().in_lane(lane_of(&order_key), PUSHED, &[]), Version(5), 2);
+            WriteBatch::appended(keys().in_shard(shard_of(&order_key), PUSHED, &[]), Version(5), 2);
         let pushed = read(inbox, encode(&[], failures, &order_key, &error, &body)).unwrap();
-        let value = Stored { losses, ..pushed }.filed_value(pause_ms.into());
-        let filed = read(keys().filed(&order_key, Place::started(number)), value.clone()).unwrap();
-        prop_assert_eq!(&read(keys().running(&filed.job, "w"), value).unwrap().job, &filed.job);
-        prop_assert_eq!(filed.due_ms(), 900 + u64::from(pause_ms));
+        let value = Stored { losses, ..pushed }.deferred_value(pause_ms.into());
+        let key = keys().deferred(&order_key, Position::started(number));
+        let deferred = read(key, value.clone()).unwrap();
+        let running = read(keys().running(&deferred.job, "w"), value).unwrap();
+        prop_assert_eq!(&running.job, &deferred.job);
+        prop_assert_eq!(deferred.due_ms(), 900 + u64::from(pause_ms));
 
-        let Stored { job, error: kept, losses: lost, .. } = filed;
+        let Stored { job, error: kept, losses: lost, .. } = deferred;
         prop_assert_eq!((job.number, job.failures, lost), (number, failures, losses));
         prop_assert_eq!((&job.order_key[..], &job.body[..]), (&order_key[..], &body[..]));
         prop_assert!(error.starts_with(&kept) && kept.len() <= ERROR_BYTES_MAX);

@@ -14,7 +14,7 @@ use kontiki_types::lease::{append_prefix, append_slot, appended_key};
 use kontiki_types::{Bytes, Reject, Version};
 
 /// How the prefixes end to which locks and queues append: a marker, and the bytes after it, which
-/// name a queue's lane.
+/// name a queue's shard.
 const RECIPES: [(&[u8], usize); 2] = [(key::LOCK_MARKER.as_bytes(), 0), (b"/.queue/jobs/", 3)];
 /// How far the version of an existing key may be ahead of this node's clock.
 const CLOCK_OFFSET_MS_MAX: u64 = 5000;
