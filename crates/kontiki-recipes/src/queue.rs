@@ -12,6 +12,7 @@
 //! ```text
 //!   admin      counts, lists, retry, cancel and pause
 //!   push_at    jobs that are due at a time
+//!   unique     jobs that are not queued twice
 //!   worker     a worker's main loop under one lease
 //!   adopter    adopts the delayed jobs of earlier formats
 //!   sweep      restores missing timers
@@ -45,6 +46,7 @@ mod run;
 mod shard;
 mod stored;
 mod sweep;
+mod unique;
 mod worker;
 
 use std::fmt;

@@ -11,7 +11,7 @@ use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key, limits};
 use super::job::Job;
 use super::stored::{
     COMMITTED, Keys, NEVER, PUSHED, Position, RUNNING, SCHEDULED, SCHEDULED_BIT, Slot, Stored,
-    TIMERS, WAIT_LISTS, foreign, shard_of, version_in,
+    TIMERS, WAIT_LISTS, foreign, index_in, shard_of, version_in,
 };
 use super::{Queue, adopter, clock, io};
 
@@ -165,7 +165,8 @@ fn listed(keys: &Keys, row: &Row, now: Version) -> Option<ListedJob> {
     } else {
         JobState::Due
     });
-    let Stored { key, job, error, .. } = stored;
+    let error = if stored.is_unique() { String::new() } else { stored.error };
+    let Stored { key, job, .. } = stored;
     Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error })
 }
 
@@ -363,7 +364,7 @@ impl Queue {
     ) -> Result<Option<Found>, Error> {
         let shard = shard_of(order_key);
         let is_scheduled = number & SCHEDULED_BIT != 0;
-        let (version, index) = (version_in(number), (number >> 8) as u16);
+        let (version, index) = (version_in(number), index_in(number));
         let inbox = match number >> adopter::DELAY_SHIFT {
             0 => keys.in_shard(shard, if is_scheduled { SCHEDULED } else { PUSHED }, &[]),
             delay_ms => adopter::waiting(keys, delay_ms),

@@ -7,6 +7,7 @@
 //!   jobs/LL-wake/ time, order key             a timer to look at the first job of a wait list
 //!   jobs/LL. version index                    inbox: a job that was pushed with a delay or a time
 //!   jobs/LL/ version index                    inbox: a job that was pushed without
+//!   by-body/ order key, CRC, version, index   points to a unique job that has not started
 //!   by-number/ number                         the due time of a delayed job in a wait list
 //! ```
 //!
@@ -39,6 +40,9 @@ const SCHEDULED_HEADER: u8 = 3;
 const COMMITTED_HEADER: u8 = 4;
 /// The beginning of the error in the dead letter of such a job.
 pub(super) const COMMITTED: &str = "the job was completed by `complete_in`";
+/// The error of a job without failures that `push_unique` has pushed. Workers of 0.1.13 keep this
+/// field, and would refuse a new header.
+const UNIQUE: &str = "unique";
 /// Set in the number of a job that was pushed with a delay or a time. A shard's two inboxes can
 /// have equal versions.
 pub(super) const SCHEDULED_BIT: u128 = 0x40;
@@ -65,6 +69,10 @@ pub(super) fn number_of(shard: usize, is_scheduled: bool, version: Version, inde
 
 pub(super) fn version_in(number: u128) -> Version {
     Version((number >> 24) as u64)
+}
+
+pub(super) fn index_in(number: u128) -> u16 {
+    (number >> 8) as u16
 }
 
 /// The rank of a job among those of its order key.
@@ -145,6 +153,12 @@ impl Keys {
         [&self.below("by-number/")[..], &number.to_be_bytes()].concat().into()
     }
 
+    /// Returns the prefix to which a unique job's push appends, right after the job itself.
+    pub(super) fn by_body(&self, order_key: &[u8], body: &[u8]) -> Bytes {
+        let checksum = crc32fast::hash(body).to_be_bytes();
+        [&self.below("by-body/")[..], &length(order_key), order_key, &checksum].concat().into()
+    }
+
     /// Returns the write that puts a job into its wait list.
     pub(super) fn deferral(
         &self,
@@ -165,6 +179,12 @@ impl Keys {
         let mut batch = WriteBatch::new();
         if stored.position.needs_index() {
             batch = batch.delete(self.by_number(stored.job.number));
+        }
+        if stored.is_unique() {
+            let Job { number, order_key, body, .. } = &stored.job;
+            let (prefix, index) =
+                (self.by_body(order_key, body), index_in(*number).wrapping_add(1));
+            batch = batch.delete(WriteBatch::appended(prefix, version_in(*number), index));
         }
         batch
     }
@@ -255,12 +275,22 @@ pub(super) fn new_value(
     order_key: &[u8],
     body: &[u8],
 ) -> Result<Bytes, Error> {
-    limits::at_most("size in bytes of a job's order key", order_key.len(), ORDER_KEY_BYTES_MAX)?;
-    limits::at_most("size in bytes of a job's body", body.len(), BODY_BYTES_MAX)?;
+    check_sizes(order_key, body)?;
     let header = schedule.map(|when| {
         [&[SCHEDULED_HEADER][..], &when.delay_ms.to_be_bytes(), &when.at_ms.to_be_bytes()].concat()
     });
     Ok(encode(&header.unwrap_or_default(), 0, order_key, "", body))
+}
+
+/// Encodes a unique job for an inbox.
+pub(super) fn unique_value(order_key: &[u8], body: &[u8]) -> Result<Bytes, Error> {
+    check_sizes(order_key, body)?;
+    Ok(encode(&[], 0, order_key, UNIQUE, body))
+}
+
+fn check_sizes(order_key: &[u8], body: &[u8]) -> Result<(), Error> {
+    limits::at_most("size in bytes of a job's order key", order_key.len(), ORDER_KEY_BYTES_MAX)?;
+    Ok(limits::at_most("size in bytes of a job's body", body.len(), BODY_BYTES_MAX)?)
 }
 
 fn encode(header: &[u8], failures: u32, order_key: &[u8], error: &str, body: &[u8]) -> Bytes {
@@ -369,6 +399,10 @@ impl Stored {
             pause_ms: 0,
             is_committed: false,
         })
+    }
+
+    pub(super) fn is_unique(&self) -> bool {
+        self.job.failures == 0 && self.error == UNIQUE
     }
 
     /// Returns the time from which a job that is not running may start.

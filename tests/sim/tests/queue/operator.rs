@@ -14,6 +14,7 @@ use kontiki_types::{Bytes, ErrorKind, NodeId, Row};
 use tokio::time::{sleep, timeout};
 
 use super::history::{History, Kind, Pushed};
+use super::unique;
 use super::workers::{Shared, TTL, World, namespace, queue, supervise};
 
 const ACTIONS: u64 = 24;
@@ -88,6 +89,10 @@ impl Operator {
             for _ in 0..self.dice.between(1, 6) {
                 self.push_one().await?;
             }
+            if self.dice.chance(2, 3) {
+                let Self { cluster, world, dice, client, queue, .. } = self;
+                unique::push(cluster, world, dice, client, queue).await?;
+            }
             self.act().await?;
             let pause = Duration::from_millis(self.dice.below(600));
             self.wait(pause).await?;
@@ -96,6 +101,7 @@ impl Operator {
         self.drain().await?;
         let done = self.check_results().await?;
         self.world.lock().history.check(&done)?;
+        self.world.lock().unique.check_drained()?;
         self.check_idle().await?;
 
         let world = self.world.lock();
@@ -198,7 +204,10 @@ impl Operator {
     async fn clear_dead_letters(&self) -> Outcome<usize> {
         let letters = self.queue.dead_letters(1000).await?;
         for letter in &letters {
-            let id: usize = String::from_utf8_lossy(&letter.job.body).trim().parse()?;
+            let Ok(id) = String::from_utf8_lossy(&letter.job.body).trim().parse::<usize>() else {
+                self.queue.retry(&letter.job.order_key, letter.job.number).await?;
+                continue;
+            };
             let kind = self.world.lock().history.jobs[id].kind;
             if kind.is_doomed() {
                 self.cancel(id).await?;

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::history::{ATTEMPTS, BACKOFF, End, History, Kind, Start};
+use super::unique::{self, Unique};
 
 pub(super) const TTL: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -20,6 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Default)]
 pub(super) struct World {
     pub(super) history: History,
+    pub(super) unique: Unique,
     /// The number of restores so far, which is part of the namespace's name.
     pub(super) epoch: u32,
     pub(super) is_receiver_down: bool,
@@ -114,6 +116,10 @@ struct Worker {
 
 impl Worker {
     async fn attempt(&self, job: Job) -> Result<WriteBatch, JobError> {
+        if job.order_key == unique::ORDER_KEY {
+            return unique::run(self.cluster.now(), &self.world, job).await;
+        }
+
         let id: usize = String::from_utf8_lossy(&job.body).trim().parse()?;
         let (kind, index) = {
             let history = &mut self.world.lock().history;

@@ -27,7 +27,7 @@ pub(super) struct Buffer {
     cleared: Vec<KeyRange>,
     /// The append operations. They come first in the commit, so that the caller knows their
     /// positions, which become part of the new keys.
-    appends: Vec<Op<Bytes>>,
+    pub(super) appends: Vec<Op<Bytes>>,
     /// The caller's conditions.
     pub(super) conditions: Vec<Condition<Bytes>>,
     /// Why the transaction cannot commit, if one of its batches is invalid.

@@ -49,6 +49,9 @@ fn stored_bytes_stay_as_they_are() {
     assert!(read(deferred, committed).unwrap().is_committed);
     assert_eq!(keys.by_number(8), "q/.queue/by-number/\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x08");
 
+    assert_eq!(unique_value(b"k", b"body").unwrap(), "\x01\0\0\0\0\0\x01k\0\x06uniquebody");
+    assert_eq!(keys.by_body(b"k", b"123456789"), &b"q/.queue/by-body/\0\x01k\xcb\xf4\x39\x26"[..]);
+
     let value = new_value(Some(Schedule { delay_ms: 7, at_ms: 8 }), b"k", b"body").unwrap();
     assert_eq!(value, "\x03\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\x01\0\0\0\0\0\x01k\0\0body");
     let scheduled =
