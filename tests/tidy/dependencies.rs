@@ -267,6 +267,12 @@ const UUID: [(&str, &[&str]); 2] = [
     ("kontiki-client", &["dep:uuid", "foundationdb-tuple/uuid"]),
 ];
 
+/// What the feature `schedules` enables in each crate that has it.
+const SCHEDULES: [(&str, &[&str]); 2] = [
+    ("kontiki", &["recipes", "kontiki-recipes/schedules"]),
+    ("kontiki-recipes", &["dep:croner", "dep:jiff"]),
+];
+
 /// The feature that re-exports the console.
 const CONSOLE: (&str, &str, &str) = ("kontiki", "console", "dep:kontiki-console");
 
@@ -478,10 +484,15 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
             && contents.iter().all(|one| one.starts_with("dep:"));
         let is_uuid = feature == "uuid"
             && UUID.iter().any(|(name, enabled)| *name == manifest.name && contents == enabled);
+        let is_schedules = feature == "schedules"
+            && SCHEDULES
+                .iter()
+                .any(|(name, enabled)| *name == manifest.name && contents == enabled);
         let is_of_fuzzing = manifest.name == "kontiki-replay";
         if !is_s3
             && !is_of_fuzzing
             && !is_uuid
+            && !is_schedules
             && !is_engine
             && !PROVIDER.iter().any(is_this)
             && !ETCD
@@ -493,7 +504,7 @@ fn check_features(manifest: &Manifest) -> Vec<String> {
             violations.push(format!(
                 "{} has feature {feature} = {contents:?}: there is one build of production code; \
                  only `{testing}`, `aws-lc-rs`, `console`, `recipes`, `etcd`, `peers`, `rocksdb`, \
-                 `s3`, `system-roots` and `uuid` exist, which only add dependencies",
+                 `s3`, `schedules`, `system-roots` and `uuid` exist, which only add dependencies",
                 manifest.name
             ));
         }

@@ -50,7 +50,8 @@ pub use election::{Election, Leader, Term};
 pub use live::Live;
 pub use lock::{Held, Lock};
 pub use queue::{
-    DeadLetter, Job, JobError, JobFailure, JobState, ListedJob, Queue, QueueStats, WorkerReport,
+    DeadLetter, Job, JobError, JobFailure, JobState, ListedJob, ListedSchedule, Queue, QueueStats,
+    WorkerReport,
 };
 pub use registry::{Channel, Instance, Registration, Registry};
 pub use schema_error::SchemaError;

@@ -14,6 +14,8 @@
 //!   push_at    jobs that are due at a time
 //!   unique     jobs that are not queued twice
 //!   worker     a worker's main loop under one lease
+//!   cron       declares schedules, and pushes their jobs
+//!   schedules  the stored schedules
 //!   adopter    adopts the delayed jobs of earlier formats
 //!   sweep      restores missing timers
 //!   clock_sync readings of the cluster's time, and storing them
@@ -36,6 +38,8 @@ mod clock;
 mod clock_sync;
 mod combiner;
 mod context;
+#[cfg(feature = "schedules")]
+mod cron;
 mod io;
 mod job;
 mod plan;
@@ -43,6 +47,7 @@ mod policy;
 mod push_at;
 mod report;
 mod run;
+mod schedules;
 mod shard;
 mod stored;
 mod sweep;
@@ -69,6 +74,7 @@ pub use self::policy::JobFailure;
 use self::policy::Policy;
 use self::report::Reporter;
 pub use self::report::WorkerReport;
+pub use self::schedules::ListedSchedule;
 use self::stored::{Keys, PUSHED, SCHEDULED, Schedule, number_of, shard_of};
 use crate::calls::RETRY_AFTER;
 

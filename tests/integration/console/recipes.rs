@@ -116,6 +116,11 @@ async fn a_dead_job_shows_its_error() {
         &page(&console, &format!("{queue}&state=%3Cscript%3E"), 400).await,
         &["is not a state of jobs"],
     );
+    mail.every(MARKUP, "0 3 1 1 *", "Asia/Tokyo", "").await.unwrap();
+    assert_says(
+        &page(&console, queue, 200).await,
+        &["Schedules", "0 3 1 1 *", "Asia/Tokyo", "-12-31 18:00:00"],
+    );
     assert_says(&page(&console, "?page=queue&key=shop/none", 404).await, &["no such queue"]);
     page(&console, "?page=queue&key=hidden/queue", 403).await;
 }

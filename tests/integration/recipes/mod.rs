@@ -12,6 +12,7 @@ mod queue;
 mod queue_control;
 mod queue_costs;
 mod queue_delays;
+mod queue_schedules;
 mod queue_unique;
 mod queue_waits;
 mod registry;

@@ -4,12 +4,14 @@
 //! ```text
 //!   operator   draws the jobs and what happens to the queue
 //!   workers    one worker in each node's process, and the jobs' code
+//!   schedule   a schedule, and its rules
 //!   unique     the pushes of unique jobs, and their rules
 //!   history    what was pushed and started, and the rules that it must obey
 //! ```
 
 mod history;
 mod operator;
+mod schedule;
 mod unique;
 mod workers;
 

@@ -96,7 +96,7 @@ pub enum QueueCommand {
         #[arg(long, value_name = "PREFIX")]
         prefix: Option<String>,
     },
-    /// Show the numbers of a queue's jobs, and its oldest dead letters
+    /// Show the numbers of a queue's jobs, its schedules, and its oldest dead letters
     Show(QueueName),
     /// List jobs with their last errors and their bodies
     Jobs {

@@ -7,7 +7,7 @@ use clap::ValueEnum as _;
 use futures::{StreamExt as _, stream};
 use kontiki::{Client, Error};
 use kontiki_recipes::inspect::{Kind, queue_exists};
-use kontiki_recipes::{JobState, ListedJob, Queue, QueueStats};
+use kontiki_recipes::{JobState, ListedJob, ListedSchedule, Queue, QueueStats};
 use serde_json::{Value, json};
 
 use super::keys::read_value;
@@ -26,6 +26,7 @@ const READS_AT_ONCE: usize = 4;
 const QUEUE_HEADER: [&str; 7] =
     ["QUEUE", "STATE", "DUE", "DELAYED", "RUNNING", "DEAD", "OLDEST DUE"];
 const JOB_HEADER: [&str; 7] = ["JOB", "STATE", "ORDER KEY", "FAILURES", "TIME", "ERROR", "BODY"];
+const SCHEDULE_HEADER: [&str; 5] = ["SCHEDULE", "CRON", "ZONE", "LAST TICK", "NEXT TICK"];
 
 /// A queue, and how it is printed.
 struct Named {
@@ -202,12 +203,17 @@ impl Named {
 
     async fn show(&self) -> Result<(), Stop> {
         let output = self.output;
-        let (stats, dead) = tokio::try_join!(
+        let (stats, schedules, dead) = tokio::try_join!(
             self.queue.stats(),
+            self.queue.schedules(),
             self.queue.jobs(JobState::Dead, None, SHOWN_DEAD_LETTERS)
         )?;
         let human = || {
             let mut text = output::table(Some(&QUEUE_HEADER), [self.stats_cells(&stats)]);
+            if !schedules.is_empty() {
+                let cells = schedules.iter().map(schedule_cells);
+                text += &format!("\n\n{}", output::table(Some(&SCHEDULE_HEADER), cells));
+            }
             if !dead.is_empty() {
                 text += &format!(
                     "\n\n{}",
@@ -219,6 +225,7 @@ impl Named {
 
         output.print(human, || {
             let mut object = self.stats_json(&stats);
+            object["schedules"] = schedules.iter().map(|one| schedule_json(output, one)).collect();
             object["dead_letters"] = dead.iter().map(|job| job_json(output, job)).collect();
             object
         })
@@ -353,5 +360,24 @@ fn job_json(output: Output, ListedJob { job, state, at, error, .. }: &ListedJob)
     });
     output.add_field(&mut object, "order_key", &job.order_key);
     output.add_field(&mut object, "body", &job.body);
+    object
+}
+
+fn schedule_cells(schedule: &ListedSchedule) -> Vec<String> {
+    let ListedSchedule { name, cron, zone, last, next, .. } = schedule;
+    let texts = [name, cron, zone].map(|text| Encoding::Text.show(text.as_bytes()));
+    let ticks = [last.map_or_else(|| "-".to_owned(), show_time), show_time(*next)];
+    texts.into_iter().chain(ticks).collect()
+}
+
+fn schedule_json(output: Output, schedule: &ListedSchedule) -> Value {
+    let mut object = json!({
+        "name": schedule.name,
+        "cron": schedule.cron,
+        "zone": schedule.zone,
+        "last": schedule.last.map(show_time),
+        "next": show_time(schedule.next),
+    });
+    output.add_field(&mut object, "body", &schedule.body);
     object
 }

@@ -192,6 +192,15 @@ async fn a_dead_job_is_explained_retried_and_cancelled() {
 
     store.ok(&format!(r"queue cancel mail {number} --order-key user\x07")).await;
     store.fails(&format!("queue cancel mail {number}"), 1, "has no job").await;
+
+    // The program shows a schedule without knowing cron expressions.
+    let times = [0, 86_400_000_u64, 0, 0].map(u64::to_be_bytes);
+    let schedule = [&b"\x01"[..], times.as_flattened(), b"\0\x06@daily\0\x03UTC"].concat();
+    store.client.put("mail/.queue/schedule/digest", schedule).await.expect("stored");
+    let shown = store.ok("queue show mail").await;
+    assert!(shown.ends_with("digest @daily UTC - 1970-01-02T00:00:00Z"), "{shown}");
+    let shown = store.json("queue show mail").await.remove(0);
+    assert_eq!(shown["schedules"][0]["next"], "1970-01-02T00:00:00Z");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::{Client, Error, ErrorKind};
 use kontiki_recipes::inspect::{Kind, queue_exists};
-use kontiki_recipes::{JobState, ListedJob, Queue, QueueStats};
+use kontiki_recipes::{JobState, ListedJob, ListedSchedule, Queue, QueueStats};
 use maud::{Html, html};
 use tokio::time::timeout;
 
@@ -113,6 +113,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
 
     let queue = Queue::new(client, &query.key);
     let stats = queue.stats().await?;
+    let schedules = queue.schedules().await?;
     let tab = chosen_tab(query, &stats)?;
 
     let after = Some(&query.from[..]).filter(|from| !from.is_empty());
@@ -145,6 +146,13 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
                 }
             }
             (layout::tile("Oldest due", &oldest_due(&stats)))
+        }
+        @if !schedules.is_empty() {
+            h2 { "Schedules" }
+            (layout::table(
+                &["Schedule", "Cron", "Zone", "Last tick (UTC)", "Next tick (UTC)"],
+                html! { @for schedule in &schedules { (schedule_row(schedule)) } },
+            ))
         }
         h2 { (tab.title) " jobs" }
         @if jobs.is_empty() {
@@ -195,6 +203,19 @@ fn row(listed: &ListedJob) -> Html {
                     div.error { (layout::preview(listed.error.as_bytes(), 1024)) }
                 }
             }
+        }
+    }
+}
+
+fn schedule_row(schedule: &ListedSchedule) -> Html {
+    let time = |time| text::time(clock::ms_of(time));
+    html! {
+        tr {
+            td.wide { (layout::key(schedule.name.as_bytes())) }
+            td { code { (schedule.cron) } }
+            td { (schedule.zone) }
+            td.muted { (schedule.last.map_or_else(|| "–".to_owned(), time)) }
+            td { (time(schedule.next)) }
         }
     }
 }

@@ -252,12 +252,12 @@ pub(super) fn appended(mut suffix: &[u8]) -> Option<(Version, u16)> {
     (suffix.len() == 10).then(|| (Version(suffix.get_u64()), suffix.get_u16()))
 }
 
-fn length(part: &[u8]) -> [u8; 2] {
+pub(super) fn length(part: &[u8]) -> [u8; 2] {
     (part.len() as u16).to_be_bytes()
 }
 
 /// Takes a length and that many bytes.
-fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(super) fn part<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = rest.try_get_u16().ok()?;
     rest.split_off(..length.into())
 }

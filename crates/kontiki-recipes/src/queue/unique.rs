@@ -39,8 +39,8 @@ impl Queue {
         Ok(version.filter(|_| is_pushed).map(|version| number_of(shard, false, version, 0)))
     }
 
-    /// Like [`Queue::push_unique`], as part of a transaction. Returns whether it has pushed the job.
-    /// Either way, such a job starts after the commit.
+    /// Like [`Queue::push_unique`], as part of a transaction. Returns whether it has pushed the
+    /// job. Either way, such a job starts after the commit.
     pub async fn push_unique_in(
         &self,
         tx: &mut Transaction,
@@ -59,8 +59,8 @@ impl Queue {
         let (own, other) = (self.client.namespace_id(), tx.namespace_id());
         if own != other {
             return Err(Reject::invalid(format!(
-                "the queue is in {own}, but the transaction is in {other}; use the same client for \
-                 both"
+                "the queue is in {own}, but the transaction is in {other}; use the same client \
+                 for both"
             ))
             .into());
         }

@@ -22,7 +22,7 @@ use super::context::{Context, SERVING, lease_lost};
 use super::job::{Job, JobError};
 use super::report::Reporter;
 use super::stored::{SHARDS, Slot};
-use super::{Queue, adopter, clock_sync, run, shard, sweep};
+use super::{Queue, adopter, clock_sync, run, schedules, shard, sweep};
 use crate::mirror::{Mirror, next_update};
 
 /// Processes jobs until an error occurs, or until `stop` has resolved and the jobs have ended or
@@ -49,6 +49,9 @@ pub(super) async fn serve(
         clock_sync::run(context).boxed(),
         sweep::run(context).boxed(),
         adopter::run(context).boxed(),
+        schedules::check_feature(context).boxed(),
+        #[cfg(feature = "schedules")]
+        super::cron::run(queue, context).boxed(),
     ]);
     // These outlast a stop, so that a step in flight passes on the starts that it has recorded.
     let mut shards: FuturesUnordered<_> =

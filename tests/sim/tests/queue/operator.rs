@@ -1,6 +1,7 @@
 //! Draws the jobs and what happens to the queue, one action at a time, and then drains and checks
 //! it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,8 +15,8 @@ use kontiki_types::{Bytes, ErrorKind, NodeId, Row};
 use tokio::time::{sleep, timeout};
 
 use super::history::{History, Kind, Pushed};
-use super::unique;
 use super::workers::{Shared, TTL, World, namespace, queue, supervise};
+use super::{schedule, unique};
 
 const ACTIONS: u64 = 24;
 const ORDER_KEYS: u64 = 12;
@@ -98,7 +99,9 @@ impl Operator {
             self.wait(pause).await?;
         }
 
+        self.end_schedule().await?;
         self.drain().await?;
+        schedule::check_ticks(&self.client, self.has_jumps, self.cluster.now()).await?;
         let done = self.check_results().await?;
         self.world.lock().history.check(&done)?;
         self.world.lock().unique.check_drained()?;
@@ -228,7 +231,10 @@ impl Operator {
         match self.dice.below(20) {
             0..4 => self.split().await?,
             4 => self.merge().await?,
-            5..8 => self.world.lock().to_deploy.push(node),
+            5..8 => {
+                self.world.lock().to_deploy.push(node);
+                schedule::declare(&self.queue, self.dice.below(3)).await?;
+            }
             8 => {
                 let mut world = self.world.lock();
                 world.is_receiver_down = !world.is_receiver_down;
@@ -374,14 +380,29 @@ impl Operator {
 
     /// Starts the workers on a queue that has jobs of both formats.
     async fn begin(&mut self) -> Outcome {
+        schedule::declare(&self.queue, 0).await?;
         self.push_as_before().await?;
         for _ in 0..5 {
             self.push_one().await?;
         }
         self.split().await?;
-        sleep(Duration::from_millis(self.dice.below(2000))).await;
+        sleep(Duration::from_millis(self.dice.below(5000))).await;
         self.world.lock().has_no_workers = false;
         Ok(())
+    }
+
+    /// Checks that the schedule still ticks, and removes it.
+    async fn end_schedule(&self) -> Outcome {
+        let began = self.cluster.now();
+        let mut ticks = BTreeSet::new();
+        while ticks.len() < 4 {
+            if self.cluster.now() > began + 30 * schedule::PERIOD {
+                return Err(format!("ticks: the schedule has stopped after {ticks:?}").into());
+            }
+            ticks.extend(self.queue.schedules().await?.into_iter().map(|listed| listed.last));
+            self.wait(schedule::PERIOD / 2).await?;
+        }
+        Ok(self.queue.unschedule(schedule::NAME).await?)
     }
 
     /// Waits until only dead letters and their successors are left, clears those, and repeats that
@@ -481,7 +502,9 @@ async fn copy(rows: &[Row], to: &Client, at_once: usize) -> Outcome {
     let mut batch = WriteBatch::new();
     for row in rows {
         let is_leased = row.key.starts_with(b"q/.queue/crew/");
-        let expires = is_leased || row.key.starts_with(b"q/.queue/delayed/00000001000/timer/");
+        let expires = is_leased
+            || row.key.starts_with(b"q/.queue/schedule-timer/")
+            || row.key.starts_with(b"q/.queue/delayed/00000001000/timer/");
         let (key, value) = (row.key.clone(), row.value.clone());
         batch = if expires { batch.put_for(TTL, key, value) } else { batch.put(key, value) };
         if batch.len() == at_once || row.value.len() > 1000 {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::history::{ATTEMPTS, BACKOFF, End, History, Kind, Start};
+use super::schedule;
 use super::unique::{self, Unique};
 
 pub(super) const TTL: Duration = Duration::from_secs(2);
@@ -116,6 +117,9 @@ struct Worker {
 
 impl Worker {
     async fn attempt(&self, job: Job) -> Result<WriteBatch, JobError> {
+        if job.order_key == schedule::NAME {
+            return Ok(schedule::run(&job));
+        }
         if job.order_key == unique::ORDER_KEY {
             return unique::run(self.cluster.now(), &self.world, job).await;
         }
