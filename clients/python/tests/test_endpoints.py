@@ -55,6 +55,18 @@ def test_name_that_appears_and_then_moves(kontiki_node, name):
         assert db.get("absent") is None
 
 
+def test_endpoints_of_different_clusters_are_refused(kontiki_node, tmp_path):
+    with _reserve_address() as other, _reserve_address() as silent:
+        with _run_tethered([_program(), "server", "--data", tmp_path / "data", "--listen", other], tmp_path / "log"):
+            with Client(other, timeout=PATIENCE) as db:
+                db.put("owner", "anna")
+            both = Client([kontiki_node.address, other], timeout=PATIENCE)
+            with both as db, pytest.raises(InvalidError, match="different clusters"):
+                db.get("owner")
+        with Client([kontiki_node.address, silent], timeout=PATIENCE) as db:
+            assert db.get("absent") is None
+
+
 def test_token_is_all_that_a_client_of_a_service_needs(tmp_path, name):
     def run(*args):
         return subprocess.run([_program(), *args], env=_environment(), capture_output=True, text=True).stdout

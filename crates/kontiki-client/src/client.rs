@@ -42,6 +42,7 @@ mod partitioning;
 mod problems;
 mod public_error;
 mod quorum;
+mod seeds;
 pub(crate) mod tuple;
 
 use std::sync::Arc;
@@ -55,6 +56,7 @@ use kontiki_types::{
     Version,
 };
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use self::lease::renewer::Renewer;
 use self::map_updates::with_map_updates;
@@ -176,7 +178,7 @@ impl Client {
             ));
         }
 
-        let label = dial.process_label().into();
+        let label: Bytes = dial.process_label().into();
         let dial = secured(dial, &options)?;
         for addr in &seeds {
             // An invalid address fails immediately instead of after the timeout.
@@ -184,10 +186,32 @@ impl Client {
                 .map_err(|error| Error::with_source(ErrorKind::Config, error.to_string(), error))?;
         }
 
+        let began = Instant::now();
+        let connect = |cluster| Self::remote(&dial, &seeds, &options, label.clone(), cluster);
+        let client = connect(None);
+        client.refresh_map().await?;
+
+        let other = seeds::other_cluster(&client, &dial, &seeds, &options, began.elapsed()).await?;
+        if other.is_none() {
+            return Ok(client);
+        }
+        let client = connect(other);
+        client.refresh_map().await?;
+        Ok(client)
+    }
+
+    /// Creates a client of `cluster`, or else of the first cluster that answers at `seeds`.
+    fn remote(
+        dial: &Arc<dyn Dial>,
+        seeds: &[String],
+        options: &ClientOptions,
+        label: Bytes,
+        cluster: Option<ClusterId>,
+    ) -> Self {
         let shared = Arc::new_cyclic(|client| {
-            let known = KnownCluster::default();
+            let known = KnownCluster::is(cluster);
             let known = move || known.clone();
-            let kept = options.clone();
+            let (dial, kept) = (dial.clone(), options.clone());
             let connect = with_map_updates(
                 client.clone(),
                 remotes(dial.clone(), options.clone(), known.clone()),
@@ -196,14 +220,12 @@ impl Client {
                 remotes(rotated(dial.clone(), first), kept.clone(), known.clone())(addr)
             };
             Shared::new(
-                Peers::new(None, seeds, connect).with_spares(Box::new(reconnect)),
-                &options,
+                Peers::new(None, seeds.to_vec(), connect).with_spares(Box::new(reconnect)),
+                options,
                 label,
             )
         });
-        let client = Self::over(shared, &options);
-        client.refresh_map().await?;
-        Ok(client)
+        Self::over(shared, options)
     }
 
     /// Creates the client that is embedded in a node. Requests for `node` are function calls on

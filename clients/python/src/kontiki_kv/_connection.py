@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -29,6 +29,8 @@ TRIALS, TRIAL_TIMEOUT = 2, 0.3
 ATTEMPT_ERRORS = (grpc.RpcError, grpc.aio.UsageError, CallCancelledError, errors.UnavailableError, ValueError)
 # A node that has been silent for this long when its caller gives up may be frozen.
 _SUSPECT_AFTER = 0.05
+# The bounds of the wait for the other endpoints' clusters, which is twice what the first endpoint has taken.
+_OTHERS_WAIT_MIN, _OTHERS_WAIT_MAX = 0.25, 1.0
 _REQUEST_BYTES_MAX = 5 << 20
 # A host of only digits is a port that lacks its host, but the resolver would read it as an IPv4 address.
 _ENDPOINT = re.compile(r"(?:https?://)?((?![0-9]+(?:[:/]|$))[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?", re.IGNORECASE)
@@ -69,6 +71,19 @@ def parse_endpoints(endpoints: str | Iterable[str], has_tls: bool) -> list[str]:
     if not addresses:
         raise errors.InvalidError("no endpoint is given; give at least one HOST:PORT")
     return addresses
+
+
+def _canonical(address: str) -> str:
+    return address.lower().replace("localhost:", "127.0.0.1:")
+
+
+@dataclass
+class Cluster:
+    """The answer to `IDENTIFY`."""
+
+    id: str
+    addresses: set[str]
+    """Those of its present and former members."""
 
 
 class Retries:
@@ -253,9 +268,10 @@ class Connection:
     async def _send(self, runtime: Runtime, stub: Any, method: Method[R], payload: bytes, timeout: float) -> R:
         response: R
         if method is IDENTIFY:
-            if not (cluster := (await runtime.headers(stub, payload, timeout)).get("kontiki-cluster")):
+            partitions, headers = await runtime.with_headers(stub, payload, timeout)
+            if not (cluster := headers.get("kontiki-cluster")):
                 raise errors.UnavailableError("the cluster is being created")
-            self.metadata, response = (("kontiki-cluster", cluster),), method.response()
+            response = cast(R, Cluster(cluster, {_canonical(node.addr) for node in partitions.nodes}))
         elif method.streams:
             call = stub(payload, timeout=timeout, metadata=self.metadata)
             try:
@@ -291,10 +307,35 @@ class Connection:
 
         async def ask() -> None:
             if not self.metadata:
-                await self.call(IDENTIFY, cluster_pb2.PartitionsRequest(), deadline)
+                began = monotonic()
+                first = cast(Cluster, await self.call(IDENTIFY, cluster_pb2.PartitionsRequest(), deadline))
+                now = monotonic()
+                wait = min(max(2 * (now - began), _OTHERS_WAIT_MIN), _OTHERS_WAIT_MAX, (deadline - now) / 2)
+                self.metadata = (("kontiki-cluster", (await self._meant_cluster(first, now + wait)).id),)
 
         while not self.metadata:
             await self.share("connect", ask, deadline)
+
+    async def _meant_cluster(self, first: Cluster, deadline: float) -> Cluster:
+        """Asks the endpoints that `first` does not list. If they lead to other clusters, one of those must list all endpoints."""
+        process, given = self.process, [_canonical(address) for address in self.addresses]
+        asking = {
+            node: process.runtime.spawn(partial(self._attempt, process, node, IDENTIFY, b"", deadline, False), is_brief=True)
+            for node, address in enumerate(given)
+            if node != self.node and address not in first.addresses
+        }
+        answers: dict[int, object] = {node: await job.result() for node, job in asking.items()}
+        others = {node: other for node, other in answers.items() if isinstance(other, Cluster) and other.id != first.id}
+        for node, other in others.items():
+            if other.addresses.issuperset(given):
+                self.node = node
+                return other
+        for node, other in others.items():
+            raise errors.InvalidError(
+                f"the endpoints {', '.join(self.addresses)} lead to different clusters: {self.addresses[node]} is in {other.id}, "
+                f"and another in {first.id}; give the addresses of one cluster"
+            )
+        return first
 
     async def share(self, purpose: str, work: Callable[[], Awaitable[None]], deadline: float) -> None:
         """Does the work, or waits for the caller that is already doing it. That caller may fail, so check the effect."""

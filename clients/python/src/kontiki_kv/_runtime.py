@@ -214,8 +214,9 @@ class Threads:
             return stub.future(request, timeout=timeout, metadata=metadata).result()
         return stub(request, timeout=timeout, metadata=metadata)
 
-    async def headers(self, stub: Any, request: bytes, timeout: float) -> dict[str, str]:
-        return dict(stub.with_call(request, timeout=timeout)[1].initial_metadata())
+    async def with_headers(self, stub: Any, request: bytes, timeout: float) -> tuple[Any, dict[str, str]]:
+        response, call = stub.with_call(request, timeout=timeout)
+        return response, dict(call.initial_metadata())
 
     async def read(self, call: Any) -> Any:
         """Returns the next message of a stream, or `None` at its end."""
@@ -337,10 +338,9 @@ class Tasks:
             raise CallCancelledError
         return await call
 
-    async def headers(self, stub: Any, request: bytes, timeout: float) -> dict[str, str]:
+    async def with_headers(self, stub: Any, request: bytes, timeout: float) -> tuple[Any, dict[str, str]]:
         call = stub(request, timeout=timeout)
-        await self._response(call)
-        return dict(iter(await call.initial_metadata()))
+        return await self._response(call), dict(iter(await call.initial_metadata()))
 
     async def read(self, call: Any) -> Any:
         async def read() -> Any:

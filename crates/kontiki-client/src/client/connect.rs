@@ -19,7 +19,8 @@ impl Client {
     /// may also be a load balancer, or a name for several nodes.
     ///
     /// Waits until it has fetched the partition map. Fails with `ErrorKind::Unavailable` if no
-    /// address responds in time.
+    /// address responds in time, and with `ErrorKind::Config` if the addresses lead to different
+    /// clusters.
     ///
     /// ```no_run
     /// # use kontiki_client::*;

@@ -133,6 +133,15 @@ impl Peers {
             })
     }
 
+    /// Returns the seed addresses that no call has gone to. A single one has led to the map.
+    pub(crate) fn untried_seeds(&self) -> Vec<String> {
+        let by_addr = self.by_addr.lock();
+        let is_untried = |addr: &&String| {
+            by_addr.get(*addr).is_none_or(|endpoint| endpoint.contact() == Contact::Untried)
+        };
+        self.seeds.iter().filter(|_| self.seeds.len() > 1).filter(is_untried).cloned().collect()
+    }
+
     /// Returns the gateways that are in use.
     pub(super) fn gateways(&self) -> Vec<Gateway> {
         let addrs = self.gateway_addrs.lock();

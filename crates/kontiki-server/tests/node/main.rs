@@ -31,6 +31,7 @@ mod paused;
 mod queue;
 mod quotas;
 mod removal;
+mod seeds;
 mod short_runs;
 mod slow;
 mod split_keys;
