@@ -4,6 +4,7 @@
 //! ```text
 //!   r1 r2 r3        add n4, remove r3 ──>   r1 r2 r3(leaving) r4(joining)   ── settled ──>   r1 r2 r4
 //!   r1 r2 r3(leaving) r4(joining)   remove r4 ──>   r1 r2 r3                (cancelled)
+//!   r1   add n2 ──>   r1 r2(learner)   add n2, n3 ──>   r1 r2(joining) r3(joining)
 //! ```
 
 use std::collections::BTreeSet;
@@ -11,7 +12,9 @@ use std::collections::BTreeSet;
 use kontiki_types::{Descriptor, NodeId, Reject, Replica, ReplicaId, Role};
 
 /// Returns the descriptor that starts a replica change. The nodes in `add` get joining replicas
-/// with new ids, and the replicas in `remove` are marked as leaving.
+/// with new ids, and the replicas in `remove` are marked as leaving. A learner needs no
+/// such phase: it is created if one node is added to a single voter, keeps its data if its own node
+/// is added, and is removed at once.
 ///
 /// While a change is in progress, the only valid request is to cancel it, by listing all joining
 /// replicas (if any) in `remove`. `votes` are the Raft group's current voters. A change can no
@@ -50,22 +53,32 @@ fn started(
     remove: &[ReplicaId],
 ) -> Result<Descriptor, Reject> {
     let mut next = descriptor.clone();
+    next.replicas.retain(|replica| replica.votes() || !remove.contains(&replica.id));
     for replica in &mut next.replicas {
         if remove.contains(&replica.id) {
             replica.role = Role::Leaving;
         }
     }
+
+    let adds_learner = add.len() == 1 && next.replicas.len() == 1 && !next.is_changing();
+    let role = if adds_learner { Role::Learner } else { Role::Joining };
     for node in add {
-        if next.replica_on(*node).is_some() {
-            return Err(Reject::invalid(format!(
-                "{node} holds a replica of {} already",
-                descriptor.id
-            )));
+        match next.replicas.iter_mut().find(|replica| replica.node == *node) {
+            Some(replica) if replica.role == Role::Learner => replica.role = Role::Joining,
+            None if descriptor.replica_on(*node).is_none() => {
+                next.replicas.push(Replica { id: next.next_replica, node: *node, role });
+                next.next_replica.0 += 1;
+            }
+            _ => {
+                return Err(Reject::invalid(format!(
+                    "{node} holds a replica of {} already",
+                    descriptor.id
+                )));
+            }
         }
-        next.replicas.push(Replica { id: next.next_replica, node: *node, role: Role::Joining });
-        next.next_replica.0 += 1;
     }
-    if next.replicas.iter().all(|replica| replica.role == Role::Leaving) {
+
+    if !next.replicas.iter().any(|replica| matches!(replica.role, Role::Voter | Role::Joining)) {
         return Err(Reject::invalid(format!(
             "{} would have no replica left; add one on another node",
             descriptor.id
@@ -97,7 +110,7 @@ fn cancelled(
     }
     let mut next = descriptor.clone();
     next.replicas.retain(|replica| replica.role != Role::Joining);
-    next.replicas.iter_mut().for_each(|replica| replica.role = Role::Voter);
+    end_change(&mut next);
     Ok(next)
 }
 
@@ -106,7 +119,12 @@ fn cancelled(
 pub fn settled(descriptor: &Descriptor) -> Descriptor {
     let mut next = descriptor.clone();
     next.replicas.retain(|replica| replica.role != Role::Leaving);
-    next.replicas.iter_mut().for_each(|replica| replica.role = Role::Voter);
+    end_change(&mut next);
     next.epoch.conf += 1;
     next
+}
+
+fn end_change(descriptor: &mut Descriptor) {
+    let voting = descriptor.replicas.iter_mut().filter(|replica| replica.role != Role::Learner);
+    voting.for_each(|replica| replica.role = Role::Voter);
 }

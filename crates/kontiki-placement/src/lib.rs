@@ -5,7 +5,7 @@
 //! ```text
 //!   View (map, leaders; nodes that are alive, dead, slow, caught up)  ──  plan  ──>  one Step, or nothing to do
 //!                                                                          │
-//!        replicas: cancel ─ repair ─ grow ─ shrink ─ zones ─ balance          leaders: off bad nodes ─ by policy ─ by load ─ by count
+//!        replicas: cancel ─ repair ─ grow ─ shrink ─ learners ─ zones ─ balance   leaders: off bad nodes ─ by policy ─ by load ─ by count
 //!        ranges: split by replication factor ─ by size ─ by load ─ by apply ─ merge
 //!
 //!   requests ── load::Gauge ──> Figures, on each leader ── Classifier ──> View::classes, on the driver
@@ -26,6 +26,7 @@
 mod change;
 mod class;
 mod leaders;
+mod learners;
 mod limits;
 pub mod load;
 mod members;
@@ -52,7 +53,7 @@ pub use planner::{plan, plan_round};
 pub use policy::LeaderPolicy;
 pub use probation::probation_period;
 pub use refusal::{Refusal, can_decommission, can_remove};
-pub use replicas::{awaited_by_balancing, short_of_replicas};
+pub use replicas::{awaited_by_balancing, short_of_replicas, silent_replica};
 pub use splits::first_leader;
 pub use step::{SplitReason, Step};
 pub use view::{Class, Classes, View};

@@ -9,6 +9,7 @@
 //!   the voters are not as desired ── one voter change that adds all joining and removes all leaving replicas
 //!   learners that are not desired ── remove them
 //!   done ── write the settled descriptor
+//!   the learner is not in the group ── add it last, so that no change waits for its node
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -88,7 +89,7 @@ pub fn next_step(
     let wanted: BTreeMap<ReplicaId, NodeId> = descriptor
         .replicas
         .iter()
-        .filter(|replica| replica.role != Role::Leaving)
+        .filter(|replica| matches!(replica.role, Role::Voter | Role::Joining))
         .map(|r| (r.id, r.node))
         .collect();
     if let Some((replica, node)) = wanted.iter().find(|(id, _)| !membership.nodes.contains_key(*id))
@@ -101,12 +102,19 @@ pub fn next_step(
     if !add.is_empty() || !remove.is_empty() {
         return change_voters(voters, &wanted, add, remove, progress);
     }
+    let learner = descriptor.learner();
+    let is_wanted =
+        |id: &ReplicaId| wanted.contains_key(id) || learner.is_some_and(|l| l.id == *id);
     let unwanted: BTreeSet<_> =
-        membership.nodes.keys().filter(|id| !wanted.contains_key(*id)).copied().collect();
+        membership.nodes.keys().copied().filter(|id| !is_wanted(id)).collect();
     if !unwanted.is_empty() {
         return Some(MemberStep::RemoveNodes(unwanted));
     }
-    descriptor.is_changing().then(|| MemberStep::SetDescriptor(settled(descriptor)))
+    if descriptor.is_changing() {
+        return Some(MemberStep::SetDescriptor(settled(descriptor)));
+    }
+    let missing = learner.filter(|learner| !membership.nodes.contains_key(&learner.id))?;
+    Some(MemberStep::AddLearner { replica: missing.id, node: missing.node })
 }
 
 fn change_voters(

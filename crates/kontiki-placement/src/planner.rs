@@ -6,7 +6,7 @@ use std::mem::discriminant;
 use kontiki_types::PartitionId;
 
 use crate::leaders::Wanted;
-use crate::{Step, View, change, leaders, merges, replicas, splits};
+use crate::{Step, View, change, leaders, learners, merges, replicas, splits};
 
 /// A round has at most one step for this many partitions, which limits the share of the keys that
 /// it disturbs at once.
@@ -22,7 +22,7 @@ const PARTITIONS_PER_STEP: usize = 32;
 ///    removed. They are cancelled.
 /// 2. Replicas on nodes that are lost, dead or leaving.
 /// 3. Boundaries between different replication factors that lie inside a partition, then missing or
-///    surplus replicas.
+///    surplus voters, then surplus or missing learners.
 /// 4. Leaving or lost nodes that hold nothing and are not yet marked as gone.
 /// 5. Partitions led by nodes that are leaving or slow.
 /// 6. For each reason to split, the sum of squares over the partitions that it applies to: size
@@ -48,11 +48,13 @@ pub fn plan(view: &View) -> Option<Step> {
     next(view, &Wanted::new())
 }
 
-fn next(view: &View, wanted: &Wanted) -> Option<Step> {
+fn next(with_learners: &View, wanted: &Wanted) -> Option<Step> {
+    let view = &*with_learners.without_learners();
     replicas::cancel_change(view)
         .or_else(|| replicas::repair(view))
         .or_else(|| replicas::resize(view))
-        .or_else(|| replicas::gone(view))
+        .or_else(|| learners::adjust(with_learners))
+        .or_else(|| replicas::gone(with_learners))
         .or_else(|| leaders::escape(view))
         .or_else(|| splits::by_factor(view))
         .or_else(|| splits::by_size(view))
@@ -63,7 +65,7 @@ fn next(view: &View, wanted: &Wanted) -> Option<Step> {
         .or_else(|| leaders::by_load(view))
         .or_else(|| splits::to_even_out(view))
         .or_else(|| leaders::spread(view))
-        .or_else(|| merges::merge(view))
+        .or_else(|| merges::merge(with_learners))
 }
 
 /// Returns steps that may run concurrently. Each is the step that [`plan`] chooses once the earlier

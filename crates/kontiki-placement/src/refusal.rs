@@ -156,6 +156,7 @@ fn known(view: &View, node: NodeId) -> Result<NodeState, Refusal> {
 /// are already leaving or lost. Repeating the request for a node that is already leaving is not an
 /// error.
 pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
+    let view = &*view.without_learners();
     let state = known(view, node)?;
     if !state.is_member() {
         return Err(Refusal::NoMember { node, state });
@@ -208,6 +209,7 @@ pub fn can_decommission(view: &View, node: NodeId) -> Result<(), Refusal> {
 /// Checks that `node` can be removed without losing data. With `force`, it may be removed even if
 /// it responds. Repeating the request for a node that is already lost or gone is not an error.
 pub fn can_remove(view: &View, node: NodeId, force: bool) -> Result<(), Refusal> {
+    let view = &*view.without_learners();
     if !known(view, node)?.is_member() {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
 use crate::probation::Probation;
-use crate::{CHANGES_MAX, Step, View, merges, splits};
+use crate::{CHANGES_MAX, Step, View, learners, merges, splits};
 
 /// The total weight of each node's replicas.
 type Weights = BTreeMap<NodeId, usize>;
@@ -145,13 +145,17 @@ fn grow(
 /// count. Replicas that are already joining elsewhere count as present, and moves for balance are
 /// ignored.
 pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
-    let may_take = |descriptor: &Descriptor, node: NodeId| {
-        view.may_take(node) && descriptor.replica_on(node).is_none()
-    };
+    let needs_learner =
+        |descriptor: &&Descriptor| learners::missing_on(view, descriptor) == Some(node);
+    if let Some(descriptor) = view.by_id().into_iter().find(needs_learner) {
+        return Some(descriptor.id);
+    }
+
+    let view = &*view.without_learners();
     let is_short = |descriptor: &Descriptor| {
         let staying = || descriptor.replicas.iter().filter(|replica| replica.role != Role::Leaving);
         let good = staying().filter(|replica| view.may_keep(replica.node)).count();
-        let takers = view.map.nodes.iter().filter(|info| may_take(descriptor, info.id)).count();
+        let takers = view.free_nodes(descriptor).count();
         let most = view.most(descriptor);
         let wanted = view.wanted(descriptor);
         let needs_repair = good < staying().count() && (most == 0 || good < most);
@@ -159,8 +163,27 @@ pub fn short_of_replicas(view: &View, node: NodeId) -> Option<PartitionId> {
     };
     view.by_id()
         .into_iter()
-        .find(|descriptor| may_take(descriptor, node) && is_short(descriptor))
+        .find(|descriptor| {
+            view.free_nodes(descriptor).any(|free| free == node) && is_short(descriptor)
+        })
         .map(|descriptor| descriptor.id)
+}
+
+/// Returns a partition and an unresponsive node that holds one of its replicas, if the responsive
+/// nodes could do without that replica or replace it. Partitions that are meant to have a single
+/// replica are left out, because nothing can replace that.
+pub fn silent_replica(view: &View) -> Option<(PartitionId, NodeId)> {
+    view.by_id().into_iter().find_map(|descriptor| {
+        let mut held = descriptor.replicas.iter().filter(|replica| replica.role != Role::Joining);
+        let silent = held.find(|replica| !view.alive.contains(&replica.node))?;
+
+        let most = view.most(descriptor);
+        let good = descriptor.voters().filter(|replica| view.may_take(replica.node)).count();
+        let can_improve = descriptor.is_changing()
+            || good >= most
+            || view.free_nodes(descriptor).next().is_some();
+        (most > 1 && can_improve).then_some((descriptor.id, silent.node))
+    })
 }
 
 /// Returns the replica that is cheapest to remove. In order of priority, it prefers a replica that
@@ -403,7 +426,7 @@ fn load(holds: &Weights, node: NodeId) -> isize {
     holds.get(&node).copied().unwrap_or(0) as isize
 }
 
-fn step(descriptor: &Descriptor, add: &[NodeId], remove: &[Replica]) -> Step {
+pub(crate) fn step(descriptor: &Descriptor, add: &[NodeId], remove: &[Replica]) -> Step {
     Step::ChangeReplicas {
         partition: descriptor.id,
         conf: descriptor.epoch.conf,
@@ -414,7 +437,7 @@ fn step(descriptor: &Descriptor, add: &[NodeId], remove: &[Replica]) -> Step {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_types::{KeyRange, NodeInfo, PartitionMap, ReplicaId};
+    use kontiki_types::{KeyRange, Level, NodeInfo, PartitionMap, ReplicaId};
 
     use super::*;
 
@@ -449,7 +472,10 @@ mod tests {
     #[test]
     fn a_node_waits_only_for_replicas_that_it_can_be_given() {
         let waits = |view: &View, node| short_of_replicas(view, NodeId(node)).is_some();
-        assert!(!waits(&view(&[1], 2), 2), "two nodes keep one replica");
+        let mut pair = view(&[1], 2);
+        assert!(!waits(&pair, 2), "an older member knows no learners");
+        pair.map.level = Level::LEARNERS;
+        assert!(waits(&pair, 2) && !waits(&View { factor: 1, ..pair }, 2));
         assert!(waits(&view(&[1], 3), 3));
         assert!(
             !waits(&View { alive: [1, 3].map(NodeId).into(), ..view(&[1], 3) }, 3),
@@ -464,5 +490,23 @@ mod tests {
         replicas[2].role = Role::Leaving;
         replicas.push(Replica { id: ReplicaId(4), node: NodeId(4), role: Role::Joining });
         assert!(!waits(&repaired, 5), "the replica goes to another node");
+    }
+
+    #[test]
+    fn a_silent_replica_counts_until_it_is_replaced_unless_nothing_can_replace_it() {
+        let without_first = |mut view: View| {
+            view.alive.remove(&NodeId(1));
+            silent_replica(&view).map(|(_, node)| node.0)
+        };
+        assert_eq!(silent_replica(&view(&[1, 2, 3], 4)), None);
+        assert_eq!(without_first(view(&[1, 2, 3], 4)), Some(1));
+        assert_eq!(without_first(view(&[1, 2, 3], 3)), None, "no node is free");
+        assert_eq!(without_first(view(&[2, 3, 4], 5)), None, "it holds nothing");
+        assert_eq!(without_first(View { factor: 1, ..view(&[1], 4) }), None);
+
+        let mut moving = view(&[1, 2, 3, 4], 4);
+        moving.map.partitions[0].replicas[0].role = Role::Leaving;
+        moving.map.partitions[0].replicas[3].role = Role::Joining;
+        assert_eq!(without_first(moving), Some(1));
     }
 }

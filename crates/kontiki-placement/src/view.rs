@@ -1,5 +1,6 @@
 //! The cluster state on which a plan is based, and the queries that all planning rules share.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -105,6 +106,18 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the view in which no partition has a learner.
+    pub(crate) fn without_learners(&self) -> Cow<'_, Self> {
+        if self.map.partitions.iter().all(|descriptor| descriptor.learner().is_none()) {
+            return Cow::Borrowed(self);
+        }
+        let mut view = self.clone();
+        for descriptor in &mut view.map.partitions {
+            descriptor.replicas.retain(|replica| replica.role != Role::Learner);
+        }
+        Cow::Owned(view)
+    }
+
     /// Returns the number of partitions that each live node leads, including nodes that lead none.
     pub fn leads(&self) -> BTreeMap<NodeId, usize> {
         let mut counts: BTreeMap<_, _> = self.alive.iter().map(|node| (*node, 0)).collect();
@@ -213,7 +226,8 @@ impl View {
             .for_each(|replica| *complete.entry(replica.node).or_default() += 1);
         let fullest = complete.values().max().copied().unwrap_or(0);
         replicas().any(|replica| {
-            !replica.votes() && complete.get(&replica.node).copied().unwrap_or(0) * 2 < fullest
+            replica.role == Role::Joining
+                && complete.get(&replica.node).copied().unwrap_or(0) * 2 < fullest
         })
     }
 
@@ -274,6 +288,12 @@ impl View {
     /// Whether a node may be given a replica now.
     pub(crate) fn may_take(&self, node: NodeId) -> bool {
         self.may_keep(node) && self.alive.contains(&node)
+    }
+
+    /// Returns the nodes that may be given a replica of this partition now.
+    pub(crate) fn free_nodes(&self, descriptor: &Descriptor) -> impl Iterator<Item = NodeId> {
+        let nodes = self.map.nodes.iter().map(|info| info.id);
+        nodes.filter(|node| self.may_take(*node) && descriptor.replica_on(*node).is_none())
     }
 
     /// Returns whether a node responds and its replica of a partition is working.

@@ -12,6 +12,7 @@
 //!   unproven NODE ...            the nodes that have not run for long (replaces the former set)
 //!   state NODE=STATE ...         active, leaving, lost, gone
 //!   factor N                     the replication factor
+//!   level N                      the cluster level; by default 1
 //!   lag ID=NODE/...|none         replicas that lack part of the log (replaces the former set of that partition)
 //!   host NODE=HOST ...           where nodes run; by default, each on its own machine
 //!   size ID=MIB[@KEY][/end] ...  a partition's size, its middle key, and whether writes go to its
@@ -44,7 +45,7 @@ use std::path::Path;
 use goldenscript::{Command, Context, Runner};
 use kontiki_placement::{Classifier, Step, View, can_decommission, can_remove, plan};
 use kontiki_types::partitioning::SplitLimit;
-use kontiki_types::{Descriptor, KeyRange, NodeId, NodeInfo, NodeState, PartitionId, Role};
+use kontiki_types::{Descriptor, KeyRange, Level, NodeId, NodeInfo, NodeState, PartitionId, Role};
 
 use self::figures::Reports;
 use crate::world;
@@ -165,6 +166,7 @@ fn show(replica: &kontiki_types::Replica) -> String {
         Role::Voter => "",
         Role::Joining => "(joining)",
         Role::Leaving => "(leaving)",
+        Role::Learner => "(learner)",
     };
     format!("{}/{}{role}", replica.node, replica.id)
 }
@@ -229,6 +231,7 @@ impl Runner for Story {
                     self.node(node(id)?).addr = format!("{host}:760{id}");
                 }
             }
+            "level" => self.view.map.level = Level(args.next_pos().ok_or("which?")?.parse()?),
             "factor" => self.view.factor = args.next_pos().ok_or("how many?")?.parse()?,
             "plan" => {
                 let looks = args.next_key().map_or(Ok(LOOKS), |(_, looks)| looks.parse())?;
@@ -292,4 +295,4 @@ macro_rules! stories {
 }
 
 stories! { spread chain home failures grow repair call_off balance zones slow decommission refusals shrink majority }
-stories! { split_by_size split_by_load split_limits weights merge moving probation }
+stories! { split_by_size split_by_load split_limits weights merge moving probation learners }

@@ -161,6 +161,7 @@ impl<B> Command<B> {
     /// release, which are enough to remove members and raise the level.
     pub fn level(&self) -> Level {
         match self {
+            Self::SetDescriptor { descriptor } if descriptor.learner().is_some() => Level::LEARNERS,
             Self::Writes { writes, .. } => {
                 writes.iter().map(Write::level).max().unwrap_or_default()
             }

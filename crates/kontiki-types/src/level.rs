@@ -58,7 +58,10 @@ impl Level {
     /// programs from upgrading them.
     pub const WITNESSES: Self = Self(18);
     /// The newest level that this program supports.
-    pub const NEWEST: Self = Self(18);
+    pub const NEWEST: Self = Self(19);
+
+    /// Descriptors with a [`Role::Learner`](crate::Role::Learner).
+    pub const LEARNERS: Self = Self(19);
 
     /// Says why a cluster at this level, which is below the floor, does not serve.
     #[doc(hidden)]

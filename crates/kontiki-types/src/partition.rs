@@ -61,6 +61,9 @@ pub enum Role {
     Voter,
     /// A replica that still votes, but is removed as soon as the joining replicas have caught up.
     Leaving,
+    /// A copy beside a partition's only voter. It receives the log, but does not vote, because two
+    /// voters would stop when either fails.
+    Learner,
 }
 
 /// One node's copy of a partition.
@@ -77,7 +80,7 @@ pub struct Replica {
 impl Replica {
     /// Returns whether the replica votes, which is true of voters and of leaving replicas.
     pub fn votes(&self) -> bool {
-        self.role != Role::Joining
+        matches!(self.role, Role::Voter | Role::Leaving)
     }
 }
 
@@ -129,7 +132,17 @@ impl Descriptor {
 
     /// Whether replicas are joining or leaving. A partition has one such change at a time.
     pub fn is_changing(&self) -> bool {
-        self.replicas.iter().any(|replica| replica.role != Role::Voter)
+        self.replicas.iter().any(|replica| matches!(replica.role, Role::Joining | Role::Leaving))
+    }
+
+    /// Returns the replicas that vote.
+    pub fn voters(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| replica.votes())
+    }
+
+    /// Returns the replica that is not meant to vote, if there is one.
+    pub fn learner(&self) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.role == Role::Learner)
     }
 
     /// Whether the partition holds a pinned (etcd-compatible) namespace.

@@ -26,6 +26,13 @@ impl Replication {
         Self { cluster, namespaces }
     }
 
+    /// Sets the cluster's factor for a restore. Without `replicas`, it is the recorded one, which
+    /// an older cluster may have given as an even number, and rounded down.
+    #[doc(hidden)]
+    pub fn restore_with(&mut self, replicas: Option<u32>) {
+        self.cluster = replicas.unwrap_or(odd(self.cluster as usize) as u32);
+    }
+
     /// Returns the replication factor of a namespace: its own, or else the cluster's.
     pub fn of_namespace(&self, id: NamespaceId) -> u32 {
         self.namespaces.get(&id).copied().unwrap_or(self.cluster)

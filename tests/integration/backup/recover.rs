@@ -139,6 +139,29 @@ async fn what_is_left_of_a_cluster_becomes_a_new_one() {
     server.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_node_that_was_ready_has_the_data_of_the_first() {
+    let mut cluster = Cluster::of(|folder| vec![Server::alone(folder)]);
+    cluster.start_all();
+    cluster.all_ready().await;
+    let client = cluster.client().await.with_timeout(DEADLINE);
+    client.put("order", "paid").await.expect("put");
+    let expected = state(&client, ReadLevel::Linearizable).await;
+
+    cluster.add(Server::joining(cluster.folder(), 2, &cluster.addrs())).await;
+    cluster.kill_all().await;
+
+    let home = cluster.folder().join("recovered");
+    let (from, to) = (text(cluster.nodes()[1].data()), text(&home.join("node-1")));
+    let said = program::run(["recover", "--from", &from, "--to", &to]).await.expect_ok();
+    assert!(said.contains("MAY BE LOST"), "{said}");
+    let addr = cluster.node(2).addr().to_owned();
+    let mut server = serve(&home, &addr).await;
+    let new = Client::connect([&addr]).await.expect("it answers").with_timeout(DEADLINE);
+    assert_eq!(state(&new, ReadLevel::Linearizable).await, expected);
+    server.stop().await;
+}
+
 /// Waits until every node has applied the registration of each node's current start.
 async fn starts_are_registered(cluster: &Cluster) {
     let client = cluster.client().await.with_timeout(DEADLINE);

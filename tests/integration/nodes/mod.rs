@@ -30,7 +30,7 @@ use kontiki_client::Client;
 use kontiki_tests::load::{Load, cuts, groups};
 use kontiki_tests::processes::{Cluster, DEADLINE, Server, figure};
 use kontiki_tests::progress::{all_led, statuses};
-use kontiki_types::{NodeState, PartitionId, PartitionMap, Role};
+use kontiki_types::{NodeState, PartitionId, PartitionMap};
 use tokio::time::{Instant, sleep};
 
 /// The polling interval.
@@ -62,15 +62,15 @@ async fn until(
     }
 }
 
-/// Returns whether every partition has exactly `replicas` replicas, all of them voters on active
-/// nodes.
+/// Returns whether every partition has exactly `replicas` voters, all of them on active nodes, and
+/// no change under way.
 fn is_redundant(map: &PartitionMap, replicas: usize) -> bool {
     let active = |node| map.node(node).is_some_and(|info| info.state == NodeState::Active);
-    let good =
-        |replica: &kontiki_types::Replica| replica.role == Role::Voter && active(replica.node);
     map.partitions.len() == groups().len() + 1
         && map.partitions.iter().all(|descriptor| {
-            descriptor.replicas.len() == replicas && descriptor.replicas.iter().all(good)
+            !descriptor.is_changing()
+                && descriptor.voters().count() == replicas
+                && descriptor.voters().all(|voter| active(voter.node))
         })
 }
 

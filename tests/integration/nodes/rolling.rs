@@ -107,7 +107,7 @@ async fn a_restarted_node_is_ready_only_when_it_has_caught_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_for_which_nothing_is_meant_is_ready_and_the_third_waits_for_its_replicas() {
+async fn a_second_node_is_ready_without_a_vote_and_the_third_waits_for_its_replicas() {
     let mut cluster = Cluster::of(|folder| vec![Server::alone_with(folder, &Cuts::Even(1))]);
     cluster.start_all();
     cluster.all_ready().await;

@@ -165,7 +165,7 @@ impl DirectoryRestore {
             rules.head.mode = Mode::Closed;
         }
         let mut replication = manifest.settings.replication();
-        replication.cluster = self.replicas.unwrap_or(replication.cluster);
+        replication.restore_with(self.replicas);
         Plan {
             partitions,
             inherits_cut: self.partitioning.is_none() && !boundaries.is_empty(),

@@ -341,6 +341,7 @@ fn role(role: Role) -> &'static str {
         Role::Joining => "joining",
         Role::Voter => "voter",
         Role::Leaving => "leaving",
+        Role::Learner => "learner",
     }
 }
 

@@ -90,7 +90,7 @@ pub async fn run(output: Output, asked: Recover, has_credentials: bool) -> Resul
     if let Some(replication) = &survey.replication {
         plan.replication = replication.clone();
     }
-    plan.replication.cluster = asked.replicas.unwrap_or(plan.replication.cluster);
+    plan.replication.restore_with(asked.replicas);
     plan.level_max = asked.level_max;
 
     let start = start_with(&asked.to, plan.rules.head.mode == Mode::Closed);

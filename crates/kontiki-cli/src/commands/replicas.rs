@@ -41,7 +41,7 @@ impl Progress {
             // wait for its missing replicas.
             let most = factors.of_partition(one);
             let least = if most == replicas { most as usize } else { factors.possible(one, nodes) };
-            let has_its_count = (least..=most as usize).contains(&one.replicas.len());
+            let has_its_count = (least..=most as usize).contains(&one.voters().count());
             one.is_changing()
                 || !has_its_count
                 || boundaries.iter().any(|at| one.range.contains(at))

@@ -240,8 +240,8 @@ server_settings! {
         value_name = "BOOL"
     )]
     pub spread_leaders: Option<String> => SettingValue or "spread-leaders",
-    /// Replicas per partition of a new cluster, once it has enough nodes; the same on every node.
-    /// `kontiki replicas set` changes it later [default: 3]
+    /// Replicas per partition of a new cluster, once it has enough nodes: 1, 3, 5 or 7, and the
+    /// same on every node. `kontiki replicas set` changes it later [default: 3]
     #[arg(long, env = "KONTIKI_REPLICAS", hide_env_values = true, value_name = "N")]
     pub replicas: Option<String> => SettingValue,
     /// How long a node may be unreachable before its replicas are rebuilt on other nodes; the same

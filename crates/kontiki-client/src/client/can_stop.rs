@@ -234,6 +234,7 @@ mod tests {
             cluster_level: Level::NEWEST,
             earlier_starts: Vec::new(),
             replicas: 3,
+            is_new: false,
             access: Default::default(),
         };
         let mut own = NodeProblems::default();

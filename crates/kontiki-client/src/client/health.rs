@@ -56,6 +56,8 @@ pub struct Partition {
 pub enum ReplicaState {
     Leader,
     Follower,
+    /// It follows the leader, but does not vote.
+    Learner,
     Lagging,
     Joining,
     Leaving,
@@ -182,6 +184,7 @@ impl Partition {
                 _ if replica.role == Role::Joining => ReplicaState::Joining,
                 Some(Absence::Detached) => ReplicaState::Joining,
                 Some(_) => ReplicaState::Lagging,
+                None if replica.role == Role::Learner => ReplicaState::Learner,
                 None => ReplicaState::Follower,
             };
             replicas.push((node, state));
@@ -244,6 +247,7 @@ impl ReplicaState {
         match self {
             Self::Leader => "leader",
             Self::Follower => "follower",
+            Self::Learner => "learner",
             Self::Lagging => "lagging",
             Self::Joining => "joining",
             Self::Leaving => "leaving",

@@ -27,6 +27,9 @@ pub struct NodeStatus {
     /// Whether the node is ready to serve: its replicas have caught up at least once since it
     /// started, and none of them has a fault.
     pub ready: bool,
+    /// Whether the node has joined recently, so that it may be the successor of a member that no
+    /// longer responds.
+    pub is_new: bool,
     /// Its replicas, ordered by partition id.
     pub partitions: Vec<PartitionStatus>,
     /// The size of the Raft log on disk, in bytes.
@@ -103,6 +106,7 @@ impl From<&NodeStatus> for v1::NodeStatus {
             version: status.version.clone(),
             uptime_ms: status.uptime_ms,
             ready: status.ready,
+            is_new: status.is_new,
             partitions: status.partitions.iter().map(v1::PartitionStatus::from).collect(),
             log_bytes: status.log_bytes,
             data_bytes: status.data_bytes,
@@ -158,6 +162,7 @@ impl TryFrom<v1::NodeStatus> for NodeStatus {
             version: wire.version,
             uptime_ms: wire.uptime_ms,
             ready: wire.ready,
+            is_new: wire.is_new,
             partitions: wire.partitions.into_iter().map(PartitionStatus::from).collect(),
             log_bytes: wire.log_bytes,
             data_bytes: wire.data_bytes,
@@ -245,6 +250,7 @@ mod tests {
                 Incarnation { starts: 6, nonce: 60 },
             ],
             replicas: 5,
+            is_new: true,
             access: AccessStatus {
                 has_tls: true,
                 rules_version: 7,

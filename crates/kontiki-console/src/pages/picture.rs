@@ -26,9 +26,10 @@ const LABEL: usize = 36;
 /// an empty cluster from looking full.
 const FULL_BYTES_MIN: u64 = 1024 * 1024;
 
-const LEGEND: [ReplicaState; 8] = [
+const LEGEND: [ReplicaState; 9] = [
     ReplicaState::Leader,
     ReplicaState::Follower,
+    ReplicaState::Learner,
     ReplicaState::Joining,
     ReplicaState::Leaving,
     ReplicaState::Lagging,

@@ -1,9 +1,9 @@
 //! `etcdserverpb.Cluster`. A Kontiki node joins on its own (`--join`), so adding a member only
 //! records it in the member list. Removing a member decommissions its node.
 
-use kontiki_types::ErrorKind;
 use kontiki_types::access::Need;
 use kontiki_types::pinned::{Change, Member, Query};
+use kontiki_types::{ErrorKind, Role};
 use tonic::{Code, Status};
 
 use super::Call;
@@ -154,7 +154,7 @@ pub(super) async fn promote(
             .partitions
             .iter()
             .filter_map(|of| of.replica_on(id))
-            .any(|replica| !replica.votes())
+            .any(|replica| replica.role == Role::Joining)
     };
     if node.is_none_or(|node| is_joining(node.id)) {
         return Err(etcd(

@@ -51,6 +51,7 @@ pub(super) fn replica(wire: v1::Replica) -> Replica {
         v1::Role::Unspecified | v1::Role::Voter => Role::Voter,
         v1::Role::Joining => Role::Joining,
         v1::Role::Leaving => Role::Leaving,
+        v1::Role::Learner => Role::Learner,
     };
     Replica { id: ReplicaId(wire.replica_id), node: NodeId(wire.node_id), role }
 }
@@ -60,6 +61,7 @@ pub(super) fn replica_to(replica: &Replica) -> v1::Replica {
         Role::Voter => v1::Role::Voter,
         Role::Joining => v1::Role::Joining,
         Role::Leaving => v1::Role::Leaving,
+        Role::Learner => v1::Role::Learner,
     };
     v1::Replica { replica_id: replica.id.0, node_id: replica.node.0, role: role.into() }
 }

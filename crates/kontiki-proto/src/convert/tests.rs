@@ -199,7 +199,8 @@ proptest! {
         replicas in vec(any::<(u64, u64, u8)>(), 0..4),
         next: u64
     ) {
-        let role = |number| [Role::Joining, Role::Voter, Role::Leaving][usize::from(number) % 3];
+        let roles = [Role::Joining, Role::Voter, Role::Leaving, Role::Learner];
+        let role = |number| roles[usize::from(number) % 4];
         let replica = |(id, node, number)| Replica {
             id: ReplicaId(id),
             node: NodeId(node),

@@ -3898,6 +3898,9 @@ pub struct NodeStatus {
     /// The state of the node's encryption and access rules. Absent if its binary supports neither.
     #[prost(message, optional, tag = "17")]
     pub access: ::core::option::Option<AccessStatus>,
+    /// Whether the node has joined recently, so that it may be the successor of a member that no longer responds.
+    #[prost(bool, tag = "18")]
+    pub is_new: bool,
 }
 /// One start of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4316,6 +4319,8 @@ pub enum Role {
     Joining = 2,
     /// A voter that is removed once the joining replicas have caught up.
     Leaving = 3,
+    /// A copy beside a partition's only voter. It does not vote.
+    Learner = 4,
 }
 impl Role {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4328,6 +4333,7 @@ impl Role {
             Self::Voter => "ROLE_VOTER",
             Self::Joining => "ROLE_JOINING",
             Self::Leaving => "ROLE_LEAVING",
+            Self::Learner => "ROLE_LEARNER",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4337,6 +4343,7 @@ impl Role {
             "ROLE_VOTER" => Some(Self::Voter),
             "ROLE_JOINING" => Some(Self::Joining),
             "ROLE_LEAVING" => Some(Self::Leaving),
+            "ROLE_LEARNER" => Some(Self::Learner),
             _ => None,
         }
     }

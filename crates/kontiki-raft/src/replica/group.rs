@@ -8,6 +8,7 @@
 
 mod check;
 mod expiry;
+mod first_entry;
 mod members;
 mod pinned;
 mod read;
@@ -22,12 +23,11 @@ use std::sync::{Arc, OnceLock, Weak};
 use kontiki_storage::machine::MachineReader;
 use kontiki_types::{
     CallError, ClusterLevel, Command, Descriptor, Fault, NodeId, PartitionId, Reject, ReplicaId,
-    Reply, SessionId, Version, limits,
+    Reply, Role, SessionId, Version, limits,
 };
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use openraft::errors::{InitializeError, RaftError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Duration;
 
@@ -36,7 +36,7 @@ use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
 use crate::adapter::raft::Raft;
 use crate::base::latency::Latency;
-use crate::base::type_config::{ReplicaNode, TypeConfig};
+use crate::base::type_config::TypeConfig;
 use crate::log::disk_watch::DiskWatch;
 use crate::log::flush::{FlushBarrier, ReplicaProgress};
 use crate::replica::bypass::Bypass;
@@ -234,9 +234,11 @@ impl Group {
         self.shared().reader.descriptor()
     }
 
-    /// Returns whether the partition has no other replica, not even a joining one.
+    /// Returns whether the partition has no other voter, not even a joining one.
     pub fn is_sole_replica(&self) -> bool {
-        matches!(&self.descriptor().replicas[..], [only] if only.id == self.replica())
+        let descriptor = self.descriptor();
+        let voting = descriptor.replicas.iter().filter(|replica| replica.role != Role::Learner);
+        voting.map(|replica| replica.id).eq([self.replica()])
     }
 
     /// The reader of the state machine.
@@ -340,30 +342,6 @@ impl Group {
     /// The state of an incoming snapshot transfer.
     pub(crate) fn incoming(&self) -> &Arc<Incoming> {
         &self.inner.incoming
-    }
-
-    /// Writes the group's first membership entry. Call it on exactly one replica of a new group.
-    /// Does nothing if the group already has a log. Also does nothing if the group was created by a
-    /// split, because its empty replicas would otherwise start a second history without the data.
-    pub async fn initialize(&self) -> Result<(), CallError> {
-        if self.descriptor().epoch.bounds > 1 { Ok(()) } else { self.initialize_empty().await }
-    }
-
-    /// Like [`Group::initialize`], even if a split created the partition. Its former data must have
-    /// been given up.
-    #[doc(hidden)]
-    pub async fn initialize_empty(&self) -> Result<(), CallError> {
-        let descriptor = self.descriptor();
-        let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
-        let members: BTreeMap<u64, ReplicaNode> =
-            voters.map(|voter| (voter.id.0, ReplicaNode { node: voter.node.0 })).collect();
-        match self.raft().initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(CallError::unavailable(format!(
-                "{} cannot be initialised: {error}",
-                self.shared().partition
-            ))),
-        }
     }
 
     /// Starts an election now.

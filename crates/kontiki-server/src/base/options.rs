@@ -11,9 +11,10 @@ use kontiki_raft::{HistoryOptions, LogRetention, RaftOptions, SnapshotOptions};
 use kontiki_storage::engine::RocksOptions;
 use kontiki_storage::log::LogOptions;
 use kontiki_types::address::{of_https, without_url};
-use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX, REPLICAS_MAX};
+use kontiki_types::limits::{self, NODES_MAX, PARTITIONS_MAX};
 use kontiki_types::partition::even_boundaries;
-use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId};
+use kontiki_types::replication::check_factor;
+use kontiki_types::{Bytes, Error, ErrorKind, Level, NodeId, Reject};
 
 use crate::base::env::threads::Threads;
 use crate::base::etcd::{EtcdOptions, WriteSnapshot};
@@ -390,11 +391,8 @@ impl NodeOptions {
         self.join.iter().try_for_each(|address| reachable("join", address))?;
         check_zone("zone", &self.zone)?;
         check_zone("leader_zone", &self.leader_zone)?;
-        if !(1..=REPLICAS_MAX).contains(&self.replicas) {
-            return Err(config(format!(
-                "replicas is {}; give 1 to {REPLICAS_MAX}, preferably 3 or 5",
-                self.replicas
-            )));
+        if let Err(Reject::Invalid { reason }) = check_factor(self.replicas) {
+            return Err(config(reason));
         }
         if self.dead_after < DEAD_AFTER_MIN {
             let given = self.dead_after.as_millis();

@@ -181,14 +181,14 @@ impl NodeBuilder {
 
     /// The number of replicas per partition, once there are enough nodes. Used only when the
     /// cluster is created; [`Client::set_replicas`](kontiki_client::Client::set_replicas) changes
-    /// it later. An even number is rounded down. Default: 3.
+    /// it later. It is 1, 3, 5 or 7. Default: 3.
     pub fn replicas(mut self, count: u32) -> Self {
         self.options.replicas = count;
         self
     }
 
-    /// How long a node may be unresponsive before its replicas are rebuilt on other nodes. Default:
-    /// 10 min.
+    /// How long a node may be unresponsive before its replicas are rebuilt on other nodes. Soon
+    /// after a node has joined, the cluster waits only two seconds. Default: 10 min.
     pub fn dead_after(mut self, silence: Duration) -> Self {
         self.options.dead_after = silence;
         self

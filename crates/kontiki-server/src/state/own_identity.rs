@@ -19,6 +19,9 @@ use crate::directory::cluster_ids::is_derived;
 use crate::directory::identity::Identity;
 use crate::state::{MapCopy, Replicas};
 
+/// The start count of a directory that has been in use for ten minutes. It rises every 20 seconds.
+const JUST_JOINED_STARTS_MAX: u64 = 30;
+
 /// What a node knows about itself when it starts.
 pub(crate) struct Start {
     /// The address at which others reach the node.
@@ -101,6 +104,12 @@ impl OwnIdentity {
     /// The cluster and node that the data directory belongs to.
     pub(crate) fn identity(&self) -> &Identity {
         self.founded.get().unwrap_or(&self.identity)
+    }
+
+    /// Returns whether this node has joined its cluster at this start, or had run only briefly
+    /// before it.
+    pub(crate) fn has_just_joined(&self) -> bool {
+        self.identity.joined && self.start.lineage.newest().starts <= JUST_JOINED_STARTS_MAX
     }
 
     /// Returns whether the cluster's id may still change. The id may change as long as it is the

@@ -121,6 +121,11 @@ impl Standing {
         self.state.read().exclusion().is_some()
     }
 
+    /// Whether this node has yet to become ready for the first time since its start.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.state.read().missing().is_some()
+    }
+
     /// Whether this is among the causes of the node's exclusion.
     pub(crate) fn has(&self, cause: Cause) -> bool {
         self.state.read().has(cause)

@@ -84,7 +84,7 @@ async fn another_name_makes_a_separate_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_reports_the_cluster_that_was_down_at_its_start() {
+async fn it_stops_serving_once_the_cluster_that_was_down_at_its_start_returns() {
     let root = tempfile::tempdir().expect("a folder");
     let first = first_node(root.path());
     let others = grow_and_empty(root.path(), &first, |builder| builder).await;
@@ -95,10 +95,9 @@ async fn it_reports_the_cluster_that_was_down_at_its_start() {
     node.ready(PATIENCE).await.expect("it cannot know of the cluster");
     let returned =
         Node::builder(root.path().join(&addr)).listen(addr).start().await.expect("it starts");
-    let lists = async || {
-        node.problems().await.is_ok_and(|all| all.iter().any(|one| one.code == "two-clusters"))
-    };
-    eventually("it lists both clusters", lists).await;
+    let has_stopped = async || node.status().fault.is_some_and(|why| why.contains("two clusters"));
+    eventually("it stops serving", has_stopped).await;
+    node.client().with_timeout(PATIENCE / 60).put("owner", "bo").await.expect_err("no write");
     stop([node, returned]).await;
 }
 

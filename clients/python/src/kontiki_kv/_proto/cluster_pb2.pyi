@@ -28,6 +28,7 @@ class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ROLE_VOTER: _ClassVar[Role]
     ROLE_JOINING: _ClassVar[Role]
     ROLE_LEAVING: _ClassVar[Role]
+    ROLE_LEARNER: _ClassVar[Role]
 NODE_STATE_UNSPECIFIED: NodeState
 NODE_STATE_ACTIVE: NodeState
 NODE_STATE_LEAVING: NodeState
@@ -40,6 +41,7 @@ ROLE_UNSPECIFIED: Role
 ROLE_VOTER: Role
 ROLE_JOINING: Role
 ROLE_LEAVING: Role
+ROLE_LEARNER: Role
 
 class StatusRequest(_message.Message):
     __slots__ = ()
@@ -52,7 +54,7 @@ class StatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[NodeStatus, _Mapping]] = ...) -> None: ...
 
 class NodeStatus(_message.Message):
-    __slots__ = ("node", "cluster_id", "version", "uptime_ms", "ready", "partitions", "log_bytes", "data_bytes", "fault", "fsync_us", "round_trips", "cluster_name", "known_level", "cluster_level", "earlier_starts", "replicas", "access")
+    __slots__ = ("node", "cluster_id", "version", "uptime_ms", "ready", "partitions", "log_bytes", "data_bytes", "fault", "fsync_us", "round_trips", "cluster_name", "known_level", "cluster_level", "earlier_starts", "replicas", "access", "is_new")
     NODE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +72,7 @@ class NodeStatus(_message.Message):
     EARLIER_STARTS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
+    IS_NEW_FIELD_NUMBER: _ClassVar[int]
     node: NodeInfo
     cluster_id: str
     version: str
@@ -87,7 +90,8 @@ class NodeStatus(_message.Message):
     earlier_starts: _containers.RepeatedCompositeFieldContainer[Start]
     replicas: int
     access: _access_pb2.AccessStatus
-    def __init__(self, node: _Optional[_Union[NodeInfo, _Mapping]] = ..., cluster_id: _Optional[str] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., ready: bool = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., log_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., fault: _Optional[str] = ..., fsync_us: _Optional[int] = ..., round_trips: _Optional[_Iterable[_Union[RoundTrip, _Mapping]]] = ..., cluster_name: _Optional[str] = ..., known_level: _Optional[int] = ..., cluster_level: _Optional[int] = ..., earlier_starts: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., replicas: _Optional[int] = ..., access: _Optional[_Union[_access_pb2.AccessStatus, _Mapping]] = ...) -> None: ...
+    is_new: bool
+    def __init__(self, node: _Optional[_Union[NodeInfo, _Mapping]] = ..., cluster_id: _Optional[str] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., ready: bool = ..., partitions: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., log_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., fault: _Optional[str] = ..., fsync_us: _Optional[int] = ..., round_trips: _Optional[_Iterable[_Union[RoundTrip, _Mapping]]] = ..., cluster_name: _Optional[str] = ..., known_level: _Optional[int] = ..., cluster_level: _Optional[int] = ..., earlier_starts: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., replicas: _Optional[int] = ..., access: _Optional[_Union[_access_pb2.AccessStatus, _Mapping]] = ..., is_new: bool = ...) -> None: ...
 
 class Start(_message.Message):
     __slots__ = ("starts", "nonce")

@@ -68,7 +68,7 @@ impl Held {
     /// whose keys are listed exactly.
     pub fn failed_check(&self) -> Option<&Finding> {
         let is_undecided = |finding: &Finding| {
-            finding.replaced.is_empty() && self.found.descriptor.replicas.len() > 1
+            finding.replaced.is_empty() && self.found.descriptor.voters().count() > 1
         };
         self.found
             .finding

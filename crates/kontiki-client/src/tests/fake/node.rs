@@ -168,6 +168,7 @@ impl Endpoint for Node {
                 access: Default::default(),
                 earlier_starts: Vec::new(),
                 replicas: 0,
+                is_new: false,
             })
         })
     }

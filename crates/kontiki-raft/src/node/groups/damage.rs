@@ -35,7 +35,7 @@ impl Groups {
                 .filter(|replica| replica.votes() && replica.id != group.replica());
             let own = descriptor.replicas.iter().find(|replica| replica.id == group.replica());
             own.is_none_or(|own| {
-                own.role == Role::Leaving
+                matches!(own.role, Role::Leaving | Role::Learner)
                     && descriptor.replicas.iter().any(|other| other.role == Role::Voter)
             }) || others.count() >= OTHER_VOTERS_MIN
         };

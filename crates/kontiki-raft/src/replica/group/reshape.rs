@@ -1,5 +1,6 @@
 //! Proposes splits and the steps of merges. The leader of the system partition decides on them.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -58,12 +59,11 @@ impl Group {
                 || now.next.get(&id).unwrap_or(&0) + LAG_ENTRIES_MAX >= now.last_next
         };
         let close: Vec<_> = parent
-            .replicas
-            .iter()
+            .voters()
             .filter(|replica| is_close(replica.id))
             .map(|replica| replica.node)
             .collect();
-        if close.len() * 2 <= parent.replicas.len() {
+        if close.len() * 2 <= parent.voters().count() {
             return Err(CallError::unavailable(format!(
                 "most replicas of {} are catching up; ask again in a moment",
                 parent.id
@@ -77,7 +77,9 @@ impl Group {
             .replicas
             .iter()
             .map(|replica| (replica.id.0, ReplicaNode { node: replica.node.0 }));
-        let founders = Membership::from(nodes.collect::<std::collections::BTreeMap<_, _>>());
+        let voters = parent.voters().map(|replica| replica.id.0).collect();
+        let founders = Membership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>())
+            .map_err(|error| CallError::unavailable(error.to_string()))?;
         let membership = codec::encode_stored_membership(&StoredMembership::new(
             Some(child_start_position()),
             founders,

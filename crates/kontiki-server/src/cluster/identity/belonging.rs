@@ -11,6 +11,7 @@
 //!       all members know of no cluster ──────────────────────────────────────────> they create one
 //!   it holds data
 //!       the same directory runs elsewhere, with a newer write, or else longer ───> this process stops
+//!       it has founded a cluster alone, at the address of a larger one's member ─> it stops serving
 //!       another cluster does not count it as a member (a stranger) ──────────────> reported
 //!       another cluster has the same members (a rival) ──────────────────────────> reported; the operator chooses
 //! ```
@@ -86,6 +87,8 @@ pub(crate) enum Decision<'a> {
     },
     /// Stop, because this is a second process on one store.
     StopAsCopy(&'a Answer),
+    /// Stop serving, because this node has probably founded its cluster without its volume.
+    StopAsMistaken(&'a Answer),
     /// Do not start, because the options name a node of another cluster, and this node would serve
     /// alone.
     StopAsMisdirected(&'a Answer),
@@ -140,8 +143,8 @@ fn as_applicant<'a>(own: &Applicant, others: &'a [Answer]) -> Decision<'a> {
         return Decision::JoinRestored(largest);
     }
 
-    // Only the first voter writes the first entry. If there are entries while its directory is new,
-    // it has lost its disk.
+    // If there are entries while the first voter's directory is new, it has lost its disk, or the
+    // other voters have begun without it. In both cases they can elect a leader.
     let begun =
         if own.voters.iter().min() == Some(&own.id) { Stage::HasEntries } else { Stage::HadMap };
     if !own.voters.contains(&own.id) || peers.iter().any(|peer| peer.stage >= Stage::HadMap) {
@@ -184,6 +187,14 @@ fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
     }
 
     let foreign = others().filter(|other| !may_be_same(other.cluster, own.cluster));
-    let (rivals, strangers) = foreign.partition(|other| other.claims(own));
+    let (rivals, strangers): (Vec<_>, _) = foreign.partition(|other| other.claims(own));
+
+    // A restore is deliberate, and the members of the former cluster may still run.
+    let is_lone_founder = own.members.len() == 1 && own.former.is_empty() && !own.is_restored;
+    let had_member_here =
+        |rival: &&Answer| rival.members.len() > 1 && rival.members.get(&own.addr) == Some(&true);
+    if let Some(larger) = rivals.iter().copied().find(had_member_here).filter(|_| is_lone_founder) {
+        return Decision::StopAsMistaken(larger);
+    }
     Decision::Serve { rivals, strangers }
 }

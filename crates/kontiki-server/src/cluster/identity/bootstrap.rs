@@ -49,10 +49,13 @@ fn founding_partitions(
     replicas: u32,
 ) -> Vec<Descriptor> {
     let nodes: Vec<_> = members.iter().map(|(id, _)| *id).collect();
-    let most = (replicas as usize).saturating_sub(1) | (replicas as usize & 1);
     let place_replicas = |descriptor: Descriptor| {
-        let on: Vec<_> =
-            descriptor.replicas.iter().map(|replica| replica.node).take(most.max(1)).collect();
+        let on: Vec<_> = descriptor
+            .replicas
+            .iter()
+            .map(|replica| replica.node)
+            .take(replicas as usize)
+            .collect();
         Descriptor::new(descriptor.id, descriptor.range, &on)
     };
     initial_partitions(split_keys, &nodes).into_iter().map(place_replicas).collect()
@@ -242,7 +245,6 @@ mod tests {
                 .collect()
         };
         assert_eq!(on(3), [[1, 2, 3], [1, 2, 3], [2, 3, 4], [3, 4, 5], [4, 5, 1]]);
-        assert_eq!(on(4), on(3));
         assert_eq!(on(1)[1..], [[1], [2], [3], [4]]);
         assert_eq!(on(7)[4], [4, 5, 1, 2, 3]);
     }

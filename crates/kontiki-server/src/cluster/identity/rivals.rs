@@ -58,8 +58,10 @@ async fn look(this: &ThisNode, configured: &[String]) {
         .collect();
     let mut unlisted = this.peers.foreign.addrs();
     unlisted.retain(|addr| !doubtful.contains(addr));
-    let own = (!doubtful.is_empty() || !unlisted.is_empty())
-        .then(|| Answer::new(&this.own.info().addr, &status::now(this), &map));
+    let own = (!doubtful.is_empty() || !unlisted.is_empty()).then(|| Answer {
+        is_restored: this.own.identity().is_restored(),
+        ..Answer::new(&this.own.info().addr, &status::now(this), &map)
+    });
     let Some(own) = own.filter(|own| own.stage >= Stage::HadMap) else {
         return this.problems.note("rivals", None);
     };
@@ -73,6 +75,17 @@ async fn look(this: &ThisNode, configured: &[String]) {
     match decide(Holding::Data(&own), &others) {
         Decision::Serve { rivals, strangers } => {
             this.problems.note("rivals", problems(&own, &rivals, &strangers))
+        }
+        // The process stays up, because it would take writes again after each restart.
+        Decision::StopAsMistaken(Answer { addr, cluster, .. }) => {
+            let why = format!(
+                "there are two clusters: this node has created one alone, but the larger cluster \
+                 {cluster} of {addr} has a member at its address, so it has stopped serving; start \
+                 it with that member's volume, or with an empty directory if that is lost; to keep \
+                 this node's data instead, stop the other cluster and restart this node, or start \
+                 it on another port"
+            );
+            this.standing.exclude(Cause::Rejected, why);
         }
         stop => {
             if let Some(why) = stop.why_stop() {

@@ -19,7 +19,7 @@ use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::{Figures, ReplicaReport};
 use kontiki_types::{
-    Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject, Role,
+    Bytes, CallError, Descriptor, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
 };
 use tokio::time::{Instant, sleep};
 
@@ -61,6 +61,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a status request to a node that answers no pings, and is dead or holds no
 /// replicas. Moving replicas takes many rounds, and each waits for this request.
 const DEAD_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a member may be unresponsive before it is considered dead, while there is a new node.
+const REPLACED_AFTER: Duration = Duration::from_secs(2);
 /// A partition whose calls take less processor time than this, in µs per second, counts as having
 /// no load.
 const CALM_LOAD_US_MAX: u64 = 1000;
@@ -189,7 +191,10 @@ impl Driver {
         let heard = &self.heard;
         let pinged = self.this.peers.answered();
         let dead_after = self.dead_after;
-        let is_dead = |node| heard.get(&node).is_some_and(|at| at.elapsed() > dead_after);
+        let is_dead = |node| {
+            heard.get(&node).is_some_and(|at| at.elapsed() > dead_after)
+                || nodes_before.as_ref().is_some_and(|[_, dead, _]| dead.contains(&node))
+        };
         let is_silent = |node| pinged.get(&node) == Some(&false);
         let timeout = |node| {
             if is_silent(node) && (is_dead(node) || is_empty(&known, node)) {
@@ -237,6 +242,7 @@ impl Driver {
         if let Err(error) = given_up::begin_again(&self.this, system, &view).await {
             tracing::info!(%error, "a lost partition is not replaced yet");
         }
+        view.dead.extend(self.replaced(&view, &statuses));
         self.nodes = Some([view.alive.clone(), view.dead.clone(), view.slow.clone()]);
         self.last_copy.leave_out_failed(&mut view);
 
@@ -496,6 +502,23 @@ impl Driver {
         dead
     }
 
+    /// Returns the unresponsive members that are not worth waiting for, because a new node may be
+    /// their successor. A scheduler that replaces instances would end the next one long before
+    /// `dead_after` has passed.
+    fn replaced(&self, view: &View, statuses: &Statuses) -> Vec<NodeId> {
+        let mut answers = statuses.iter().filter_map(|(_, status)| status.as_ref().ok());
+        let has_new_node = answers.any(|status| {
+            let node = status.node.id;
+            status.is_new
+                && view.alive.contains(&node)
+                && (!status.ready || view.unproven.contains(&node))
+        });
+
+        let silent =
+            self.heard.iter().filter(|(_, at)| has_new_node && at.elapsed() > REPLACED_AFTER);
+        silent.map(|(node, _)| *node).filter(|node| !view.alive.contains(node)).collect()
+    }
+
     /// Executes a step. If it is a merge that fails, returns the boundary, and whether the merge
     /// was refused.
     async fn carry_out(&self, system: &Group, view: &View, step: Step) -> Option<(Bytes, bool)> {
@@ -585,12 +608,7 @@ fn is_calm(view: &View, reports: &[ReplicaReport]) -> bool {
     members.all(|info| view.alive.contains(&info.id))
         && view.leaders.len() == view.map.partitions.len()
         && view.unsettled.is_empty()
-        && view
-            .map
-            .partitions
-            .iter()
-            .flat_map(|descriptor| &descriptor.replicas)
-            .all(|replica| replica.role == Role::Voter)
+        && !view.map.partitions.iter().any(Descriptor::is_changing)
         && of_users.all(|report| {
             report.figures.as_ref().is_none_or(|figures| figures.calls_us < CALM_LOAD_US_MAX)
         })

@@ -3,8 +3,11 @@
 //! every quorum.
 //!
 //! ```text
-//!   the cluster has reached this node ── no replica here is joining ── each voter has caught up ── no more replicas due ── ready
+//!   the cluster has reached this node ── no replica here is joining ── each replica has caught up ── no more replicas due ── ready
 //! ```
+//!
+//! A node that has just joined also waits until the replicas of unresponsive members are replaced.
+//! A scheduler may have ended such a member for good, and ends another once this node is ready.
 //!
 //! **Invariant:** the decision is never reversed. If lag or the death of another node made nodes
 //! unready, a load balancer would drop the healthy nodes when they are needed most.
@@ -14,10 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_placement::{View, short_of_replicas};
+use kontiki_placement::{View, short_of_replicas, silent_replica};
 use kontiki_types::replication::Replication;
 use kontiki_types::{
-    Descriptor, Incarnation, Level, NodeInfo, NodeState, PartitionId, PartitionMap, Read, ReadLevel,
+    Descriptor, Incarnation, Level, NodeInfo, NodeState, PartitionId, PartitionMap, Read,
+    ReadLevel, Role,
 };
 use tokio::time::{Instant, sleep};
 
@@ -105,7 +109,7 @@ impl Readiness {
             .iter()
             .filter_map(|descriptor| Some((descriptor, descriptor.replica_on(node)?)))
             .collect();
-        if let Some((joining, _)) = own.iter().find(|(_, replica)| !replica.votes()) {
+        if let Some((joining, _)) = own.iter().find(|(_, replica)| replica.role == Role::Joining) {
             progress.filled_at = Some(Instant::now());
             return Err(format!(
                 "the replica of {} is still being copied to this node",
@@ -118,9 +122,22 @@ impl Readiness {
             join_all(behind.map(|(descriptor, _)| catch_up(&self.replicas, descriptor))).await;
         progress.caught_up.extend(checked.iter().flatten());
         checked.into_iter().try_for_each(|checked| checked.map(drop))?;
-        if progress.moves && own.len() < map.partitions.len() {
-            self.check_nothing_is_to_come(progress, &map).await?;
+
+        let has_room = own.len() < map.partitions.len();
+        if progress.moves && (has_room || self.own.has_just_joined()) {
+            let view = self.view(&map).await?;
+            if has_room {
+                self.check_nothing_is_to_come(progress, &view)?;
+            }
+            if let Some((partition, silent)) =
+                silent_replica(&view).filter(|_| self.own.has_just_joined())
+            {
+                return Err(format!(
+                    "{silent} does not respond, and its replica of {partition} is not replaced yet"
+                ));
+            }
         }
+
         // Check that the map is unchanged, because a map that was read before the system partition
         // had caught up may lack replicas.
         let now = self.map.current();
@@ -141,7 +158,7 @@ impl Readiness {
     ) -> Result<(), String> {
         let is_founding = self.own.start.is_new && !self.own.identity().joined;
         let mut replicas = map.partitions.iter().flat_map(|descriptor| &descriptor.replicas);
-        if is_founding || replicas.all(|replica| replica.node == listed.id) {
+        if is_founding || replicas.all(|one| one.node == listed.id || one.role == Role::Learner) {
             return Ok(());
         }
 
@@ -161,12 +178,8 @@ impl Readiness {
         ))
     }
 
-    /// Checks that the placement driver is not about to assign a replica to this node.
-    async fn check_nothing_is_to_come(
-        &self,
-        progress: &mut Progress,
-        map: &PartitionMap,
-    ) -> Result<(), String> {
+    /// Returns the members that respond, and the replication factors.
+    async fn view(&self, map: &PartitionMap) -> Result<View, String> {
         let client = self.network.poller(REQUEST_TIMEOUT).map_err(|error| error.to_string())?;
         let statuses =
             of_the_right_nodes(map, client.status().await.map_err(|error| error.to_string())?);
@@ -176,29 +189,34 @@ impl Readiness {
                 .filter_map(|(_, status)| status.as_ref().ok())
                 .filter(|status| status.fault.is_none())
         };
-        let node = self.own.node();
-        let reported = answers().map(|status| status.replicas).max().unwrap_or(0);
         let view = View {
             map: map.clone(),
             alive: answers().map(|status| status.node.id).collect(),
             ..View::default()
         };
+
+        let reported = answers().map(|status| status.replicas).max().unwrap_or(0);
+        let factors = factors(&self.replicas, &self.system, &self.network).await;
+        let factors = factors.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
+        Ok(with_factors(view, &factors))
+    }
+
+    /// Checks that the placement driver is not about to assign a replica to this node.
+    fn check_nothing_is_to_come(&self, progress: &mut Progress, view: &View) -> Result<(), String> {
+        let node = self.own.node();
         if !view.alive.contains(&node) || view.alive.len() < 2 {
             return Err("no other node answers, so it is not known which replicas are meant for \
                         this one"
                 .to_owned());
         }
-        let factors = factors(&self.replicas, &self.system, &self.network).await;
-        let factors = factors.unwrap_or_else(|| Replication::new(reported, BTreeMap::new()));
-        let view = with_factors(view, &factors);
-        let factor = factors.namespaces.values().copied().fold(factors.cluster, u32::min);
-        if let Some(partition) = short_of_replicas(&view, node) {
+        if let Some(partition) = short_of_replicas(view, node) {
             progress.filled_at = Some(Instant::now());
             return Err(format!("{partition} lacks a replica, which this node may be given"));
         }
-        let has_spare_nodes =
-            map.nodes.iter().filter(|info| info.state == NodeState::Active).count()
-                > factor as usize;
+
+        let factors = view.namespace_factors.values().map(|factor| *factor as usize);
+        let active = view.map.nodes.iter().filter(|info| info.state == NodeState::Active);
+        let has_spare_nodes = active.count() > factors.fold(view.factor, usize::min);
         if has_spare_nodes && progress.filled_at.is_some_and(|at| at.elapsed() < ASSIGNED_WITHIN) {
             return Err("the cluster may still move replicas to this node".to_owned());
         }

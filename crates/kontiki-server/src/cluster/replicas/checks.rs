@@ -252,7 +252,7 @@ async fn give_up_damaged(this: &ThisNode) {
                         );
                         Ok(())
                     }
-                    Role::Joining => {
+                    Role::Joining | Role::Learner => {
                         client
                             .change_replicas(
                                 partition,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use kontiki_placement::{MemberStep, Membership, Progress, next_step};
 use kontiki_raft::{Group, GroupMembership};
-use kontiki_types::{CallError, NodeId, PartitionId};
+use kontiki_types::{CallError, NodeId, PartitionId, Role};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -83,9 +83,10 @@ pub(crate) async fn run(
 }
 
 /// Returns whether a group may need a membership change. A group quiesces only when its membership
-/// is settled, so a quiescent group needs one only if its descriptor changes.
+/// is settled, so a quiescent group needs one only if its descriptor has other roles than voters.
 fn may_change(group: &Group) -> bool {
-    group.is_leader() && (!group.is_resting() || group.descriptor().is_changing())
+    let has_other_roles = || group.descriptor().replicas.iter().any(|one| one.role != Role::Voter);
+    group.is_leader() && (!group.is_resting() || has_other_roles())
 }
 
 /// Returns the next membership change for a partition that this node leads, and the membership on

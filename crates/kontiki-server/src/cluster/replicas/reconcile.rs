@@ -9,7 +9,7 @@ use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{
-    Descriptor, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, ReplicaId,
+    Descriptor, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, ReplicaId, Role,
 };
 use tokio::time::sleep;
 
@@ -104,7 +104,7 @@ async fn once(this: &ThisNode, heard: &PartitionMap) {
             }
             // A joining replica is opened only when the partition's leader requests it. The leader
             // does so only once its own log starts with a snapshot.
-            (None, Some(replica)) if replica.votes() => {
+            (None, Some(replica)) if replica.role != Role::Joining => {
                 // A failure is recorded, and does not affect the other replicas.
                 let _ = replica::open(this, descriptor.clone()).await;
             }

@@ -18,6 +18,10 @@ const NUDGE_EVERY: Duration = Duration::from_millis(150);
 /// How long a new group keeps starting such elections. The other members open their replicas within
 /// a few heartbeats.
 const NUDGE_FOR: Duration = Duration::from_secs(3);
+/// How long the other voters of a new group wait for the first one.
+const FIRST_VOTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The fewest voters that have a majority without the first one.
+const VOTERS_MIN: usize = 3;
 
 /// Opens this node's replica of a partition, creating it if it is new. In an existing cluster, this
 /// fails until the cluster has registered this store. Otherwise an empty disk could vote in place
@@ -82,11 +86,14 @@ async fn was_deleted(this: &ThisNode, partition: PartitionId, replica: ReplicaId
     newest.is_ok_and(|newest| Some(replica) <= newest)
 }
 
-/// Prompts a newly opened group to elect a leader. Only the group's first voter acts. It writes the
-/// first entry of a new group, and campaigns immediately if it is the only voter.
+/// Prompts a newly opened group to elect a leader. The group's first voter writes the first entry
+/// of a new group, and campaigns immediately if it is the only voter. The other voters write that
+/// entry only if it does not arrive, because the first voter may be lost.
 pub(crate) fn wake(node: NodeId, access: &Access, stopping: &CancellationToken, group: &Group) {
     let descriptor = group.descriptor();
-    if first_voter(&descriptor) != Some(node) {
+    let is_first = first_voter(&descriptor) == Some(node);
+    let may_stand_in = group.status().last_next == 0 && descriptor.voters().count() >= VOTERS_MIN;
+    if !is_first && !may_stand_in {
         return;
     }
     let is_given_up =
@@ -95,10 +102,18 @@ pub(crate) fn wake(node: NodeId, access: &Access, stopping: &CancellationToken, 
     let group = group.clone();
     tokio::spawn(async move {
         tokio::select! {
-            () = start_group(&group, &descriptor, is_given_up) => {}
+            () = start_group(&group, &descriptor, is_given_up), if is_first => {}
+            () = stand_in(&group), if !is_first => {}
             () = stopping.cancelled() => {}
         }
     });
+}
+
+async fn stand_in(group: &Group) {
+    sleep(FIRST_VOTER_TIMEOUT).await;
+    if let Err(error) = group.initialize_for_first_voter().await {
+        tracing::debug!(partition = %group.partition(), %error, "the group was not initialised");
+    }
 }
 
 async fn start_group(group: &Group, descriptor: &Descriptor, is_given_up: bool) {
@@ -108,7 +123,7 @@ async fn start_group(group: &Group, descriptor: &Descriptor, is_given_up: bool) 
     if let Err(error) = initialized {
         tracing::warn!(partition = %descriptor.id, %error, "the group could not be initialised");
     }
-    let votes_alone = descriptor.replicas.iter().filter(|replica| replica.votes()).count() == 1;
+    let votes_alone = descriptor.voters().count() == 1;
     if !is_new && !votes_alone {
         return;
     }
@@ -137,5 +152,5 @@ async fn nudge(group: &Group) {
 }
 
 fn first_voter(descriptor: &Descriptor) -> Option<NodeId> {
-    descriptor.replicas.iter().find(|replica| replica.votes()).map(|replica| replica.node)
+    descriptor.voters().next().map(|replica| replica.node)
 }

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_types::Role;
 use kontiki_types::problem::{Problem, Severity, code};
 use tokio::time::sleep;
 
@@ -107,7 +108,11 @@ async fn hand_over(this: &ThisNode) {
     let mut led = this.replicas.all();
     led.retain(|group| {
         group.is_leader()
-            && group.descriptor().replicas.iter().any(|replica| is_better(replica.node))
+            && group
+                .descriptor()
+                .replicas
+                .iter()
+                .any(|replica| replica.role != Role::Learner && is_better(replica.node))
     });
     let transfers: Vec<_> =
         led.iter().enumerate().map(|(turn, group)| group.hand_over(is_better, turn)).collect();

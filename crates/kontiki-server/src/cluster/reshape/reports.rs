@@ -10,7 +10,7 @@ use kontiki_raft::Group;
 use kontiki_types::key::NAMESPACE_PREFIX_BYTES;
 use kontiki_types::limits::SPLIT_KEY_BYTES_MAX;
 use kontiki_types::partitioning::{BoundaryReason, Figures, Hot, PartitionSettings, ReplicaReport};
-use kontiki_types::{Bytes, Descriptor, KeyRange, NodeId, PartitionId, PartitionMap};
+use kontiki_types::{Bytes, Descriptor, KeyRange, NodeId, PartitionId, PartitionMap, Role};
 use tokio::time::timeout;
 
 use crate::cluster::system::system_write::leading;
@@ -100,9 +100,9 @@ pub(crate) async fn gather(
 }
 
 /// Returns the partitions that must not be split or merged now. A partition is included if the
-/// replica that holds its keys on one of its voting nodes has a different range epoch than the map,
-/// has no data yet, or is sealed for a merge. If splits followed each other faster than replicas
-/// apply them, snapshots would pile up.
+/// replica that holds its keys on one of its nodes, other than a joining one, has a different range
+/// epoch than the map, has no data yet, or is sealed for a merge. If splits followed each other
+/// faster than replicas apply them, snapshots would pile up.
 pub(crate) fn unsettled(map: &PartitionMap, reports: &[ReplicaReport]) -> BTreeSet<PartitionId> {
     let mut unsettled = BTreeSet::new();
     for ReplicaReport { node, descriptor, has_state, seal, .. } in reports {
@@ -112,7 +112,8 @@ pub(crate) fn unsettled(map: &PartitionMap, reports: &[ReplicaReport]) -> BTreeS
                 == (descriptor.id, descriptor.epoch.bounds)
                 && *has_state
                 && seal.is_none();
-            if !is_settled && known.replica_on(*node).is_some_and(|replica| replica.votes()) {
+            let role = known.replica_on(*node).map(|replica| replica.role);
+            if !is_settled && role.is_some_and(|role| role != Role::Joining) {
                 unsettled.insert(known.id);
             }
         }

@@ -144,6 +144,7 @@ pub(crate) mod tests {
             access: Default::default(),
             earlier_starts: Vec::new(),
             replicas: 0,
+            is_new: false,
         }
     }
 

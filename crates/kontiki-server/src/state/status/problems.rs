@@ -79,8 +79,8 @@ fn too_few_replicas(this: &ThisNode) -> Option<Problem> {
     // problem.
     let possible = odd(active_nodes(&held.map)) as u32;
     if possible < REDUNDANT_MIN {
-        let remedy =
-            "add nodes until there are three; with fewer, each partition has only one copy";
+        let remedy = "add nodes until there are three; with fewer, the loss of one node can cause \
+                      an outage, and lose writes";
         return Some(Problem::new(code::TOO_FEW_REPLICAS, Severity::Warning, summary, remedy));
     }
 
@@ -103,7 +103,8 @@ fn too_few_replicas(this: &ThisNode) -> Option<Problem> {
 /// Points out a cluster that has the nodes for redundancy, but is set to keep a single replica.
 fn single_replicas(this: &ThisNode) -> Option<Problem> {
     this.replicas.get(PartitionId::SYSTEM).filter(|system| system.is_leader())?;
-    let held = this.system.last_read().filter(|held| held.replication.cluster == 1)?;
+    let held =
+        this.system.last_read().filter(|held| odd(held.replication.cluster as usize) == 1)?;
     let nodes = Some(active_nodes(&held.map)).filter(|nodes| *nodes >= REDUNDANT_MIN as usize)?;
 
     let summary = format!(

@@ -40,6 +40,8 @@ pub(crate) struct Answer {
     pub nonce: u64,
     pub uptime_ms: u64,
     pub has_fault: bool,
+    /// Whether `restore` or `recover` has built its directory. A node knows this only of itself.
+    pub is_restored: bool,
     /// Whether its program does not know the floor, so that no cluster can be created with it.
     pub is_too_old: bool,
     /// The version of the newest write of a client. Reads leave the clock of a new partition at
@@ -77,6 +79,7 @@ impl Answer {
             nonce: status.node.incarnation.nonce,
             uptime_ms: status.uptime_ms,
             has_fault: status.fault.is_some(),
+            is_restored: false,
             is_too_old: status.known_level < Level::OLDEST,
             written,
             members: members().map(|node| (canonical(&node.addr), node.store.is_some())).collect(),

@@ -33,6 +33,22 @@ fn another_cluster_is_a_rival_only_if_it_has_the_same_members() {
 }
 
 #[test]
+fn a_lone_founder_gives_way_only_to_a_larger_cluster_that_had_a_member_at_its_address() {
+    let stops = |own: &Answer, other: Answer| {
+        matches!(decide(Holding::Data(own), &[other]), Decision::StopAsMistaken(_))
+    };
+    let lone = answer(0, 1, 1);
+    let larger = || answer(1, 3, 2);
+    assert!(stops(&lone, larger()));
+    assert!(!stops(&Answer { is_restored: true, ..lone.clone() }, larger()));
+    assert!(!stops(&answer(0, 2, 1), larger()), "it is not alone");
+
+    let mut reserving = larger();
+    reserving.members.insert(lone.addr.clone(), false);
+    assert!(!stops(&lone, reserving), "that cluster has never had a node here");
+}
+
+#[test]
 fn of_two_processes_on_one_store_the_one_behind_or_else_the_younger_stops() {
     let younger = answer(0, 3, 1);
     let both = [Answer { nonce: 7, uptime_ms: 1, ..younger.clone() }, younger];

@@ -41,7 +41,7 @@ impl LastCopy {
         let Some(descriptor) = view.map.get(*partition).filter(|one| !one.is_changing()) else {
             return true;
         };
-        let leaves_one = add.is_empty() && descriptor.replicas.len() == remove.len() + 1;
+        let leaves_one = add.is_empty() && descriptor.voters().count() == remove.len() + 1;
         let is_sound = |node| {
             let condition = if node == this.node {
                 Some(this.fitness.own())
@@ -52,9 +52,9 @@ impl LastCopy {
                 && condition.is_none_or(|condition| !condition.is_damaged)
         };
         let drops_sound =
-            remove.iter().filter_map(|replica| descriptor.node_of(*replica)).any(is_sound);
+            descriptor.voters().any(|one| remove.contains(&one.id) && is_sound(one.node));
         // A check needs every replica.
-        let can_check = descriptor.replicas.iter().all(|one| view.alive.contains(&one.node));
+        let can_check = descriptor.voters().all(|one| view.alive.contains(&one.node));
         if !(leaves_one && drops_sound && can_check) {
             return true;
         }
