@@ -88,7 +88,7 @@ upgrade: build ## Upgrade a cluster from released programs under load, and roll 
 	rm -rf $(TARGET)/released/build
 
 sim: build ## Simulate a cluster: SEED=7 for one run, or ARGS="sweep --seeds 200" (ARGS=--help)
-	$(TARGET)/debug/sim $(if $(filter run sweep meta large deploy --help,$(firstword $(ARGS))),,run --seed $(SEED)) $(ARGS)
+	$(TARGET)/debug/sim $(if $(filter run sweep meta large deploy found --help,$(firstword $(ARGS))),,run --seed $(SEED)) $(ARGS)
 
 chaos: build ## Inject real faults into real processes for a minute (ARGS="--time 10m --nemesis kill"; ARGS=--help)
 	@scripts/setup test

@@ -10,9 +10,11 @@
 //!    `dead_after` costs a quorum.
 //! 2. If each partition has kept its majority, a good release restores full health without an
 //!    operator.
+//! 3. A good release that replaces one instance at a time keeps every majority, however the old
+//!    instances end.
 //!
-//! A run in which the scheduler deletes a majority's directories ends there. So that this cannot
-//! hide a false readiness, an unreachable instance must never be ready.
+//! Any other run in which the scheduler deletes a majority's directories ends there. So that this
+//! cannot hide a false readiness, an unreachable instance must never be ready.
 
 mod callers;
 mod names;
@@ -138,7 +140,15 @@ impl Run {
             self.scheduler.roll_out(if deployment.rolls_back { previous } else { corrected });
         }
 
-        self.until_healthy()?;
+        let is_safe =
+            deployment.release.defect.is_none() && self.plan.strategy.replaces_one_at_a_time();
+        match self.until_healthy() {
+            Err(Interruption::MajorityDeleted) if is_safe => {
+                let why = "ready instances have let the scheduler delete a majority, one at a time";
+                return Err(Interruption::Violation(why.to_owned()));
+            }
+            ended => ended?,
+        }
         self.old = None;
         Ok(())
     }

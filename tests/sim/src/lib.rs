@@ -59,6 +59,7 @@ pub mod cluster;
 mod converge;
 pub mod deploy;
 pub mod faults;
+pub mod founding;
 pub mod invariants;
 pub mod judge;
 pub mod large;

@@ -1,5 +1,5 @@
-//! Scripted cases of bad releases: wrong addresses, crash loops, and restarts after a leave.
-//! `sim deploy` draws the combinations.
+//! Scripted deployments: wrong addresses, crash loops, restarts after a leave, rollouts without
+//! one, and clusters of two nodes. `sim deploy` draws the combinations.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use kontiki_client::{Client, Join, NodeId, NodeState, Severity};
 use kontiki_testing::machines::PORT;
 use kontiki_testing::{Cluster, Outcome};
 use kontiki_types::limits::NODES_MAX;
-use kontiki_types::{Level, StoreId};
+use kontiki_types::{Level, PartitionId, StoreId};
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -15,7 +15,11 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Starts a machine with `join`, and waits until its node runs.
 async fn start_with_join(cluster: &Cluster, machine: u64) -> Outcome {
-    cluster.host(machine)?.join_through(vec![format!("node-1:{PORT}")]);
+    start_through(cluster, machine, 1).await
+}
+
+async fn start_through(cluster: &Cluster, machine: u64, member: u64) -> Outcome {
+    cluster.host(machine)?.join_through(vec![format!("node-{member}:{PORT}")]);
     cluster.restart(machine).await?;
     while cluster.status(machine)?.is_none() {
         sleep(SECOND / 100).await;
@@ -192,6 +196,105 @@ fn only_a_node_that_has_left_of_its_own_accord_joins_again() {
         start_with_join(&cluster, 4).await?;
         let why = why_unready(&cluster, 4).await?;
         assert!(why.contains("n6 was decommissioned"), "{why}");
+        Ok(())
+    });
+}
+
+/// Returns the nodes of each partition's voters, and its learner's node.
+async fn layout(client: &Client) -> Outcome<Vec<(Vec<u64>, Option<u64>)>> {
+    let map = client.refresh_map().await?;
+    let nodes = map.partitions.iter().map(|descriptor| {
+        let mut voters: Vec<_> = descriptor.voters().map(|voter| voter.node.0).collect();
+        voters.sort_unstable();
+        (voters, descriptor.learner().map(|learner| learner.node.0))
+    });
+    Ok(nodes.collect())
+}
+
+#[test]
+fn a_rollout_without_leave_keeps_the_data_whenever_the_old_instances_end() {
+    // An old instance ends before its successor is ready, or only while the next one runs.
+    for ends_late in [false, true] {
+        let builder = Cluster::builder().with_spares(3).boundaries(["m"]).within(5 * MINUTE);
+        builder.run(async move |cluster| {
+            cluster.client().await?.put("order", "paid").await?;
+            for old in 1..=3 {
+                start_through(&cluster, old + 3, old + 2).await?;
+                ready(&cluster, old + 3).await?;
+                match (ends_late, old) {
+                    (false, _) => cluster.wipe(old).await?,
+                    (true, 1) => {}
+                    (true, _) => {
+                        cluster.wipe(old - 1).await?;
+                        sleep(10 * SECOND).await;
+                    }
+                }
+            }
+            cluster.wipe(3).await?;
+
+            let client = cluster.client().await?;
+            assert_eq!(client.get("order").await?.ok_or("it is lost")?.value, "paid");
+            while layout(&client).await? != vec![(vec![4, 5, 6], None); 3] {
+                sleep(SECOND).await;
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn a_restart_moves_no_replicas_once_the_newest_node_has_passed_its_probation() {
+    let builder = Cluster::builder().with_spares(1).within(5 * MINUTE);
+    builder.configure(|node| node.dead_after(MINUTE / 2)).run(async |cluster| {
+        let client = cluster.client().await?;
+        start_with_join(&cluster, 4).await?;
+        sleep(MINUTE).await;
+
+        let before = layout(&client).await?;
+        cluster.crash(before[0].0[0]).await?;
+        sleep(15 * SECOND).await;
+        assert_eq!(layout(&client).await?, before);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_second_node_keeps_a_copy_through_splits_and_merges_and_no_write_waits_for_it() {
+    Cluster::builder().nodes(1).with_spares(2).within(5 * MINUTE).run(async |cluster| {
+        let client = cluster.client().await?;
+        client.put("a", "1").await?;
+        start_with_join(&cluster, 2).await?;
+        ready(&cluster, 2).await?;
+        assert_eq!(layout(&client).await?, vec![(vec![1], Some(2)); 2]);
+
+        client.split_at("g").await?;
+        client.merge_at("g").await?;
+        cluster.converged().await?;
+
+        cluster.crash(2).await?;
+        cluster.restart(1).await?;
+        cluster.ready().await?;
+        client.split_at("m").await?;
+        client.put("z", "2").await?;
+
+        cluster.restart(2).await?;
+        cluster.ready().await?;
+        cluster.converged().await?;
+        assert_eq!(layout(&client).await?, vec![(vec![1], Some(2)); 3]);
+        let read = cluster.on(2, async |node| node.client().get("z").await).await??;
+        assert_eq!(read.ok_or("it is absent")?.value, "2");
+
+        let system = || {
+            let held = cluster.status(2)?.ok_or("it runs")?.partitions;
+            Outcome::Ok(
+                held.iter().find(|one| one.id == PartitionId::SYSTEM).map(|one| one.replica),
+            )
+        };
+        let learner = system()?;
+        start_with_join(&cluster, 3).await?;
+        ready(&cluster, 3).await?;
+        assert_eq!(layout(&client).await?, vec![(vec![1, 2, 3], None); 3]);
+        assert_eq!(system()?, learner, "it votes without being copied again");
         Ok(())
     });
 }

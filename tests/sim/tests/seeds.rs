@@ -128,6 +128,12 @@ fn fixed_deployments_keep_the_quorums_and_restore_health() {
 }
 
 #[test]
+fn fixed_foundings_survive_the_loss_of_a_founder() {
+    let output = sim(&["found", "--from", "1", "--seeds", "12", "--jobs", "2"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}
+
+#[test]
 fn a_seed_gives_one_trace_and_entropy_would_give_two() {
     let equal = sim(&["meta", "--seeds", "1", "--from", "7"]);
     assert!(equal.status.success(), "{}", String::from_utf8_lossy(&equal.stdout));

@@ -56,7 +56,7 @@ pub(super) struct Plan {
     pub(super) keeps_addresses: bool,
     /// Whether an instance calls `Node::leave` on SIGTERM.
     pub(super) leaves: bool,
-    /// The time from SIGTERM to SIGKILL.
+    /// The time from SIGTERM to SIGKILL, which may be 0.
     pub(super) grace_ms: u64,
     /// How long an instance must have been ready before the rollout goes on.
     pub(super) min_ready_ms: u64,
@@ -86,14 +86,20 @@ impl Plan {
         let is_rolling = strategy == Strategy::Rolling;
         let keeps_directories = is_rolling && dice.chance(2, 3);
         let keeps_addresses = is_rolling && dice.chance(1, 2);
-        let leaves = !(keeps_directories || keeps_addresses) || dice.chance(1, 3);
+        let mut carelessness = Dice::of(seed, "carelessness");
+        let only_stops = carelessness.chance(1, 3);
+        let is_killed = only_stops && carelessness.chance(1, 2);
+        let leaves = (!(keeps_directories || keeps_addresses) || dice.chance(1, 3)) && !only_stops;
 
         // Without a surge, only a cluster with a spare node lets an instance leave.
         let instances = if is_rolling && leaves { 4 } else { *dice.pick(&[3, 3, 3, 3, 4, 5]) };
         let dead_after_ms = *dice.pick(&[8_000, 15_000]);
-        let deployments = (1..=dice.between(1, 2))
+        let mut deployments: Vec<_> = (1..=dice.between(1, 2))
             .map(|index| Deployment::draw(&mut dice, index, strategy))
             .collect();
+        if only_stops {
+            deployments[0].release.defect = None;
+        }
 
         Self {
             seed,
@@ -105,7 +111,7 @@ impl Plan {
             keeps_directories,
             keeps_addresses,
             leaves,
-            grace_ms: *dice.pick(&[1_000, 15_000, 15_000, 15_000]),
+            grace_ms: *dice.pick(&[1_000, 15_000, 15_000, 15_000]) * u64::from(!is_killed),
             min_ready_ms: *dice.pick(&[0, 0, 2_000, 6_000]),
             replaces_crashed: dice.chance(1, 2),
             drops_packets: dice.chance(1, 2),
@@ -115,6 +121,12 @@ impl Plan {
             fails_probe: dice.chance(1, 3),
             deployments,
         }
+    }
+}
+
+impl Strategy {
+    pub(super) fn replaces_one_at_a_time(self) -> bool {
+        matches!(self, Self::Rolling | Self::Surge(1))
     }
 }
 

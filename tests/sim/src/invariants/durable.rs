@@ -157,7 +157,7 @@ impl Durable {
                 && newest.epoch.conf > applied.conf
                 && applied.voters.iter().any(|voter| newest.replica_on(*voter).is_none())
             {
-                applied.voters = newest.replicas.iter().map(|replica| replica.node).collect();
+                applied.voters = newest.voters().map(|replica| replica.node).collect();
                 applied.conf = newest.epoch.conf;
             }
         }

@@ -38,6 +38,8 @@ pub(crate) enum Command {
     /// Lets a scheduler roll out good and bad releases. Prints the event log of one seed, or the
     /// failures of many.
     Deploy(Deploy),
+    /// Takes a founder away while a cluster is being created.
+    Found(Deploy),
     /// Lists the kinds of fault.
     Kinds,
 }

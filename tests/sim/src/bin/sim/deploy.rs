@@ -1,10 +1,11 @@
-//! `sim deploy`: the deployments of one seed in this process, or of many seeds in child processes.
+//! `sim deploy` and `sim found`: one seed in this process, or many seeds in child processes.
 
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
 use kontiki_sim::deploy::{self, Ending};
+use kontiki_sim::founding;
 use kontiki_sim::story::Story;
 use parking_lot::Mutex;
 
@@ -14,28 +15,54 @@ use crate::single::{log_to, simulate};
 /// The last line of a run that has passed, and has ended with full health.
 const HEALTHY: &str = "passed: the cluster is healthy";
 
+#[derive(Clone, Copy)]
+pub(crate) enum Scenario {
+    Deploy,
+    Found,
+}
+
+impl Scenario {
+    fn command(self) -> &'static str {
+        match self {
+            Self::Deploy => "deploy",
+            Self::Found => "found",
+        }
+    }
+}
+
 /// Runs the seed or the seeds, and returns whether all passed.
-pub(crate) fn run(deploy: &args::Deploy) -> Result<bool, String> {
+pub(crate) fn run(scenario: Scenario, deploy: &args::Deploy) -> Result<bool, String> {
     if let Some(filter) = &deploy.log {
         log_to(filter, std::io::stderr)?;
     }
     match deploy.seeds {
-        Some(count) => sweep(deploy.seed, count, deploy.jobs),
-        None => one(deploy.seed),
+        Some(count) => sweep(scenario, deploy.seed, count, deploy.jobs),
+        None => one(scenario, deploy.seed),
     }
 }
 
-fn one(seed: u64) -> Result<bool, String> {
-    let ended = simulate(Some(seed), move || deploy::run(seed, Arc::new(Story::new(true))))?;
+fn one(scenario: Scenario, seed: u64) -> Result<bool, String> {
+    let ended = match scenario {
+        Scenario::Deploy => {
+            simulate(Some(seed), move || deploy::run(seed, Arc::new(Story::new(true))))?
+        }
+        Scenario::Found => founding::run(seed).map(|()| Ending::Healthy),
+    };
+    let command = scenario.command();
     match &ended {
         Ok(Ending::Healthy) => println!("{HEALTHY}"),
         Ok(Ending::MajorityDeleted) => println!("passed, until the scheduler deleted a majority"),
-        Err(why) => println!("FAILED: {why}replay: make sim ARGS=\"deploy --seed {seed}\""),
+        Err(why) => println!("FAILED: {why}replay: make sim ARGS=\"{command} --seed {seed}\""),
     }
     Ok(ended.is_ok())
 }
 
-fn sweep(first: u64, count: usize, jobs: Option<usize>) -> Result<bool, String> {
+fn sweep(
+    scenario: Scenario,
+    first: u64,
+    count: usize,
+    jobs: Option<usize>,
+) -> Result<bool, String> {
     let program =
         std::env::current_exe().map_err(|error| format!("where this program is: {error}"))?;
     let jobs =
@@ -48,7 +75,10 @@ fn sweep(first: u64, count: usize, jobs: Option<usize>) -> Result<bool, String> 
 
     let work = || {
         while let Some(seed) = next() {
-            match Command::new(&program).args(["deploy", "--seed", &seed.to_string()]).output() {
+            match Command::new(&program)
+                .args([scenario.command(), "--seed", &seed.to_string()])
+                .output()
+            {
                 Ok(output) if output.status.success() => {
                     *healthy.lock() +=
                         usize::from(String::from_utf8_lossy(&output.stdout).contains(HEALTHY));

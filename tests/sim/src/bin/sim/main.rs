@@ -8,6 +8,7 @@
 //!   sim shrink --seed 7           a smaller run that fails in the same way
 //!   sim large --nodes 64          the traffic and the recovery times of a large cluster
 //!   sim deploy --seeds 300        a scheduler that rolls out good and bad releases
+//!   sim found --seeds 300         a new cluster that loses a founder
 //!   sim kinds                     the kinds of fault
 //! ```
 #![allow(
@@ -29,6 +30,7 @@ use std::process::ExitCode;
 
 use args::{Args, Command};
 use clap::Parser as _;
+use deploy::Scenario;
 
 kontiki_testing::deterministic!();
 
@@ -43,7 +45,8 @@ fn main() -> ExitCode {
         Command::Meta(meta) => meta::run(&meta),
         Command::Shrink(shrink) => shrink::run(&shrink),
         Command::Large(large) => large::run(&large),
-        Command::Deploy(deploy) => deploy::run(&deploy),
+        Command::Deploy(seeds) => deploy::run(Scenario::Deploy, &seeds),
+        Command::Found(seeds) => deploy::run(Scenario::Found, &seeds),
         Command::Kinds => {
             for (_, name, what) in kontiki_sim::faults::Kind::LIST {
                 println!("{name:<14} {what}");
