@@ -1,5 +1,5 @@
 //! Which transaction may read a busy key next? Each node has such a table for the keys that it
-//! leads, and each client for the keys whose leaders grant no turns (`router/turns.rs`).
+//! leads. `router/turns.rs` is the client's side.
 //!
 //! ```text
 //!   a conflict ──> the next run names the key ──> the key is busy: transactions read it one at a time, oldest first
@@ -150,13 +150,6 @@ impl TurnTable {
         }
     }
 
-    /// Makes a key busy.
-    pub(crate) fn note_conflict(&self, key: &[u8]) {
-        let mut table = self.table.lock();
-        table.note_conflict(key);
-        self.is_used.store(true, Relaxed);
-    }
-
     /// Waits for the turns on the keys at the positions `busy`, and returns the positions of those
     /// that are granted. It leaves at least half of `timeout` for the read. After an error, the run
     /// holds none of them, but keeps its rank if it asks again.
@@ -276,28 +269,10 @@ impl TurnTable {
     #[inline]
     pub fn note_written(&self, ending: Ending) {
         for (key, transaction) in ending.0 {
-            self.end_written(&key, transaction);
-        }
-    }
-
-    /// Ends a transaction's turn on a key that has been written.
-    pub(crate) fn end_written(&self, key: &[u8], transaction: u64) {
-        let mut table = self.table.lock();
-        if table.holder(key).is_some_and(|holder| holder.transaction == transaction) {
-            table.end(key, End::Written);
-        }
-    }
-
-    /// Forgets a key, and lets its waiters go on.
-    pub(crate) fn forget(&self, key: &[u8]) {
-        if !self.is_used.load(Relaxed) {
-            return;
-        }
-
-        let mut table = self.table.lock();
-        table.keys.remove(key);
-        for waiter in table.waiters.extract_if(.., |waiter| waiter.key == key) {
-            waiter.answer(Waited::NotBusy);
+            let mut table = self.table.lock();
+            if table.holder(&key).is_some_and(|holder| holder.transaction == transaction) {
+                table.end(&key, End::Written);
+            }
         }
     }
 

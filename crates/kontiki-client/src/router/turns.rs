@@ -2,9 +2,6 @@
 //! follower cannot grant any, so the client remembers which keys were busy, and reads those at the
 //! leader.
 //!
-//! A leader that runs 0.1.12 grants no turns. The client's transactions then take turns among
-//! themselves, in its own table, until a leader grants one on that key.
-//!
 //! **Invariant:** a lost or late request about a turn only makes another transaction wait, or
 //! conflict.
 
@@ -15,13 +12,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{TURNS_MAX, TurnRequest, turn_keys};
-use kontiki_types::{CallError, KeyRange, Read, ReadLevel, ReadReply, Retry, key};
+use kontiki_types::{CallError, Read, ReadLevel, ReadReply, Retry, key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Router, Target};
 use crate::endpoint::{Answer, Endpoint};
-use crate::turn_table::TurnTable;
 
 /// A key counts as busy for this long after its last turn.
 const BUSY_FOR: Duration = Duration::from_secs(2);
@@ -29,17 +25,12 @@ const BUSY_FOR: Duration = Duration::from_secs(2);
 const KEYS_MAX: usize = 2048;
 /// The timeout of a request that ends turns. They are overdue by then.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a first run may keep a turn in the client's own table without a read. The client knows
-/// no round trips, so this allows for slow ones.
-const OWN_FIRST_TURN: Duration = Duration::from_millis(250);
 
 /// What a client knows about busy keys.
 #[derive(Default)]
 pub(super) struct BusyKeys {
     /// The keys on which its transactions have recently had turns, each with the time of the last.
     recent: Mutex<BTreeMap<Bytes, Instant>>,
-    /// The turns on the keys whose leaders grant none.
-    own: TurnTable,
 }
 
 impl BusyKeys {
@@ -107,9 +98,6 @@ pub(crate) struct Turns {
 #[derive(Default)]
 struct State {
     held: Vec<Held>,
-    /// The keys whose turns the run holds in the client's own table, each with the range that it
-    /// stands for.
-    own: BTreeMap<Bytes, KeyRange>,
     /// The number of keys in the current read, which may have a get in each of several partitions.
     batch_len: usize,
     waited: Duration,
@@ -131,7 +119,6 @@ impl State {
 impl Router {
     /// Begins a transaction with the given timeout.
     pub(crate) fn contender(&self, timeout: Duration) -> Contender {
-        self.busy.own.sweep();
         let began = Instant::now();
         let id = self.pace.pick(usize::MAX) as u64;
         Contender {
@@ -221,28 +208,15 @@ impl Turns {
         let contended = self.contended_in(&read);
         let holds_others = {
             let state = self.state.lock();
-            !state.held.is_empty() || !state.own.is_empty() || state.batch_len > keys.len()
+            !state.held.is_empty() || state.batch_len > keys.len()
         };
 
         let endpoint = Arc::clone(&target.endpoint);
-        let mut turn = TurnRequest { contended, holds_others, ..self.request() };
+        let turn = TurnRequest { contended, holds_others, ..self.request() };
         Box::pin(async move {
-            let answer = async {
-                let own = self.take_own(&read, &turn, time).await?;
-                let left = time.saturating_sub(since.elapsed());
-
-                // A leader that grants turns takes over the keys of the client's own table.
-                let contended = turn.contended.clone();
-                turn.contended.extend(own.iter().filter(|at| !contended.contains(at)));
-                turn.contended.truncate(TURNS_MAX);
-
-                let (reply, held) = endpoint.read_in_turn(route, level, read, turn, left).await?;
-                self.note_grants(&keys, &contended, &held);
-                Ok((reply, [own, held.clone()].concat(), held))
-            };
-            let answer = answer.await;
+            let answer = endpoint.read_in_turn(route, level, read, turn, time).await;
             let has_waited = match &answer {
-                Ok((_, busy, _)) => !busy.is_empty(),
+                Ok((_, held)) => !held.is_empty(),
                 Err(error) => matches!(error, CallError::Retry(Retry::Overloaded { .. })),
             };
 
@@ -251,8 +225,8 @@ impl Turns {
                 state.waited += since.elapsed();
             }
 
-            let (reply, busy, held) = answer?;
-            self.contender.busy.learn(&keys, &busy);
+            let (reply, held) = answer?;
+            self.contender.busy.learn(&keys, &held);
             let held = held.iter().filter_map(|at| keys.get(*at as usize));
             let keys: Vec<_> = held.filter(|key| !state.holds(key)).cloned().collect();
             if !keys.is_empty() {
@@ -262,66 +236,15 @@ impl Turns {
         })
     }
 
-    /// Takes the turns on those keys that are busy in the client's own table, and returns their
-    /// positions.
-    async fn take_own(
-        &self,
-        read: &Read,
-        turn: &TurnRequest,
-        time: Duration,
-    ) -> Result<Vec<u32>, CallError> {
-        let keys = turn_keys(read);
-        let table = &self.contender.busy.own;
-        table.note_read(turn);
-        let is_busy = |at: &u32| table.is_busy(&keys[*at as usize]);
-        let busy: Vec<_> = (0..keys.len() as u32).filter(is_busy).take(TURNS_MAX).collect();
-        if busy.is_empty() {
-            return Ok(busy);
-        }
-
-        let held = Box::pin(table.take_all(keys, busy, turn, OWN_FIRST_TURN, time)).await?;
-        for key in held.iter().map(|at| &keys[*at as usize]) {
-            let range = match read {
-                Read::Scan(scan) => scan.range.clone(),
-                _ => KeyRange::of_key(key),
-            };
-            self.state.lock().own.insert(key.clone(), range);
-        }
-        Ok(held)
-    }
-
-    /// Learns whether the leader of a read grants turns. If so, it has granted those on the keys at
-    /// the positions `contended`.
-    fn note_grants(&self, keys: &[Bytes], contended: &[u32], held: &[u32]) {
-        let table = &self.contender.busy.own;
-        for (at, key) in (0..).zip(keys) {
-            if held.contains(&at) {
-                table.forget(key);
-            } else if self.taking == Taking::Always && contended.contains(&at) {
-                table.note_conflict(key);
-            }
-        }
-    }
-
     /// Records the keys of an applied commit. Their leaders have ended the turns on them already.
     pub(crate) fn note_written(&self, written: &[Bytes]) {
-        let mut state = self.state.lock();
-        for held in &mut state.held {
+        for held in &mut self.state.lock().held {
             held.keys.retain(|key| !written.contains(key));
-        }
-        for (key, range) in &state.own {
-            if written.iter().any(|written| range.contains(written)) {
-                self.contender.busy.own.end_written(key, self.contender.id);
-            }
         }
     }
 
-    /// Ends the run's turns, those at leaders in the background.
+    /// Ends the run's turns in the background.
     pub(crate) fn end(&self) {
-        for key in std::mem::take(&mut self.state.lock().own).into_keys() {
-            self.contender.busy.own.give_up(&key, self.contender.id, self.run);
-        }
-
         let held = std::mem::take(&mut self.state.lock().held);
         for Held { endpoint, route, keys } in held.into_iter().filter(|held| !held.keys.is_empty())
         {

@@ -11,7 +11,6 @@ mod reshapes;
 mod stopped;
 mod streams;
 mod tunnel;
-mod turns;
 mod wire;
 mod writes;
 

@@ -110,18 +110,6 @@ async fn a_holder_that_keeps_reading_costs_a_few_turns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_waiters_of_a_forgotten_key_go_on() {
-    let rivals = Rivals::new();
-    rivals.hold("k", 1).await;
-
-    let mut waiter = pin!(rivals.ask("k", 2, true, false));
-    assert_eq!(waiter.as_mut().now_or_never(), None);
-    rivals.turns.forget(b"k");
-    assert_eq!(waiter.now_or_never(), Some(Waited::NotBusy));
-    assert!(!rivals.turns.is_busy(b"k"));
-}
-
-#[tokio::test(start_paused = true)]
 async fn readers_stop_waiting_for_each_other() {
     let rivals = Rivals::new();
     rivals.hold("k", 0).await;
