@@ -17,6 +17,7 @@ mod reads;
 pub(crate) mod writes;
 
 pub(crate) mod scan;
+mod stale;
 pub(crate) mod transaction;
 pub(crate) mod watch;
 
@@ -130,6 +131,7 @@ impl Shared {
 /// |---|---|
 /// | get a client | [`connect`](Self::connect), or `client` of an embedded node |
 /// | read keys | [`get`](Self::get), [`get_many`](Self::get_many), [`scan`](Self::scan) |
+/// | read without a round trip | [`allow_stale`](Self::allow_stale) |
 /// | write keys | [`put`](Self::put), [`delete`](Self::delete), [`add`](Self::add), [`delete_prefix`](Self::delete_prefix), [`delete_range`](Self::delete_range) |
 /// | write several keys atomically, on a condition, or with a TTL | [`write`](Self::write) |
 /// | read, decide and write atomically | [`update`](Self::update), [`transact`](Self::transact) |
@@ -153,6 +155,8 @@ pub struct Client {
     /// The callers on whose behalf requests are made, and whose permissions apply. With `None`, the
     /// client's own permissions apply.
     on_behalf: Option<Arc<OnBehalf>>,
+    /// The bound of [`Client::allow_stale`].
+    age_ms_max: Option<u64>,
 }
 
 impl std::fmt::Debug for Client {
@@ -295,6 +299,7 @@ impl Client {
             namespace: NamespaceId::DEFAULT,
             named_at: Version::ZERO,
             on_behalf: None,
+            age_ms_max: None,
         }
     }
 

@@ -128,11 +128,13 @@ pub trait Endpoint: Send + Sync + 'static {
     }
 
     /// Returns the version up to which the ranges are unchanged since they were read, or `None` if
-    /// any of them may have changed (leader only).
+    /// any of them may have changed. The answer is linearizable. With `at_least`, it may instead
+    /// come from any state of the replica whose clock has reached that version.
     fn validate(
         &self,
         _route: Route,
         _reads: Vec<ReadRange>,
+        _at_least: Option<Version>,
         _timeout: Duration,
     ) -> Answer<Option<Version>> {
         Box::pin(std::future::ready(Ok(None)))

@@ -43,6 +43,7 @@ mod takeover;
 mod token;
 mod turns;
 mod txn;
+mod unconfirmed;
 mod watch;
 mod write;
 
@@ -64,6 +65,8 @@ pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
 pub(crate) use turns::{Taking, Turns};
+pub(crate) use txn::Recency;
+pub(crate) use unconfirmed::Stale;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 

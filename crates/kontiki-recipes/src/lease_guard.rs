@@ -26,7 +26,9 @@ impl LeaseGuard {
         first: WriteBatch,
     ) -> Result<(Self, Seen<WriteReply>), Error> {
         let client = client.clone();
-        let granting = async move { client.write_with(first, None).await }.boxed().shared();
+        // The guard undoes this write, so the closure of a transaction may make it.
+        let granting = async move { client.write_with(first, None).await };
+        let granting = Client::outside_transactions(granting).boxed().shared();
         let mut guard = Self { lease, granting: Some(granting.clone()), is_over: false };
         let written = granting.await;
         guard.granting = None;

@@ -51,7 +51,7 @@ pub(crate) struct WaitQueue {
 impl WaitQueue {
     pub(crate) fn new(client: &Client, name: &[u8]) -> Self {
         Self {
-            client: client.clone(),
+            client: client.linearizable(),
             name: Bytes::copy_from_slice(name),
             ttl: TTL,
             delay: Duration::ZERO,

@@ -176,7 +176,7 @@ async fn conflicts(case: &Case) {
     let counted = case.client.transact(async |tx| {
         let count = tx.scan(ScanOptions::range(case.key("i"), case.key("z"))).await?.len();
         if runs.fetch_add(1, Relaxed) == 0 {
-            case.put("r", "phantom").await;
+            tx.outside(case.put("r", "phantom")).await;
         }
         tx.put(case.key("b"), count.to_string());
         Ok(count)
@@ -188,9 +188,8 @@ async fn conflicts(case: &Case) {
     let seen = case.client.transact(async |tx| {
         let first = tx.get(case.key("b")).await?.is_some();
         if runs.fetch_add(1, Relaxed) == 0 {
-            case.client
-                .write(WriteBatch::new().delete(case.key("b")).delete(case.key("r")))
-                .await?;
+            let both = WriteBatch::new().delete(case.key("b")).delete(case.key("r"));
+            tx.outside(case.client.write(both)).await?;
         }
         assert_ne!(tx.get(case.key("r")).await.ok().map(|row| row.is_some()), Some(!first));
         Ok(first)

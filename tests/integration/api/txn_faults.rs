@@ -196,10 +196,10 @@ fn a_long_transaction_sees_one_state() {
         let seen = client.transact(async |tx| {
             let before = tx.get("a").await?.is_some();
             for number in 0..80 {
-                client.put("y", "busy").await?;
+                tx.outside(client.put("y", "busy")).await?;
                 tx.get(format!("{}{number}", ["b", "x"][number % 2])).await?;
             }
-            client.write(WriteBatch::new().delete("a").delete("z")).await?;
+            tx.outside(client.write(WriteBatch::new().delete("a").delete("z"))).await?;
             assert_eq!(tx.get("z").await?.is_some(), before);
             Ok(before)
         });

@@ -261,6 +261,7 @@ impl Endpoint for Unrouted {
         &self,
         route: Route,
         reads: Vec<ReadRange>,
+        _at_least: Option<Version>,
         timeout: Duration,
     ) -> Answer<Option<Version>> {
         let shared = Arc::clone(&self.shared);

@@ -177,9 +177,9 @@ fn a_condition_from_an_outdated_read_is_a_conflict_and_a_blind_add_is_none() {
             let read = tx.get("z").await?.unwrap().value;
             tx.also(WriteBatch::new().if_value("a", read).add("e", 1));
             if runs.replace(runs.get() + 1) == 0 {
-                client.write(both("new")).await?;
+                tx.outside(client.write(both("new"))).await?;
             }
-            client.write(WriteBatch::new().add("e", 10)).await
+            tx.outside(client.write(WriteBatch::new().add("e", 10))).await
         });
         run.await?;
         assert_eq!((runs.get(), value(&client, "e").await?.unwrap()), (2, "21".into()));

@@ -3,8 +3,8 @@
 
 use std::cell::Cell;
 
-use kontiki::{ScanOptions, WriteBatch};
-use kontiki_recipes::{MismatchKind, Queue, Table, Watched};
+use kontiki::{Client, Error, WriteBatch};
+use kontiki_recipes::{Lock, MismatchKind, Queue, Table, Watched};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -12,7 +12,7 @@ use super::versions::on_one_node;
 use super::{SECOND, assert_invalid, assert_undecodable, rows, until_rows};
 
 const PANICKED: &str = "the application's code panicked: zero";
-const OUTSIDE: &str = "and then written to it outside of the transaction";
+const OUTSIDE: &str = "outside of the transaction; write through it instead";
 
 /// Panics for 0. It bypasses the panic hook, with which the simulator fails a run.
 fn positive(number: u64) -> u64 {
@@ -89,7 +89,7 @@ fn a_watched_value_outlives_a_panicking_parser() {
 }
 
 #[test]
-fn a_put_in_place_of_put_in_is_applied_once_and_named() {
+fn a_put_in_place_of_put_in_fails_the_transaction_even_if_its_error_is_ignored() {
     on_one_node(|client| async move {
         for table in [
             Table::<u64, u64>::new(&client, "plain")?.plain(),
@@ -98,157 +98,96 @@ fn a_put_in_place_of_put_in_is_applied_once_and_named() {
             for swallows in [false, true] {
                 table.put(&2, &0).await?;
                 let transfer = client.transact(async |tx| {
-                    let had = table.get_in(tx, &2).await?.unwrap();
                     table.put_in(tx, &1, &90).await?;
-                    let credited = table.put(&2, &(had + 10)).await;
+                    let credited = table.put(&2, &10).await;
                     if swallows { Ok(()) } else { credited }
                 });
                 assert_invalid(transfer.await, OUTSIDE);
-                assert_eq!(table.range(..).fetch().await?, [(2, 10)]);
+                assert_eq!(table.range(..).fetch().await?, [(2, 0)]);
             }
         }
         Ok(())
     });
 }
 
-#[test]
-fn other_writes_outside_a_transaction_are_named_too() {
-    on_one_node(|client| async move {
-        let inserted = client.transact(async |tx| {
-            let count = tx.scan(ScanOptions::prefix("k/")).await?.len();
-            client.add(format!("k/{count}"), 1).await
-        });
-        assert_invalid(inserted.await, "has read the range that starts at `k/`");
-        assert_eq!(rows(&client, "k/").await?.len(), 1);
-
-        // The second run finds nothing to move, which must not look like success.
-        let moved = client.transact(async |tx| {
-            let Some(row) = tx.get("k/0").await? else { return Ok(0) };
-            tx.put("moved", row.value);
-            client.delete_range("k/", "k0").await
-        });
-        assert_invalid(moved.await, "has read the key `k/0`");
-
-        let runs = Cell::new(0);
-        let fresh_keys = client.transact(async |tx| {
-            let key = format!("id/{}", runs.replace(runs.get() + 1));
-            tx.get(key.clone()).await?;
-            tx.put("last", key.clone());
-            client.put(key, "").await
-        });
-        assert_invalid(fresh_keys.await, OUTSIDE);
-        assert_eq!(runs.get(), 2);
-        Ok(())
-    });
+/// Changes the key `k/0` in one of five ways.
+async fn change(client: &Client, way: usize) -> Result<(), Error> {
+    match way {
+        0 => client.put("k/0", "new").await.map(drop),
+        1 => client.delete_prefix("k/").await.map(drop),
+        2 => client.update("k/0", |_| Ok(Some("new"))).await.map(drop),
+        3 => client.with_timeout(9 * SECOND).delete("k/0").await.map(drop),
+        _ => {
+            let never = WriteBatch::new().if_absent("k/0");
+            client.write_or_else(never, WriteBatch::new().delete("k/0")).await.map(drop)
+        }
+    }
 }
 
 #[test]
-fn outside_writes_that_converge_do_not_fail_a_transaction() {
+fn each_kind_of_write_in_a_closure_is_refused_unless_it_is_deliberate() {
     on_one_node(|client| async move {
-        for way in ["if-absent", "update", "put", "delete"] {
-            let keys: Vec<_> = (0..12).map(|number| format!("{way}/{number}")).collect();
-            let is_delete = way == "delete";
-            for key in keys.iter().filter(|_| is_delete) {
-                client.put(key.clone(), "").await?;
-            }
+        for way in 0..5 {
+            let version = client.put("k/0", "old").await?;
+            let is_unchanged = async || {
+                Ok::<_, Error>(client.get("k/0").await?.is_some_and(|row| row.version == version))
+            };
 
-            let transfer = client.transact(async |tx| {
-                for key in keys.clone() {
-                    if tx.get(key.clone()).await?.is_some() != is_delete {
-                        continue;
-                    }
-                    let batch = WriteBatch::new();
-                    match way {
-                        "if-absent" => client
-                            .write(batch.if_absent(key.clone()).put(key, "0"))
-                            .await
-                            .map(drop)?,
-                        "update" => client.update(key, |_| Ok(Some("0"))).await.map(drop)?,
-                        "put" => client.write(batch.put(key, "0")).await.map(drop)?,
-                        _ => client.write(batch.delete(key)).await.map(drop)?,
-                    }
-                    // This read reflects the write, so the run ends here with a conflict.
-                    tx.scan(ScanOptions::prefix(way)).await?;
-                }
-                tx.put(format!("done/{way}"), "");
-                Ok(())
+            assert_invalid(client.transact(async |_| change(&client, way).await).await, OUTSIDE);
+            assert!(is_unchanged().await?, "{way}");
+
+            // The word of the outer closure does not cover a mistake of the inner one.
+            let nested = client.transact(async |tx| {
+                tx.outside(client.transact(async |_| change(&client, way).await)).await
             });
-            transfer.await?;
-            assert_eq!(
-                rows(&client, way).await?.len(),
-                if is_delete { 0 } else { keys.len() },
-                "{way}"
-            );
+            assert_invalid(nested.await, "tried to write `k/");
+            assert!(is_unchanged().await?, "{way}");
+
+            client.transact(async |tx| tx.outside(change(&client, way)).await).await?;
+            assert!(!is_unchanged().await?, "{way}");
         }
-        assert_eq!(rows(&client, "done/").await?.len(), 4);
         Ok(())
     });
 }
 
 #[test]
-fn creations_outside_a_transaction_that_never_converge_are_named() {
+fn a_deliberate_write_is_repeated_in_each_run_and_outlives_a_failure() {
     on_one_node(|client| async move {
-        let create = async |key: String| {
-            client.write(WriteBatch::new().if_absent(key.clone()).put(key, "")).await
-        };
-
         let runs = Cell::new(0);
-        let fresh_keys = client.transact(async |tx| {
-            let key = format!("id/{}", runs.replace(runs.get() + 1));
-            tx.get(key.clone()).await?;
-            tx.put("last", key.clone());
-            create(key).await
-        });
-        assert_invalid(fresh_keys.await, "has read the key `id/9`");
-
-        let undone = client.transact(async |tx| {
-            tx.scan(ScanOptions::prefix("mutex")).await?;
-            tx.put("last", "");
-            create("mutex".to_owned()).await?;
-            client.delete("mutex").await
-        });
-        assert_invalid(undone.await, OUTSIDE);
-
-        let created_then_updated = client.transact(async |tx| {
-            tx.get("text").await?;
-            tx.put("last", "");
-            client
-                .update("text", |old| Ok(Some([&old.unwrap_or_default()[..], b"x"].concat())))
-                .await
-        });
-        assert_invalid(created_then_updated.await, OUTSIDE);
-        assert_eq!(rows(&client, "text").await?[0].value, "x");
-        Ok(())
-    });
-}
-
-#[test]
-fn a_conflict_with_another_task_is_not_blamed_on_harmless_outside_writes() {
-    on_one_node(|client| async move {
-        let done = client.transact(async |tx| {
-            let run = client.add("runs", 1).await?;
-            tx.batch_get(["runs", "absent", "busy"]).await?;
-            client.delete("absent").await?;
-            if run < 4 {
+        let failed = client.transact(async |tx| {
+            tx.batch_get(["busy", "user"]).await?;
+            tx.outside(client.add("attempts", 1)).await?;
+            if runs.replace(runs.get() + 1) == 0 {
                 let other = client.clone();
                 tokio::spawn(async move { other.put("busy", "").await }).await.unwrap()?;
             }
-            Ok(run)
+            tx.put("session", "");
+            Err::<(), _>(Error::other("wrong password"))
         });
-        assert_eq!(done.await?, 4);
+        assert!(failed.await.is_err_and(|error| error.message().contains("wrong password")));
+        assert_eq!((client.add("attempts", 0).await?, client.get("session").await?), (2, None));
         Ok(())
     });
 }
 
 #[test]
-fn a_closure_can_play_its_own_rival() {
+fn a_closure_may_use_leases_and_locks() {
     on_one_node(|client| async move {
-        let claimed = client.transact(async |tx| {
-            let None = tx.get("name").await? else { return Ok(false) };
-            tx.put("name", "own");
-            client.put("name", "rival").await.map(|_| true)
+        let lock = Lock::new(&client, "l");
+        let used = client.transact(async |tx| {
+            let lease = client.lease("k", SECOND).await?;
+            tokio::time::sleep(2 * SECOND).await;
+            assert!(!lease.is_in_doubt());
+            lease.end().await?;
+
+            drop(lock.acquire().await?);
+            lock.acquire().await?.release().await?;
+            tx.put("done", "");
+            Ok(())
         });
-        assert!(!claimed.await?);
+        used.await?;
+        assert_eq!(rows(&client, "l/").await?.len(), 0);
+        assert!(client.get("done").await?.is_some());
         Ok(())
     });
 }

@@ -324,7 +324,7 @@ fn a_refused_push_does_not_fail_those_beside_it() {
 }
 
 #[test]
-fn a_push_in_a_transaction_is_checked_as_an_outside_write_and_its_neighbour_is_not() {
+fn a_push_in_a_transaction_is_refused_and_its_neighbour_is_not() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;
         let mail = Queue::new(&client, "mail");
@@ -337,17 +337,14 @@ fn a_push_in_a_transaction_is_checked_as_an_outside_write_and_its_neighbour_is_n
             Ok(())
         });
         let beside = async {
-            for _ in 0..2 {
-                pushes.notified().await;
-                mail.push("anna", "").await?;
-            }
-            Ok::<_, Error>(())
+            pushes.notified().await;
+            mail.push("anna", "").await
         };
 
         let (beside, mistaken) = join(beside, mistaken).await;
         beside?;
         assert_invalid(mistaken, "outside of the transaction");
-        assert_eq!(rows(&client, JOBS).await?.len(), 3);
+        assert_eq!(rows(&client, JOBS).await?.len(), 1);
         Ok(())
     });
 }

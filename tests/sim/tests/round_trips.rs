@@ -6,7 +6,7 @@ use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_recipes::Table;
 use kontiki_testing::Cluster;
-use kontiki_types::{Error, NodeId, PartitionId};
+use kontiki_types::{Error, NodeId, PartitionId, ReadLevel};
 use tokio::time::{Instant, sleep};
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -35,29 +35,41 @@ enum Operation {
     FiveAbsentKeysAndCommitBesideWriter,
     TwoPartitionsAndCommit,
     FivePartitionsOldestFirst,
+    ReadsBesideWriter,
+    AlternatingReads,
+    PutAndReadWithToken,
+    PutAndStaleGet,
+    StaleReads,
+    FailingReads,
     VersionedPut,
     PutWithUniqueIndex,
 }
 
 /// The round trips beside the leader of all partitions, and beside a follower.
-const EXPECTED: [(Operation, [u32; 2]); 17] = [
+const EXPECTED: [(Operation, [u32; 2]); 23] = [
     (Operation::Get, [1, 1]),
     (Operation::Put, [1, 2]),
     (Operation::BatchOverTwoPartitions, [2, 3]),
-    (Operation::GetManyOverFivePartitions, [2, 3]),
+    (Operation::GetManyOverFivePartitions, [2, 2]),
     (Operation::ScanOfOnePartition, [1, 1]),
     (Operation::ShortScan, [2, 3]),
     (Operation::ShortScanNotResumable, [1, 1]),
-    (Operation::FiveReads, [2, 7]),
-    (Operation::FiveReadsAndCommit, [2, 7]),
+    (Operation::FiveReads, [1, 1]),
+    (Operation::FiveReadsAndCommit, [2, 3]),
     (Operation::BatchOfFiveAndCommit, [2, 3]),
-    (Operation::FiveScansAndCommit, [2, 7]),
+    (Operation::FiveScansAndCommit, [2, 3]),
     (Operation::ScanAndFiveOfItsRowsAndCommit, [2, 3]),
-    (Operation::FiveAbsentKeysAndCommitBesideWriter, [2, 7]),
-    (Operation::TwoPartitionsAndCommit, [4, 6]),
-    (Operation::FivePartitionsOldestFirst, [6, 11]),
+    (Operation::FiveAbsentKeysAndCommitBesideWriter, [2, 3]),
+    (Operation::TwoPartitionsAndCommit, [4, 5]),
+    (Operation::FivePartitionsOldestFirst, [6, 6]),
+    (Operation::ReadsBesideWriter, [1, 1]),
+    (Operation::AlternatingReads, [5, 5]),
+    (Operation::PutAndReadWithToken, [1, 3]),
+    (Operation::PutAndStaleGet, [1, 3]),
+    (Operation::StaleReads, [0, 0]),
+    (Operation::FailingReads, [1, 1]),
     (Operation::VersionedPut, [2, 3]),
-    (Operation::PutWithUniqueIndex, [2, 4]),
+    (Operation::PutWithUniqueIndex, [2, 3]),
 ];
 
 async fn read(tx: &mut Transaction, keys: &[&'static str]) -> Result<(), Error> {
@@ -100,12 +112,12 @@ async fn read_absent_keys_beside_writer(
     let waited = since.elapsed();
 
     read(tx, &ABSENT[1..]).await?;
-    tx.put("a-sum", "");
     Ok(waited)
 }
 
 async fn time(client: &Client, operation: Operation, number: u64) -> Result<Duration, Error> {
     let scan = async |options| client.scan(options).try_collect::<Vec<_>>().await.map(drop);
+    let near = client.allow_stale(20 * ROUND_TRIP);
     let mut since = Instant::now();
     match operation {
         Operation::Get => client.get("a").await.map(drop)?,
@@ -130,8 +142,59 @@ async fn time(client: &Client, operation: Operation, number: u64) -> Result<Dura
         Operation::ScanAndFiveOfItsRowsAndCommit => client.transact(scan_and_read_again).await?,
         Operation::FiveAbsentKeysAndCommitBesideWriter => {
             since += client
-                .transact(async |tx| read_absent_keys_beside_writer(tx, client).await)
+                .transact(async |tx| {
+                    tx.put("a-sum", "");
+                    read_absent_keys_beside_writer(tx, client).await
+                })
                 .await?;
+        }
+        Operation::ReadsBesideWriter => {
+            since += client
+                .transact(async |tx| {
+                    let waited = read_absent_keys_beside_writer(tx, client).await?;
+                    read(tx, &["a", "a1"]).await.map(|()| waited)
+                })
+                .await?;
+        }
+        Operation::AlternatingReads => {
+            // Every row of the second partition is newer than the clock of the first.
+            let rows = || (0..20).map(|number| (format!("a/{number}"), format!("b/{number}")));
+            for (_, key) in rows() {
+                client.put(key, "").await?;
+            }
+            since = Instant::now();
+            let alternate = async |tx: &mut Transaction| {
+                for (old, new) in rows() {
+                    tx.get(old).await?;
+                    tx.get(new).await?;
+                }
+                Ok(())
+            };
+            client.transact(alternate).await?;
+        }
+        Operation::PutAndReadWithToken => {
+            client.put("a", "").await?;
+            client.get_with("a", ReadLevel::AtLeast(client.token())).await?;
+        }
+        Operation::PutAndStaleGet => {
+            let version = near.put("a", "").await?;
+            assert_eq!(near.get("a").await?.map(|row| row.version), Some(version));
+        }
+        Operation::StaleReads => {
+            near.get("a").await?;
+            near.get_many(TOGETHER).await?;
+            near.scan(ScanOptions::prefix("a")).fetch().await?;
+            near.transact(async |tx| {
+                tx.scan(ScanOptions::prefix("a1")).await?;
+                read(tx, &[TOGETHER, ABSENT].concat()).await
+            })
+            .await?;
+        }
+        Operation::FailingReads => {
+            let fail = async |tx: &mut Transaction| {
+                read(tx, &TOGETHER).await.and(Err::<(), _>(Error::other("not found")))
+            };
+            client.transact(fail).await.expect_err("it fails");
         }
         Operation::TwoPartitionsAndCommit => read_and_commit(client, &APART[..2]).await?,
         Operation::FivePartitionsOldestFirst => {

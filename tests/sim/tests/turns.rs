@@ -231,15 +231,11 @@ fn writers_of_a_busy_key_do_not_wait_for_slow_readers() {
     });
 }
 
-/// A write through the client denies the closure the read barrier that lets readers finish.
 #[test]
 fn a_writer_that_was_taken_for_a_reader_commits_beside_a_busy_one() {
     play(async |cluster, client| {
         let writes = AtomicBool::new(false);
         let mostly_read = async |tx: &mut Transaction| {
-            if writes.load(Relaxed) {
-                client.put("log", "begun").await?;
-            }
             tx.get("a/1").await?;
             sleep(SECOND / 20).await;
             tx.get("a/2").await?;

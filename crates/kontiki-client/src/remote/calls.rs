@@ -98,6 +98,7 @@ impl Endpoint for Remote {
         &self,
         route: Route,
         reads: Vec<ReadRange>,
+        _at_least: Option<Version>,
         timeout: Duration,
     ) -> Answer<Option<Version>> {
         let this = self.clone();

@@ -11,6 +11,7 @@ use tracing::Span;
 
 use super::confirmed::Confirmed;
 use super::turns::Turns;
+use super::unconfirmed::Stale;
 use crate::endpoint::Endpoint;
 
 /// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses
@@ -48,8 +49,8 @@ pub(crate) struct Call {
     pub(super) on_behalf: Option<Arc<OnBehalf>>,
     /// Set for the reads of a transaction.
     pub(super) confirmed: Option<Arc<Confirmed>>,
-    /// Whether `confirmed` also applies to followers.
-    pub(super) trusts_followers: bool,
+    /// Set if a stale read may replace a linearizable one.
+    pub(super) stale: Option<Arc<Stale>>,
     /// Set for the reads of a transaction that may take turns on busy keys.
     pub(super) turns: Option<Arc<Turns>>,
     /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has
@@ -95,7 +96,7 @@ impl Call {
             timed_out: None,
             on_behalf: None,
             confirmed: None,
-            trusts_followers: false,
+            stale: None,
             turns: None,
             skips_lagging: false,
             works_below_floor: false,
@@ -119,10 +120,15 @@ impl Call {
         Self { on_behalf, ..self }
     }
 
-    /// Makes the call a read of a transaction, which needs no quorum at the replicas that it has
+    /// Makes the call a read of a transaction, which needs no quorum in the partitions that it has
     /// confirmed.
-    pub(crate) fn trusting(self, confirmed: Arc<Confirmed>, trusts_followers: bool) -> Self {
-        Self { confirmed: Some(confirmed), trusts_followers, ..self }
+    pub(crate) fn trusting(self, confirmed: Arc<Confirmed>) -> Self {
+        Self { confirmed: Some(confirmed), ..self }
+    }
+
+    /// Lets a stale read replace a linearizable one.
+    pub(crate) fn allowing(self, stale: Option<Arc<Stale>>) -> Self {
+        Self { stale, ..self }
     }
 
     /// Makes a read take the turns on its busy keys.

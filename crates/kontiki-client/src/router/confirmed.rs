@@ -1,89 +1,64 @@
-//! Remembers which replicas have served linearizable reads to one run of a transaction. A leader
-//! applies each write before it is acknowledged, so it serves the run's further reads without a
-//! quorum. A follower may lack newer writes, so it confirms each read, unless the run accepts that.
+//! Remembers the partitions that have served a linearizable read to one run of a transaction.
 //!
-//! A follower's linearizable read also vouches for the leader. At that read's version or later, any
-//! replica has every write that was acknowledged before the run began, which is all that a
-//! confirmation proves: a confirmed leader may be deposed a moment later.
+//! At that read's version or later, any replica has every write that was acknowledged before the
+//! run began, or its intent. That is all that a quorum proves, so the run's further reads of the
+//! partition need none (`docs/internals/design/raft.md`).
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 
 use kontiki_types::command::Route;
-use kontiki_types::{NodeId, PartitionId, ReadLevel, Token, Version};
+use kontiki_types::{PartitionId, ReadLevel, Token, Version};
 use parking_lot::Mutex;
 
-/// The confirmed replica of each partition.
+/// The confirmed partitions of one run.
 #[derive(Default)]
-pub(crate) struct Confirmed {
-    replicas: Mutex<BTreeMap<PartitionId, Replica>>,
-    /// The follower that has last served a linearizable read of each partition.
-    witnesses: Mutex<BTreeMap<PartitionId, Replica>>,
-    has_trusted_follower: AtomicBool,
-}
+pub(crate) struct Confirmed(Mutex<State>);
 
-struct Replica {
-    route: Route,
-    node: NodeId,
-    /// The version of its last reply. A replica that has restarted must reach it again.
-    clock: Version,
-}
-
-impl Replica {
-    fn level(&self) -> ReadLevel {
-        let mut token = Token::default();
-        token.observe(self.route.partition, self.clock);
-        ReadLevel::AtLeast(token)
-    }
+#[derive(Default)]
+struct State {
+    /// The route and the version of each partition's last reply.
+    replies: BTreeMap<PartitionId, (Route, Version)>,
+    /// An upper bound on the versions of the writes that the run knows of.
+    newest: Version,
 }
 
 impl Confirmed {
-    pub(super) fn insert(&self, route: Route, node: NodeId, clock: Version) {
-        self.replicas.lock().insert(route.partition, Replica { route, node, clock });
+    pub(super) fn insert(&self, route: Route, clock: Version) {
+        self.0.lock().replies.insert(route.partition, (route, clock));
     }
 
-    pub(super) fn contains(&self, partition: PartitionId) -> bool {
-        self.replicas.lock().contains_key(&partition)
+    /// Returns the level that replaces `Linearizable`, if the partition is confirmed.
+    pub(super) fn level(&self, route: Route) -> Option<ReadLevel> {
+        let (confirmed, clock) = *self.0.lock().replies.get(&route.partition)?;
+        let mut token = Token::default();
+        token.observe(route.partition, clock);
+        (confirmed == route).then_some(ReadLevel::AtLeast(token))
     }
 
-    /// Returns the level that replaces `Linearizable` at this replica, if it is confirmed. The
-    /// confirmation is removed, so that the next attempt asks a quorum if this one fails.
-    pub(super) fn take(&self, route: Route, node: NodeId) -> Option<ReadLevel> {
-        let replica = self
-            .replicas
-            .lock()
-            .remove(&route.partition)
-            .filter(|replica| replica.route == route && replica.node == node)?;
-        Some(replica.level())
+    /// Like [`Confirmed::level`], but removes the confirmation, so that the next attempt asks a
+    /// quorum if this one fails.
+    pub(super) fn take(&self, route: Route) -> Option<ReadLevel> {
+        let level = self.level(route);
+        self.0.lock().replies.remove(&route.partition);
+        level
     }
 
-    /// Records a follower's reply to a linearizable read.
-    pub(super) fn insert_witness(&self, route: Route, node: NodeId, clock: Version) {
-        self.witnesses.lock().insert(route.partition, Replica { route, node, clock });
+    /// Returns the version that a replica must have reached to serve the run without any
+    /// confirmation.
+    pub(super) fn newest(&self) -> Version {
+        self.0.lock().newest
     }
 
-    /// Like [`Confirmed::take`], for a leader that a follower's read vouches for.
-    pub(super) fn take_witness(&self, route: Route) -> Option<ReadLevel> {
-        let witness = self.witnesses.lock().remove(&route.partition)?;
-        (witness.route == route).then(|| witness.level())
+    /// Records that the run may have seen a write at this version.
+    pub(crate) fn note_write(&self, version: Version) {
+        let mut state = self.0.lock();
+        state.newest = state.newest.max(version);
     }
 
-    /// Like [`Confirmed::take`], for a follower.
-    pub(super) fn take_follower(&self, route: Route, node: NodeId) -> Option<ReadLevel> {
-        self.take(route, node).inspect(|_| self.has_trusted_follower.store(true, Relaxed))
-    }
-
-    /// Returns whether a follower was asked for a read without a quorum.
-    pub(crate) fn has_trusted_follower(&self) -> bool {
-        self.has_trusted_follower.load(Relaxed)
-    }
-
-    /// Forgets the replicas that may lack a part or a cause of a write at this version.
+    /// Also forgets the partitions that may lack a part or a cause of that write.
     pub(crate) fn forget_below(&self, version: Version) {
-        for replicas in [&self.replicas, &self.witnesses] {
-            replicas.lock().retain(|_, replica| replica.clock >= version);
-        }
+        self.note_write(version);
+        self.0.lock().replies.retain(|_, (_, clock)| *clock >= version);
     }
 }
 
@@ -94,31 +69,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_follower_vouches_for_one_attempt_unless_the_run_has_seen_more() {
+    fn a_confirmation_holds_until_a_failure_a_newer_write_or_a_split() {
         let route = Route { partition: PartitionId(2), epoch: Epoch { conf: 1, bounds: 1 } };
-        let witnessed = || {
-            let confirmed = Confirmed::default();
-            confirmed.insert_witness(route, NodeId(3), Version(7));
-            confirmed
-        };
+        let confirmed = Confirmed::default();
 
-        let confirmed = witnessed();
+        confirmed.insert(route, Version(7));
         confirmed.forget_below(Version(7));
-        assert!(
-            confirmed.take_follower(route, NodeId(3)).is_none(),
-            "the follower itself is not trusted"
-        );
-        let Some(ReadLevel::AtLeast(token)) = confirmed.take_witness(route) else {
-            panic!("it vouches")
-        };
+        let Some(ReadLevel::AtLeast(token)) = confirmed.take(route) else { panic!("it holds") };
         assert_eq!(token.at(route.partition), Version(7));
-        assert!(confirmed.take_witness(route).is_none(), "a second attempt asks a quorum");
+        assert_eq!(confirmed.level(route), None, "a second attempt asks a quorum");
 
-        let confirmed = witnessed();
+        confirmed.insert(route, Version(7));
+        assert_eq!(confirmed.level(Route { epoch: Epoch { conf: 1, bounds: 2 }, ..route }), None);
         confirmed.forget_below(Version(8));
-        assert!(confirmed.take_witness(route).is_none());
-
-        let split = Route { epoch: Epoch { conf: 1, bounds: 2 }, ..route };
-        assert!(witnessed().take_witness(split).is_none());
+        assert_eq!(confirmed.level(route), None);
     }
 }

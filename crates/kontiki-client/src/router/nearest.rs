@@ -123,12 +123,17 @@ impl Router {
         if is_paused { None } else { self.way_to_follower(call, target, node) }
     }
 
-    /// Returns the way to the target if it is the embedded node's replica, and has not failed
-    /// recently. A read that is not linearizable fails there instead of waiting.
+    /// Returns the way to the embedded node's replica of the target's partition, whatever its role.
+    /// A read that is not linearizable fails there instead of waiting.
     pub(super) fn own_replica(&self, call: &Call, target: &Target) -> Option<Way> {
-        let is_usable = self.peers.local() == Some(target.node)
-            && !self.nearest.of(target.partition).is_paused();
-        if is_usable { self.way_to_follower(call, target, target.node) } else { None }
+        let node = self.peers.local()?;
+        target.view.map.partitions[target.at].replica_on(node)?;
+        self.way_to_follower(call, target, node)
+    }
+
+    /// Like [`Router::own_replica`], unless that replica has failed recently.
+    pub(super) fn ready_replica(&self, call: &Call, target: &Target) -> Option<Way> {
+        self.own_replica(call, target).filter(|_| !self.nearest.of(target.partition).is_paused())
     }
 
     fn way_to_follower(&self, call: &Call, target: &Target, node: NodeId) -> Option<Way> {
@@ -144,7 +149,30 @@ impl Router {
         &self,
         call: &Call,
         target: &Target,
+        way: Way,
+        send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
+    ) -> Option<T> {
+        self.ask_once(call, target, way, false, send).await
+    }
+
+    /// Like [`Router::ask_follower`], for a request that needs no quorum. A redirect then shows
+    /// only that the replica lacks the latest entries, and is no reason to avoid it.
+    pub(super) async fn ask_if_ready<T: 'static>(
+        &self,
+        call: &Call,
+        target: &Target,
+        way: Way,
+        send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
+    ) -> Option<T> {
+        self.ask_once(call, target, way, true, send).await
+    }
+
+    async fn ask_once<T: 'static>(
+        &self,
+        call: &Call,
+        target: &Target,
         (node, endpoint): Way,
+        may_lag: bool,
         send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
     ) -> Option<T> {
         let since = Instant::now();
@@ -165,6 +193,10 @@ impl Router {
             && (leader == node || self.map.leader(target.partition).is_none())
         {
             self.map.set_leader(target.partition, leader);
+        }
+
+        if may_lag && matches!(error, CallError::Retry(Retry::NotLeader { .. })) {
+            return None;
         }
 
         let until = Instant::now() + (since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);

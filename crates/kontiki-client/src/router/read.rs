@@ -7,8 +7,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use kontiki_types::read::{Changes, ReadData, Scan};
 use kontiki_types::{
-    CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Token,
-    Version,
+    CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version,
 };
 
 use super::token::{level_for, suffices};
@@ -51,13 +50,10 @@ fn aim_of(level: &ReadLevel, call: &Call) -> Aim {
 }
 
 /// Returns the level to ask of one replica.
-fn level_at(call: &Call, level: &ReadLevel, target: &Target, needs_turn: bool) -> ReadLevel {
+fn level_at(call: &Call, level: &ReadLevel, target: &Target) -> ReadLevel {
     let confirmed = call.confirmed.as_ref().filter(|_| *level == ReadLevel::Linearizable);
     confirmed
-        .and_then(|confirmed| {
-            let witnessed = if needs_turn { confirmed.take_witness(target.route) } else { None };
-            confirmed.take(target.route, target.node).or(witnessed)
-        })
+        .and_then(|confirmed| confirmed.take(target.route))
         .unwrap_or_else(|| level_for(level, target.partition))
 }
 
@@ -95,30 +91,6 @@ impl Router {
         .await
     }
 
-    /// Returns the version of a row in the embedded node's replica, however stale that is. Returns
-    /// `None` if the replica cannot tell at once, or if the call's transaction can read the row
-    /// itself without a quorum.
-    pub(crate) async fn peek(&self, key: &Bytes, mut call: Call) -> Option<Version> {
-        let view = self.map.view();
-        let home = view.map.lookup(key)?;
-        home.replica_on(self.peers.local()?)?;
-        if call.confirmed.as_ref()?.contains(home.id) {
-            return None;
-        }
-
-        let (target, ()) =
-            self.target(&mut call, Aim::Near, |map| locate_key(map, key)).await.ok()?;
-        let get = Read::Get { keys: vec![key.clone()] };
-        match self
-            .ask_own_replica(&call, &target, ReadLevel::AtLeast(Token::default()), get)
-            .await?
-            .data
-        {
-            ReadData::Values(mut rows) => Some(rows.pop()??.version),
-            _ => None,
-        }
-    }
-
     async fn ask_own_replica(
         &self,
         call: &Call,
@@ -127,7 +99,7 @@ impl Router {
         read: Read,
     ) -> Option<ReadReply> {
         let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, level, read, time);
-        self.ask_follower(call, target, self.own_replica(call, target)?, send).await
+        self.ask_follower(call, target, self.ready_replica(call, target)?, send).await
     }
 
     /// Reads the next page of `scan.range` in scan direction, from the partition that currently
@@ -220,8 +192,9 @@ impl Router {
                 continue;
             }
 
+            let part = || call.part().allowing(call.stale.clone());
             let clocks = try_join_all(
-                touched.iter().map(|(partition, _)| self.clock(*partition, level, call.part())),
+                touched.iter().map(|(partition, _)| self.clock(*partition, level, part())),
             )
             .await;
             let clocks = match clocks {
@@ -334,6 +307,7 @@ impl Router {
         let mut aim = aim_of(level, call);
         let mut clock_moves = 0;
         let mut has_tried_follower = false;
+        let mut needs_quorum = call.confirmed.is_none() && call.stale.is_none();
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
             if !std::mem::replace(&mut call.is_admitted, true) && target.is_crowded() {
@@ -351,6 +325,14 @@ impl Router {
                 }
             }
 
+            if *level == ReadLevel::Linearizable
+                && !needs_turn
+                && !std::mem::replace(&mut needs_quorum, true)
+                && let Some(reply) = Box::pin(self.read_unconfirmed(call, &target, &read)).await
+            {
+                return Ok(self.confirmed(call, &target, reply));
+            }
+
             // A nearby follower gets one chance to serve a linearizable read. If it fails, the
             // leader is asked.
             if aim == Aim::Leader
@@ -358,26 +340,14 @@ impl Router {
                 && let Some(follower) = self.follower_for(call, &target, Some(&read))
             {
                 has_tried_follower = true;
-                let node = follower.0;
-                let confirmed = call.confirmed.as_ref().filter(|_| call.trusts_followers);
-                let asked =
-                    confirmed.and_then(|confirmed| confirmed.take_follower(target.route, node));
-                let is_linearizable = asked.is_none();
-                let asked = asked.unwrap_or(ReadLevel::Linearizable);
-
-                let send =
-                    |endpoint: &dyn Endpoint, time| endpoint.read(target.route, asked, read, time);
+                let send = |endpoint: &dyn Endpoint, time| {
+                    endpoint.read(target.route, ReadLevel::Linearizable, read, time)
+                };
                 let Some(reply) = Box::pin(self.ask_follower(call, &target, follower, send)).await
                 else {
                     continue;
                 };
-                if let Some(confirmed) = confirmed {
-                    confirmed.insert(target.route, node, reply.clock);
-                }
-                if is_linearizable && let Some(confirmed) = &call.confirmed {
-                    confirmed.insert_witness(target.route, node, reply.clock);
-                }
-                return Ok(self.served(&target, reply));
+                return Ok(self.confirmed(call, &target, reply));
             }
 
             if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
@@ -402,21 +372,17 @@ impl Router {
                 continue;
             }
 
-            let asked = level_at(call, level, &target, needs_turn);
+            let asked = level_at(call, level, &target);
             let turns = call.turns.clone();
             let send = |time| match turns {
                 Some(turns) => turns.read(&target, asked, read, time),
                 None => send_read(&target, asked, read, time),
             };
             let error = match self.attempt(call, &target, aim, false, send).await {
-                Ok(Ok(reply)) => {
-                    // Outside of the follower's path above, a leader has answered, or a replica
-                    // that has reached the version of a linearizable read.
-                    if let (Some(confirmed), ReadLevel::Linearizable) = (&call.confirmed, level) {
-                        confirmed.insert(target.route, target.node, reply.clock);
-                    }
-                    return Ok(self.served(&target, reply));
+                Ok(Ok(reply)) if *level == ReadLevel::Linearizable => {
+                    return Ok(self.confirmed(call, &target, reply));
                 }
+                Ok(Ok(reply)) => return Ok(self.served(&target, reply)),
                 Ok(Err(_)) => continue,
                 Err(error) => Failure::Call(error),
             };
@@ -446,6 +412,14 @@ impl Router {
     fn is_own_follower(&self, target: &Target) -> bool {
         self.peers.local() == Some(target.node)
             && self.map.leader(target.partition).is_some_and(|leader| leader != target.node)
+    }
+
+    /// Like [`Router::served`], for a reply that confirms its partition to the call's transaction.
+    fn confirmed(&self, call: &Call, target: &Target, reply: ReadReply) -> Served {
+        if let Some(confirmed) = &call.confirmed {
+            confirmed.insert(target.route, reply.clock);
+        }
+        self.served(target, reply)
     }
 
     fn served(&self, target: &Target, reply: ReadReply) -> Served {

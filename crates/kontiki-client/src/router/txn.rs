@@ -10,6 +10,7 @@ use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStatus, TxnStep};
 use kontiki_types::{CallError, NodeId, PartitionMap, Reject, Version, limits};
 
 use super::{Aim, Call, Failure, Location, Router, Target};
+use crate::endpoint::Endpoint;
 
 /// If a partition has more ranges than this to validate, the first request carries only one range.
 /// The partition's clock in the response may already prove that the others are unchanged.
@@ -17,6 +18,17 @@ const PROBED_ABOVE: usize = 32;
 
 /// The maximum backoff after a conflict is 2 to the power of this value, in ms.
 const BACKOFF_DOUBLINGS_MAX: u32 = 7;
+
+/// How recent the state must be in which a validation finds its ranges unchanged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recency {
+    /// It has every write that was acknowledged before the validation began.
+    Linearizable,
+    /// It is linearizable, or its clock has reached this version.
+    AtLeast(Version),
+    /// It is linearizable, or all ranges lie in one partition and it is as recent as their reads.
+    OfReads,
+}
 
 impl Router {
     /// Returns a random backoff for the given number of consecutive conflicts.
@@ -31,6 +43,7 @@ impl Router {
     pub(crate) async fn validate(
         &self,
         reads: &mut [&mut ReadRange],
+        recency: Recency,
         mut call: Call,
     ) -> Result<bool, CallError> {
         loop {
@@ -57,9 +70,14 @@ impl Router {
                 }
             }
 
+            let at_least = match recency {
+                Recency::AtLeast(version) => Some(version),
+                Recency::OfReads if groups.len() == 1 => reads.iter().map(|read| read.since).max(),
+                Recency::OfReads | Recency::Linearizable => None,
+            };
             let asked = groups.into_iter().map(|(at, group)| {
-                let validated =
-                    self.validate_in(view.map.partitions[at].route(), group, call.part());
+                let route = view.map.partitions[at].route();
+                let validated = self.validate_in(route, group, at_least, call.part());
                 async move { Ok(validated.await?.map(|clock| (at, clock))) }
             });
             match try_join_all(asked).await {
@@ -86,6 +104,7 @@ impl Router {
         &self,
         route: Route,
         mut left: Vec<ReadRange>,
+        at_least: Option<Version>,
         mut call: Call,
     ) -> Result<Option<Version>, Failure> {
         let largest = left
@@ -95,16 +114,22 @@ impl Router {
             .unwrap_or_default();
         let most =
             (limits::REQUEST_BYTES_MAX / largest.max(1)).clamp(1, limits::BATCH_GET_KEYS_MAX);
+        let locate = |map: &PartitionMap| locate_route(map, route);
+
+        let (target, ()) = self.target(&mut call, Aim::Leader, locate).await?;
+        let own = Box::pin(self.validate_locally(&call, &target, &left, most, at_least)).await;
+        if let Some(unchanged) = own {
+            return Ok(unchanged);
+        }
+
         let mut count = if left.len() > PROBED_ABOVE { 1 } else { most };
         let mut lowest = Version::MAX;
         while !left.is_empty() {
             let reads = left.split_off(left.len().saturating_sub(count));
             let send = |target: &Target, (), time| {
-                target.endpoint.validate(target.route, reads.clone(), time)
+                target.endpoint.validate(target.route, reads.clone(), None, time)
             };
-            let (_, Some(clock)) =
-                self.perform(&mut call, Aim::Leader, |map| locate_route(map, route), send).await?
-            else {
+            let (_, Some(clock)) = self.perform(&mut call, Aim::Leader, locate, send).await? else {
                 return Ok(None);
             };
             // Every write and every lock advances the partition's clock, so ranges that were read
@@ -114,6 +139,42 @@ impl Router {
             lowest = lowest.min(clock);
         }
         Ok(Some(lowest))
+    }
+
+    /// Validates ranges at the embedded node's replica, `most` at a time. A follower is confirmed
+    /// once, unless it has reached `at_least`. Returns `None` if the leader must be asked instead.
+    async fn validate_locally(
+        &self,
+        call: &Call,
+        target: &Target,
+        reads: &[ReadRange],
+        most: usize,
+        mut at_least: Option<Version>,
+    ) -> Option<Option<Version>> {
+        let mut lowest = Version::MAX;
+        for reads in reads.chunks(most) {
+            let send = |at_least: Option<Version>| {
+                move |to: &dyn Endpoint, time: Duration| {
+                    to.validate(target.route, reads.to_vec(), at_least, time)
+                }
+            };
+
+            let mut answer = None;
+            if at_least.is_some() {
+                // A stale reader must not depend on a quorum, whose failures pause the replica.
+                let way = self.own_replica(call, target)?;
+                answer = self.ask_if_ready(call, target, way, send(at_least)).await;
+            }
+            if answer.is_none() {
+                let way = self.follower_for(call, target, None)?;
+                answer = self.ask_follower(call, target, way, send(None)).await;
+            }
+
+            let Some(clock) = answer? else { return Some(None) };
+            lowest = lowest.min(clock);
+            at_least = Some(clock);
+        }
+        Some(Some(lowest))
     }
 
     /// Applies a step of a two-phase commit. Fails with `StaleEpoch` if the partition's range epoch

@@ -120,17 +120,26 @@ impl Freshness {
     /// Sends a periodic probe to the leader if one is due. It is called for every append, because
     /// an append shows that the leader is alive.
     pub(crate) fn led_by(&self, leader: impl FnOnce() -> Option<(ReplicaId, NodeId)>) {
+        self.probe_every(ASK_EVERY, leader);
+    }
+
+    /// Probes the leader in the background, unless that was last done within `interval`.
+    pub(crate) fn probe_every(
+        &self,
+        interval: Duration,
+        leader: impl FnOnce() -> Option<(ReplicaId, NodeId)>,
+    ) {
         let Ok(mut probed_unasked_at) = self.probed_unasked_at.clone().try_lock_owned() else {
             return;
         };
-        if probed_unasked_at.is_some_and(|at| at.elapsed() < ASK_EVERY) {
+        if probed_unasked_at.is_some_and(|at| at.elapsed() < interval) {
             return;
         }
         let Some(leader) = leader() else { return };
         *probed_unasked_at = Some(Instant::now());
         let this = self.clone();
         // The task does not keep the replica alive. It holds only the replica's identity.
-        tokio::spawn(async move {
+        self.runtime.spawn(async move {
             this.learn(leader).await;
             drop(probed_unasked_at);
         });

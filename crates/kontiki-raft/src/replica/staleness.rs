@@ -63,6 +63,12 @@ impl Staleness {
             );
             return Err(CallError::unavailable(why));
         }
+
+        // Refresh early, so that a steady reader never has to wait.
+        if age_ms > age_ms_max / 2 {
+            let interval = Duration::from_millis(age_ms_max / 4);
+            self.freshness.probe_every(interval, || self.shared.followed());
+        }
         Ok(age_ms)
     }
 

@@ -84,7 +84,7 @@ impl Search {
         let prefix = Bytes::copy_from_slice(prefix);
         let pending = by_partition(client, &prefix).into();
         Self {
-            client: client.clone(),
+            client: client.linearizable(),
             prefix,
             pending,
             cuts: 0,

@@ -40,7 +40,7 @@ impl Combiner {
         batch: WriteBatch,
         size_bytes: usize,
     ) -> Result<(Version, u16), Error> {
-        // A transaction checks the writes that its closure drives, so these must be its own.
+        // A transaction refuses the writes that its closure drives, so these must be its own.
         if !client.is_in_transaction() {
             let (writing, index) = self.join(client, key, batch.clone(), size_bytes);
             tokio::task::yield_now().await;

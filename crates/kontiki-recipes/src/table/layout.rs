@@ -119,7 +119,7 @@ impl RawTable {
             Witnesses::new(client, rows.clone(), schema_key.clone(), position_key.clone(), list);
 
         Ok(Self {
-            client: client.clone(),
+            client: client.linearizable(),
             name: name.to_owned(),
             rows,
             schema_key,

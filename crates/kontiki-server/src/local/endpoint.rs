@@ -71,12 +71,14 @@ impl Endpoint for Local {
         &self,
         route: Route,
         reads: Vec<ReadRange>,
+        at_least: Option<Version>,
         timeout: Duration,
     ) -> Answer<Option<Version>> {
-        self.admitted(self.inline_read(), CallError::unavailable, |local, share| {
+        self.admitted(self.inline_read(), CallError::unavailable, |mut local, share| {
+            local.is_unconfirmed = at_least.is_some();
             Box::pin(async move {
                 let _share = share;
-                let work = pin!(local.validate_now(route, &reads, timeout));
+                let work = pin!(local.validate_now(route, &reads, at_least, timeout));
                 local
                     .serve("validate", Some(route.partition), timeout, work, CallError::unavailable)
                     .await

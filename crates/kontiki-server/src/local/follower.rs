@@ -1,5 +1,5 @@
 //! Serves linearizable reads from this node's follower replicas, for callers that allow follower
-//! reads. The embedded client also sends weaker reads this way if they must not wait.
+//! reads. The embedded client also sends validations this way, and weaker reads that must not wait.
 //!
 //! **Invariant:** a follower serves a read only if the leader would serve it in the same way, and
 //! without delay. In every other case it returns an error, and the caller asks the leader. So a

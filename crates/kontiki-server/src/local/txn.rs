@@ -243,9 +243,11 @@ impl Local {
         &self,
         route: Route,
         reads: &[ReadRange],
+        at_least: Option<Version>,
         wait: Duration,
     ) -> Result<Option<Version>, CallError> {
         limits::check_read_ranges(reads)?;
+        let follower_rules = self.follower_rules(route, at_least.is_none())?;
         self.authorize("read", Need::Partition(route.partition))?;
         reads
             .iter()
@@ -256,7 +258,16 @@ impl Local {
         if !reads.iter().all(|read| own.range.contains_range(&read.range)) {
             return Err(self.stale(&group, route));
         }
-        let unchanged = self.of_whole(&group, route, group.validate(reads, wait).await)?;
+
+        if let Some(rules_version) = follower_rules {
+            Box::pin(group.confirm_as_follower(rules_version, wait)).await?;
+        }
+        let unchanged = if self.on_follower {
+            group.validate_if_ready(reads, at_least.unwrap_or_default(), wait).await
+        } else {
+            group.validate(reads, wait).await
+        };
+        let unchanged = self.of_whole(&group, route, unchanged)?;
         self.this.metrics.txn.conflicts.inc_by(unchanged.is_none().into());
         Ok(unchanged)
     }

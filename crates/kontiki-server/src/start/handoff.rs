@@ -118,6 +118,7 @@ impl Endpoint for Handoff {
         fn validate(
             route: Route,
             reads: Vec<ReadRange>,
+            at_least: Option<Version>,
             timeout: Duration,
         ) -> Answer<Option<Version>>;
         fn key_ttl(route: Route, key: Bytes, timeout: Duration) -> Answer<Option<Ttl>>;

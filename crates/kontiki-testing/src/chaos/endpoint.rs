@@ -161,6 +161,7 @@ impl Endpoint for Faulty {
         &self,
         route: Route,
         reads: Vec<ReadRange>,
+        at_least: Option<Version>,
         timeout: Duration,
     ) -> Answer<Option<Version>> {
         let Self { inner, injector, .. } = self.clone();
@@ -168,7 +169,7 @@ impl Endpoint for Faulty {
             if injector.fails_validation(&reads).await {
                 Ok(None)
             } else {
-                inner.validate(route, reads, timeout).await
+                inner.validate(route, reads, at_least, timeout).await
             }
         })
     }

@@ -57,7 +57,7 @@ pub(super) enum Mishap {
     AbandonedWrite,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     BesideLeader,
     BesideFollower,
@@ -116,7 +116,7 @@ impl Program {
         let ending = *dice.pick(&[Ending::Commit, Ending::NoWrites, Ending::OwnError]);
         let most = if ending == Ending::Commit { 4 } else { usize::MAX };
         let mishap = *dice.pick(&[Mishap::Outage, Mishap::AmbiguousWrite, Mishap::AbandonedWrite]);
-        Self {
+        let mut program = Self {
             number,
             place: *dice.pick(&[Place::BesideLeader, Place::BesideFollower, Place::Remote]),
             forced_conflicts: *dice.pick(&[0, 0, 1, 1, 2, 3]),
@@ -138,7 +138,16 @@ impl Program {
             conflicts: *dice.pick(&[0, 0, 1, 2, 2, 3, most]),
             ending,
             mishap: (ending == Ending::OwnError && dice.chance(1, 3)).then_some(mishap),
+        };
+
+        // A conflict would start another run, which the mishap keeps from ending.
+        if program.may_lag() {
+            program.mishap = None;
         }
+        if program.mishap.is_some() {
+            program.conflicts = 0;
+        }
+        program
     }
 
     pub(super) fn uses_table(&self) -> bool {
@@ -154,25 +163,25 @@ impl Program {
         !matches!(self.source, Source::OtherTask | Source::OtherClient)
     }
 
-    /// Returns whether every run conflicts, and no snapshot helps. A closure that writes is no
-    /// reader, and no single state has both what a closure reads first and what it then learns
-    /// through the client.
-    pub(super) fn cannot_end(&self) -> bool {
-        let has_no_snapshot =
-            self.source == Source::OwnPut || (self.learns_between && self.learns_through_client());
-        self.conflicts == usize::MAX && has_no_snapshot && self.mishap.is_none()
+    /// Returns whether a run may miss the write, because its follower was confirmed before.
+    fn may_lag(&self) -> bool {
+        self.place == Place::BesideFollower && self.learns_between && !self.learns_through_client()
     }
 
-    /// Returns whether a run follows a conflict of a run with writes that has confirmed each read.
-    fn may_trust_follower(&self, run: usize) -> bool {
-        (self.forced_conflicts + run) % 2 == 1 && (self.ending == Ending::Commit || run == 0)
+    /// Returns whether every run may conflict, and no snapshot helps. No single state has both what
+    /// a closure reads first and what it then learns through the client. No commit rests on a row
+    /// that has missed a write.
+    pub(super) fn cannot_end(&self) -> bool {
+        let has_no_snapshot = self.learns_between && self.learns_through_client();
+        (self.conflicts == usize::MAX && has_no_snapshot)
+            || (self.ending == Ending::Commit && self.may_lag())
     }
 
     pub(super) fn check(&self, record: &Record) -> Result<(), String> {
         let wrong = |why: &str| Err(format!("{why}: {record:?}"));
         for answer in record.answers.iter().filter(|answer| answer.read != Some(answer.written)) {
             let may_have_snapshot = answer.run >= CONFLICTS_BEFORE_SNAPSHOT;
-            if !(may_have_snapshot || self.may_trust_follower(answer.run))
+            if !(may_have_snapshot || self.may_lag())
                 || !self.learns_between
                 || self.learns_through_client()
             {
@@ -201,17 +210,14 @@ impl Program {
             Some(_) => return Ok(()),
             None => {}
         }
-        if last.read != Some(last.written) && last.run < CONFLICTS_BEFORE_SNAPSHOT {
-            return wrong("the outcome rests on a lagging follower");
-        }
         if self.ending == Ending::Commit
             && (last.read != Some(last.written) || last.run < self.conflicts)
         {
             return wrong("a commit rests on an outdated read");
         }
 
-        // An error is not checked if another run would repeat the closure's own write.
-        let is_checked = self.ending != Ending::OwnError || self.source != Source::OwnPut;
+        // A reader of one partition takes effect in a state of its own replica, which may lag.
+        let is_checked = self.place != Place::BesideFollower || self.busy_partition.is_some();
         if is_checked
             && !self.cannot_end()
             && last.run < self.conflicts.min(CONFLICTS_BEFORE_SNAPSHOT)

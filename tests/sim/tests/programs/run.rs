@@ -192,11 +192,11 @@ impl Runner {
         let row = if program.moves { written } else { first };
 
         if !program.learns_between {
-            self.learn(row, written).await?;
+            tx.outside(self.learn(row, written)).await?;
         }
         tx.get(busy.clone()).await?;
         if program.learns_between {
-            self.learn(row, written).await?;
+            tx.outside(self.learn(row, written)).await?;
         }
 
         let read = self.read(tx, row, written).await?;
@@ -210,7 +210,7 @@ impl Runner {
         }
 
         if let Some(mishap) = program.mishap {
-            self.suffer(mishap).await?;
+            tx.outside(self.suffer(mishap)).await?;
         }
 
         match program.ending {

@@ -263,11 +263,9 @@ fn a_reader_ends_although_it_finds_a_key_of_its_range_absent_through_the_client(
             rival.put("a/busy", "").await?;
 
             client.get("a/absent").await?;
-            client.delete("a/deleted").await?;
-            client
-                .write(WriteBatch::new().if_exists("a/lock").delete("a/lock"))
-                .await
-                .expect_err("it is absent");
+            tx.outside(client.delete("a/deleted")).await?;
+            let unlock = WriteBatch::new().if_exists("a/lock").delete("a/lock");
+            tx.outside(client.write(unlock)).await.expect_err("it is absent");
 
             tx.scan(ScanOptions::prefix("a/")).await?;
             rival.put("a/busy", "").await.map(drop)
@@ -339,7 +337,7 @@ fn a_run_after_a_barrier_reads_what_it_has_seen_through_the_client() {
                 }
 
                 rival.put("b", "rival").await?;
-                glimpse.take(&client).await?;
+                tx.outside(glimpse.take(&client)).await?;
                 assert_eq!(read(tx, "b").await?, Some("rival".into()));
                 Ok(())
             };
@@ -358,13 +356,13 @@ fn a_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client() {
         for glimpse in [Glimpse::FailedWrite, Glimpse::Get, Glimpse::GetMany] {
             let reads = async |tx: &mut Transaction| {
                 rival.put("a", "").await?;
-                glimpse.take(&client).await?;
+                tx.outside(glimpse.take(&client)).await?;
                 read(tx, "b").await?;
 
                 rival.put("hot", "").await?;
                 client.get_many(["hot", "gone"]).await?;
                 client.scan(ScanOptions::range("", "i").reverse().limit(1)).try_next().await?;
-                client.delete("gone").await?;
+                tx.outside(client.delete("gone")).await?;
 
                 tx.scan(ScanOptions::prefix("a")).await?;
                 rival.put("a", "").await?;
@@ -402,31 +400,29 @@ fn read_at_a_deposed_leader(calls_client: bool) {
 
                 let row = read(tx, "b").await?;
                 assert!(row.is_some() || !calls_client, "the leader was not confirmed again");
-                row.ok_or_else(|| Error::new(ErrorKind::Invalid, "no such row"))
+                tx.put("copy", row.clone().unwrap_or_default());
+                Ok(row)
             };
             client.transact(reads).await
         });
         let writing = async {
             meeting.wait().await;
-            // Lost messages would stall the connections for longer than the check of an error, so
-            // they are only held back.
             cluster.hold([deposed], cluster.others(deposed)).await?;
             cluster.hold([deposed], [Machine::Test]).await?;
             client.with_timeout(30 * SECOND).put("b", "new").await?;
             meeting.wait().await;
 
-            // An error is checked only briefly.
             sleep(SECOND / 10).await;
             cluster.heal().await;
             Ok(())
         };
-        assert_eq!(tokio::try_join!(reading, writing)?.0?, "new");
+        assert_eq!(tokio::try_join!(reading, writing)?.0?, Some("new".into()));
         Ok(())
     });
 }
 
 #[test]
-fn no_error_comes_from_a_row_that_a_deposed_leader_lacks() {
+fn no_commit_rests_on_a_row_that_a_deposed_leader_lacks() {
     read_at_a_deposed_leader(false);
 }
 
@@ -440,18 +436,6 @@ fn an_error_stands_if_no_other_run_is_possible() {
     play(async |cluster, client| {
         let rival = cluster.client().await?;
         let refusal = || Error::new(ErrorKind::Denied, "wrong password");
-
-        // Another run would count the attempt twice.
-        let log_in = async |tx: &mut Transaction| {
-            tx.batch_get(["attempts", "user"]).await?;
-            client.add("attempts", 1).await?;
-            Err::<(), _>(refusal())
-        };
-        assert_eq!(
-            client.transact(log_in).await.map_err(|error| error.kind()),
-            Err(ErrorKind::Denied)
-        );
-        assert_eq!(client.add("attempts", 0).await?, 1);
 
         // Another run, or the check itself, would exceed the timeout.
         for duration in [6 * SECOND, 11 * SECOND] {

@@ -7,10 +7,10 @@ mod abandoned;
 use std::cell::Cell;
 
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
-use kontiki_testing::{Machine, Outcome};
+use kontiki_testing::Outcome;
 use kontiki_types::txn::{Part, StepReply, TxnStep};
-use kontiki_types::{Error, ErrorKind, NamespaceId, Op, ReadLevel, RequestId, key};
-use tokio::time::{sleep, timeout};
+use kontiki_types::{Error, NamespaceId, Op, ReadLevel, RequestId, key};
+use tokio::time::sleep;
 
 use super::scene::{SECOND, follower_of, has_reached, play, value};
 
@@ -71,33 +71,6 @@ fn a_writer_beside_a_follower_commits_despite_a_busy_key() {
             ordered = ordering => Ok(ordered??),
             () = paying => Err("a payment has failed".into()),
         }
-    });
-}
-
-#[test]
-fn an_abandoned_write_to_a_key_that_was_read_is_not_repeated() {
-    play(async |cluster, client| {
-        client.add("attempts", 0).await?;
-
-        let is_first_run = Cell::new(true);
-        let log_in = async |tx: &mut Transaction| {
-            tx.get("attempts").await?;
-            if is_first_run.replace(false) {
-                cluster.hold([Machine::Test], cluster.nodes()).await?;
-            }
-            let _ = timeout(SECOND / 5, client.add("attempts", 1)).await;
-
-            cluster.heal().await;
-            sleep(SECOND).await;
-            tx.put("session", "");
-            Ok(())
-        };
-        assert_eq!(
-            client.transact(log_in).await.map_err(|error| error.kind()),
-            Err(ErrorKind::Invalid)
-        );
-        assert_eq!(value(&client, "attempts").await?, "1");
-        Ok(())
     });
 }
 

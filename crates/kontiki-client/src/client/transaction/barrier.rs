@@ -79,12 +79,8 @@ impl Barriers {
         self.is_due && !self.is_refused
     }
 
-    /// Commits a barrier if one is due. After a failure, the run reads the latest state as usual.
-    pub(super) async fn snapshot_if_due(&mut self, client: Client) -> Option<Snapshot> {
-        if !self.is_due() {
-            return None;
-        }
-
+    /// Commits a barrier. After a failure, the run reads the latest state as usual.
+    pub(super) async fn snapshot(&mut self, client: Client) -> Option<Snapshot> {
         let map = client.map();
         let namespace = KeyRange::namespace(client.namespace);
         let first = map.lookup(&self.reads.ranges().first()?.start)?;

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use kontiki_types::{Error, ErrorKind, Version, key};
 use tokio::time::{sleep, timeout};
 
-use super::Transaction;
 use super::barrier::Barriers;
 use super::outside::Outside;
+use super::{Mode, Purpose, Transaction};
 use crate::client::Client;
 use crate::router::{Taking, Turns};
 
@@ -30,20 +30,67 @@ pub(super) struct Retries {
     is_writer: bool,
     /// Whether the latest transactions of this closure have only read.
     is_known_reader: bool,
-    /// Whether a confirmed follower serves the run's further reads.
-    pub(super) trusts_followers: bool,
+    /// The number of earlier runs, which includes a wrong guess.
+    runs: u32,
+    /// The number of reads that the closure has made in all runs.
+    pub(super) reads: u64,
     pub(super) barriers: Barriers,
 }
 
 impl Transaction {
-    pub(super) async fn begin(client: &Client, is_known_reader: bool) -> Result<Self, Error> {
+    pub(super) async fn begin(
+        client: &Client,
+        purpose: Purpose,
+        is_known_reader: bool,
+    ) -> Result<Self, Error> {
         let mut call = client.call();
         client.router().await_floor(&mut call).await.map_err(|error| client.failed(error))?;
 
-        let taking = if is_known_reader { Taking::Never } else { Taking::Always };
+        let mode = match purpose {
+            Purpose::Any | Purpose::Lookup if client.age_ms_max.is_some() => Mode::Stale,
+            Purpose::Any => Mode::Confirmed,
+            Purpose::Lookup | Purpose::Write => Mode::Guess,
+        };
+        let takes_turns = !is_known_reader && mode != Mode::Stale;
+        let taking = if takes_turns { Taking::Always } else { Taking::Never };
         let turns = Turns::new(client.router().contender(call.left()), 0, taking);
         let retries = Retries { is_known_reader, ..Retries::default() };
-        Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, retries))
+        Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, retries, mode))
+    }
+
+    fn run_again(&mut self, turns: Arc<Turns>, retries: Retries, mode: Mode) {
+        let outside = Arc::clone(&self.outside);
+        *self = Self::new(self.client.clone(), self.call.part(), outside, turns, retries, mode);
+    }
+
+    /// Like [`Transaction::end_run`], for a guess. No result and no refusal rests on one.
+    async fn end_guess(&mut self, is_ok: bool) -> Result<ControlFlow<Option<Version>>, Error> {
+        let ended = if !is_ok {
+            self.outage.take().map(Err)
+        } else if !self.only_reads() {
+            Some(self.commit().await)
+        } else if self.has_assumed {
+            None
+        } else {
+            Some(self.check_reads().await.map(|()| None))
+        };
+        self.turns.end();
+
+        match ended {
+            Some(Ok(version)) => return Ok(ControlFlow::Break(version)),
+            Some(Err(error)) if error.is_transient() || error.may_have_applied() => {
+                if self.conflict.is_none() {
+                    return Err(self.explain_timeout(error));
+                }
+            }
+            Some(Err(_)) | None => {}
+        }
+
+        let mut retries = std::mem::take(&mut self.retries);
+        retries.runs += 1;
+        let turns = self.next_turns(None, &retries, retries.is_known_reader);
+        self.run_again(turns, retries, Mode::Confirmed);
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Commits or checks the run. If the closure's result or error stands, this breaks with the
@@ -52,37 +99,34 @@ impl Transaction {
         &mut self,
         is_ok: bool,
     ) -> Result<ControlFlow<Option<Version>>, Error> {
-        let run = self.outside.end_run(self);
-        let has_outside_writes = run.has_outside_writes;
+        if is_ok {
+            self.outside.check()?;
+        }
+        if self.mode == Mode::Guess {
+            return self.end_guess(is_ok).await;
+        }
+
         let has_finished = self.conflict.is_none();
         let is_own_error = has_finished && !is_ok;
-        let is_reader = is_own_error || self.only_reads();
-
-        // An error stands unchecked if another run could repeat a write that the closure has made
-        // outside of the transaction.
-        if is_own_error && has_outside_writes {
-            return Ok(ControlFlow::Break(None));
-        }
-        if is_ok {
-            self.outside.check_commit(&run)?;
-        }
-
-        let suits_snapshot = is_reader && !has_outside_writes;
+        let has_writes = !self.only_reads();
+        let is_reader = is_own_error || !has_writes;
         let ended = if is_own_error {
             self.check_error().await;
             Ok(None)
         } else if is_reader {
-            self.check_reads(suits_snapshot).await.map(|()| None)
+            self.check_reads().await.map(|()| None)
         } else {
             self.commit().await
         };
         self.turns.end();
-        let Some(suspects) = self.conflict.take() else { return ended.map(ControlFlow::Break) };
-        self.outside.note_conflict(run)?;
+        let Some(suspects) = self.conflict.take() else {
+            return ended.map(ControlFlow::Break).map_err(|error| self.explain_timeout(error));
+        };
+        self.outside.check()?;
+
         let mut retries = std::mem::take(&mut self.retries);
         retries.conflicts += 1;
-        // The conflict may then mean only that the follower has lagged.
-        let has_trusted_follower = self.confirmed.has_trusted_follower();
+        retries.runs += 1;
 
         // Start another run only if it is likely to finish: if the deadline passes during the
         // commit, the outcome is ambiguous. A call limits its timeout, which the client does not.
@@ -98,35 +142,24 @@ impl Transaction {
                 self.client.timeout,
                 last_changed(&suspects)
             );
-            let error_stands = is_own_error && !has_trusted_follower;
-            return if error_stands {
+            return if is_own_error {
                 Ok(ControlFlow::Break(None))
             } else {
                 Err(Error::new(ErrorKind::Conflict, message))
             };
         }
 
-        if !suits_snapshot {
+        if is_reader {
+            let is_late = left < reserve * 9;
+            retries.barriers.note_conflict(self.read_set().cloned(), has_finished, is_late);
+        } else {
             retries.barriers = Barriers::default();
-        } else if !has_trusted_follower {
-            retries.barriers.note_conflict(
-                self.read_set().cloned(),
-                has_finished,
-                left < reserve * 9,
-            );
         }
-
-        // Plain writes take no turns, so a writer that pays a round trip for each read would always
-        // lose to them. Every second run still confirms each read, so that a closure ends that
-        // depends on a write which it has learned of elsewhere.
         retries.is_writer = !is_reader || (retries.is_writer && !has_finished);
-        let may_trust_followers =
-            retries.is_writer && !has_outside_writes && !retries.barriers.is_due();
-        retries.trusts_followers = may_trust_followers && !retries.trusts_followers;
 
         // After the first conflict, the turn paces the next run. A further one may show a rival
         // that takes no turns.
-        let awaits_barrier = retries.is_known_reader && suits_snapshot;
+        let awaits_barrier = retries.is_known_reader && is_reader;
         let was_reader = !retries.is_writer && (has_finished || awaits_barrier);
         let mut changed = suspects.first().filter(|_| suspects.len() == 1).cloned();
         if retries.conflicts > 1 && !retries.barriers.is_due() {
@@ -137,14 +170,9 @@ impl Transaction {
             sleep(self.client.conflict_backoff(retries.conflicts - 1).min(spare)).await;
         }
 
-        let turns = self.next_turns(changed, &retries, was_reader);
-        *self = Self::new(
-            self.client.clone(),
-            self.call.part(),
-            Arc::clone(&self.outside),
-            turns,
-            retries,
-        );
+        let is_stale = self.mode == Mode::Stale && !has_writes;
+        let turns = self.next_turns(changed, &retries, was_reader || is_stale);
+        self.run_again(turns, retries, if is_stale { Mode::Stale } else { Mode::Confirmed });
         Ok(ControlFlow::Continue(()))
     }
 
@@ -166,22 +194,35 @@ impl Transaction {
             contender.note_conflict(key);
         }
 
-        // A reader has barriers instead. A writer that has lost even with its turn is quickest if
-        // it stays at its follower.
-        let taking = if was_reader {
-            Taking::Never
-        } else if retries.trusts_followers && retries.conflicts > 1 {
-            Taking::AtLeaders
-        } else {
-            Taking::Always
-        };
-        Turns::new(contender, retries.conflicts, taking)
+        // A reader has barriers instead.
+        let taking = if was_reader { Taking::Never } else { Taking::Always };
+        Turns::new(contender, retries.runs, taking)
+    }
+
+    /// Says so if a call has failed because the transaction has run out of time. The call's own
+    /// error would blame a node for not answering within the little time that was left.
+    pub(super) fn explain_timeout(&self, error: Error) -> Error {
+        let is_timeout = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Ambiguous);
+        if !is_timeout || self.call.left() > self.client.timeout / 10 {
+            return error;
+        }
+
+        let Retries { reads, runs, .. } = self.retries;
+        let message = format!(
+            "the transaction has used up its timeout of {:?} (reads: {reads}, runs: {}); if the \
+             cluster is healthy, read keys together, split the work, or allow more time; its last \
+             call ended with: {}",
+            self.client.timeout,
+            runs + 1,
+            error.message()
+        );
+        Error::with_source(error.kind(), message, error)
     }
 
     /// Looks briefly for a conflict that may have caused the closure's error. If the check fails,
     /// that error stands.
     async fn check_error(&mut self) {
-        let _ = timeout(ERROR_CHECK_MAX.min(self.call.left() / 2), self.check_reads(true)).await;
+        let _ = timeout(ERROR_CHECK_MAX.min(self.call.left() / 2), self.check_reads()).await;
     }
 }
 

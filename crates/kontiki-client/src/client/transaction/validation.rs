@@ -2,25 +2,33 @@
 //! possible.
 
 use bytes::Bytes;
-use futures::future::join_all;
-use kontiki_types::read::{Changes, ReadData};
 use kontiki_types::txn::ReadRange;
-use kontiki_types::{Error, ErrorKind, Row, Version};
+use kontiki_types::{Error, ErrorKind, KeyRange, Version};
 
-use super::Transaction;
+use super::{Mode, Transaction};
+use crate::router::Recency;
 
-/// With up to this many earlier reads, `validate_fresh` validates them all directly, instead of
-/// first checking whether the newly read ranges have changed.
+/// With up to this many earlier reads, a client without a replica validates them all directly,
+/// instead of first checking whether the newly read ranges have changed.
 const FEW_READS: usize = 16;
 /// A replica is asked for the changes of at most this interval. A longer one begins at the clock of
 /// an idle partition, and may no longer be retained.
 const CHANGES_MS_MAX: u64 = 10_000;
 
+/// A read that is not yet known to be consistent with the earlier ones.
+pub(super) struct Fresh {
+    pub(super) read: ReadRange,
+    /// The highest version of its rows.
+    pub(super) newest_row: Version,
+    /// Like `newest_row`, but with the deletes that absent keys may reflect.
+    pub(super) newest: Version,
+}
+
 impl Transaction {
-    /// Records that a read has returned `rows`, and reflects no write above `newest`.
-    pub(super) fn note_writes<'a>(&mut self, newest: Version, rows: impl Iterator<Item = &'a Row>) {
-        self.newest = self.newest.max(newest);
-        self.newest_row = rows.map(|row| row.version).fold(self.newest_row, Version::max);
+    pub(super) fn note_read(&mut self, fresh: Fresh) {
+        self.oldest = self.oldest.min(fresh.read.since);
+        self.confirmed.note_write(fresh.newest);
+        self.fresh.push(fresh);
     }
 
     /// Returns the version of the one row that is about to be read, if the local replica shows it
@@ -28,91 +36,126 @@ impl Transaction {
     /// starts now will notice all its parts and causes.
     pub(super) async fn peek(&self, keys: &[Bytes]) -> Option<Version> {
         let [key] = keys else { return None };
-        if self.oldest == Version::MAX || self.snapshot.is_some() || !self.fresh.is_empty() {
+        if self.oldest == Version::MAX || self.mode != Mode::Confirmed || !self.fresh.is_empty() {
             return None;
         }
         Box::pin(self.client.router().peek(key, self.read_calls()()))
             .await
-            .filter(|version| *version > self.oldest)
+            .filter(|version| *version > self.reflected_up_to(&KeyRange::of_key(key)))
     }
 
-    /// Checks that the new reads are consistent with the earlier ones. They are consistent if the
-    /// newly read ranges have not changed since the transaction's oldest read, so that is tested
-    /// first. Without this shortcut, a long transaction in a busy partition would validate its
-    /// whole read set every time it reads an absent key.
+    /// Returns the version up to which the run already reflects all parts and causes of the writes
+    /// to a range.
+    fn reflected_up_to(&self, range: &KeyRange) -> Version {
+        let settled = self.settled.iter().filter(|settled| settled.range.contains_range(range));
+        settled.map(|settled| settled.since).fold(self.oldest, Version::max)
+    }
+
+    /// Checks that the new reads are consistent with the earlier ones.
     pub(super) async fn validate_fresh(&mut self) -> Result<(), Error> {
-        if self.oldest < self.newest && Box::pin(self.saw_no_newer_write()).await {
-            self.newest = Version::ZERO;
-        }
+        let mut fresh = std::mem::take(&mut self.fresh);
+        let is_guess = self.mode == Mode::Guess;
+        fresh.retain(|new| !is_guess && new.newest > self.reflected_up_to(&new.read.range));
+        self.fresh = fresh;
 
-        let fresh = &self.fresh;
-        if self.oldest < self.newest
-            && self.keys.len() + self.scans.len() > 2 * fresh.len() + FEW_READS
-        {
-            let asked = fresh
-                .iter()
-                .map(|read| ReadRange { range: read.range.clone(), since: self.oldest })
-                .collect();
-            if self.in_time().validate(asked).await? {
-                self.newest = Version::ZERO;
-            }
-        }
-        self.validate_below(self.newest).await
-    }
-
-    /// Checks that the reads made below `version` are still valid.
-    pub(super) async fn validate_below(&mut self, version: Version) -> Result<(), Error> {
-        if self.conflict.is_none() && self.oldest < version {
-            let reads = self.keys.values_mut().map(|(_, read)| read).chain(self.scans.reads_mut());
-            let mut behind: Vec<_> = reads.filter(|read| read.since < version).collect();
-            let holds = self.client.router().validate(&mut behind, self.call.part()).await;
-            if !holds.map_err(|error| self.client.failed(error))? {
-                self.conflict = Some(behind.iter().map(|read| read.range.start.clone()).collect());
-            }
-            self.oldest = behind.iter().map(|read| read.since).fold(version, Version::min);
-        }
-        if self.conflict.is_some() {
-            return Err(Error::new(
-                ErrorKind::Conflict,
-                "another write has changed what the transaction has read; it runs again",
-            ));
+        if !self.fresh.is_empty() && self.conflict.is_none() {
+            Box::pin(self.catch_up()).await?;
         }
         self.fresh.clear();
-        self.newest_row = Version::ZERO;
-        self.newest = Version::ZERO;
+        self.check_conflict()
+    }
+
+    /// Brings the earlier reads up to the writes that the new ones may reflect.
+    async fn catch_up(&mut self) -> Result<(), Error> {
+        if self.saw_no_newer_write().await? {
+            return Ok(());
+        }
+
+        // An idle partition never reaches the versions of a busy one. It would be validated again
+        // for each row of the busy one, unless all those rows are known to have committed before.
+        let Some(last) = self.fresh.iter().max_by_key(|new| new.newest) else { return Ok(()) };
+        let (newest, since) = (last.newest, last.read.since);
+        let router = self.client.router();
+        let settled = router.settled_range(&last.read.range.start, since, self.call.part()).await;
+
+        self.reflect(if settled.is_some() { since } else { newest }).await?;
+        if let Some(range) = settled {
+            self.settled.retain(|earlier| earlier.range != range);
+            self.settled.push(ReadRange { range, since });
+        }
         Ok(())
     }
 
-    /// Returns whether the nearest replicas show that the new reads reflect no delete after the
-    /// oldest read.
-    async fn saw_no_newer_write(&self) -> bool {
-        let is_recent = self.newest.ms().saturating_sub(self.oldest.ms()) <= CHANGES_MS_MAX;
-        if self.newest_row > self.oldest || self.fresh.len() > FEW_READS || !is_recent {
-            return false;
-        }
-
-        let checks: Vec<_> = self
-            .fresh
-            .iter()
-            .filter(|read| read.since > self.oldest)
-            .map(|read| self.was_quiet(read))
-            .collect();
-        join_all(checks).await.into_iter().all(|was_quiet| was_quiet)
+    /// Makes the earlier and the later reads reflect all parts and causes of a committed write.
+    pub(super) async fn reflect(&mut self, version: Version) -> Result<(), Error> {
+        self.confirmed.forget_below(version);
+        self.oldest = self.validate_below(version, Recency::AtLeast(version)).await?.min(version);
+        Ok(())
     }
 
-    /// Returns whether a range is known to have had no write between the oldest read and its own.
-    async fn was_quiet(&self, read: &ReadRange) -> bool {
-        let asked =
-            Changes { range: read.range.clone(), after: self.oldest, rows_max: 1, bytes_max: 1 };
-        let Ok((served, subrange)) =
-            self.client.router().changes_page(&asked, read.since, self.read_calls()()).await
-        else {
-            return false;
+    /// Returns whether the new reads reflect no delete that the earlier ones may lack. Without this
+    /// check, a long transaction in a busy partition would validate its whole read set every time
+    /// it reads an absent key.
+    async fn saw_no_newer_write(&self) -> Result<bool, Error> {
+        let has_many_reads = self.keys.len() + self.scans.len() > 2 * self.fresh.len() + FEW_READS;
+        let mut asked = Vec::new();
+        let mut at_least = Version::ZERO;
+        for Fresh { read, newest_row, .. } in &self.fresh {
+            let since = self.reflected_up_to(&read.range);
+            let is_cheap = read.since.ms().saturating_sub(since.ms()) <= CHANGES_MS_MAX
+                && self.client.router().is_local(&read.range.start);
+            if *newest_row > since || !(is_cheap || has_many_reads) {
+                return Ok(false);
+            }
+            asked.push(ReadRange { range: read.range.clone(), since });
+            at_least = at_least.max(read.since);
+        }
+        self.in_time().validate_as(asked, Recency::AtLeast(at_least)).await
+    }
+
+    /// Checks that the reads made below `version` are still valid. Returns the lowest version up to
+    /// which one of them is then known to be unchanged.
+    async fn validate_below(
+        &mut self,
+        version: Version,
+        recency: Recency,
+    ) -> Result<Version, Error> {
+        self.check_conflict()?;
+
+        let reads = self.keys.values_mut().map(|(_, read)| read).chain(self.scans.reads_mut());
+        let mut behind: Vec<_> = reads.filter(|read| read.since < version).collect();
+        let holds = self.client.router().validate(&mut behind, recency, self.call.part()).await;
+        if !holds.map_err(|error| self.client.failed(error))? {
+            self.conflict = Some(behind.iter().map(|read| read.range.start.clone()).collect());
+        }
+
+        let lowest = behind.iter().map(|read| read.since).min().unwrap_or(Version::MAX);
+        self.check_conflict().map(|()| lowest)
+    }
+
+    pub(super) fn check_conflict(&self) -> Result<(), Error> {
+        if self.conflict.is_none() {
+            return Ok(());
+        }
+        let message = "another write has changed what the transaction has read; it runs again";
+        Err(Error::new(ErrorKind::Conflict, message))
+    }
+
+    /// Checks that the results of all reads held at one moment within the call.
+    pub(super) async fn check_reads(&mut self) -> Result<(), Error> {
+        let is_one_get = self.keys.len() <= 1 && self.scans.len() == 0;
+        let is_covered =
+            |snapshot: &super::Snapshot| self.read_set().all(|range| snapshot.covers(range));
+        let recency = match self.mode {
+            Mode::Snapshot if self.snapshot.as_ref().is_some_and(is_covered) => None,
+            Mode::Stale if self.only_reads() => None,
+            Mode::Confirmed | Mode::Snapshot if is_one_get => None,
+            Mode::Confirmed => Some(Recency::OfReads),
+            Mode::Guess | Mode::Snapshot | Mode::Stale => Some(Recency::Linearizable),
         };
-        subrange == read.range
-            && matches!(
-                served.reply.data,
-                ReadData::Changes { changes, resume: None } if changes.is_empty()
-            )
+        match recency {
+            Some(recency) => self.validate_below(Version::MAX, recency).await.map(drop),
+            None => self.check_conflict(),
+        }
     }
 }

@@ -321,7 +321,8 @@ impl KvService {
             let space = self.space(&mut request)?;
             let asked = convert::read_ranges(request).map_err(failed)?;
             if let Some(route) = asked.route {
-                let until = self.local.validate(route, asked.body, time).await.map_err(failed)?;
+                let until =
+                    self.local.validate(route, asked.body, None, time).await.map_err(failed)?;
                 let header = convert::header(self.answerer(route), until.unwrap_or_default(), 0);
                 return Ok(v1::ValidateResponse {
                     header: Some(header),

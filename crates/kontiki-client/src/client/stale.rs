@@ -1,0 +1,50 @@
+//! Clients whose reads may be stale, and come from the embedded node's own replica
+//! (`router/unconfirmed.rs`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Client;
+use crate::router::Stale;
+
+/// Stale reads.
+impl Client {
+    /// Returns a clone whose reads come from the embedded node's own replica, with no round trip.
+    /// That applies to gets and scans that name no level, to tables that are opened with it, and to
+    /// transactions that end without a write.
+    ///
+    /// Such a read sees every write that is older than `age_max`, and everything that this client
+    /// or a clone has read, written or [merged](Client::merge_token) before. If the replica cannot
+    /// promise that, the read is linearizable instead. A client without a replica reads from the
+    /// leader, which then asks no quorum.
+    ///
+    /// Writes, locks and queues are not affected.
+    ///
+    /// ```
+    /// # use kontiki_client::*;
+    /// # use std::time::Duration;
+    /// # async fn example(client: Client) -> Result<(), Error> {
+    /// let near = client.allow_stale(Duration::from_millis(500));
+    /// client.put("user/7", "Anna").await?;
+    /// assert!(near.get("user/7").await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "local_reads", alias = "follower_reads", alias = "bounded_staleness")]
+    #[must_use = "only the returned client reads stale data"]
+    pub fn allow_stale(&self, age_max: Duration) -> Self {
+        let age_ms_max = u64::try_from(age_max.as_millis()).unwrap_or(u64::MAX);
+        Self { age_ms_max: Some(age_ms_max).filter(|ms| *ms > 0), ..self.clone() }
+    }
+
+    /// Returns a clone whose reads are linearizable again. Used by recipes.
+    #[doc(hidden)]
+    pub fn linearizable(&self) -> Self {
+        self.allow_stale(Duration::ZERO)
+    }
+
+    /// Returns what a read that begins now must show, if it may be stale.
+    pub(super) fn stale(&self) -> Option<Arc<Stale>> {
+        let age_ms_max = self.age_ms_max?;
+        Some(Arc::new(Stale { age_ms_max, token: self.shared.token.lock().clone() }))
+    }
+}
