@@ -247,7 +247,8 @@ def test_transaction_with_inconsistent_reads_runs_again(db, split, ending):
     def body(tx):
         a, _ = tx.batch_get(["a", "y"])
         if not seen:
-            db.write(Batch().add("a").add("z"))
+            with tx.outside():
+                db.write(Batch().add("a").add("z"))
         seen.append(a.value + tx.get("z").value)
         if ending == "raises" and seen[-1] == b"12":
             raise ArithmeticError
@@ -285,13 +286,14 @@ def test_reader_ends_although_it_sees_old_rows_and_other_keys_through_the_client
     def body(tx):
         assert len(runs) < 3
         other.put("a", "")
-        with suppress(kv.ConditionFailedError):
+        with tx.outside(), suppress(kv.ConditionFailedError):
             db.write(Batch().if_absent("b").put("b", "own"))
         db.get("b")
         other.put("hot", "")
         db.batch_get(["b", "hot", "gone"])
         list(db.scan(end="i", reverse=True, limit=1))
-        db.delete("gone")
+        with tx.outside():
+            db.delete("gone")
         tx.get("b")
         runs.append(tx.scan("a"))
         other.put("a", "")
@@ -308,8 +310,9 @@ def test_reader_ends_although_it_finds_a_key_of_its_range_absent_through_the_cli
         assert len(runs) < 3
         other.put("a/busy", "")
         db.get("a/absent")
-        db.delete("a/deleted")
-        with pytest.raises(kv.ConditionFailedError):
+        with tx.outside():
+            db.delete("a/deleted")
+        with tx.outside(), pytest.raises(kv.ConditionFailedError):
             db.write(Batch().if_exists("a/lock").delete("a/lock"))
         runs.append(tx.scan("a/"))
         other.put("a/busy", "")
@@ -375,35 +378,14 @@ def test_exception_from_reads_that_may_not_fit_is_withheld_during_an_outage(scan
     assert raised.value.__cause__.args == (170,)
 
 
-def test_ambiguous_write_outside_a_transaction_is_not_repeated(db, monkeypatch):
-    call = _connection.Connection.call
-
-    async def lose_reply(self, method, *args):
-        response = await call(self, method, *args)
-        if method is _connection.WRITE:
-            monkeypatch.setattr(_connection.Connection, "call", call)
-            raise kv.AmbiguousError("the reply is lost")
-        return response
-
-    def body(tx):
-        tx.get("attempts")
-        with suppress(kv.AmbiguousError):
-            db.add("attempts")
-        tx.put("session", "")
-
-    monkeypatch.setattr(_connection.Connection, "call", lose_reply)
-    with pytest.raises(kv.InvalidError, match="has read the key b'attempts'"):
-        db.transact(body)
-    assert db.get("attempts").value == b"1"
-
-
 def test_exception_is_dropped_if_an_outside_add_has_seen_a_newer_state(db):
     def book(tx):
         capacity, _ = tx.batch_get(["capacity", "open"])
         if capacity.value == b"10":
             with ThreadPoolExecutor(1) as pool:
                 pool.submit(db.write, Batch().put("capacity", "20").add("seats", 1)).result()
-        seat = db.add("seats")
+        with tx.outside():
+            seat = db.add("seats")
         if seat > int(capacity.value):
             raise KeyError("sold out")
         return seat
@@ -413,67 +395,48 @@ def test_exception_is_dropped_if_an_outside_add_has_seen_a_newer_state(db):
 
 
 @pytest.mark.parametrize("swallows", [False, True])
-def test_write_outside_a_transaction_is_applied_once_and_named(db, swallows):
-    def transfer(tx):
+def test_write_outside_a_transaction_is_refused_and_fails_it(db, swallows):
+    def body(tx):
         tx.put("from", "90")
         with suppress(kv.InvalidError) if swallows else nullcontext():
-            db.put("to", str(int(tx.get("to").value) + 10))
+            writes.pop()()
 
-    def move(tx):
-        if row := tx.get("to"):
-            tx.put("moved", row.value)
-            db.delete("to")
-
+    writes = [
+        lambda: db.put("to", "10"),
+        lambda: db.with_timeout(60).add("to"),
+        lambda: db.delete_prefix("to"),
+        lambda: db.push("to", "anna", ""),
+        lambda: db.transact(lambda nested: nested.delete("to")),
+    ]
     db.put("to", "0")
-    for body, left in [(transfer, [(b"to", b"10")]), (move, [])]:
-        with pytest.raises(kv.InvalidError, match="has read the key b'to', and then written to it outside"):
+    while writes:
+        with pytest.raises(kv.InvalidError, match=r"tried to write b'to.*tx\.outside"):
             db.transact(body)
-        assert [row[:2] for row in db.scan()] == left
+    assert [row[:2] for row in db.scan()] == [(b"to", b"0")]
 
 
-@pytest.mark.parametrize("way", ["if_absent", "if_version", "put", "delete"])
-def test_outside_writes_that_converge_do_not_fail_a_transaction(db: Client, way: str) -> None:
-    def settle(key: str) -> None:
-        if way == "delete":
-            db.delete(key)
-        else:
-            conditions = {"if_absent": Batch().if_absent(key), "if_version": Batch().if_version(key, None), "put": Batch()}
-            db.write(conditions[way].put(key, "0"))
-
-    def body(tx: kv.Transaction) -> None:
-        for key in keys:
-            if bool(tx.get(key)) == (way == "delete"):
-                settle(key)
-                break
-        tx.put("done", "")
-
-    keys = [f"account/{number}" for number in range(4)]
-    for key in keys if way == "delete" else []:
-        db.put(key, "")
+def test_deliberate_write_is_repeated_in_each_run_and_a_push_is_not(db):
+    def body(tx):
+        tx.get("stock")
+        tx.push("mail", "anna", "Thank you")
+        with tx.outside():
+            if db.add("runs") == 1:
+                db.put("stock", "restocked")
+            with pytest.raises(kv.InvalidError):
+                db.transact(lambda _: db.put("mistake", ""))
 
     db.transact(body)
-    assert [row.key.decode() for row in db.scan()] == (["done"] if way == "delete" else [*keys, "done"])
+    assert (db.get("runs").value, db.get("mistake")) == (b"2", None)
+    assert [row.value.endswith(b"Thank you") for row in db.scan("mail/")] == [True]
 
 
-def test_transaction_that_invents_a_key_in_every_run_is_stopped(db: Client) -> None:
-    def body(tx: kv.Transaction) -> None:
-        key = f"id/{len(list(db.scan('id/')))}"
-        tx.get(key)
-        tx.put("last", key)
-        db.write(Batch().if_absent(key).put(key, ""))
+def test_transaction_may_use_leases_and_locks(db):
+    def body(tx):
+        with db.lock("l", ttl=HOUR), db.lease("k", ttl=HOUR):
+            tx.put("done", "")
 
-    with pytest.raises(kv.InvalidError, match="has read the key b'id/9'"):
-        db.transact(body)
-
-
-def test_transaction_can_play_its_own_rival(db):
-    def claim(tx):
-        if is_free := not tx.get("name"):
-            db.put("name", "rival")
-            tx.put("name", "own")
-        return is_free
-
-    assert not db.transact(claim)
+    db.transact(body)
+    assert [row.key for row in db.scan()] == [b"done"]
 
 
 def test_transaction_that_always_meets_an_insert_gives_up(db, kontiki_node, kontiki_namespace):

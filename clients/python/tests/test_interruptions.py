@@ -211,7 +211,8 @@ def test_time_limit_ends_a_transaction_that_has_a_conflict(kontiki_client):
 
     def body(tx):
         if not any(tx.batch_get(["a", "b"])):
-            kontiki_client.put("a", "")
+            with tx.outside():
+                kontiki_client.put("a", "")
             signal.raise_signal(signal.SIGUSR1)
 
     previous = signal.signal(signal.SIGUSR1, handler)

@@ -68,10 +68,12 @@ def run_program(db, other, watch, prefix, source, between, conflicts, ending, re
         key = prefix + (value if moves else b"row")
 
         if not between:
-            learn(source, db, other, watch, key, value)
+            with tx.outside():
+                learn(source, db, other, watch, key, value)
         tx.get("busy")
         if between:
-            learn(source, db, other, watch, key, value)
+            with tx.outside():
+                learn(source, db, other, watch, key, value)
         row = READS[read](tx, prefix, key)
         answers.append(row and int(row.value))
 
@@ -99,7 +101,7 @@ def test_generated_programs_get_the_answers_of_the_model(kontiki_client, other, 
     with closing(db.watch("rows/")) as watch:
         next(watch)
         for number, ((between, conflicts, ending), (read, moves)) in enumerate(zip(shapes, ways_to_read, strict=False)):
-            is_reader = ending != "commit" and source != "own put"
+            is_reader = ending != "commit"
             if conflicts == ALWAYS and (not is_reader or (between and source in THROUGH_CLIENT)):
                 continue  # No snapshot helps such a body, so it conflicts until its timeout.
 

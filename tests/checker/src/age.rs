@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use crate::history::{Call, Operation, Outcome, Reply};
 use crate::session::{Report, Violation, Writes};
 
-/// Checks each stale read that has no session against the staleness that it reports, or against
-/// `bound_us` if it reports none.
+/// Checks each stale read against the staleness that it reports. If it reports none and has no
+/// session, it is checked against `bound_us`.
 pub fn check(operations: &[Operation], bound_us: u64) -> Report {
     let mut report = Report::default();
     let writes = Writes::gather(operations);
@@ -20,8 +20,9 @@ pub fn check(operations: &[Operation], bound_us: u64) -> Report {
         }
     }
 
-    let bounded =
-        |read: &&Operation| read.call == Call::Get && read.stale && read.session.is_none();
+    let bounded = |read: &&Operation| {
+        read.call == Call::Get && read.stale && (read.session.is_none() || read.age_us.is_some())
+    };
     for read in operations.iter().filter(bounded) {
         let found = match &read.outcome {
             Outcome::Ok { reply: Reply::Value(None), .. } => None,

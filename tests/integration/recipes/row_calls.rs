@@ -110,7 +110,7 @@ fn a_mirror_waits_for_the_writes_of_a_token() {
             let began = cluster.now();
             mirror.wait_for(&client.token()).await?;
             assert_eq!(mirror.get(&(round % 4))?, Some(round));
-            assert!(cluster.now() - began < 3 * SECOND);
+            assert!(cluster.now() - began < SECOND / 10, "{:?}", cluster.now() - began);
         }
         Ok(())
     });

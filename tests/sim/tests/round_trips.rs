@@ -64,7 +64,7 @@ const EXPECTED: [(Operation, [u32; 2]); 23] = [
     (Operation::FivePartitionsOldestFirst, [6, 6]),
     (Operation::ReadsBesideWriter, [1, 1]),
     (Operation::AlternatingReads, [5, 5]),
-    (Operation::PutAndReadWithToken, [1, 3]),
+    (Operation::PutAndReadWithToken, [1, 2]),
     (Operation::PutAndStaleGet, [1, 3]),
     (Operation::StaleReads, [0, 0]),
     (Operation::FailingReads, [1, 1]),

@@ -203,6 +203,8 @@ class Transaction:
     put = _plain(aio.Transaction.put)
     delete = _plain(aio.Transaction.delete)
     guard = _plain(aio.Transaction.guard)
+    push = _plain(aio.Transaction.push)
+    outside = _plain(aio.Transaction.outside)
 
 
 class _Core(aio.Client):

@@ -5,8 +5,8 @@ import weakref
 
 from ._clock import monotonic
 from ._connection import OPEN_SESSION, WRITE, Connection, backoff
-from ._errors import AmbiguousError, FutureVersionError, KontikiError, SessionExpiredError
-from ._outside import RUNNING
+from ._errors import FutureVersionError, SessionExpiredError
+from ._outside import check_write
 from ._proto import kv_pb2
 
 # A partition remembers 256 KiB of replies for each session. A write may begin while those ahead of it leave room for the largest.
@@ -134,8 +134,7 @@ class Writer:
 
     async def write(self, request: kv_pb2.WriteRequest, deadline: float) -> kv_pb2.WriteResponse:
         connection, expiries = self._connection, 0
-        for outside in (running := RUNNING.get()):
-            outside.check_write(self, request)
+        check_write(connection, request)
         request.after_version = connection.highest_seen
         followers = self._followers() if self._followed else []
         reply_bytes = _reply_bytes(request)
@@ -151,8 +150,6 @@ class Writer:
                 for follower in followers:
                     if (early := follower()) and early.namespace_id == request.namespace_id:
                         early.lowest = min(early.lowest or response.version, response.version)
-                for outside in running:
-                    outside.note_write(self, request, response)
                 return response
             except SessionExpiredError:
                 session.usable_until = 0
@@ -163,12 +160,6 @@ class Writer:
                     raise
                 # A clock that is far ahead in one partition must not block the writes to all others.
                 request.after_version = 0
-            except BaseException as error:
-                # A write that its caller interrupts may be applied, too.
-                if isinstance(error, AmbiguousError) or not isinstance(error, KontikiError):
-                    for outside in running:
-                        outside.note_unsettled_write(self, request)
-                raise
             finally:
                 begun.has_ended = True
 

@@ -7,6 +7,8 @@ unless it reports an outage, a timeout or a signal.
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager
+from datetime import datetime
 from itertools import pairwise
 from math import inf
 from traceback import walk_tb
@@ -27,7 +29,7 @@ from ._errors import (
 )
 from ._lease import LeaseState
 from ._lock import LockState
-from ._outside import Outside, Span
+from ._outside import Outside, Span, deliberately
 from ._proto import kv_pb2
 from ._reader import Reader, covered
 from ._scan import PAGE_BYTES_MAX, rows_wanted
@@ -54,7 +56,8 @@ class Transaction:
         self._keys: dict[bytes, kv_pb2.Lookup] = {}
         self._scans = Scans(outside)
         self._writes: dict[bytes, tuple[Row | None, list[kv_pb2.Op]]] = {}
-        self._guards = Batch()
+        self._also = Batch()
+        """The guards and the pushes."""
         self._changed: bytes | None = None
         """The key, or the start of the range, whose condition has failed the commit."""
         self._newest = 0
@@ -137,7 +140,20 @@ class Transaction:
     def guard(self, lock: LockState) -> None:
         """Makes the transaction fail with `ConditionFailedError`, instead of running again, unless the lock is still held."""
         self._check_running()
-        self._guards.guard(lock)
+        self._also.guard(lock)
+
+    def push(self, queue: Data, order_key: Data, body: Data, *, delay: float | None = None, at: datetime | None = None) -> None:
+        """Adds a job to a queue when the transaction commits, as `Client.push` does."""
+        self._check_running()
+        self._also.push(queue, order_key, body, delay=delay, at=at)
+
+    def outside(self) -> AbstractContextManager[None]:
+        """Lets a `with` block write through the client. Such a write is not undone, and is repeated in every run."""
+        self._check_running()
+        return deliberately()
+
+    def _only_reads(self) -> bool:
+        return not (self._writes or self._also._request.conditions or self._also._request.ops)
 
     def _check_running(self) -> None:
         if self._is_over:
@@ -151,7 +167,7 @@ class Transaction:
 
     async def _validate(self, call_timeout: float = inf) -> bool:
         snapshot = self._reader.snapshot
-        if snapshot and snapshot.covers(self._read_set()) and not self._outside.has_writes:
+        if snapshot and snapshot.covers(self._read_set()):
             return True
         return await self._is_current(call_timeout)
 
@@ -188,7 +204,7 @@ class Transaction:
 
     async def _commit(self) -> bool:
         """Returns false after a conflict."""
-        if not self._writes and not self._guards._request.conditions:
+        if self._only_reads():
             return await self._validate()
         try:
             return await self._write()
@@ -212,10 +228,11 @@ class Transaction:
         return True
 
     async def _write(self) -> bool:
-        request = kv_pb2.WriteRequest(conditions=self._guards._request.conditions, namespace_id=self._scope.namespace_id)
+        request = kv_pb2.WriteRequest(conditions=self._also._request.conditions, namespace_id=self._scope.namespace_id)
         guards = len(request.conditions)
         request.conditions.extend(self._scans.conditions(self._keys))
         request.ops.extend(op for _, ops in self._writes.values() for op in ops)
+        request.ops.extend(self._also._request.ops)
         try:
             await self._scope.writer.write(request, self._deadline)
         except ConditionFailedError as error:
@@ -242,7 +259,7 @@ def _is_from_signal_handler(error: Exception) -> bool:
 async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
     deadline = scope.deadline()
     runs = 0
-    outside = Outside(scope.connection, scope.writer, scope.namespace_id)
+    outside = Outside(scope.connection)
     barriers = Barriers(scope)
     while True:
         started = monotonic()
@@ -260,12 +277,11 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             if await tx._error_stands(error):
                 raise
         else:
-            is_reader = not tx._writes and not tx._guards._request.conditions
-            outside.check_commit(bool(tx._writes))
+            is_reader = tx._only_reads()
+            outside.check()
             if await tx._commit():
                 return result
-        reads = tx._read_set()
-        outside.note_conflict(reads, tx._writes)
+        outside.check()
         runs += 1
         # Start another run only if it is likely to finish, because a timeout during the commit is ambiguous.
         delay, now = backoff(runs - 1), monotonic()
@@ -277,8 +293,8 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
                 "read fewer keys, allow more time, or do not call the client between two reads"
             )
 
-        if is_reader and not outside.has_writes:
-            barriers.note_conflict(reads, is_late=deadline - now < 0.9 * scope.timeout, timeout=spare / 2)
+        if is_reader:
+            barriers.note_conflict(tx._read_set(), is_late=deadline - now < 0.9 * scope.timeout, timeout=spare / 2)
         else:
             barriers = Barriers(scope)
         if not barriers.is_promising:

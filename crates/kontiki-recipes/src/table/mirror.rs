@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
-use kontiki_client::{EncodeKey, Update, Watch};
+use kontiki_client::{ChangesOptions, EncodeKey, Update, Watch};
 use kontiki_types::{Error, ErrorKind, Token, Version};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -16,6 +17,9 @@ use super::codec::Typed;
 use super::key_like::{KeyLike, RangeLike};
 use super::layout::{RawTable, Span};
 use crate::mirror::{Rows, apply, next_update};
+
+/// The most changes that `wait_for` reads in one call, only to learn their versions.
+const CHANGES_AT_ONCE: u32 = 16;
 
 /// An in-memory copy of a whole table, which a watch keeps up to date. It is always a snapshot, so
 /// it never shows part of a transaction. It may lag behind the store, even behind the writes of
@@ -80,8 +84,7 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
     }
 
     /// Waits until the copy has every write that a read token covers. After
-    /// `wait_for(&client.token())`, it shows the client's own writes. That may take a second if the
-    /// token is newer than the table's last write.
+    /// `wait_for(&client.token())`, it shows the client's own writes.
     ///
     /// Fails with `ErrorKind::Unavailable` if the store is unreachable, and with `HistoryChanged`
     /// for a token of another cluster.
@@ -92,12 +95,44 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
 
         // The token may cover other partitions, whose versions those of an idle table never reach.
         let newest = token.seen.values().max().copied().unwrap_or_default();
-        let all_acknowledged = async { self.reach(table.current_version().await?).await };
+        let all_acknowledged = async {
+            let version = table.current_version().await?;
+            tokio::select! {
+                biased;
+                reached = self.reach(version) => reached,
+                Ok(()) = self.await_changes(version) => Ok(()),
+            }
+        };
         tokio::select! {
             biased;
             reached = self.reach(newest) => reached,
             reached = all_acknowledged => reached,
         }
+    }
+
+    /// Waits until the copy has the table's changes up to a version. Without a change, the watch
+    /// would report that version only with its next periodic update.
+    fn await_changes(&self, version: Version) -> BoxFuture<'static, Result<(), Error>> {
+        let table = Arc::clone(&self.table.raw);
+        let mut reached = self.reached.clone();
+        Box::pin(async move {
+            loop {
+                let (start, end) = table.rows.range();
+                let after = version.min(*reached.borrow());
+                let missing = ChangesOptions::after(after).range(start, end).at(version);
+                let mut pages = table.client.changes(missing.page(CHANGES_AT_ONCE, u32::MAX));
+
+                let mut newest = None;
+                while newest.is_none() {
+                    let Some(page) = pages.try_next().await? else { return Ok(()) };
+                    newest = page.changes.iter().map(|change| change.version).max();
+                }
+                reached
+                    .wait_for(|reached| Some(*reached) >= newest)
+                    .await
+                    .map_err(|_| stopped())?;
+            }
+        })
     }
 
     async fn reach(&self, version: Version) -> Result<(), Error> {

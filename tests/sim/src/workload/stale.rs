@@ -41,8 +41,12 @@ pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
         let newest = if caller.chance(3, 4) { shared.written_last() } else { None };
         let key = newest.unwrap_or_else(|| caller.key('r'));
         let age_ms_max = *caller.dice.pick(&[100, ANY_AGE_MS, ANY_AGE_MS]);
-        if register::get(&caller, &key, ReadLevel::BoundedStale { age_ms_max }, None).await.is_err()
-        {
+        let is_fine = if caller.chance(1, 3) {
+            register::get_stale(&mut caller, &key, age_ms_max).await
+        } else {
+            register::get(&caller, &key, ReadLevel::BoundedStale { age_ms_max }, None).await.is_ok()
+        };
+        if !is_fine {
             caller.breathe().await;
         }
     }

@@ -7,5 +7,6 @@ mod replicas;
 mod reshapes;
 mod scans;
 mod scene;
+mod stale;
 mod tables;
 mod transactions;

@@ -5,11 +5,15 @@
 mod abandoned;
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
 use kontiki_testing::Outcome;
 use kontiki_types::txn::{Part, StepReply, TxnStep};
-use kontiki_types::{Error, NamespaceId, Op, ReadLevel, RequestId, key};
+use kontiki_types::{Error, ErrorKind, NamespaceId, Op, ReadLevel, RequestId, Version, key};
+use tokio::sync::Barrier;
 use tokio::time::sleep;
 
 use super::scene::{SECOND, follower_of, has_reached, play, value};
@@ -93,6 +97,65 @@ fn a_closure_never_sees_half_of_an_unresolved_commit() {
         client.transact(reads).await?;
 
         assert!(has_reached("validation-meets-intent"));
+        Ok(())
+    });
+}
+
+/// The commit of `z` begins after `y` was overwritten, but gets a version below the read of `y`.
+#[test]
+fn a_reader_of_one_partition_notices_a_commit_that_resolves_below_its_clock() {
+    play(async |cluster, client| {
+        let now = client.put("y", "old").await?;
+        let commit = abandoned::prepare(&client, "a", "z", "1").await?;
+        let ahead = cluster.client().await?;
+        ahead.advance_clock("z", Version::from_ms(now.ms() + 30_000)).await?;
+
+        let meeting = Arc::new(Barrier::new(2));
+        let in_closure = Arc::clone(&meeting);
+        let reading = cluster.on(cluster.leader_of("z").await?, async move |node| {
+            let is_first_run = AtomicBool::new(true);
+            let reads = async |tx: &mut Transaction| {
+                let y = tx.get("y").await?.map(|row| row.value);
+                if is_first_run.swap(false, Relaxed) {
+                    in_closure.wait().await;
+                    in_closure.wait().await;
+                }
+                Ok((y, tx.get("z").await?.map(|row| row.value)))
+            };
+            node.client().transact(reads).await
+        });
+        let writing = async {
+            meeting.wait().await;
+            ahead.put("y", "new").await?;
+            let committed = step(&client, "a", &TxnStep::Commit(commit.clone())).await;
+            let Ok(StepReply::Decided { decision, .. }) = committed else { panic!("no decision") };
+            let resolve = TxnStep::Resolve { txn: commit.txn, decision };
+            step(&client, "z", &resolve).await.expect("it is resolved");
+            meeting.wait().await;
+            Ok(())
+        };
+        let seen = tokio::try_join!(reading, writing)?.0?;
+        assert_eq!(seen, (Some("new".into()), Some("1".into())));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_transaction_that_runs_out_of_time_says_so_and_counts_its_reads() {
+    play(async |_, client| {
+        let slow = async |tx: &mut Transaction| {
+            for number in 0..100 {
+                tx.get(format!("item/{number}")).await?;
+                sleep(SECOND * 2 / 5).await;
+            }
+            Ok(())
+        };
+        let error = client.with_timeout(SECOND).transact(slow).await.expect_err("it is too slow");
+        let expected = "the transaction has used up its timeout of 1s (reads: 3, runs: 1)";
+        assert!(
+            error.kind() == ErrorKind::Unavailable && error.message().contains(expected),
+            "{error}"
+        );
         Ok(())
     });
 }

@@ -1,5 +1,7 @@
 //! Registers: get, put, delete, and compare-and-swap by value and by version.
 
+use std::time::Duration;
+
 use kontiki_checker::history::{Call, Outcome, Reply, Ticket};
 use kontiki_client::WriteBatch;
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
@@ -80,7 +82,35 @@ pub async fn get(
         caller.state_age(&ticket, (seen.age_ms + AGE_SLACK_MS) * 1000);
     }
 
-    let result = seen.map(|seen| seen.value);
+    finish_read(caller, ticket, seen.map(|seen| seen.value))
+}
+
+/// Reads a register through a client that allows stale reads, alone or in a transaction. The read
+/// belongs to the caller's session. Returns `false` on an error.
+pub async fn get_stale(caller: &mut impl Caller, key: &str, age_ms_max: u64) -> bool {
+    let is_transaction = caller.chance(1, 2);
+    let ticket = caller.invoke(key, Call::Get, |operation| {
+        operation.stale = true;
+        operation.session = Some(caller.process());
+    });
+
+    let near = caller.client().allow_stale(Duration::from_millis(age_ms_max));
+    let result = if is_transaction {
+        near.transact(async |tx| tx.get(key).await).await
+    } else {
+        near.get(key).await
+    };
+    if result.is_ok() {
+        caller.state_age(&ticket, (age_ms_max + AGE_SLACK_MS) * 1000);
+    }
+    finish_read(caller, ticket, result).is_ok()
+}
+
+fn finish_read(
+    caller: &impl Caller,
+    ticket: Ticket,
+    result: Result<Option<Row>, Error>,
+) -> Result<Option<Row>, Error> {
     let outcome = match &result {
         Ok(row) => {
             let value = row.as_ref().map(|row| String::from_utf8_lossy(&row.value).into_owned());

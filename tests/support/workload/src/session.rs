@@ -1,6 +1,6 @@
 //! Tests session guarantees. With its read token, a session must see its own writes on any replica,
-//! and must never see older data than before. The caller also makes occasional bounded-staleness
-//! reads.
+//! and must never see older data than before. The same holds for a client that allows stale reads.
+//! The caller also makes occasional bounded-staleness reads.
 
 use kontiki_types::ReadLevel;
 
@@ -21,6 +21,7 @@ pub async fn run(mut caller: impl Caller) {
                 let level = ReadLevel::BoundedStale { age_ms_max: STALE_MS_MAX };
                 register::get(&caller, &key, level, None).await.is_ok()
             }
+            5 => register::get_stale(&mut caller, &key, STALE_MS_MAX).await,
             _ => register::get(&caller, &key, ReadLevel::AtLeast(caller.client().token()), session)
                 .await
                 .is_ok(),
