@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, try_join_all};
-use kontiki_types::read::{Changes, ReadData, Scan};
+use kontiki_types::read::{Changes, Scan};
 use kontiki_types::{
     CallError, KeyRange, PartitionId, PartitionMap, Read, ReadLevel, ReadReply, Reject, Version,
 };
