@@ -108,8 +108,8 @@ impl Transaction {
 
         let has_finished = self.conflict.is_none();
         let is_own_error = has_finished && !is_ok;
-        let has_writes = !self.only_reads();
-        let is_reader = is_own_error || !has_writes;
+        let is_reader = is_own_error || self.only_reads();
+        let is_stale = self.mode == Mode::Stale && !self.meant_to_write();
         let ended = if is_own_error {
             self.check_error().await;
             Ok(None)
@@ -170,7 +170,6 @@ impl Transaction {
             sleep(self.client.conflict_backoff(retries.conflicts - 1).min(spare)).await;
         }
 
-        let is_stale = self.mode == Mode::Stale && !has_writes;
         let turns = self.next_turns(changed, &retries, was_reader || is_stale);
         self.run_again(turns, retries, if is_stale { Mode::Stale } else { Mode::Confirmed });
         Ok(ControlFlow::Continue(()))

@@ -148,7 +148,7 @@ impl Transaction {
             |snapshot: &super::Snapshot| self.read_set().all(|range| snapshot.covers(range));
         let recency = match self.mode {
             Mode::Snapshot if self.snapshot.as_ref().is_some_and(is_covered) => None,
-            Mode::Stale if self.only_reads() => None,
+            Mode::Stale if !self.meant_to_write() => None,
             Mode::Confirmed | Mode::Snapshot if is_one_get => None,
             Mode::Confirmed => Some(Recency::OfReads),
             Mode::Guess | Mode::Snapshot | Mode::Stale => Some(Recency::Linearizable),
