@@ -5,7 +5,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The last millisecond of the year 9999. Later times cannot be formatted.
+use jiff::Timestamp;
+
+/// The last millisecond of the year 9999, which every platform can represent.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// How much a backup or a restore has copied so far.
@@ -83,9 +85,14 @@ pub(crate) fn time_of(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX))
 }
 
+/// Converts a time for printing, saturating.
+pub(crate) fn timestamp(time: SystemTime) -> Timestamp {
+    Timestamp::try_from(time).unwrap_or(Timestamp::MAX)
+}
+
 /// Formats a time in ms since the Unix epoch as RFC 3339, in UTC.
 pub(crate) fn show_time(ms: u64) -> String {
-    humantime::format_rfc3339_millis(time_of(ms)).to_string()
+    format!("{:.3}", timestamp(time_of(ms)))
 }
 
 /// Converts a duration to ms, saturating.

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
+use jiff::fmt::friendly::{Designator, SpanPrinter};
 use kontiki::{ClusterId, NodeId, PartitionId, ReadLevel, Token, Version};
 
 use crate::text::bare;
@@ -185,6 +186,24 @@ pub fn show_rows(rows: u64) -> String {
 /// because later times cannot be formatted.
 pub fn time_of(ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999))
+}
+
+/// Converts a time for printing in RFC 3339, saturating. `{:.3}` shows its milliseconds.
+pub fn timestamp(time: SystemTime) -> jiff::Timestamp {
+    jiff::Timestamp::try_from(time).unwrap_or(jiff::Timestamp::MAX)
+}
+
+/// An exact span of time, as an option accepts it: `500ms`, `1m 30s`, `2d 4h`.
+pub fn show_duration(time: Duration) -> String {
+    let days = time.as_secs() / 86_400;
+    let rest = time - Duration::from_secs(days * 86_400);
+    let printer = SpanPrinter::new().designator(Designator::HumanTime);
+    let shown = printer.unsigned_duration_to_string(&rest);
+    match days {
+        0 => shown,
+        _ if rest.is_zero() => format!("{days}d"),
+        _ => format!("{days}d {shown}"),
+    }
 }
 
 /// A span of time for people: `45 s`, `12 m 5 s`, `3 h 20 m`, `2 d 4 h`.

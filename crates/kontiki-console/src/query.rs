@@ -2,7 +2,6 @@
 //! links.
 
 use std::fmt;
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use kontiki_client::{LeaseId, Version, key};
@@ -118,8 +117,10 @@ fn version(word: &str) -> Option<Version> {
     if let Ok(number) = word.parse() {
         return Some(Version(number));
     }
-    let since = humantime::parse_rfc3339_weak(word).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    Some(Version::from_ms(since.as_millis().try_into().ok()?))
+
+    // A time without a zone is in UTC, as the console shows it.
+    let time: jiff::Timestamp = word.parse().or_else(|_| format!("{word}Z").parse()).ok()?;
+    Some(Version::from_ms(time.as_millisecond().try_into().ok()?))
 }
 
 /// A relative link that consists of a query string.

@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::str::Chars;
-use std::time::{Duration, UNIX_EPOCH};
 
 use kontiki_client::{Version, key};
 use kontiki_recipes::inspect::TableKey;
@@ -11,8 +10,6 @@ use serde::de::IgnoredAny;
 /// A version whose time is earlier than this is not a timestamp, but a revision of an
 /// etcd-compatible namespace.
 const YEAR_2001_MS: u64 = 978_307_200_000;
-/// The first time that RFC 3339 cannot express.
-const YEAR_10000_MS: u64 = 253_402_300_800_000;
 /// The depth beyond which JSON is indented no further, so that the text grows in proportion to the
 /// value.
 const INDENTS_MAX: usize = 16;
@@ -158,8 +155,8 @@ pub(crate) fn load(us: u64) -> String {
 
 /// Formats a time that is given in ms since the Unix epoch, in UTC.
 pub(crate) fn time(ms: u64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(ms.min(YEAR_10000_MS - 1));
-    humantime::format_rfc3339_seconds(at).to_string().replace('T', " ").replace('Z', "")
+    let at = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    at.unwrap_or(jiff::Timestamp::MAX).strftime("%F %T").to_string()
 }
 
 pub(crate) fn is_time(version: Version) -> bool {

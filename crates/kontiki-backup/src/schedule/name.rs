@@ -3,11 +3,11 @@
 //! cluster's id, and a random number. Names sort by time.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::time::UNIX_EPOCH;
 
+use jiff::Timestamp;
 use kontiki_types::ClusterId;
 
-use crate::report::{millis, show_time};
+use crate::report::show_time;
 
 /// Returns a new name.
 pub(crate) fn new(started_ms: u64, is_full: bool, cluster: ClusterId) -> String {
@@ -31,8 +31,8 @@ pub(super) fn is_full(name: &str) -> bool {
 pub(super) fn started_ms(name: &str, cluster: ClusterId) -> Option<u64> {
     let (date, rest) = name.split_once('T')?;
     let (clock, rest) = rest.split_once("Z-")?;
-    let time = humantime::parse_rfc3339(&format!("{date}T{}Z", clock.replace('-', ":"))).ok()?;
-    let started_ms = millis(time.duration_since(UNIX_EPOCH).ok()?);
+    let time: Timestamp = format!("{date}T{}Z", clock.replace('-', ":")).parse().ok()?;
+    let started_ms = u64::try_from(time.as_millisecond()).ok()?;
     let random = u16::from_str_radix(rest.rsplit_once('-')?.1, 16).ok()?;
     (with(started_ms, rest.starts_with("full"), cluster, random) == name).then_some(started_ms)
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use humantime::format_duration;
+use jiff::fmt::friendly::{Designator, SpanPrinter};
 use kontiki_types::problem::{Problem, Severity, code};
 
 use crate::format::chain::LINKS_MAX;
@@ -153,9 +153,10 @@ impl Policy {
 fn as_setting(time: Duration) -> String {
     let days = time.as_secs() / DAY.as_secs();
     let rest = time - Duration::from_secs(days * DAY.as_secs());
+    let printer = SpanPrinter::new().designator(Designator::HumanTime);
     let parts = [
         (days > 0).then(|| format!("{days}d")),
-        (days == 0 || !rest.is_zero()).then(|| format_duration(rest).to_string()),
+        (days == 0 || !rest.is_zero()).then(|| printer.unsigned_duration_to_string(&rest)),
     ];
     parts.into_iter().flatten().collect::<String>().replace(' ', "")
 }

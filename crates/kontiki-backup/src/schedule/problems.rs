@@ -14,7 +14,7 @@ use super::Schedule;
 use super::policy::DAY;
 use super::shelf::Shelf;
 use crate::catalog::DIFFERS;
-use crate::report::{millis, show_time, time_of};
+use crate::report::{millis, show_time, time_of, timestamp};
 use crate::store::Location;
 use crate::summary::Summary;
 
@@ -132,7 +132,7 @@ impl Status {
         let Some((gauges, findings)) = &self.schedule.node else { return };
         let time = newest.and_then(Summary::time);
         let good = time.map_or("no good one is known".to_owned(), |time| {
-            format!("the last good one is from {}", humantime::format_rfc3339_seconds(time))
+            format!("the last good one is from {:.0}", timestamp(time))
         });
         let failed = self.errors.iter().filter_map(|(step, error)| {
             let summary = match step {

@@ -1,7 +1,7 @@
 //! The `access` command. It shows whether a cluster requires authentication (a "closed" cluster),
 //! turns authentication on and off, and lists denied calls and the audit log.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures::TryStreamExt as _;
 use kontiki::access::{
@@ -218,9 +218,9 @@ async fn refusals(client: &Client, output: Output) -> Result<(), Stop> {
 async fn audit(client: &Client, output: Output, after: u64, follow: bool) -> Result<(), Stop> {
     let mut rows = client.audit(after, follow);
     while let Some(AuditRow { number, at_ms, user, change }) = rows.try_next().await? {
-        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms));
+        let time = crate::values::timestamp(crate::values::time_of(at_ms));
         output.print(
-            || format!("{number:<5} {time}  {user:<12} {change}"),
+            || format!("{number:<5} {time:.0}  {user:<12} {change}"),
             || json!({ "number": number, "at_ms": at_ms, "user": user, "change": change }),
         )?;
     }

@@ -13,7 +13,7 @@ use crate::args::BackupTo;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
 use crate::signals::Signals;
-use crate::values::{show_bytes, show_rows, time_of};
+use crate::values::{show_bytes, show_rows, time_of, timestamp};
 
 /// Prints a note from `kontiki-backup`.
 pub fn note(text: &str) {
@@ -156,8 +156,7 @@ pub fn status(health: &Health) -> Option<(String, Value)> {
     let [good, proven] =
         times.map(|ms| ms.map_or("none".to_owned(), |ms| relative_time(ms, newest.wall_ms)));
     let line = format!("last good backup: {good}; last proven backup: {proven}");
-    let [good, proven] =
-        times.map(|ms| Some(humantime::format_rfc3339_millis(time_of(ms?)).to_string()));
+    let [good, proven] = times.map(|ms| Some(format!("{:.3}", timestamp(time_of(ms?)))));
     Some((
         line,
         json!({
@@ -170,7 +169,7 @@ pub fn status(health: &Health) -> Option<(String, Value)> {
 
 /// Formats the time of a backup, precisely enough for `restore --at` to choose it.
 pub fn time(backup: &Summary) -> Option<String> {
-    backup.time().map(|time| humantime::format_rfc3339_millis(time).to_string())
+    backup.time().map(|time| format!("{:.3}", timestamp(time)))
 }
 
 fn kind(backup: &Summary) -> &'static str {

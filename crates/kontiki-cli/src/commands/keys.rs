@@ -60,7 +60,7 @@ pub async fn put(
         Expiry::Never => (batch.put(key.clone(), value), String::new()),
         Expiry::After(ttl) => (
             batch.put_for(ttl, key.clone(), value),
-            format!(", for {}", humantime::format_duration(ttl)),
+            format!(", for {}", values::show_duration(ttl)),
         ),
         Expiry::Kept => (batch.put_keeping_ttl(key.clone(), value), String::new()),
     };
@@ -130,7 +130,7 @@ pub async fn touch(client: &Client, output: Output, key: Bytes, ttl: Duration) -
         return Err(missing(output, &key).into());
     }
     output.confirm(
-        || format!("`{}` expires in {}", output.key(&key), humantime::format_duration(ttl)),
+        || format!("`{}` expires in {}", output.key(&key), values::show_duration(ttl)),
         || {
             let mut object = Map::new();
             output.encoding.add_field(&mut object, "key", &key);

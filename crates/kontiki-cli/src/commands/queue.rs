@@ -1,6 +1,6 @@
 //! `queue`: lists queues and jobs, and changes them through the calls that applications have too.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
@@ -18,7 +18,7 @@ use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
 use crate::output::{self, Listing, Output, Stop};
-use crate::values::{show_ms, time_of};
+use crate::values::{show_ms, timestamp};
 
 const PAGE_JOBS: u64 = 256;
 const SHOWN_DEAD_LETTERS: u64 = 10;
@@ -333,8 +333,7 @@ fn state_name(state: JobState) -> &'static str {
 
 /// Formats a time. A job can be due later than the last time that has a text.
 fn show_time(time: SystemTime) -> String {
-    let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    humantime::format_rfc3339_seconds(time_of(ms.try_into().unwrap_or(u64::MAX))).to_string()
+    format!("{:.0}", timestamp(time))
 }
 
 fn job_cells(output: Output, ListedJob { job, state, at, error, .. }: &ListedJob) -> Vec<String> {

@@ -7,7 +7,7 @@ use super::reports;
 use crate::encoding::Encoding;
 use crate::log::say;
 use crate::output::{self, Output, Stop};
-use crate::values::time_of;
+use crate::values::{time_of, timestamp};
 
 /// Prints one row for each slow call, the newest last.
 pub async fn list(client: &Client, output: Output) -> Result<(), Stop> {
@@ -43,7 +43,7 @@ fn table(calls: &[CallReport]) -> String {
     let rows = calls.iter().cloned().map(|mut call| {
         reports::escape(&mut call);
         vec![
-            humantime::format_rfc3339_millis(time_of(call.ended_ms)).to_string(),
+            format!("{:.3}", timestamp(time_of(call.ended_ms))),
             or_dash(call.node.map(|node| node.to_string())),
             call.operation.clone(),
             or_dash(call.partition.map(|partition| partition.to_string())),
@@ -76,7 +76,7 @@ mod tests {
         call.add(StageTime::new(Stage::Commit, took, "\u{1b}[2J"));
         let expected = [
             r"TIME                      NODE  OPERATION  PARTITION  TOOK    ERROR  STAGES",
-            r"9999-12-31T23:59:59.999Z  n2    write\x0a  -          321 ms  \x09   commit 321 ms (\x1b[2J)",
+            r"9999-12-30T22:00:00.999Z  n2    write\x0a  -          321 ms  \x09   commit 321 ms (\x1b[2J)",
         ];
         assert_eq!(table(&[call]), expected.join("\n"));
     }

@@ -1,8 +1,9 @@
 //! Parses the choice of a backup: by a time, by an age, or by its name.
 
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use chrono::DateTime;
+use jiff::civil::date;
+use jiff::fmt::temporal::Pieces;
 
 use super::amounts;
 use crate::text::bare;
@@ -27,8 +28,8 @@ fn seen_from(now: SystemTime, typed: &str) -> Result<At, String> {
     if typed.eq_ignore_ascii_case("latest") {
         return Ok(At::Latest);
     }
-    if let Ok(time) = DateTime::parse_from_rfc3339(typed) {
-        return Ok(At::Time(time.into()));
+    if let Some(time) = rfc_3339(typed) {
+        return Ok(At::Time(time));
     }
     if let Some(age) = typed.strip_suffix(" ago") {
         let time = now.checked_sub(amounts::duration_with_unit(age)?);
@@ -45,6 +46,21 @@ fn seen_from(now: SystemTime, typed: &str) -> Result<At, String> {
     Ok(At::Name(typed.to_owned()))
 }
 
+/// Parses a time with its seconds and its zone. The shorter forms of ISO 8601, such as
+/// `20260105T023000Z`, are names of backups.
+fn rfc_3339(typed: &str) -> Option<SystemTime> {
+    let (whole, rest) = typed.split_at_checked(19).filter(|_| typed.get(16..17) == Some(":"))?;
+    let zone = rest.trim_start_matches(|c: char| c == '.' || c.is_ascii_digit());
+    let nanoseconds = &rest[..(rest.len() - zone.len()).min(".123456789".len())];
+    let text = format!("{whole}{nanoseconds}{}", zone.replace('\u{2212}', "-"));
+
+    let pieces = Pieces::parse(&text).ok()?;
+    let local = pieces.date().to_datetime(pieces.time()?);
+    let offset = jiff::SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
+    let since = local.duration_since(date(1970, 1, 1).at(0, 0, 0, 0)) - offset;
+    UNIX_EPOCH.checked_add(since.try_into().unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -56,16 +72,23 @@ mod tests {
 
     #[test]
     fn a_time_an_age_and_a_name_are_told_apart() {
-        let then = humantime::parse_rfc3339("2026-01-05T02:30:00Z").expect("a time");
+        let then = time_of(1_767_580_200_000);
         let at = |typed| seen_from(then + Duration::from_secs(86_400), typed);
 
-        for typed in
-            ["2026-01-05T02:30:00Z", "2026-01-05 03:30:00.000+01:00", "1 day ago", "23h 60m ago"]
-        {
+        for typed in [
+            "2026-01-05T02:30:00Z",
+            "2026-01-05t02:30:00.000000000001z",
+            "2026-01-05 03:30:00.000+01:00",
+            "2026-01-05T01:30:00\u{2212}01:00",
+            "2026-01-05T02:30:00-00:00",
+            "1 day ago",
+            "23h 60m ago",
+        ] {
             assert_eq!(at(typed), Ok(At::Time(then)), "{typed}");
         }
         for typed in [
             "2026-01-05",
+            "20260105T023000Z",
             "yesterday",
             "2026-01-05T02-30-00.000Z-full-9c1e40a7-03bd",
             "s3://b/0230",
@@ -73,6 +96,7 @@ mod tests {
         ] {
             assert_eq!(at(typed), Ok(At::Name(typed.to_owned())));
         }
+        assert_eq!(at("9999-12-31T23:59:59Z"), Ok(At::Time(time_of(253_402_300_799_000))));
         assert_eq!(at("Latest"), Ok(At::Latest));
     }
 
