@@ -167,7 +167,7 @@ const ONLY: &[(&str, &[&str], &str)] = &[
     ("rcgen", &["kontiki-tls"], "one home for cryptography"),
     ("x509*", &["kontiki-tls", "kontiki-replay"], "one home for cryptography"),
     ("object_store", &["kontiki-backup"], "only backups talk to S3"),
-    ("reqwest", &["kontiki-backup"], "only backups talk to S3"),
+    ("reqwest", &["kontiki-backup", "kontiki-cli"], "only backups and traces are sent over HTTP"),
     ("turmoil", &["kontiki-testing"], "production code does not know that it is simulated"),
     (
         "clap*",

@@ -17,7 +17,6 @@ const HOMES: &[(&str, &str, usize)] = &[
     ("bincode", "crates/kontiki-types/src/", 1),
     ("rocksdb", "crates/kontiki-storage/src/engine/rocks/", usize::MAX),
     ("object_store", "crates/kontiki-backup/src/", usize::MAX),
-    ("reqwest", "crates/kontiki-backup/src/store/s3", usize::MAX),
     ("openraft", "crates/kontiki-raft/", usize::MAX),
     ("openraft_macros", "crates/kontiki-raft/", usize::MAX),
     ("openraft_rt", "crates/kontiki-raft/", usize::MAX),

@@ -10,6 +10,7 @@ pub mod coordination;
 mod copies;
 mod counter;
 mod effect;
+mod empty;
 pub mod etcd;
 pub mod high;
 pub mod local;
@@ -26,5 +27,6 @@ pub mod typed;
 
 pub use copies::{BackupTo, Recover, Restore, RestoreInto, RestorePrefix};
 pub use effect::warnings;
+pub use empty::refuse_empty;
 pub use high::{Condition, Expiry, Export, HighArgs, Import, KeySpan, Scan, Source, Target, Task};
 pub use low::{LowArgs, OutputFormat};

@@ -57,7 +57,8 @@ fn execute() -> u8 {
         Err(error) => return refused(&error),
     };
     let format = low.global.output;
-    let ended = HighArgs::from_low(low).map_err(Stop::Failed).and_then(run);
+    let ended = HighArgs::from_low(low).and_then(args::refuse_empty);
+    let ended = ended.map_err(Stop::Failed).and_then(run);
     let signal = match &ended {
         Err(Stop::Signalled(signal)) => Some(*signal),
         Err(Stop::Failed(failure)) => failure.signal(),

@@ -32,14 +32,14 @@ use kontiki::{EtcdOptions, Level, NodeId, Problem, RaftOptions, limits};
 pub use backups::Backups;
 pub use credentials::{CredentialSources, Credentials};
 pub use diagnostics::Diagnostics;
-pub use file::SettingList;
 use file::SettingValue;
+pub use file::{Mention, SettingList};
 use flags::SettingsFile;
 pub use flags::{CredentialArgs, LogFormat, ServerArgs};
 use given::{Given, Source, Sources, one_of};
 pub use local::LocalServer;
 pub use location::TypedLocation;
-pub use otel::TraceExport;
+pub use otel::{CollectorTls, TraceExport};
 
 use crate::encoding::Encoding;
 use crate::failure::Failure;
@@ -124,6 +124,8 @@ pub struct ServerSettings {
     pub credentials: CredentialSources,
     /// Whether the node may serve callers without credentials on any address.
     pub insecure: bool,
+    /// Whether `insecure` applies until the node gets credentials.
+    pub was_open: bool,
     /// Whether metrics are served without authentication.
     pub http_open: bool,
     /// The maximum age of the node's copy of the access rules.
@@ -143,6 +145,8 @@ pub struct ServerSettings {
     pub doubts: Vec<String>,
     /// Problems with the settings that `kontiki doctor` should list.
     pub problems: Vec<Problem>,
+    /// The settings that the settings file mentions.
+    pub in_file: Vec<Mention>,
 }
 
 /// A memory budget.
@@ -368,6 +372,8 @@ impl ServerSettings {
                 .filter_map(quoted)
                 .collect(),
             problems: Vec::new(),
+            in_file: file.mentions,
+            was_open: args.container.was_open.is_some(),
             zone: zone.map_or_else(String::new, |zone| zone.line()),
             leader_zone: leader_zone.map_or_else(String::new, |zone| zone.line()),
             spread_leaders: read(spread_leaders, amounts::switch)?.unwrap_or(false),

@@ -1,9 +1,13 @@
 //! Normalises text from variables, settings files and other systems: quotes and spaces around it,
 //! byte-order marks, UTF-16.
 
+mod disguises;
+pub mod secrets;
+
 use std::borrow::Cow;
 use std::io::{self, Read};
 
+pub use disguises::lookalike;
 use encoding_rs::{DecoderResult, UTF_8};
 
 /// The size of the read buffer for files and pipes.
@@ -14,6 +18,11 @@ const BUFFER_BYTES: usize = 256 * 1024;
 pub fn bare(text: &str) -> &str {
     let text = text.trim();
     unquoted(text).map_or(text, str::trim)
+}
+
+/// Whether a setting has no value. A list may still have its commas.
+pub fn is_blank(text: &str) -> bool {
+    bare(text).chars().all(|c| c == ',' || c.is_whitespace())
 }
 
 /// Returns the text inside a pair of quotes that encloses the whole string, or `None` if there is
@@ -31,12 +40,18 @@ pub fn read(mut from: impl Read, mut take: impl FnMut(String) -> io::Result<()>)
     let mut decoder = UTF_8.new_decoder();
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut line = 1;
+    let mut is_start = true;
     loop {
         let length = match from.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             read => read?,
         };
         let is_last = length == 0;
+        if std::mem::take(&mut is_start)
+            && let Some(why) = disguises::not_text(&buffer[..length])
+        {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
 
         let capacity = decoder.max_utf8_buffer_length_without_replacement(length);
         let mut piece = String::with_capacity(capacity.expect("invariant: the buffer is small"));
@@ -150,6 +165,21 @@ mod tests {
                 decode(&broken).expect_err("broken"),
                 "line 2 is not UTF-16LE text; save it as UTF-8"
             );
+        }
+    }
+
+    #[test]
+    fn a_file_that_is_no_text_is_named() {
+        for (bytes, named) in [
+            (&b"\x1f\x8b\x08\0"[..], "gzip"),
+            (b"\x28\xb5\x2f\xfd", "zstd"),
+            (b"\xfd7zXZ\0", "xz"),
+            (b"BZh91AY", "bzip2"),
+            (b"PK\x03\x04", "zip"),
+            (b"{\0\"\0", "UTF-16 text without"),
+            (b"\xff\xfe\0\0{\0\0\0", "UTF-32"),
+        ] {
+            assert!(decode(bytes).expect_err(named).contains(named), "{named}");
         }
     }
 

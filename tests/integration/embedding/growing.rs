@@ -63,6 +63,26 @@ async fn an_open_store_is_closed_by_a_secret_and_so_is_its_backup() -> Result<()
     assert!(second.client().with_timeout(DEADLINE).get("user/7").await?.is_some());
     assert!(!admits_strangers(&second).await);
     assert_eq!(second.status().access.mode, Mode::Closed);
+
+    second.stop().await;
+    first.stop().await;
+    for name in ["first", "second"] {
+        let refusal = listening(&at(name)).start().await.unwrap_err();
+        assert!(refusal.message().contains("was closed by a secret"), "{name}: {refusal}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_insecure_start_opens_a_store_that_a_secret_has_closed() -> Result<(), Error> {
+    let folder = tempfile::tempdir().unwrap();
+    let plain = || listening(folder.path());
+    run(plain()).await;
+    run(plain().secret(secret())).await;
+    assert_eq!(plain().start().await.unwrap_err().kind(), ErrorKind::Config);
+
+    run(plain().insecure()).await;
+    assert!(admits_strangers(&plain().start().await?).await);
     Ok(())
 }
 

@@ -175,7 +175,7 @@ async fn level_max_holds_the_cluster_level_until_it_is_taken_away() {
     );
 
     assert!(cluster.node(1).stop().await.success());
-    cluster.node(1).set_env("KONTIKI_LEVEL_MAX", "");
+    cluster.node(1).remove_env("KONTIKI_LEVEL_MAX");
     cluster.node(1).start();
     until("the level rises", &cluster, &client, |map| map.level == Level::NEWEST).await;
 

@@ -284,7 +284,7 @@ async fn the_secret_is_changed_under_load_and_recovery_keeps_the_users() {
     let again = cluster.node(1);
     again.remove("--members");
     again.set("--data", &folder.join("again").to_string_lossy());
-    again.set_env("KONTIKI_SECRET", "");
+    again.remove_env("KONTIKI_SECRET");
     assert!(again.refuses().await.1.contains("belongs to a closed cluster"));
     give_files(again, &folder, "n");
     again.start();

@@ -100,13 +100,13 @@ async fn an_import_says_that_the_protection_of_etcd_is_not_imported() {
 async fn a_node_that_starts_open_says_so_and_so_does_a_client_without_tls() {
     let mut cluster = Cluster::prepare(1, Cuts::Even(1));
     cluster.node(1).set_env("KONTIKI_SECRET", "");
-    cluster.node(1).add("--tls-cert", "");
+    let (code, said) = cluster.node(1).refuses().await;
+    assert!(code == Some(2) && said.contains("the variable KONTIKI_SECRET is empty"), "{said}");
+
+    cluster.node(1).remove_env("KONTIKI_SECRET");
     cluster.start_all();
     cluster.all_ready().await;
-    for words in ["the variable KONTIKI_SECRET is empty", "--tls-cert is empty", "the node is open"]
-    {
-        cluster.nodes()[0].says_often(words, 1).await;
-    }
+    cluster.nodes()[0].says_often("the node is open", 1).await;
     for script in
         ["kontiki --node-names 'kv-*' put k v", "KONTIKI_CONFIG=missing.toml kontiki put k v"]
     {

@@ -170,6 +170,11 @@ impl Server {
         self.env.push((name.to_owned(), value.to_owned()));
     }
 
+    /// Removes an environment variable for future starts.
+    pub fn remove_env(&mut self, name: &str) {
+        self.env.retain(|(other, _)| other != name);
+    }
+
     /// Removes an option for future starts.
     ///
     /// # Panics

@@ -233,8 +233,8 @@ fn check_selection(base: &Stored, manifest: &Manifest) -> Result<(), Error> {
                 format!("the namespace {} ({})", only.name, only.id)
             });
             Err(usage(format!(
-                "the base {dir} is a backup of {held}; ask for the same with --namespace \
-                 (KONTIKI_NAMESPACE), or leave --base out"
+                "the base {dir} is a backup of {held}; ask for the same with --namespace, \
+                 or leave --base out"
             )))
         }
     }

@@ -43,6 +43,11 @@ pub fn warnings(args: &HighArgs) -> Vec<String> {
     args.typed.options.iter().filter_map(warning).collect()
 }
 
+/// Whether a command obeys the global option with this long name.
+pub(super) fn obeys(task: &Task, option: &str) -> bool {
+    obeyed(task).iter().any(|options| options.contains(&option))
+}
+
 /// Returns the global options that a command obeys, apart from those for the log and the output,
 /// which all commands obey.
 fn obeyed(task: &Task) -> Vec<Options> {

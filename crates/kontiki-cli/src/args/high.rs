@@ -263,6 +263,8 @@ pub struct Import {
     pub state: Option<PathBuf>,
     /// Whether to ignore the checkpoint and start over.
     pub restart: bool,
+    /// Whether to keep the keys that exist.
+    pub if_absent: bool,
     /// Whether to write even to part of an indexed table.
     pub force: bool,
     /// The maximum number of puts in flight.
@@ -394,9 +396,15 @@ impl HighArgs {
         }
 
         let task = task(command, global.namespace.as_deref(), encoding)?;
-        if global.typed.options.iter().any(|name| name == "namespace")
-            && let Some((effect, instead)) = wider_than_a_namespace(&task)
+        let is_namespace_typed = global.typed.options.iter().any(|name| name == "namespace");
+        if let (Task::Backup(_), Some(name), false) = (&task, &global.namespace, is_namespace_typed)
         {
+            return Err(Failure::usage(format!(
+                "KONTIKI_NAMESPACE is set, but a backup is whole unless the command line says \
+                 otherwise; unset the variable, or give `-n {name}` for only that namespace"
+            )));
+        }
+        if is_namespace_typed && let Some((effect, instead)) = wider_than_a_namespace(&task) {
             return Err(Failure::usage(format!(
                 "{effect}; leave --namespace out if you mean that, or else use `kontiki {instead}`"
             )));
@@ -759,6 +767,7 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
         from: args.from,
         state,
         restart,
+        if_absent: args.if_absent,
         force: args.force,
         concurrency,
         retry_timeout,

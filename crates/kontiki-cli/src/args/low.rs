@@ -23,7 +23,7 @@ use super::replicas::ReplicasCommand;
 use super::shared::{ConditionArgs, RangeArgs};
 use crate::encoding::Encoding;
 use crate::paths;
-use crate::settings::{CredentialArgs, LogFormat, ServerArgs, TypedLocation};
+use crate::settings::{CredentialArgs, LogFormat, Mention, ServerArgs, TypedLocation};
 use crate::values::addresses::{self, Addresses};
 use crate::values::{self, NodeName, OneOf, amounts};
 
@@ -91,7 +91,7 @@ pub struct Global {
         value_name = "ADDRS"
     )]
     pub endpoints: Vec<Addresses>,
-    /// The namespace of the keys, of a grant, or of a backup
+    /// The namespace of the keys, of a grant, or (only as an option) of a backup
     /// [default: `default`; for grants and backups, all]
     #[arg(
         long,
@@ -169,6 +169,10 @@ pub struct Typed {
     pub command: String,
     /// The long names of the options, without their dashes.
     pub options: Vec<String>,
+    /// The options that are settings: those of `server`, and the global ones.
+    pub settings: Vec<Mention>,
+    /// The other arguments.
+    pub arguments: Vec<Mention>,
 }
 
 /// How results are printed.
@@ -432,9 +436,9 @@ pub struct ScanArgs {
     A row looks like {\"key\":\"a\",\"value\":\"b\"}. Rows follow each other, or stand in an \
     array. Bytes that are not text are given as key_hex, key_base64, value_hex or value_base64; \
     --encoding applies to the fields key and value. A row with ttl_ms expires after that time. Of \
-    two rows with one key, the later wins. Progress is kept in the checkpoint file: after an \
-    interruption the same command resumes from there, and removes the file once all rows are \
-    written.")]
+    two rows with one key, the later wins, or with --if-absent the earlier. Progress is kept in \
+    the checkpoint file: after an interruption the same command resumes from there, and removes \
+    the file once all rows are written.")]
 pub struct ImportArgs {
     /// The file; - is standard input
     #[arg(value_parser = paths::parser())]
@@ -449,6 +453,9 @@ pub struct ImportArgs {
     /// Forget the checkpoint and import from the start
     #[arg(long)]
     pub restart: bool,
+    /// Write only the keys that do not exist, and keep the others as they are
+    #[arg(long)]
+    pub if_absent: bool,
     /// Write even to part of a typed table with indexes, whose lookups then fail until the
     /// application upgrades it
     #[arg(long)]

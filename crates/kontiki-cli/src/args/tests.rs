@@ -162,3 +162,35 @@ fn json_is_meant_for_mistakes_too() {
     assert!(wants("x", Some("json")) && wants("x", Some("\"json\"")));
     assert!(!wants("x", None) && !wants("x -o table", Some("json")) && !wants("x", Some("")));
 }
+
+#[test]
+fn an_error_quotes_no_credential() {
+    let secret = format!("kontiki_secret_{}", "hunter2".repeat(7));
+    for line in [
+        format!("get k {secret}"),
+        format!("{secret} get k"),
+        format!("get k --timeout {secret}"),
+        format!("get k --endpoints {secret}"),
+        "get k --endpoints https://anna:hunter2@db:7601".to_owned(),
+        "get k --endpoints anna:hunter2,x@db:7601".to_owned(),
+        "get k --endpoints http://db:7601/?key=hunter2".to_owned(),
+    ] {
+        let error = parse(&line).expect_err(&line);
+        let text = error.to_string();
+        assert!(text.contains("is not shown") && !text.contains("hunter2"), "{text}");
+        assert_eq!(error.exit_code(), 2);
+    }
+}
+
+#[test]
+fn an_error_names_a_character_that_only_looks_right() {
+    for (line, named) in [
+        ("get k \u{2013}raw", "a typographic dash (U+2013)"),
+        ("get k --timeout\u{a0}1s", "a no-break space (U+00A0)"),
+        ("get k --timeout \u{201c}1s\u{201d}", "a typographic quote (U+201C)"),
+        ("get\u{200b} k", "an invisible character (U+200B)"),
+    ] {
+        let error = parse(line).expect_err(line).to_string();
+        assert!(error.contains(named), "{error}");
+    }
+}

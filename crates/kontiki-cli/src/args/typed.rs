@@ -1,5 +1,5 @@
-//! Parses the command line into [`LowArgs`]. An empty environment variable counts as unset, and a
-//! negative number as a value.
+//! Parses the command line into [`LowArgs`]. An empty environment variable counts as unset here,
+//! and a negative number as a value.
 
 use std::ffi::{OsStr, OsString};
 
@@ -9,6 +9,9 @@ use clap::{Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
 
 use super::LowArgs;
 use super::low::{Command as Task, Typed};
+use crate::settings::Mention;
+use crate::text::secrets::{NOT_SHOWN, may_hold_credential};
+use crate::text::{is_blank, lookalike};
 use crate::values::addresses;
 
 impl LowArgs {
@@ -23,7 +26,7 @@ impl LowArgs {
         let matches = command
             .clone()
             .try_get_matches_from(typed)
-            .map_err(|error| naming_variable(error, &command))?;
+            .map_err(|error| explained(error, &command))?;
 
         let server = matches.subcommand_matches("server");
         let is_typed = |name: &&str| {
@@ -92,7 +95,22 @@ fn typed_part(command: &Command, matches: &ArgMatches) -> Typed {
     let given = command.get_arguments().filter(|arg| {
         matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine)
     });
-    typed.options.extend(given.filter_map(Arg::get_long).map(str::to_owned));
+    for arg in given {
+        let name = arg.get_id().to_string();
+        let values: Vec<_> =
+            matches.get_raw(&name).into_iter().flatten().map(OsStr::to_string_lossy).collect();
+        let source = match arg.get_long() {
+            Some(long) => format!("--{long}"),
+            None => format!("the {}", name.replace('_', " ")),
+        };
+        if arg.is_global_set() || command.get_name() == "server" {
+            typed.settings.push(Mention { name, source, is_empty: is_blank(&values.join(",")) });
+        } else {
+            let is_empty = values.iter().any(|value| value.is_empty());
+            typed.arguments.push(Mention { name, source, is_empty });
+        }
+        typed.options.extend(arg.get_long().map(str::to_owned));
+    }
     typed
 }
 
@@ -114,23 +132,38 @@ fn options(command: &Command) -> Vec<&Arg> {
     command.get_arguments().chain(command.get_subcommands().flat_map(options)).collect()
 }
 
-/// Names the environment variable that a refused value came from. clap names only the option, which
-/// the user has not typed.
-fn naming_variable(mut error: clap::Error, command: &Command) -> clap::Error {
-    let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue) else {
+/// Adds what clap cannot know about a refused word: the variable that it came from, and a character
+/// that only looks right. An error that would quote a credential is replaced.
+fn explained(mut error: clap::Error, command: &Command) -> clap::Error {
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    let value = context(ContextKind::InvalidValue);
+    let option = context(ContextKind::InvalidArg);
+    let Some(word) = value.clone().or(context(ContextKind::InvalidSubcommand)).or(option.clone())
+    else {
         return error;
     };
-    let value = OsString::from(value);
 
     let mut command = command.clone();
     command.build();
-    let option = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     let refused = options(&command).into_iter().find(|arg| Some(arg.to_string()) == option);
-    if let Some(variable) =
-        refused.and_then(Arg::get_env).filter(|name| std::env::var_os(name) == Some(value))
-    {
-        let tip = format!("the value is that of the variable {}", variable.display());
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    let variable = refused
+        .and_then(Arg::get_env)
+        .filter(|name| std::env::var_os(name).is_some_and(|set| set == *word))
+        .map(|name| format!("the variable {}", name.display()));
+
+    if may_hold_credential(&word) {
+        let place = variable.or(value.and(option).map(|option| format!("the value of {option}")));
+        let place = place.unwrap_or_else(|| "an unexpected argument".to_owned());
+        return clap::Error::raw(error.kind(), format!("{place} {NOT_SHOWN}\n"));
+    }
+
+    let tips = [
+        variable.map(|variable| format!("the value is that of {variable}")),
+        lookalike(&word).map(|found| format!("it has {found}")),
+    ];
+    let tips: Vec<_> = tips.into_iter().flatten().map(Into::into).collect();
+    if !tips.is_empty() {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
     }
     error
 }

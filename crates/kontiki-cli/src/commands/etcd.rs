@@ -20,6 +20,7 @@ use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 use crate::text;
+use crate::text::secrets::{NOT_SHOWN, may_hold_credential};
 
 /// The minimum interval between two progress lines of the same kind.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
@@ -37,6 +38,9 @@ fn pem(path: Option<&PathBuf>) -> Result<Option<String>, Failure> {
 }
 
 fn source(asked: &EtcdImport) -> Result<Source, Failure> {
+    if may_hold_credential(&asked.from.join(",")) {
+        return Err(Failure::usage(format!("--from {NOT_SHOWN} (KONTIKI_FROM_USER)")));
+    }
     let mut options = SourceOptions::default();
     options.endpoints = asked.from.iter().filter(|url| !url.trim().is_empty()).cloned().collect();
     if asked.from_ca.is_some() {

@@ -14,6 +14,7 @@ use std::future::Future;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -29,9 +30,10 @@ use tokio::time::Instant;
 use super::lines::{InputRow, Lines};
 use super::table_guard::ImportGuard;
 use crate::args::Import;
+use crate::args::low::Foreign;
 use crate::checkpoint::Checkpoint;
 use crate::encoding::Encoding;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
@@ -147,7 +149,11 @@ pub struct Opened {
 
 /// Opens the input.
 pub async fn open(import: Import, encoding: Encoding) -> Result<Opened, Failure> {
-    let mut lines = Lines::open(import.file.as_deref()).await?.in_format(import.from, encoding);
+    let lines = match import.from {
+        Some(Foreign::Etcd) => Lines::open_listing(import.file.as_deref()).await?,
+        _ => Lines::open(import.file.as_deref()).await?,
+    };
+    let mut lines = lines.in_format(import.from, encoding);
     let earlier = match (&import.state, import.restart) {
         (Some(path), false) => Checkpoint::load(path)?,
         _ => None,
@@ -173,7 +179,8 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
     let guard = Arc::new(ImportGuard::new(client, import.force));
-    let put = putter(client.clone(), Arc::clone(&guard), import.retry_timeout);
+    let kept = Arc::<AtomicU64>::default();
+    let put = putter(client.clone(), Arc::clone(&guard), &import, Arc::clone(&kept));
 
     // After the first signal, the import waits for the puts in flight. A second signal stops it at
     // once.
@@ -187,6 +194,9 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     progress.bar.finish_and_clear();
     let rows = progress.acknowledged.rows - start.rows;
     if let Err(failure) = ended {
+        if failure.exit == Exit::Usage && progress.acknowledged.rows == 0 {
+            return Err(failure.into());
+        }
         let advice = if progress.save() {
             format!("{} put and checkpointed: run the same command to resume", show_rows(rows))
         } else {
@@ -209,6 +219,15 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         say(&format!("kontiki: left out {} under leases", show_rows(lines.leased)));
     }
 
+    if lines.flagged > 0 {
+        say(&format!("kontiki: dropped Consul's flags of {}", show_rows(lines.flagged)));
+    }
+    let kept = kept.load(Ordering::Relaxed);
+    if kept > 0 {
+        say(&format!("kontiki: left out {} whose keys exist", show_rows(kept)));
+    }
+
+    let rows = rows - kept;
     let seconds = started.elapsed().as_secs_f64();
     output.confirm(
         || {
@@ -218,7 +237,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
                 rows as f64 / seconds.max(0.001)
             )
         },
-        || json!({ "rows": rows, "rows_before": start.rows, "seconds": seconds }),
+        || json!({ "rows": rows, "rows_before": start.rows, "kept": kept, "seconds": seconds }),
     )
 }
 
@@ -233,23 +252,33 @@ fn interrupted(times: usize) -> impl Future<Output = ()> {
 }
 
 /// Returns a function that puts one row, retrying transient errors for up to `retry_timeout`. A
-/// blind put is idempotent, so it is retried even after an ambiguous result.
+/// blind put is idempotent, so it is retried even after an ambiguous result. `kept` counts the rows
+/// that `--if-absent` leaves out.
 fn putter(
     client: Client,
     guard: Arc<ImportGuard>,
-    retry_timeout: Duration,
-) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> {
+    import: &Import,
+    kept: Arc<AtomicU64>,
+) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> + use<> {
+    let Import { retry_timeout, if_absent, .. } = *import;
     move |row| {
+        let kept = Arc::clone(&kept);
+        let batch = WriteBatch::new();
+        let batch = if if_absent { batch.if_absent(row.key.clone()) } else { batch };
         let client = client.clone();
         let guard = Arc::clone(&guard);
         Box::pin(async move {
             let until = Instant::now() + retry_timeout;
             loop {
                 let written = match guard.admits(&row.key, &row.value).await {
-                    Ok(true) => client.write(row.clone().put(WriteBatch::new())).await.map(drop),
+                    Ok(true) => client.write(row.clone().put(batch.clone())).await.map(drop),
                     skipped => skipped.map(drop),
                 };
                 let Err(error) = written else { return Ok(()) };
+                if if_absent && error.kind() == ErrorKind::ConditionFailed {
+                    kept.fetch_add(1, Ordering::Relaxed);
+                    return Ok(());
+                }
 
                 // This is narrower than `Error::is_transient`, so that a storage fault is reported
                 // immediately.

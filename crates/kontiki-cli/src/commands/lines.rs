@@ -1,7 +1,8 @@
 //! Reads the rows of an import. Each carries its end offset and a hash of the input up to that
 //! offset, which become the checkpoint once the row's put is acknowledged.
 
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -17,6 +18,8 @@ use crate::checkpoint::{Checkpoint, Fingerprint};
 use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::text;
+
+const STDIN: &str = "standard input";
 
 /// A row of the input, with the input position after it.
 #[derive(Debug)]
@@ -45,6 +48,8 @@ pub struct Lines {
     fingerprint: Fingerprint,
     /// The number of keys that were left out because they have a lease.
     pub leased: u64,
+    /// The number of rows whose flags were dropped.
+    pub flagged: u64,
     /// The total size, if the input is a file.
     pub size_bytes: Option<u64>,
 }
@@ -53,19 +58,52 @@ impl Lines {
     /// Opens a file, or standard input.
     pub async fn open(file: Option<&Path>) -> Result<Self, Failure> {
         let Some(path) = file else {
-            return Ok(Self::new("standard input", io::stdin(), None));
+            return Ok(Self::new(STDIN, io::stdin(), None));
         };
-        let fail = |error| Failure::file(format!("opening {}", path.display()), &error);
-        let open = tokio::fs::File::open(path).await.map_err(fail)?;
-        let metadata = open.metadata().await.map_err(fail)?;
-        if metadata.is_dir() {
-            return Err(Failure::bad_file(format!(
-                "{} is a folder; give a file of JSON lines",
-                path.display()
-            )));
-        }
-        let size = metadata.is_file().then_some(metadata.len());
-        Ok(Self::new(&path.display().to_string(), open.into_std().await, size))
+        let (open, size) = open_file(path).await?;
+        Ok(Self::new(&path.display().to_string(), open, size))
+    }
+
+    /// Like [`Lines::open`], but first reads the whole input, and refuses it unless it is a whole
+    /// export of etcd. Only its end shows that, so a pipe is copied to a temporary file.
+    pub async fn open_listing(file: Option<&Path>) -> Result<Self, Failure> {
+        let name = file.map_or_else(|| STDIN.to_owned(), |path| path.display().to_string());
+        let fail = |error: io::Error| Failure::file(format!("reading {name}"), &error);
+        let copied = match file {
+            None => copy_of(io::stdin()).await,
+            Some(path) => match open_file(path).await? {
+                (open, Some(_)) => Ok(open),
+                (pipe, None) => copy_of(pipe).await,
+            },
+        };
+        let mut open = copied.map_err(fail)?;
+
+        let start = open.stream_position().map_err(fail)?;
+        let first = Self::new(&name, open.try_clone().map_err(fail)?, None);
+        first.in_format(Some(Foreign::Etcd), Encoding::Text).check_listing().await?;
+        let end = open.stream_position().map_err(fail)?;
+        open.seek(SeekFrom::Start(start)).map_err(fail)?;
+        Ok(Self::new(&name, open, Some(end - start)))
+    }
+
+    async fn check_listing(mut self) -> Result<(), Failure> {
+        const NO_VALUES: &str = "none of its keys has a value; run etcdctl without --keys-only, or \
+                                 add \"value\":\"\" to one key if all values are empty";
+        const PARTIAL: &str = "etcd has more keys; run etcdctl without --limit and --count-only";
+
+        let (mut has_rows, mut has_values) = (false, false);
+        let why = loop {
+            match self.next_object().await? {
+                Some(Parsed::Row(_) | Parsed::Leased { has_value: true }) => has_values = true,
+                Some(Parsed::Valueless(_)) => has_rows = true,
+                Some(Parsed::Listing { is_partial: true }) => break PARTIAL,
+                Some(Parsed::Listing { .. }) | None if has_rows && !has_values => break NO_VALUES,
+                Some(Parsed::Listing { .. }) => (has_rows, has_values) = (false, false),
+                Some(_) => {}
+                None => return Ok(()),
+            }
+        };
+        Err(Failure::usage(format!("{} is not a whole export: {why}", self.name)))
     }
 
     /// Sets the format, and the encoding of the fields `key` and `value` in Kontiki's own. Must be
@@ -93,6 +131,7 @@ impl Lines {
             place: Checkpoint::start(),
             fingerprint,
             leased: 0,
+            flagged: 0,
             size_bytes,
         }
     }
@@ -130,17 +169,13 @@ impl Lines {
 
     /// Returns the next row, or `None` at the end. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<InputRow>, Failure> {
-        while self.read_object().await? {
-            let parsed = row_formats::parse(self.objects.text(), self.from, self.encoding)
-                .map_err(|reason| self.wrong(&reason))?;
-            let SavedRow { key, value, ttl_ms, .. } = match parsed {
-                Parsed::Row(row) => row,
-                Parsed::Header => continue,
-                Parsed::Leased => {
-                    self.leased += 1;
-                    continue;
-                }
+        while let Some(parsed) = self.next_object().await? {
+            self.leased += u64::from(matches!(parsed, Parsed::Leased { .. }));
+            self.flagged += u64::from(matches!(parsed, Parsed::Flagged(_)));
+            let (Parsed::Row(row) | Parsed::Valueless(row) | Parsed::Flagged(row)) = parsed else {
+                continue;
             };
+            let SavedRow { key, value, ttl_ms, .. } = row;
 
             self.place.rows += 1;
             self.place.lines = self.objects.line();
@@ -148,6 +183,14 @@ impl Lines {
             return Ok(Some(InputRow { key, value, ttl_ms, after: self.place }));
         }
         Ok(None)
+    }
+
+    async fn next_object(&mut self) -> Result<Option<Parsed>, Failure> {
+        if !self.read_object().await? {
+            return Ok(None);
+        }
+        let parsed = row_formats::parse(self.objects.text(), self.from, self.encoding);
+        parsed.map(Some).map_err(|reason| self.wrong(&reason))
     }
 
     /// Reads up to the end of the next object. Returns `false` at the end of the input.
@@ -165,6 +208,7 @@ impl Lines {
                 outcome != Ok(false)
             });
             let taken = last.map_or(buffer.len(), |last| last + 1);
+            let outcome = outcome.map_err(|why| why + &row_formats::culprit(&buffer[taken - 1..]));
             self.fingerprint.add(&buffer[..taken]);
             self.place.offset_bytes += taken as u64;
             self.reader.consume(taken);
@@ -189,6 +233,30 @@ impl Lines {
             self.name
         ))
     }
+}
+
+/// Opens a file, and returns its size unless it is a pipe.
+async fn open_file(path: &Path) -> Result<(File, Option<u64>), Failure> {
+    let fail = |error| Failure::file(format!("opening {}", path.display()), &error);
+    let open = tokio::fs::File::open(path).await.map_err(fail)?;
+    let metadata = open.metadata().await.map_err(fail)?;
+    if metadata.is_dir() {
+        return Err(Failure::bad_file(format!(
+            "{} is a folder; give a file of JSON lines",
+            path.display()
+        )));
+    }
+    Ok((open.into_std().await, metadata.is_file().then_some(metadata.len())))
+}
+
+/// Copies a pipe to a file without a name.
+async fn copy_of(mut pipe: impl Read + Send + 'static) -> io::Result<File> {
+    let copy = move || {
+        let mut file = tempfile::tempfile()?;
+        io::copy(&mut pipe, &mut file)?;
+        file.rewind().map(|()| file)
+    };
+    tokio::task::spawn_blocking(copy).await?
 }
 
 fn unreadable(name: &str, error: &io::Error) -> Failure {
@@ -335,6 +403,9 @@ mod tests {
             ("[{\"key\":\"a\",\"value\":\"true\",\"flags\":0}]", "`flags` is not a known field"),
             ("{\"table\":\"t\",\"key\":\"a\",\"value\":\"b\"}", "its key is decoded"),
             ("[1]", "has `1` where"),
+            ("\u{a0}{}", "a no-break space (U+00A0)"),
+            ("{\"key\":\u{a0}\"a\"}", "a no-break space (U+00A0)"),
+            ("{\u{201c}key\u{201d}:1}", "a typographic quote (U+201C)"),
             ("key,value\n", "has `k` where"),
             ("{\"key\":\"\u{1}\",\"value\":\"\"}", "control character"),
             ("{\"key\":\"a\"}", "no `value`"),

@@ -19,12 +19,15 @@ pub struct Objects {
     /// Whether `text` is the start of an object that may be yielded.
     is_collecting: bool,
     text: Vec<u8>,
+    /// With `wants_innermost`, the outermost object so far, with 0 for each object in it.
+    wrapper: Vec<u8>,
     line_breaks: u64,
     line_breaks_before_text: u64,
 }
 
 impl Objects {
-    /// With `wants_innermost`, the rows may be wrapped in an object of any size.
+    /// With `wants_innermost`, the rows may be wrapped in an object of any size. That is yielded
+    /// after them, with 0 in place of each.
     pub fn new(wants_innermost: bool) -> Self {
         Self { wants_innermost, ..Self::default() }
     }
@@ -55,6 +58,10 @@ impl Objects {
             self.text.push(byte);
         }
 
+        if self.wants_innermost && self.depth == 1 {
+            self.wrapper.push(if byte == b'{' && !self.is_in_string { b'0' } else { byte });
+        }
+
         match (self.is_in_string, byte) {
             (true, b'\n') => return Err("a string is not closed on its line".to_owned()),
             (true, _) if self.is_escaped => self.is_escaped = false,
@@ -63,6 +70,10 @@ impl Objects {
             (false, b'{') => self.open(),
             (false, b'}') => {
                 self.depth -= 1;
+                if self.depth == 0 && self.wants_innermost {
+                    std::mem::swap(&mut self.text, &mut self.wrapper);
+                    self.is_collecting = true;
+                }
                 return Ok((self.depth == 0 || self.wants_innermost)
                     && std::mem::take(&mut self.is_collecting));
             }
@@ -89,6 +100,10 @@ impl Objects {
     }
 
     fn open(&mut self) {
+        if self.depth == 0 && self.wants_innermost {
+            self.wrapper.clear();
+            self.wrapper.push(b'{');
+        }
         if self.depth == 0 || self.wants_innermost {
             self.text.clear();
             self.text.push(b'{');
@@ -142,7 +157,9 @@ mod tests {
             for text in [lines, indented, format!("{array}"), format!("{array:#}")] {
                 prop_assert_eq!(cut(&text, false), Ok(rows.clone()));
             }
-            prop_assert_eq!(cut(&json!({ "kvs": array }).to_string(), true), Ok(rows));
+            let wrapper = json!({ "kvs": vec![0; rows.len()] });
+            let wrapped = cut(&json!({ "kvs": array }).to_string(), true);
+            prop_assert_eq!(wrapped, Ok([rows, vec![wrapper]].concat()));
 
             let whole: Vec<char> = array.to_string().chars().collect();
             let truncated: String = whole[..=cut_at.index(whole.len() - 1)].iter().collect();

@@ -10,16 +10,28 @@ use serde_json::{Map, Value};
 
 use crate::args::low::Foreign;
 use crate::encoding::{Encoding, take_field};
+use crate::text;
 
 type Object = Map<String, Value>;
 
 /// What an object of the input holds.
 pub enum Parsed {
     Row(SavedRow),
+    /// A pair of etcdctl without a value. It omits an empty one, and all with `--keys-only`.
+    Valueless(SavedRow),
+    /// An entry of Consul with flags, which are dropped.
+    Flagged(SavedRow),
     /// The header of etcdctl's output.
     Header,
+    /// The object around etcdctl's header and pairs, which follows them.
+    Listing {
+        /// Whether etcd had more keys than it lists.
+        is_partial: bool,
+    },
     /// A key with a lease, which is left out, as in a backup.
-    Leased,
+    Leased {
+        has_value: bool,
+    },
 }
 
 /// Parses the text of one object.
@@ -29,18 +41,28 @@ pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<P
             .to_string()
             .replace(" at line 1 column ", " at byte ")
             .replace(" at line ", " at its line ");
-        format!("it does not parse as a JSON object ({why})")
+        let line = text.split(|byte| *byte == b'\n').nth(error.line().saturating_sub(1));
+        let rest = line.and_then(|line| line.get(error.column().saturating_sub(1)..));
+        format!("it does not parse as a JSON object ({why}){}", culprit(rest.unwrap_or_default()))
     })?;
 
     let row = match from {
         None => Parsed::Row(own(object, encoding)?),
         Some(Foreign::Etcd) => etcd(object)?,
-        Some(Foreign::Consul) => Parsed::Row(consul(object)?),
+        Some(Foreign::Consul) => consul(object)?,
     };
-    if matches!(&row, Parsed::Row(row) if row.key.is_empty()) {
+    if let Parsed::Row(row) | Parsed::Valueless(row) | Parsed::Flagged(row) = &row
+        && row.key.is_empty()
+    {
         return Err("its key is empty".to_owned());
     }
     Ok(row)
+}
+
+/// Names the character with which the unreadable rest of an input begins, if it only looks right.
+pub fn culprit(rest: &[u8]) -> String {
+    let first: String = String::from_utf8_lossy(rest).chars().take(1).collect();
+    text::lookalike(&first).map(|found| format!(", which is {found}")).unwrap_or_default()
 }
 
 /// A key, a value and an optional TTL. The only other field allowed is the version that `export`
@@ -67,27 +89,48 @@ fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
     }
 }
 
-/// The header of `etcdctl get --write-out json`, or one of its pairs.
+/// The output of `etcdctl get --write-out json`, its header, or one of its pairs.
 fn etcd(mut object: Object) -> Result<Parsed, String> {
+    if object.contains_key("header") || object.contains_key("kvs") {
+        let only_counts = is_nonzero(&object, "count") && !object.contains_key("kvs");
+        let has_more = object.get("more") == Some(&Value::Bool(true));
+        return Ok(Parsed::Listing { is_partial: only_counts || has_more });
+    }
     if object.contains_key("revision") && !object.contains_key("key") {
         return Ok(Parsed::Header);
     }
     if !object.contains_key("mod_revision") {
         return Err("it has no `mod_revision`, which etcdctl gives each key".to_owned());
     }
-    if object.get("lease").is_some_and(|lease| *lease != 0 && *lease != "0") {
-        return Ok(Parsed::Leased);
+    let has_value = object.get("value").is_some_and(|value| !value.is_null());
+    if is_nonzero(&object, "lease") {
+        return Ok(Parsed::Leased { has_value });
     }
 
     let key = take_field(&mut object, "key", Encoding::Base64)?;
-    Ok(Parsed::Row(SavedRow::new(key, base64_or_empty(object, "value")?, None)))
+    let row = SavedRow::new(key, base64_or_empty(object, "value")?, None);
+    Ok(if has_value { Parsed::Row(row) } else { Parsed::Valueless(row) })
 }
 
 /// An entry of `consul kv export`, or of Consul's HTTP API, which capitalises the fields.
-fn consul(mut object: Object) -> Result<SavedRow, String> {
-    let (key, value) = if object.contains_key("Key") { ("Key", "Value") } else { ("key", "value") };
+fn consul(mut object: Object) -> Result<Parsed, String> {
+    let [key, value, flags] = if object.contains_key("Key") {
+        ["Key", "Value", "Flags"]
+    } else {
+        ["key", "value", "flags"]
+    };
     let key = take_field(&mut object, key, Encoding::Text)?;
-    Ok(SavedRow::new(key, base64_or_empty(object, value)?, None))
+    if !object.contains_key(value) {
+        return Err(format!("it has no `{value}`, which Consul gives each key"));
+    }
+
+    let has_flags = is_nonzero(&object, flags);
+    let row = SavedRow::new(key, base64_or_empty(object, value)?, None);
+    Ok(if has_flags { Parsed::Flagged(row) } else { Parsed::Row(row) })
+}
+
+fn is_nonzero(object: &Object, field: &str) -> bool {
+    object.get(field).is_some_and(|number| *number != 0 && *number != "0")
 }
 
 fn base64_or_empty(mut object: Object, field: &str) -> Result<Bytes, String> {

@@ -66,7 +66,9 @@ fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
     if settings.has_node_id {
         node = node.node_id(settings.node_id);
     }
-    if settings.insecure {
+    let has_had_credentials =
+        secret.is_some() || certificates.is_some() || settings.data.join("CLOSED").exists();
+    if settings.insecure || (settings.was_open && !has_had_credentials) {
         node = node.insecure();
     }
     if settings.http_open {

@@ -10,16 +10,21 @@ use std::time::{Duration, Instant};
 
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::{ExporterBuildError, Protocol, WithExportConfig as _};
+use opentelemetry_otlp::{
+    ExporterBuildError, Protocol, WithExportConfig as _, WithHttpConfig as _,
+};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::{EnvResourceDetector, SdkProvidedResourceDetector};
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
+use reqwest::blocking::Client;
+use reqwest::{Certificate, Identity};
 use tokio::runtime::Runtime;
 
 use super::propagator::TraceContext;
 use super::sampling::Traces;
-use crate::settings::{ServerSettings, TraceExport};
+use crate::paths;
+use crate::settings::{CollectorTls, ServerSettings, TraceExport};
 use crate::values::addresses;
 
 /// The usual port of OTLP over HTTP.
@@ -45,7 +50,8 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
     // The runtime is never shut down, because an export in progress would then panic.
     let runtime = Box::leak(Box::new(runtime.map_err(|error| error.to_string())?));
 
-    let exporter = exporter(export, runtime).map_err(|error| match error {
+    let client = export.tls.as_ref().map(https_client).transpose()?;
+    let exporter = exporter(export, client, runtime).map_err(|error| match error {
         // The library's message quotes the endpoint, which may hold credentials.
         ExporterBuildError::InvalidConfiguration(_) => "the endpoint is not a URL such as \
             http://HOST:4318, or asks for gRPC with TLS, which only http/protobuf has"
@@ -67,10 +73,15 @@ pub fn start(settings: &ServerSettings) -> Result<Option<Traces>, String> {
 /// Creates the exporter for the collector of `--otlp`, or else for that of the variables.
 fn exporter(
     export: &TraceExport,
+    client: Option<Client>,
     runtime: &Runtime,
 ) -> Result<opentelemetry_otlp::SpanExporter, ExporterBuildError> {
     let _entered = runtime.enter();
     let builder = opentelemetry_otlp::SpanExporter::builder();
+    if let Some(client) = client {
+        let builder = builder.with_http().with_protocol(Protocol::HttpBinary);
+        return builder.with_http_client(client).build();
+    }
     match export.collector.as_deref() {
         None if export.implies_grpc => builder.with_tonic().with_protocol(Protocol::Grpc).build(),
         None => builder.build(),
@@ -85,6 +96,32 @@ fn exporter(
             .with_endpoint(format!("http://{address}"))
             .build(),
     }
+}
+
+/// Creates the client for a collector with a private authority, or that asks for a certificate.
+fn https_client(tls: &CollectorTls) -> Result<Client, String> {
+    let read = |path: &String| {
+        // A key that was given in place of its file must not reach the log.
+        let shown = if path.contains("-----") { "that a variable names" } else { path.as_str() };
+        paths::read_small(path)
+            .map_err(|error| format!("the certificate or key file {shown} cannot be read: {error}"))
+    };
+
+    let mut client = Client::builder().timeout(tls.timeout);
+    if let Some(path) = &tls.authorities {
+        let found = Certificate::from_pem_bundle(&read(path)?).ok().filter(|all| !all.is_empty());
+        client = client.tls_certs_only(found.ok_or_else(|| {
+            format!("{path} of OTEL_EXPORTER_OTLP_CERTIFICATE has no certificate in PEM")
+        })?);
+    }
+    if !tls.identity.is_empty() {
+        let pem = tls.identity.iter().map(read).collect::<Result<Vec<_>, _>>()?.join(&b'\n');
+        client = client.identity(Identity::from_pem(&pem).map_err(|_| {
+            "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY must name a \
+             certificate and its key in PEM"
+        })?);
+    }
+    client.build().map_err(|error| format!("the OTEL_ certificates cannot be used: {error}"))
 }
 
 /// Describes the node. The variables take precedence.

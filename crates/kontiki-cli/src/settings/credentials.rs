@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use kontiki::{Certificates, Error, Pem, Secret, UserToken};
 
-use super::file::{SettingValue, is_confidential};
+use super::file::SettingValue;
 use super::flags::{CredentialArgs, ServerArgs, SettingsFile};
 use super::given::Sources;
 use super::path_setting;
 use crate::failure::Failure;
+use crate::text::secrets::is_confidential;
 use crate::text::{self, bare};
 use crate::values::addresses::asks_for_tls;
 
@@ -37,8 +38,6 @@ pub struct CredentialSources {
     node_names: Vec<String>,
     ignores_token: bool,
     needs_tls: bool,
-    /// The node's credential settings that are present but empty.
-    empty: Vec<String>,
     /// Whether these are the etcd port's own certificate files, which have other flags.
     is_for_etcd: bool,
 }
@@ -95,12 +94,7 @@ impl CredentialSources {
             ),
         ];
         let needs_tls = addresses.iter().flatten().any(|given| asks_for_tls(&given.line()));
-        Ok(Self {
-            needs_tls,
-            ignores_token: true,
-            empty: empty_settings(&args.credentials, file),
-            ..Self::merge(&args.credentials, file, path)?
-        })
+        Ok(Self { needs_tls, ignores_token: true, ..Self::merge(&args.credentials, file, path)? })
     }
 
     /// Returns the sources of the etcd port's own certificates.
@@ -193,7 +187,6 @@ impl CredentialSources {
                 .collect(),
             ignores_token: args.ignores_token,
             needs_tls: args.needs_tls,
-            empty: Vec::new(),
             is_for_etcd: false,
         })
     }
@@ -216,13 +209,6 @@ impl CredentialSources {
                 "an address asks for TLS, and there are no credentials; give --tls-ca, a token or \
                  the secret",
             ));
-        }
-        if credentials.is_empty() {
-            self.empty.iter().for_each(|name| {
-                tracing::warn!(
-                    "{name} is empty, so the node starts without credentials and speaks no TLS"
-                )
-            });
         }
         Ok(credentials)
     }
@@ -293,39 +279,6 @@ impl CredentialSources {
             before = now;
         }
     }
-}
-
-/// Lists the credential settings that are empty. They count as unset, but deserve a warning,
-/// because a script or template may have failed to look up the value.
-fn empty_settings(args: &CredentialArgs, file: &SettingsFile) -> Vec<String> {
-    let files = [
-        ("secret_file", &args.secret_file, &file.secret_file),
-        ("tls_cert", &args.tls_cert, &file.tls_cert),
-        ("tls_key", &args.tls_key, &file.tls_key),
-        ("tls_ca", &args.tls_ca, &file.tls_ca),
-    ];
-    let variables = files
-        .iter()
-        .map(|(name, ..)| format!("KONTIKI_{}", name.to_uppercase()))
-        .chain(["KONTIKI_SECRET".to_owned()]);
-    let variables =
-        variables.filter(|name| std::env::var_os(name).is_some() && variable(name).is_none());
-    let mut empty: Vec<_> = variables.map(|name| format!("the variable {name}")).collect();
-    for (name, typed, in_file) in files {
-        empty.extend(
-            typed
-                .as_ref()
-                .filter(|typed| typed.is_empty())
-                .map(|_| format!("--{}", name.replace('_', "-"))),
-        );
-        empty.extend(
-            in_file
-                .as_ref()
-                .filter(|SettingValue(line)| line.is_empty())
-                .map(|_| format!("{name} in the settings file")),
-        );
-    }
-    empty
 }
 
 /// Returns the file that a flag names, or otherwise a line of the settings file at `path`.

@@ -1,6 +1,7 @@
 //! The settings file: TOML, with the names of the flags. Values are written in the syntax of the
 //! flags, or as TOML numbers and lists.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
@@ -9,15 +10,31 @@ use serde::{Deserialize, Deserializer};
 
 use crate::failure::Failure;
 use crate::text;
+use crate::text::secrets::{NOT_SHOWN, is_confidential, may_hold_credential};
 
-/// Reads a settings file.
-pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
+/// A place where a setting or an argument is given.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mention {
+    /// Its name, as in the settings file.
+    pub name: String,
+    /// The place, as a message names it.
+    pub source: String,
+    /// Whether it has no value there.
+    pub is_empty: bool,
+}
+
+/// Reads a settings file, and lists the settings that it mentions.
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<(T, Vec<Mention>), Failure> {
     let shown = path.display();
     let bytes = crate::paths::read_small(path)
         .map_err(|error| Failure::file(format!("reading the settings {shown}"), &error))?;
     let text = text::decode(&bytes)
         .map_err(|why| Failure::config(format!("the settings {shown} cannot be read: {why}")))?;
-    toml::from_str(&text).map_err(|error| {
+
+    let refused = |error: toml::de::Error| {
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+        let number = before.matches('\n').count();
+        let line = text.lines().nth(number).unwrap_or_default();
         let error = error.to_string().replace("\r\n", "\n");
         // The error quotes the offending line, which may contain a secret.
         if is_confidential(&error) {
@@ -33,26 +50,30 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, Failure> {
                  files"
             ));
         }
+        if may_hold_credential(line) {
+            return Failure::config(format!(
+                "the settings {shown} do not parse at line {}, which {NOT_SHOWN}",
+                number + 1
+            ));
+        }
+        let hint = text::lookalike(line).map_or_else(
+            || "settings are TOML, such as listen = \"127.0.0.1:7601\"".to_owned(),
+            |lookalike| format!("the line has {lookalike}"),
+        );
         Failure::config(format!(
-            "the settings {shown} do not parse: {}\n\
-             (settings are TOML, such as listen = \"127.0.0.1:7601\")",
+            "the settings {shown} do not parse: {}\n({hint})",
             error.trim_end()
         ))
-    })
-}
-
-/// Whether a text holds a secret, a token or a private key.
-pub(super) fn is_confidential(text: &str) -> bool {
-    let is_body = |rest: &str| {
-        rest.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).count() >= 40
     };
-    let is_hex_secret =
-        |word: &str| word.len() == 64 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    text.contains("PRIVATE KEY")
-        || text.split(|c: char| c.is_whitespace() || ",=\"'`".contains(c)).any(is_hex_secret)
-        || ["kontiki_secret_", "kontiki_token_"]
-            .iter()
-            .any(|prefix| text.split(prefix).skip(1).any(is_body))
+
+    let file = toml::from_str(&text).map_err(refused)?;
+    let all: BTreeMap<String, SettingList> = toml::from_str(&text).map_err(refused)?;
+    let mention = |(name, value): (String, SettingList)| Mention {
+        name: name.replace('-', "_"),
+        source: format!("{name} in {shown}"),
+        is_empty: text::is_blank(&value.line()),
+    };
+    Ok((file, all.into_iter().map(mention).collect()))
 }
 
 /// Whether the message of a parser quotes a line that may hold credentials for S3.
@@ -74,6 +95,16 @@ pub enum SettingList {
     Joined(String),
     /// A list with one string per value.
     Single(Vec<String>),
+}
+
+impl SettingList {
+    /// Returns the values as one string.
+    pub fn line(&self) -> String {
+        match self {
+            Self::Joined(line) => line.clone(),
+            Self::Single(lines) => lines.join(","),
+        }
+    }
 }
 
 struct Values;

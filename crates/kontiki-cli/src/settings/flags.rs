@@ -11,7 +11,7 @@ use clap::ValueHint::FilePath;
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 
-use super::file::{self, SettingList, SettingValue};
+use super::file::{self, Mention, SettingList, SettingValue};
 use crate::failure::Failure;
 
 /// Declares `ServerArgs` and `SettingsFile` from one list of fields. `=>` gives a setting's type in
@@ -41,6 +41,8 @@ macro_rules! server_settings {
             pub log: Option<SettingValue>,
             #[serde(alias = "log-format")]
             pub log_format: Option<SettingValue>,
+            #[serde(skip)]
+            pub mentions: Vec<Mention>,
         }
     };
 }
@@ -382,7 +384,7 @@ server_settings! {
     pub from_environment: Vec<String>,
 }
 
-/// The defaults of the image, and the facts that a pod learns when it is scheduled.
+/// The defaults of the image and the package, and the facts that a pod learns when it is scheduled.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ContainerArgs {
     /// Default of --data
@@ -403,12 +405,16 @@ pub struct ContainerArgs {
     /// Zone of the pod's host
     #[arg(long, hide = true, env = "KONTIKI_POD_ZONE", hide_env_values = true)]
     pub(super) pod_zone: Option<String>,
+    /// Counts as --insecure until the node gets credentials; set by the Debian package
+    #[arg(long, hide = true, env = "KONTIKI_WAS_OPEN", hide_env_values = true)]
+    pub(super) was_open: Option<String>,
 }
 
 impl SettingsFile {
     /// Reads a file.
     pub fn read(path: &Path) -> Result<Self, Failure> {
-        file::read(path)
+        let (file, mentions): (Self, _) = file::read(path)?;
+        Ok(Self { mentions, ..file })
     }
 }
 

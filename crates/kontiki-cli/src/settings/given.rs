@@ -5,7 +5,8 @@ use std::path::Path;
 
 use super::file::{SettingList, SettingValue};
 use crate::failure::Failure;
-use crate::text::bare;
+use crate::text::secrets::{NOT_SHOWN, may_hold_credential};
+use crate::text::{is_blank, lookalike};
 
 /// The source of a setting, in ascending order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,10 +45,7 @@ impl fmt::Display for Given {
 impl Given {
     /// Returns the value as one string.
     pub fn line(&self) -> String {
-        match &self.lines {
-            SettingList::Joined(line) => line.clone(),
-            SettingList::Single(lines) => lines.join(","),
-        }
+        self.lines.line()
     }
 
     /// Parses the value. An error names the setting and its source.
@@ -57,12 +55,18 @@ impl Given {
 
     /// Returns the error for rejecting this value, with the reason `why`.
     pub fn refused(&self, why: &str) -> Failure {
-        Failure::config(format!("{self} is `{}`: {why}", self.line()))
+        let line = self.line();
+        if may_hold_credential(&line) {
+            return Failure::config(format!("{self} {NOT_SHOWN}"));
+        }
+        let hint = lookalike(&line).map(|found| format!(" (it has {found})")).unwrap_or_default();
+        Failure::config(format!("{self} is `{line}`: {why}{hint}"))
     }
 }
 
 /// Selects each setting from the command line, the environment or the settings file. An empty value
 /// counts as unset, because Compose, systemd and CI systems pass absent settings that way.
+/// `args::empty` refuses it where that would do harm.
 pub struct Sources<'a> {
     /// The names of the arguments whose values clap took from environment variables.
     pub from_environment: &'a [String],
@@ -101,7 +105,7 @@ impl Sources<'_> {
             |source, lines| Given { name, source, lines, file: self.file.display().to_string() };
         let typed = given(typed_source, SettingList::Joined(typed.join(",")));
         let file = file.map(|lines| given(Source::File, lines));
-        let is_there = |given: &Given| !bare(&given.line()).trim_matches(',').trim().is_empty();
+        let is_there = |given: &Given| !is_blank(&given.line());
         Some(typed).filter(is_there).or(file.filter(is_there))
     }
 }

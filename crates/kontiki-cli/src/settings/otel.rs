@@ -5,6 +5,8 @@
 //! **Invariant:** a value that cannot be used only causes a warning, because a platform may set it
 //! for all of its programs.
 
+use std::time::Duration;
+
 use crate::text::bare;
 use crate::values::addresses;
 
@@ -12,6 +14,8 @@ use crate::values::addresses;
 pub(super) const OTLP_PORT: u16 = 4317;
 /// The default share of the requests without a `traceparent` that are traced.
 const RATIO: f64 = 0.01;
+/// The default timeout of one export.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of the export of traces.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,8 +24,21 @@ pub struct TraceExport {
     pub collector: Option<String>,
     /// Whether the variables name gRPC's port and no protocol. The exporter would choose HTTP.
     pub implies_grpc: bool,
+    /// The settings of TLS, if the variables name an `https://` endpoint and a file for it.
+    pub tls: Option<CollectorTls>,
     /// The share of the requests without a `traceparent` that are traced, from 0 to 1.
     pub ratio: f64,
+}
+
+/// The variables that OpenTelemetry's exporter does not apply to an HTTP client.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CollectorTls {
+    /// The file with the only authorities that are trusted.
+    pub authorities: Option<String>,
+    /// The files with the node's certificate and its key.
+    pub identity: Vec<String>,
+    /// The timeout of one export.
+    pub timeout: Duration,
 }
 
 /// Returns the export, if there is to be one, and the warnings. `lookup` returns a variable unless
@@ -35,7 +52,8 @@ pub fn export(
     let is_wanted = collector.is_some() || variables.ask_for_traces();
     let ratio = if is_wanted { ratio.or_else(|| variables.sampler()) } else { None };
     let implies_grpc = variables.imply_grpc();
-    (ratio.map(|ratio| TraceExport { collector, implies_grpc, ratio }), variables.warnings)
+    let tls = variables.tls().filter(|_| collector.is_none() && !implies_grpc);
+    (ratio.map(|ratio| TraceExport { collector, implies_grpc, tls, ratio }), variables.warnings)
 }
 
 struct Variables<'a> {
@@ -68,9 +86,29 @@ impl Variables<'_> {
     }
 
     /// Returns an option of the exporter. Its variant for traces takes precedence.
+    fn exact_option(&self, name: &str) -> Option<String> {
+        let get = |signal: &str| (self.lookup)(&format!("OTEL_EXPORTER_OTLP_{signal}{name}"));
+        get("TRACES_").or_else(|| get("")).map(|value| bare(&value).to_owned())
+    }
+
     fn option(&self, name: &str) -> Option<String> {
-        let get = |signal: &str| self.get(&format!("OTEL_EXPORTER_OTLP_{signal}{name}"));
-        get("TRACES_").or_else(|| get(""))
+        self.exact_option(name).map(|value| value.to_lowercase())
+    }
+
+    fn tls(&self) -> Option<CollectorTls> {
+        let authorities = self.exact_option("CERTIFICATE");
+        let identity = ["CLIENT_CERTIFICATE", "CLIENT_KEY"].map(|name| self.exact_option(name));
+        let identity: Vec<_> = identity.into_iter().flatten().collect();
+        let timeout_ms = self.option("TIMEOUT").and_then(|ms| ms.parse().ok());
+        let timeout = timeout_ms.map_or(TIMEOUT, Duration::from_millis);
+
+        let is_https = addresses::asks_for_tls(&self.option("ENDPOINT")?)
+            && self.option("PROTOCOL").is_none_or(|protocol| protocol != "grpc");
+        (is_https && (authorities.is_some() || !identity.is_empty())).then_some(CollectorTls {
+            authorities,
+            identity,
+            timeout,
+        })
     }
 
     fn imply_grpc(&self) -> bool {

@@ -507,8 +507,15 @@ fn a_file_is_read_from_where_it_lies_in_every_form_and_its_mistakes_name_it() {
         ("data = x\r\n", "| data = x\n"),
         ("data = \"x\"\nnode_id = 1\nnode-id = 1", "duplicate"),
         ("", "no data directory"),
+        ("log = \"info\"\ndata =\u{a0}\"x\"", "a no-break space (U+00A0)"),
+        ("data = \u{201c}x\u{201d}", "a typographic quote (U+201C)"),
+        ("data = \"x\"\nmemory = \"1GiB\u{200b}\"", "an invisible character (U+200B)"),
+        ("data = \"x\"\notlp = http://anna:hunter2@otel", "line 2, which seems to hold"),
+        ("data = \"x\"\notlp = \"http://anna:hunter2@otel\"", "is not shown"),
+        ("data = \"x\"\njoin = \"anna:hunter2,x@db\"", "is not shown"),
     ] {
         let failure = load(text.as_bytes()).expect_err(text);
+        assert!(!failure.message.contains("hunter2"), "{failure}");
         assert!(failure.message.contains(word), "{text}: {failure}");
         assert!(failure.message.contains("node.toml") || text.is_empty(), "{failure}");
     }

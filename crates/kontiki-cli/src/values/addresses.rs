@@ -8,6 +8,7 @@ use kontiki::NodeId;
 
 use super::node;
 use crate::text::bare;
+use crate::text::secrets::is_confidential;
 
 /// The default port of a node.
 pub const PORT: u16 = 7601;
@@ -57,6 +58,10 @@ pub fn port_of(address: &str) -> Option<u16> {
 
 /// Normalizes an address to `HOST:PORT` or `:PORT`.
 fn plain(typed: &str, port: Option<u16>) -> Result<String, String> {
+    // A secret would pass for a host name, and be sent to the name servers.
+    if is_confidential(typed) {
+        return Err("a secret is not an address".to_owned());
+    }
     let text = without_scheme(bare(typed))?;
     let port = port.map(|port| port.to_string());
     if text.is_empty() {

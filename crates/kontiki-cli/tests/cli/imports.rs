@@ -1,13 +1,14 @@
 //! Tests importing files as other systems save them, the dumps of other programs, and imports for
 //! which no checkpoint can be stored.
 
+use std::fs::File;
 use std::process::Stdio;
 
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use serde_json::json;
 
-use crate::Server;
+use crate::{Server, run};
 
 const ROWS: &str = "{\"key\":\"a\",\"value\":\"å\"}\n{\"key\":\"b\",\"value\":\"2\"}";
 
@@ -154,5 +155,65 @@ async fn an_import_obeys_the_encoding_and_a_command_that_cannot_warns() {
     );
     let (_, _, err) = server.run(&["secret"]).await;
     assert_eq!(err, "", "KONTIKI_ENDPOINTS may be meant for other commands");
+    assert!(server.stop().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_that_is_no_whole_export_changes_nothing() {
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    server.ok(&["put", "db", "old"]).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("dump.json");
+
+    let header = json!({ "revision": 4 });
+    let bare = json!([{ "key": "ZGI=", "mod_revision": 2 }]);
+    let pairs = json!([{ "key": "ZGI=", "mod_revision": 2, "value": "aG9zdA==" }]);
+    let whole = json!({ "header": header, "kvs": pairs, "count": 1 }).to_string();
+    let keys_only = json!({ "header": header, "kvs": bare, "count": 1 }).to_string();
+    for (dump, words) in [
+        (keys_only.clone(), "--keys-only"),
+        (format!("{whole}\n{keys_only}"), "--keys-only"),
+        (bare.to_string(), "--keys-only"),
+        (json!({ "header": header, "kvs": pairs, "more": true }).to_string(), "--limit"),
+        (json!({ "header": header, "count": 2 }).to_string(), "--count-only"),
+        (whole.trim_end_matches('}').to_owned(), "the input ends before"),
+    ] {
+        std::fs::write(&path, &dump).expect("written");
+        for file in ["dump.json", "-"] {
+            let mut import = server.command(&["import", file, "--from", "etcd"]);
+            import.current_dir(folder.path()).stdin(File::open(&path).expect("opened"));
+            let (code, _, err) = run(&mut import).await;
+            assert!(code == Some(2) && err.contains(words), "{dump}: {err}");
+        }
+    }
+    assert_eq!(server.ok(&["get", "db"]).await, "old\n");
+
+    std::fs::write(&path, whole).expect("written");
+    let mut import = server.command(&["import", "-", "--from", "etcd"]);
+    assert_eq!(run(import.stdin(File::open(&path).expect("opened"))).await.0, Some(0));
+    assert_eq!(server.ok(&["get", "db"]).await, "host\n");
+
+    std::fs::write(&path, r#"[{"key":"db","flags":42,"value":""}]"#).expect("written");
+    let (_, _, err) = server.run(&["import", &path.to_string_lossy(), "--from", "consul"]).await;
+    assert!(err.contains("dropped Consul's flags of 1 row"), "{err}");
+    assert!(server.stop().await.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undoing_a_delete_keeps_later_writes() {
+    let server = Server::start(&[], &[], Stdio::inherit()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("old.jsonl").to_string_lossy().into_owned();
+    server.ok(&["put", "account/1", "100"]).await;
+    server.ok(&["put", "account/2", "100"]).await;
+    server.ok(&["export", &path]).await;
+    server.ok(&["delete", "account/1"]).await;
+    server.ok(&["put", "account/2", "30"]).await;
+
+    let (code, out, err) = server.run(&["import", &path, "--if-absent"]).await;
+    assert!(code == Some(0) && out.starts_with("imported 1 row "), "{out}{err}");
+    assert!(err.contains("left out 1 row"), "{err}");
+    assert_eq!(server.ok(&["get", "account/1"]).await, "100\n");
+    assert_eq!(server.ok(&["get", "account/2"]).await, "30\n");
     assert!(server.stop().await.success());
 }

@@ -138,6 +138,43 @@ async fn the_variables_of_opentelemetry_configure_the_export() {
 }
 
 #[tokio::test]
+async fn the_variables_name_the_certificates_for_a_collector() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut issue = crate::command(&["cert", "node", "otel", "--host", "127.0.0.1"]);
+    issue.env("KONTIKI_SECRET", "7".repeat(64)).current_dir(folder.path());
+    assert_eq!(crate::run(&mut issue).await.0, Some(0));
+
+    // It prints what a caller with a certificate sends.
+    let addr = free_addr();
+    let mut collector = tokio::process::Command::new("openssl")
+        .args(["s_server", "-quiet", "-accept", &addr, "-cert", "otel.crt", "-key", "otel.key"])
+        .args(["-Verify", "1", "-CAfile", "ca.crt"])
+        .current_dir(folder.path())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("openssl is installed");
+
+    let url = format!("https://{addr}");
+    let [ca, certificate, key] = ["ca.crt", "otel.crt", "otel.key"]
+        .map(|name| folder.path().join(name).to_string_lossy().into_owned());
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str()),
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca),
+        ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", &certificate),
+        ("OTEL_EXPORTER_OTLP_TRACES_CLIENT_KEY", &key),
+        ("no_proxy", "127.0.0.1"),
+        PROMPTLY,
+    ];
+    let _server = Server::start(&["--trace-ratio", "1"], &variables, Stdio::inherit()).await;
+
+    let mut received = BufReader::new(collector.stdout.take().expect("piped")).lines();
+    let request = timeout(DEADLINE, received.next_line()).await.expect("it exports in time");
+    assert_eq!(request.expect("read").as_deref(), Some("POST /v1/traces HTTP/1.1"));
+}
+
+#[tokio::test]
 async fn a_busy_collector_gets_the_same_spans_again() {
     let collector = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}/spans", collector.local_addr().expect("it is bound"));

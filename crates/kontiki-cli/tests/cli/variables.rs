@@ -1,23 +1,63 @@
-//! Tests that empty environment variables count as unset, and that whitespace and quotes around a
+//! Tests that harmless empty variables count as unset, and that whitespace and quotes around a
 //! value are ignored.
 
 use std::process::Stdio;
 
-use crate::{Server, command, run};
+use nix::sys::signal::Signal;
+
+use crate::{DEADLINE, Server, command, run};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_variables_are_as_none() {
+async fn an_empty_variable_is_refused_or_counts_as_unset() {
     let (_, help, _) = run(&mut command(&["server", "--help"])).await;
     // The help is wrapped to the terminal's width, so a name may be on the next line.
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     let names = help.split("[env: ").skip(1).filter_map(|rest| rest.split([']', '=']).next());
-    let empty: Vec<(&str, &str)> = names.map(|name| (name, "")).collect();
-    assert!(empty.len() > 15 && empty.contains(&("KONTIKI_JOIN", "")), "{empty:?}");
-    let server = Server::start(&["--members=", "--advertise", ""], &empty, Stdio::inherit()).await;
-    let empty = empty.into_iter().filter(|(name, _)| *name != "KONTIKI_ENDPOINTS");
+    let refused = "CONFIG SECRET_FILE TLS_CERT TLS_KEY TLS_CA JOIN MEMBERS CLUSTER_NAME LEVEL_MAX \
+                   RETENTION RULES_MAX_AGE LEAVE_TIMEOUT BACKUP_TO NAMESPACE ENDPOINTS";
+    let is_refused = |name: &str| refused.split(' ').any(|one| name == format!("KONTIKI_{one}"));
+    let empty: Vec<_> = names.filter(|name| !is_refused(name)).map(|name| (name, "")).collect();
+    assert!(empty.len() > 15 && empty.contains(&("KONTIKI_HTTP", "")), "{empty:?}");
+    let server = Server::start(&["--zone=", "--advertise", ""], &empty, Stdio::inherit()).await;
     let (code, _, err) = run(server.command(&["put", "a", "1"]).envs(empty)).await;
     assert_eq!(code, Some(0), "{err}");
+
+    let (code, _, err) =
+        run(server.command(&["delete", "--all"]).env("KONTIKI_NAMESPACE", "")).await;
+    assert!(code == Some(2) && err.contains("KONTIKI_NAMESPACE is empty"), "{err}");
+    assert_eq!(server.ok(&["get", "a"]).await, "1\n");
     assert!(server.stop().await.success());
+}
+
+#[tokio::test]
+async fn a_backup_takes_no_namespace_from_the_environment() {
+    let mut backup = command(&["backup", "--to", "b"]);
+    let (code, _, err) = run(backup.env("KONTIKI_NAMESPACE", "orders")).await;
+    assert!(code == Some(2) && err.contains("`-n orders`"), "{err}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_variable_of_the_debian_package_yields_to_a_secret_for_good() {
+    let was_open = ("KONTIKI_WAS_OPEN", "1");
+    let folder = tempfile::tempdir().expect("a folder");
+    let data = folder.path().join("data");
+    let mut server = Server::start_in(folder, &[], &[was_open], Stdio::inherit()).await;
+    server.process.signal(Signal::SIGTERM).expect("its own child");
+    server.process.ended(DEADLINE).await.expect("it ends in time");
+
+    let secret = "7".repeat(64);
+    let variables = [was_open, ("KONTIKI_SECRET", &secret)];
+    let mut server = Server::start_in(server._folder, &[], &variables, Stdio::inherit()).await;
+    assert_eq!(server.run(&["get", "a"]).await.0, Some(6));
+    server.process.signal(Signal::SIGTERM).expect("its own child");
+    server.process.ended(DEADLINE).await.expect("it ends in time");
+
+    let mut again = command(&["server", "--listen", &server.addr, "--data"]);
+    let (code, _, err) = run(again.arg(&data).envs([was_open])).await;
+    assert!(code == Some(2) && err.contains("was closed by a secret"), "{err}");
+    let mut recover = command(&["recover", "--force", "--from", "data", "--to", "new"]);
+    let (code, out, err) = run(recover.current_dir(server._folder.path())).await;
+    assert!(code == Some(0) && out.contains("# closed"), "{out}{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

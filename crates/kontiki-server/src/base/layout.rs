@@ -15,6 +15,8 @@ pub(crate) const JOINING_FILE: &str = "JOINING";
 pub(crate) const STARTS_FILE: &str = "STARTS";
 /// The node's copy of the access rules, so that a restarted node is not briefly unauthenticated.
 pub(crate) const ACCESS_FILE: &str = "ACCESS";
+/// Records that the node's credentials have closed it, although its cluster's rules are open.
+pub(crate) const CLOSED_FILE: &str = "CLOSED";
 /// The last known addresses of the other members.
 pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
 /// The last known data directory and incarnation of each other member.

@@ -115,7 +115,7 @@ impl Survivor {
 
     /// Returns the directory's copy of the access rules and namespaces. Blocking.
     pub fn policy(&self) -> Result<Policy, Error> {
-        super::rules::read(self.dir.as_ref())
+        super::rules::read_enforced(self.dir.as_ref())
     }
 
     /// Returns the directory's replicas, with an error for each one that cannot be read.

@@ -14,19 +14,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::env::DataDir;
 use crate::base::layout::{
-    ACCESS_FILE, DEPARTURE_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE, LINEAGE_FILE,
-    MEMBERS_FILE, OPENED_FILE, PEERS_FILE, READMITTED_FILE, RESTORED_FILE, STARTS_FILE, new_name,
+    ACCESS_FILE, CLOSED_FILE, DEPARTURE_FILE, FORMER_PREFIX, IDENTITY_FILE, JOINING_FILE,
+    LINEAGE_FILE, MEMBERS_FILE, OPENED_FILE, PEERS_FILE, READMITTED_FILE, RESTORED_FILE,
+    STARTS_FILE, new_name,
 };
 use crate::base::small_file::{self, io_error};
 use crate::directory::identity::Identity;
 
 /// The small files that belong to one node, in the order in which they are moved.
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     JOINING_FILE,
     STARTS_FILE,
     LINEAGE_FILE,
     OPENED_FILE,
     ACCESS_FILE,
+    CLOSED_FILE,
     MEMBERS_FILE,
     PEERS_FILE,
     RESTORED_FILE,

@@ -1,11 +1,16 @@
 //! The file ACCESS, which holds the access rules and namespaces that a node enforces until it
 //! receives newer ones. Without the file, the node is open (unauthenticated).
+//!
+//! Credentials close a node whatever its rules say. The file CLOSED records that, so that a start
+//! which lacks them by mistake does not open the node again. Only an insecure start removes it.
+
+use std::io;
 
 use kontiki_types::access::{Mode, Policy, Rules};
 use kontiki_types::{Error, ErrorKind};
 
 use crate::base::env::DataDir;
-use crate::base::layout::ACCESS_FILE;
+use crate::base::layout::{ACCESS_FILE, CLOSED_FILE};
 use crate::base::options::NodeOptions;
 use crate::base::small_file::{self, io_error};
 
@@ -23,7 +28,7 @@ pub(crate) fn open(
             Rules::ASSUMED,
             if has_credentials { Mode::Closed } else { Mode::Open },
         ));
-        return keep(dir, &policy).map(|()| policy);
+        return keep(dir, &policy, options.security.is_always_closed()).map(|()| policy);
     }
     let policy = read(dir)?;
     if policy.rules().head.mode == Mode::Closed && !has_credentials {
@@ -33,12 +38,36 @@ pub(crate) fn open(
             dir.path().display()
         ));
     }
+
+    if options.security.is_always_closed() {
+        note_closed(dir, &policy)?;
+    } else if exists(dir, CLOSED_FILE)? {
+        if !options.security.insecure {
+            return refused(format!(
+                "data directory {} was closed by a secret or a certificate, and this node has \
+                 neither; give it one again, or open it to every caller with \
+                 `NodeBuilder::insecure`",
+                dir.path().display()
+            ));
+        }
+        remove(dir, CLOSED_FILE).map_err(|error| unwritable(dir, CLOSED_FILE, error))?;
+    }
     Ok(policy)
 }
 
-/// Reads the rules of an existing directory. Blocking.
-pub(crate) fn read(dir: &dyn DataDir) -> Result<Policy, Error> {
-    if !exists(dir)? {
+/// Reads the rules of an existing directory, in the mode that its node has enforced. Blocking.
+pub(crate) fn read_enforced(dir: &dyn DataDir) -> Result<Policy, Error> {
+    let policy = read(dir)?;
+    if !exists(dir, CLOSED_FILE)? {
+        return Ok(policy);
+    }
+    let mut rules = policy.rules().clone();
+    rules.head.mode = Mode::Closed;
+    Ok(Policy::with_logins(rules, policy.namespaces().clone(), policy.logins().clone()))
+}
+
+fn read(dir: &dyn DataDir) -> Result<Policy, Error> {
+    if !exists(dir, ACCESS_FILE)? {
         return Ok(Policy::new(Rules::empty(Rules::ASSUMED, Mode::Open)));
     }
     small_file::read_with(
@@ -50,22 +79,49 @@ pub(crate) fn read(dir: &dyn DataDir) -> Result<Policy, Error> {
 }
 
 /// Stores the rules durably. No file is kept for a cluster that has never had rules. Blocking.
-pub(crate) fn keep(dir: &dyn DataDir, policy: &Policy) -> Result<(), Error> {
+pub(crate) fn keep(
+    dir: &dyn DataDir,
+    policy: &Policy,
+    is_always_closed: bool,
+) -> Result<(), Error> {
+    if is_always_closed {
+        note_closed(dir, policy)?;
+    }
+
     let rules = policy.rules();
     let kept = if rules.head.version > Rules::UNWRITTEN || rules.head.mode != Mode::Open {
-        dir.root()
-            .and_then(|root| small_file::write_encoded(root.as_ref(), ACCESS_FILE, policy.encode()))
-    } else if exists(dir)? {
-        dir.root().and_then(|root| root.remove(ACCESS_FILE).and_then(|()| root.sync_dir()))
+        write(dir, ACCESS_FILE, policy.encode())
+    } else if exists(dir, ACCESS_FILE)? {
+        remove(dir, ACCESS_FILE)
     } else {
         Ok(())
     };
-    kept.map_err(|error| {
-        io_error(dir.path(), &format!("has a file {ACCESS_FILE} that cannot be written"), error)
-    })
+    kept.map_err(|error| unwritable(dir, ACCESS_FILE, error))
 }
 
-fn exists(dir: &dyn DataDir) -> Result<bool, Error> {
+/// Records that the node is closed, unless its rules say so themselves.
+fn note_closed(dir: &dyn DataDir, policy: &Policy) -> Result<(), Error> {
+    if policy.rules().head.mode == Mode::Closed || exists(dir, CLOSED_FILE)? {
+        return Ok(());
+    }
+    write(dir, CLOSED_FILE, Vec::new()).map_err(|error| unwritable(dir, CLOSED_FILE, error))
+}
+
+fn write(dir: &dyn DataDir, name: &str, encoded: Vec<u8>) -> io::Result<()> {
+    small_file::write_encoded(dir.root()?.as_ref(), name, encoded)
+}
+
+fn remove(dir: &dyn DataDir, name: &str) -> io::Result<()> {
+    let root = dir.root()?;
+    root.remove(name)?;
+    root.sync_dir()
+}
+
+fn unwritable(dir: &dyn DataDir, name: &str, error: io::Error) -> Error {
+    io_error(dir.path(), &format!("has a file {name} that cannot be written"), error)
+}
+
+fn exists(dir: &dyn DataDir, file: &str) -> Result<bool, Error> {
     let names = dir.entries().map_err(|error| io_error(dir.path(), "cannot be listed", error))?;
-    Ok(names.iter().any(|name| name == ACCESS_FILE))
+    Ok(names.iter().any(|name| name == file))
 }

@@ -224,7 +224,10 @@ impl Survey {
         }
         let stored =
             read.into_iter().flatten().filter(|policy| *policy.rules() != Rules::default());
-        let stored = stored.max_by_key(|policy| policy.rules().head.version);
+        let stored = stored.max_by_key(|policy| {
+            let head = &policy.rules().head;
+            (head.version, head.mode == Mode::Closed)
+        });
         stored.unwrap_or_else(|| {
             Policy::new(Rules::empty(
                 Rules::ASSUMED,

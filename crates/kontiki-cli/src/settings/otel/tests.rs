@@ -78,6 +78,11 @@ fn the_flags_override_the_variables() {
     );
     assert_eq!(
         export,
-        Some(TraceExport { collector: Some("own:1".to_owned()), implies_grpc: false, ratio: 0.5 })
+        Some(TraceExport {
+            collector: Some("own:1".to_owned()),
+            implies_grpc: false,
+            tls: None,
+            ratio: 0.5
+        })
     );
 }
