@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use kontiki_types::Error;
+use rustls::crypto::KeyProvider as _;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use crate::issue::Issued;
 use crate::line::config;
+use crate::provider::keys::Loader;
 use crate::signature::USABLE_KEYS;
 use crate::x509::Parsed;
 
@@ -150,13 +152,9 @@ pub(crate) fn identity(pem: &Issued) -> Result<Arc<CertifiedKey>, Error> {
     let key = PrivateKeyDer::from_pem_slice(tidy(&pem.key).as_bytes()).map_err(|_| {
         config("the private key has no whole block -----BEGIN PRIVATE KEY-----; give it in PEM")
     })?;
-    let key = crate::provider::provider()?.key_provider.load_private_key(key);
-    let key = key.map_err(|_| {
-        config(format!(
-            "the private key cannot be used; give {USABLE_KEYS} (in a service, P-521 needs the \
-             cargo feature `aws-lc-rs`)"
-        ))
-    })?;
+    let key = Loader
+        .load_private_key(key)
+        .map_err(|_| config(format!("the private key cannot be used; give {USABLE_KEYS}")))?;
     let parsed: Result<Vec<_>, _> = chain.iter().map(|der| Parsed::from_der(der)).collect();
     let parsed = parsed.map_err(|error| {
         config(format!("the certificate is not valid X.509: {error}; issue it again"))

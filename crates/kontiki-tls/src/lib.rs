@@ -16,7 +16,7 @@
 //!   line          the text format of secrets and tokens
 //!   issue         generates certificates
 //!   x509          parses certificates
-//!   provider      chooses the cryptography that rustls uses
+//!   provider      chooses the cryptography that rustls uses, and loads private keys
 //! ```
 //!
 //! **Invariant:** no other crate uses rustls, aws-lc-rs or rcgen. Each configuration is given its

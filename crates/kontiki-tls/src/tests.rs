@@ -442,6 +442,7 @@ proptest! {
         let mut der = certificates::identity(&issued).unwrap().cert[0].to_vec();
         *at.get_mut(&mut der) ^= flip;
         let trust = verify::Trust::new(
+            crate::provider::provider().unwrap(),
             &certificates::authorities(&secret(1).authority_pem().unwrap()).unwrap(),
             &[],
             false,

@@ -13,7 +13,7 @@ use kontiki_types::{Denial, Error};
 use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::verify_tls13_signature_with_raw_key;
+use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -31,6 +31,7 @@ use crate::guard::{Credentials, Guard, Handshake, Io, NodeCredentials, Own, READ
 use crate::issue::{AUTHORITY_NAME, DAY_MS, Holder, NODE_HOST, YEAR_MS, authority_id};
 use crate::line::config;
 use crate::path::Usage;
+use crate::provider::{provider, provider_of_default_features};
 use crate::signature::{check_key, has_signed};
 use crate::verify::Trust;
 use crate::x509::Parsed;
@@ -47,6 +48,7 @@ type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 /// until [`Guard::allow_tls12`] is called.
 pub struct Tls {
     credentials: Credentials,
+    provider: Arc<CryptoProvider>,
     wall_ms: Clock,
     state: Mutex<State>,
     allows_tls12: AtomicBool,
@@ -108,7 +110,13 @@ impl Tls {
     /// Creates the guard. Fails with `ErrorKind::Config` if the credentials cannot be read, or if
     /// other nodes would not accept this node's credentials.
     pub fn new(credentials: Credentials) -> Result<Self, Error> {
-        Self::create(credentials, false)
+        Self::create(credentials, provider()?, false)
+    }
+
+    /// Like [`Tls::new`] in a build without the feature `aws-lc-rs`. Cargo unifies features, so
+    /// this is how a test in the program's workspace gets the cryptography of a default service.
+    pub fn of_default_features(credentials: Credentials) -> Result<Self, Error> {
+        Self::create(credentials, provider_of_default_features()?, false)
     }
 
     /// Creates the guard of a port that has its own certificate and authorities. Every proof is
@@ -121,19 +129,32 @@ impl Tls {
                 node: Some(node),
                 ..Credentials::default()
             },
+            provider()?,
             true,
         )
     }
 
-    fn create(credentials: Credentials, is_separate: bool) -> Result<Self, Error> {
+    fn create(
+        credentials: Credentials,
+        provider: Arc<CryptoProvider>,
+        is_separate: bool,
+    ) -> Result<Self, Error> {
         let wall_ms: Clock = match &credentials.node {
             Some(node) => node.wall_ms.clone(),
             None => Arc::new(|| UnixTime::now().as_secs() * 1000),
         };
         let files = credentials.certificates.as_ref().map(Certificates::loaded);
-        let built = Arc::new(build(&credentials, files.as_deref(), &wall_ms, is_separate)?);
+        let built =
+            Arc::new(build(&credentials, &provider, files.as_deref(), &wall_ms, is_separate)?);
         let state = Mutex::new(State { built, files, at_ms: wall_ms(), failure: None });
-        Ok(Self { state, credentials, wall_ms, allows_tls12: AtomicBool::new(false), is_separate })
+        Ok(Self {
+            state,
+            credentials,
+            provider,
+            wall_ms,
+            allows_tls12: AtomicBool::new(false),
+            is_separate,
+        })
     }
 
     /// Returns the configurations that this guard uses, and the oldest TLS version that they allow.
@@ -152,7 +173,13 @@ impl Tls {
         let is_replaced = files.as_ref().map(Arc::as_ptr) != state.files.as_ref().map(Arc::as_ptr);
         let lasts_ms = if state.failure.is_some() { AGAIN_AFTER_MS } else { RENEW_AFTER_MS };
         if is_replaced || now_ms.abs_diff(state.at_ms) >= lasts_ms {
-            let built = build(&self.credentials, files.as_deref(), &self.wall_ms, self.is_separate);
+            let built = build(
+                &self.credentials,
+                &self.provider,
+                files.as_deref(),
+                &self.wall_ms,
+                self.is_separate,
+            );
             match built.and_then(|new| new.instead_of(&state.built, now_ms)) {
                 Ok(built) => {
                     state.built = Arc::new(built);
@@ -233,6 +260,7 @@ fn trusted(
 
 fn build(
     credentials: &Credentials,
+    provider: &Arc<CryptoProvider>,
     files: Option<&Loaded>,
     wall_ms: &Clock,
     is_separate: bool,
@@ -257,7 +285,7 @@ fn build(
     // A port that asks for no certificates verifies none. It lists its own chain only to learn when
     // that expires.
     let listed = if asks_clients { &authorities[..] } else { chain };
-    let mut trust = Trust::new(listed, &node_names, credentials.node.is_some())?;
+    let mut trust = Trust::new(provider.clone(), listed, &node_names, credentials.node.is_some())?;
     if credentials.node.is_some() && !is_separate {
         trust.own_hosts = leaf.filter(|_| is_from_file).map(|leaf| leaf.hosts).unwrap_or_default();
         trust

@@ -68,11 +68,11 @@ impl Presented {
 
 impl Trust {
     pub(crate) fn new(
+        provider: Arc<CryptoProvider>,
         trusted: &[CertificateDer<'_>],
         node_names: &[String],
         is_node: bool,
     ) -> Result<Self, Error> {
-        let provider = crate::provider::provider()?;
         let authorities: Vec<_> =
             trusted.iter().filter_map(|der| Parsed::from_der(der).ok()).collect();
         // An unreadable certificate in the trusted list is ignored, unless it may have issued

@@ -3,7 +3,7 @@
 //! ```text
 //!   matrix       each operation on keys x each kind of caller x each path to a replica
 //!   methods      each method of the proto files x each kind of caller
-//!   http2        the limit on malformed requests
+//!   http2        the limits on malformed requests and on small frames
 //!   rules        when changes take effect; audit rows; nodes that are cut off
 //!   watches      watches and leases: which keys they show, and what a revocation ends
 //!   namespaces   what a team may do and see in other namespaces
@@ -16,6 +16,7 @@
 //!   etcd_front   its snapshots and WebSockets
 //!   files        the program, with certificates from openssl; a change of secret; a connection
 //!                flood
+//!   services     nodes with the cryptography of default features, and each type of key
 //!   settings     a setting that requests protection gets it, or is refused or reported
 //! ```
 #![allow(
@@ -39,6 +40,7 @@ mod partitions;
 mod passwords;
 mod readmission;
 mod rules;
+mod services;
 mod settings;
 mod transactions;
 mod watches;

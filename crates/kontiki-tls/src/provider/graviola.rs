@@ -1,15 +1,37 @@
 //! Graviola's provider, with the signature algorithms of rustls's own, so that every build accepts
-//! the same certificates.
+//! the same keys and certificates.
 
-use rustls::SignatureScheme as Scheme;
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::crypto::{CipherSuiteCommon, CryptoProvider, WebPkiSupportedAlgorithms};
+use rustls::{SignatureScheme as Scheme, SupportedCipherSuite, Tls12CipherSuite};
 use webpki::aws_lc_rs as lc;
 
-/// Creates the provider. Using it panics on a processor that Graviola does not support.
+use super::keys::Loader;
+
+/// Creates the provider. Using it panics on a processor that Graviola does not support. Call it
+/// once, because rustls needs cipher suites that are never freed.
 pub(super) fn provider() -> CryptoProvider {
+    let graviola = rustls_graviola::default_provider();
     CryptoProvider {
+        cipher_suites: graviola.cipher_suites.iter().copied().map(with_ed25519).collect(),
         signature_verification_algorithms: VERIFIED,
-        ..rustls_graviola::default_provider()
+        key_provider: &Loader,
+        ..graviola
+    }
+}
+
+/// Adds Ed25519 to a suite of TLS 1.2 for ECDSA, as RFC 8422 specifies.
+fn with_ed25519(suite: SupportedCipherSuite) -> SupportedCipherSuite {
+    match suite {
+        SupportedCipherSuite::Tls12(suite)
+            if suite.sign.contains(&Scheme::ECDSA_NISTP256_SHA256) =>
+        {
+            SupportedCipherSuite::Tls12(Box::leak(Box::new(Tls12CipherSuite {
+                common: CipherSuiteCommon { ..suite.common },
+                sign: [&[Scheme::ED25519][..], suite.sign].concat().leak(),
+                ..*suite
+            })))
+        }
+        other => other,
     }
 }
 

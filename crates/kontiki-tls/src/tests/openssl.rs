@@ -289,8 +289,9 @@ fn as_der(all: &[Vec<u8>]) -> Vec<CertificateDer<'_>> {
 
 impl Case {
     fn by_kontiki(&self, usage: Usage, now_ms: u64) -> Result<(), String> {
-        let trust = Trust::new(&as_der(&self.listed), &[], false)
-            .map_err(|error| error.message().to_owned())?;
+        let trust =
+            Trust::new(crate::provider::provider().unwrap(), &as_der(&self.listed), &[], false)
+                .map_err(|error| error.message().to_owned())?;
         trust.check_chain(&as_der(&self.sent), usage, now_ms)
     }
 
