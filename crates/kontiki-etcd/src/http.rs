@@ -98,6 +98,6 @@ pub(crate) async fn serve(io: impl Io, current: Arc<Current>, caller: Arc<dyn Ca
         ended = Box::pin(websocket::serve(connection, handshake)).await;
     }
     if let Err(error) = ended {
-        tracing::debug!(%error, "an etcd client connection failed");
+        Http2::log_failure("etcd", &*error);
     }
 }

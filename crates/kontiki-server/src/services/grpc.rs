@@ -189,7 +189,7 @@ async fn serve_connection(
             }
         };
         if let Err(error) = ended {
-            tracing::debug!(%error, "a gRPC connection failed");
+            Http2::log_failure("gRPC", &*error);
         }
     };
     batching::serve(io, expects_more, connection).await;
