@@ -19,7 +19,6 @@ mod members;
 mod node;
 mod options;
 mod relay;
-mod strays;
 mod supervisor;
 mod writer;
 
@@ -35,6 +34,7 @@ use self::launch::Launch;
 use self::layout::Layout;
 use self::members::connect;
 pub use self::node::stop_with_supervisor;
+use self::relay::Faults;
 pub use self::relay::dial;
 use self::supervisor::Supervisor;
 use super::cluster;
@@ -44,8 +44,8 @@ use crate::log::say;
 use crate::output::{Output, Stop};
 use crate::signals::Signals;
 
-/// Runs a `local` subcommand. `timeout` applies to the calls of `status` and `retire`, and to the
-/// writer's final reads.
+/// Runs a `local` subcommand. `timeout` applies to the calls of `status`, `add` and `retire`, and
+/// to the writer's final reads.
 pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(), Stop> {
     let dir = std::path::absolute(&args.dir)
         .map_err(|error| Failure::file(format!("finding {}", args.dir.display()), &error))?;
@@ -65,12 +65,11 @@ pub async fn run(args: LocalArgs, timeout: Duration, output: Output) -> Result<(
         LocalCommand::Start { node, server } => {
             let layout = of_node(node.node)?;
             let launch = Launch::of_node(&server)?;
-            strays::refuse(&layout)?;
             launch::ensure_supervisor(&layout).await?;
             launch::start_node(&layout, node.node, launch, output).await
         }
         LocalCommand::Add(server) => {
-            launch::add_node(&Layout::open(&dir)?, Launch::of_node(&server)?, output).await
+            launch::add_node(&Layout::open(&dir)?, Launch::of_node(&server)?, timeout, output).await
         }
         LocalCommand::Retire(one) => retire(&Layout::open(&dir)?, one.node, timeout, output).await,
         LocalCommand::Stop(one) => change(&dir, Request::Stop(one.node), output).await,
@@ -161,8 +160,7 @@ async fn stop(layout: &Layout) -> Result<String, Failure> {
     }
 
     let _lock = Lock::take(layout).await?;
-    let state = if strays::stop(layout).await? == 0 { "no node was running" } else { "stopped" };
-    Ok(format!("{state}; the data stays in {}", layout.dir.display()))
+    Ok(format!("no node was running; the data stays in {}", layout.dir.display()))
 }
 
 async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
@@ -180,7 +178,6 @@ async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
 
     stop(&layout).await?;
     let _lock = Lock::take(&layout).await?;
-    strays::stop(&layout).await?;
 
     if !layout.remove()? {
         say(&format!("{} also holds files that are not of this cluster; they stay", dir.display()));
@@ -191,7 +188,6 @@ async fn wipe(dir: &Path, output: Output) -> Result<(), Stop> {
 /// Injects or repairs a fault.
 async fn change(dir: &Path, request: Request, output: Output) -> Result<(), Stop> {
     let layout = Layout::open(dir)?;
-    strays::refuse(&layout)?;
     let undo = match request {
         Request::Kill(node) | Request::Stop(node) | Request::Retire(node) => {
             Some(format!("start {node}"))
@@ -237,7 +233,9 @@ async fn status(layout: &Layout, timeout: Duration, output: Output) -> Result<()
     let nodes = if control::is_supervised(layout) {
         control::ask(layout, Request::State).await?.1.nodes
     } else {
-        layout.all().into_iter().map(|node| strays::state(layout, node)).collect()
+        let stopped =
+            |node| NodeState { node, pid: None, is_paused: false, faults: Faults::default() };
+        layout.all().into_iter().map(stopped).collect()
     };
     output.print(
         || nodes.iter().map(describe).collect::<Vec<_>>().join("\n"),

@@ -3,11 +3,16 @@
 
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use kontiki_launcher::ports::free_port;
 use kontiki_launcher::{DEADLINE, ensure, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use proptest::collection::vec;
+use proptest::sample::select;
+use proptest::strategy::{Strategy as _, ValueTree as _};
+use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -250,6 +255,72 @@ async fn the_cluster_starts_again_after_a_node_was_removed() {
     local.ok(&["wipe"]).await;
 }
 
+/// Runs commands, which may be refused, and asserts that the cluster then starts with its data. A
+/// command that waits for a fault to be repaired is interrupted, as its user would do.
+async fn assert_starts_after(nodes: u8, commands: &[String]) {
+    println!("with {nodes} nodes: {commands:?}");
+    let local = Local::new();
+    local.ok(&["up", "--partitions=1", &format!("--nodes={nodes}")]).await;
+    assert!(local.writes_within("50s").await);
+
+    for line in commands {
+        let mut command = local.command(&line.split(' ').collect::<Vec<_>>());
+        let ended = timeout(Duration::from_secs(10), command.output()).await;
+        println!("{line}: {ended:?}");
+    }
+
+    local.ok(&["down"]).await;
+    let up: Value = serde_json::from_str(&local.ok(&["--output=json", "up"]).await).expect("JSON");
+    for endpoint in up["endpoints"].as_array().expect("a list") {
+        let endpoint = endpoint.as_str().expect("an address");
+        let (_, out, err) = run(&mut command(&["--endpoints", endpoint, "get", "k"])).await;
+        assert_eq!(out, "v\n", "{endpoint}: {err}");
+    }
+    local.ok(&["wipe"]).await;
+}
+
+#[tokio::test]
+async fn the_cluster_starts_again_with_its_initial_nodes_under_new_ids() {
+    assert_starts_after(3, &["add", "retire 2", "start 2", "retire 4"].map(String::from)).await;
+}
+
+#[tokio::test]
+async fn the_cluster_starts_again_after_drawn_commands() {
+    // `N` stands for a drawn node.
+    let episodes = vec![
+        "add, retire N",
+        "add, retire N, start N",
+        "retire N",
+        "start N",
+        "kill N",
+        "stop N, add",
+        "pause N",
+        "isolate N, add, heal",
+        "slow N",
+        "down, start N",
+        "down, up",
+    ];
+    let draws = (1..=3_u8, vec((select(episodes), 1..=4_u8), 5));
+    let (nodes, drawn) = draws.new_tree(&mut TestRunner::default()).expect("drawn").current();
+
+    let commands = drawn.iter().flat_map(|(episode, node)| {
+        episode.split(", ").map(move |line| line.replace('N', &node.to_string()))
+    });
+    assert_starts_after(nodes, &commands.collect::<Vec<_>>()).await;
+}
+
+#[tokio::test]
+async fn the_cluster_starts_again_after_an_add_before_its_creation() {
+    let local = Local::new();
+    local.refuses(&["up", "--partitions=1", "--", "--memory=1"], "ended before it served").await;
+    assert!(local.ok(&["start", "1"]).await.contains("needs a majority"));
+
+    let (code, out, err) = run(&mut local.command(&["--timeout=1s", "add"])).await;
+    assert_eq!(code, Some(3), "{out}{err}");
+    local.ok(&["up"]).await;
+    local.ok(&["wipe"]).await;
+}
+
 #[tokio::test]
 async fn options_reach_the_nodes_and_are_kept_unless_they_fail() {
     let local = Local::new();
@@ -312,6 +383,7 @@ async fn no_node_outlives_a_killed_supervisor() {
     })
     .await;
     local.refuses(&["resume", "2"], "does not run").await;
+    local.ok(&["wipe"]).await;
 }
 
 #[tokio::test]

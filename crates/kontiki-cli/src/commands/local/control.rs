@@ -31,6 +31,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a supervisor waits for the lock, which a command holds briefly when it looks for a
 /// supervisor.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the nodes have to stop cleanly.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The polling interval of all waits.
 pub const POLL_EVERY: Duration = Duration::from_millis(25);
 
@@ -119,7 +121,7 @@ async fn receive<T: DeserializeOwned>(stream: &mut TcpStream) -> io::Result<T> {
 }
 
 /// Returns whether a process holds an exclusive lock on a file.
-pub fn is_locked(path: &std::path::Path) -> bool {
+fn is_locked(path: &std::path::Path) -> bool {
     File::open(path)
         .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
@@ -170,7 +172,8 @@ pub async fn ask(layout: &Layout, request: Request) -> Result<(String, State), F
 pub struct Lock(File);
 
 impl Lock {
-    /// Takes the lock, unless a supervisor holds it.
+    /// Takes the lock, unless a supervisor holds it. It also waits for the nodes of a supervisor
+    /// that was killed, which stop by themselves.
     pub async fn take(layout: &Layout) -> Result<Self, Failure> {
         let path = layout.supervisor_file();
         let failed = |error| Failure::file(format!("locking {}", path.display()), &error);
@@ -194,6 +197,17 @@ impl Lock {
             }
         }
         file.set_len(0).map_err(failed)?;
+
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for data in layout.all().into_iter().map(|node| layout.data(node)) {
+            while is_locked(&data.join("LOCK")) {
+                if Instant::now() > deadline {
+                    let why = format!("a process still uses {}; stop it yourself", data.display());
+                    return Err(Failure::refused(why));
+                }
+                sleep(POLL_EVERY).await;
+            }
+        }
         Ok(Self(file))
     }
 

@@ -308,8 +308,15 @@ pub async fn start_node(
 
 /// Adds a node to a running cluster, and says whether it serves. A node that does not start is not
 /// kept.
-pub async fn add_node(layout: &Layout, launch: Launch, output: Output) -> Result<(), Stop> {
+pub async fn add_node(
+    layout: &Layout,
+    launch: Launch,
+    timeout: Duration,
+    output: Output,
+) -> Result<(), Stop> {
     control::ask(layout, Request::State).await?;
+    // With another node, the initial ones would try to join a cluster instead of creating it.
+    members::connect(layout, timeout).await?.refresh_map().await?;
     let node = layout.add()?;
 
     let started = start_node(layout, node, launch, output).await;

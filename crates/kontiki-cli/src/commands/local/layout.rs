@@ -3,7 +3,7 @@
 //! ```text
 //!   cluster.env      the initial numbers of nodes and partitions, and the base port; never changed
 //!   options.json     the options of the nodes, if any were given
-//!   node-N/          the data directory, with node-N.log and node-N.pid beside it
+//!   node-N/          the data directory, with node-N.log beside it
 //!   node-N.added     exists if the node is not one of the initial nodes
 //!   node-N.retired   exists if the node has left the cluster
 //!   supervisor       locked by the running supervisor, and holds its address; supervisor.log has
@@ -241,11 +241,6 @@ impl Layout {
         self.dir.join(format!("node-{node}.log"))
     }
 
-    /// The file with a running node's process id.
-    pub fn pid_file(&self, node: u8) -> PathBuf {
-        self.dir.join(format!("node-{node}.pid"))
-    }
-
     fn added_file(&self, node: u8) -> PathBuf {
         self.dir.join(format!("node-{node}.added"))
     }
@@ -281,9 +276,8 @@ impl Layout {
         let data = NUMBERS
             .filter(|node| self.is_known(*node) || self.log(*node).exists())
             .map(|node| self.data(node));
-        let of_nodes = NUMBERS.flat_map(|node| {
-            [self.log(node), self.pid_file(node), self.retired_file(node), self.added_file(node)]
-        });
+        let of_nodes = NUMBERS
+            .flat_map(|node| [self.log(node), self.retired_file(node), self.added_file(node)]);
         // The settings go last, so that an interrupted removal can be repeated.
         let others = [
             self.options_file(),

@@ -70,12 +70,8 @@ impl Node {
         if current.iter().copied().eq(layout.initial()) {
             let members: Vec<_> =
                 layout.initial().map(|node| format!("{node}={}", layout.grpc(node))).collect();
-            let mut arguments = vec![
-                "--node-id".to_owned(),
-                number.to_string(),
-                "--members".to_owned(),
-                members.join(","),
-            ];
+            // The node finds itself by its address. It has another id if it has left and returned.
+            let mut arguments = vec!["--members".to_owned(), members.join(",")];
             if !options.has("--boundaries") {
                 arguments.extend(["--partitions".to_owned(), layout.partitions.to_string()]);
             }
@@ -119,15 +115,13 @@ impl Node {
             command.env_remove(name);
         }
         command.env(ROUTE_VARIABLE, serde_json::to_string(&self.route)?);
-        // Breaking any node should show a failover. An older program ignores the variable, but
-        // would reject the flag.
+        // Breaking any node should show a failover. A flag among the options overrides this.
         command.env("KONTIKI_SPREAD_LEADERS", "true");
 
         // In a process group of its own, the node does not get the terminal's Ctrl-C.
         let log = File::options().create(true).append(true).open(layout.log(*number))?;
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).process_group(0);
         let mut child = Command::from(command).kill_on_drop(true).spawn()?;
-        std::fs::write(layout.pid_file(*number), format!("{}\n", child.id().unwrap_or_default()))?;
 
         self.process = Some(Process { _lifeline: child.stdin.take(), child, is_paused: false });
         self.program = program;
@@ -151,8 +145,6 @@ impl Node {
     pub fn reap(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.child.try_wait().ok()??;
         self.process = None;
-        // A stale file is harmless, because nothing trusts it.
-        let _ = std::fs::remove_file(self.layout.pid_file(self.number));
         Some(status)
     }
 
@@ -160,19 +152,5 @@ impl Node {
     pub async fn exited(&mut self) -> Option<ExitStatus> {
         self.process.as_mut()?.child.wait().await.ok()?;
         self.reap()
-    }
-
-    /// Returns whether the node's program sends its traffic through the relay. Releases without
-    /// `kontiki local` do not.
-    pub async fn uses_relay(&self) -> bool {
-        if std::env::current_exe().is_ok_and(|own| own == self.program) {
-            return true;
-        }
-        let asked = Command::new(&self.program)
-            .args(["local", "--help"])
-            .stdin(Stdio::null())
-            .output()
-            .await;
-        asked.is_ok_and(|output| output.status.success())
     }
 }

@@ -15,17 +15,15 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::control::{Caller, Lock, NodeState, Request, State};
+use super::console;
+use super::control::{Caller, Lock, NodeState, Request, STOP_TIMEOUT, State};
 use super::layout::{Layout, NUMBERS, check_port};
 use super::node::Node;
 use super::options::Options;
 use super::relay::{self, Faults, Route};
-use super::{console, strays};
 use crate::failure::Failure;
 use crate::log::say;
 
-/// How long the nodes have to stop cleanly.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the supervisor looks for nodes that have exited by themselves.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -44,7 +42,6 @@ impl Supervisor {
     /// Takes over the cluster's directory. No node runs yet.
     pub async fn open(layout: &Layout) -> Result<Self, Failure> {
         let mut lock = Lock::take(layout).await?;
-        strays::stop(layout).await?;
 
         let opened = async {
             let program = std::env::current_exe()?;
@@ -168,13 +165,13 @@ impl Supervisor {
                 Ok(format!("node {number} continues"))
             }
             Request::Isolate(number) => {
-                let faults = self.faults_of(number).await?;
+                let faults = self.faults_of(number)?;
                 refuse_if(faults.is_isolated, format!("node {number} is cut off already"))?;
                 self.set_faults(number, Faults { is_isolated: true, ..faults });
                 Ok(format!("node {number} is cut off from the other nodes"))
             }
             Request::Slow(number, delay_ms) => {
-                let faults = self.faults_of(number).await?;
+                let faults = self.faults_of(number)?;
                 refuse_if(faults.is_isolated, format!("node {number} is cut off; heal it first"))?;
                 self.set_faults(number, Faults { delay_ms, ..faults });
                 Ok(format!("the links of node {number} take {delay_ms} ms in each direction"))
@@ -216,18 +213,9 @@ impl Supervisor {
     }
 
     /// Returns the faults on a node's links, or why its links cannot be changed.
-    async fn faults_of(&mut self, number: u8) -> Result<Faults, String> {
+    fn faults_of(&mut self, number: u8) -> Result<Faults, String> {
         self.node(number)?;
-        let current = self.layout.all();
-        refuse_if(current.len() == 1, "a single node has no links".to_owned())?;
-        for node in self.nodes.iter().filter(|node| current.contains(&node.number)) {
-            let why = format!(
-                "node {} runs {}, which is too old for faults on links",
-                node.number,
-                node.program.display()
-            );
-            refuse_if(!node.uses_relay().await, why)?;
-        }
+        refuse_if(self.layout.all().len() == 1, "a single node has no links".to_owned())?;
         Ok(self.faults.borrow()[usize::from(number) - 1])
     }
 
