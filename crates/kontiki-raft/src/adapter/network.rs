@@ -3,6 +3,7 @@
 //! unary calls, so they never wait behind entries.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -109,6 +110,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
             peer: self.peer(target, node),
             within,
             heartbeats: None,
+            is_backing_off: AtomicBool::new(false),
             abstention: self.abstention(),
         }
     }
@@ -127,6 +129,8 @@ pub(crate) struct Client {
     within: Duration,
     /// Set if openraft uses this client for heartbeats.
     heartbeats: Option<Heartbeats>,
+    /// The state that one pipeline leaves to the next.
+    is_backing_off: AtomicBool,
     abstention: Arc<Abstention>,
 }
 
@@ -187,7 +191,9 @@ impl RaftNetworkV2<TypeConfig> for Client {
             Some(heartbeats) => {
                 input.then(move |request| heartbeats.send(request)).map_err(to_rpc_error).boxed()
             }
-            None => Pipeline::new(&client.peer, input).map_err(to_rpc_error).boxed(),
+            None => Pipeline::new(&client.peer, input, &client.is_backing_off)
+                .map_err(to_rpc_error)
+                .boxed(),
         };
         Box::pin(std::future::ready(Ok(replies)))
     }

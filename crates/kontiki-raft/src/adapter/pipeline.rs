@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use futures::stream::Fuse;
@@ -55,6 +56,8 @@ pub(super) struct Pipeline<'p, S> {
     answered_at: Instant,
     next_check: Pin<Box<Sleep>>,
     has_failed: bool,
+    /// Whether the follower has not replied since an error, also one of an earlier pipeline.
+    is_backing_off: &'p AtomicBool,
 }
 
 struct Sent {
@@ -67,7 +70,7 @@ struct Sent {
 }
 
 impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
-    pub(super) fn new(peer: &'p Peer, requests: S) -> Self {
+    pub(super) fn new(peer: &'p Peer, requests: S, is_backing_off: &'p AtomicBool) -> Self {
         Self {
             peer,
             requests: requests.fuse(),
@@ -82,12 +85,19 @@ impl<'p, S: Stream<Item = AppendRequest> + Unpin> Pipeline<'p, S> {
             answered_at: Instant::now(),
             next_check: Box::pin(sleep(CHECK_EVERY)),
             has_failed: false,
+            is_backing_off,
         }
     }
 
     /// Polls `requests` until the append in `next` is due to be sent, and returns whether it is
     /// due.
     fn poll_due(&mut self, context: &mut Context<'_>) -> Result<bool, TransportError> {
+        // After an error, openraft sleeps before each further append that is asked for, and a reply
+        // does not end a sleep that has begun. So ask for none until the first has its reply.
+        if !self.unanswered.is_empty() && self.is_backing_off.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+
         // The first append of a pipeline probes for the end of the follower's log and is never
         // delayed.
         while self.next.as_ref().is_none_or(|next| next.entries.is_empty() && self.lane.is_some()) {
@@ -258,7 +268,10 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Pipeline<'_, S> {
             return Poll::Ready(None);
         }
         let reply = ready!(self.poll_reply(context));
-        self.has_failed = matches!(reply, Some(Err(_)));
+        if let Some(reply) = &reply {
+            self.has_failed = reply.is_err();
+            self.is_backing_off.store(reply.is_err(), Ordering::Relaxed);
+        }
         Poll::Ready(reply)
     }
 }

@@ -1,5 +1,6 @@
 //! Tests three nodes in one process, with the real log, the real state machine and openraft.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -376,6 +377,34 @@ async fn a_peer_that_is_gone_is_dialled_at_a_measured_pace() {
     }
     let dialled = cluster.wires.dialled(gone) - before;
     assert!(dialled < 100, "dialled {dialled} times in a second");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_has_answered_again_waits_for_no_further_backoff() {
+    let (cluster, leader, fsync_ms) = super::window::start(0).await;
+    fsync_ms.store(5, Ordering::Relaxed);
+    let at = (cluster.place_of(&leader) + 1) % 3;
+    let follower = cluster.group(at);
+    let reaches = async |index: Option<u64>| {
+        while follower.log().last_index() < index {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+
+    // These writes need several appends, and the absence is long enough for the longest backoff.
+    cluster.wires.cut(cluster.nodes[at].id, true);
+    let value = "v".repeat(64 * 1024);
+    for _ in 0..40 {
+        leader.write(put("k", &value, None)).await.expect("two of three are enough");
+    }
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    let first_missed = follower.log().last_index().map(|index| index + 1);
+    cluster.wires.cut(cluster.nodes[at].id, false);
+
+    tokio::time::timeout(WAIT, reaches(first_missed)).await.expect("replication resumes");
+    let resumed = Instant::now();
+    tokio::time::timeout(WAIT, reaches(leader.log().last_index())).await.expect("it catches up");
+    assert!(resumed.elapsed() < Duration::from_millis(50), "{:?}", resumed.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

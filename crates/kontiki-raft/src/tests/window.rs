@@ -42,7 +42,7 @@ impl Exec for Timed {
 
 /// Starts three voters, and writes until the window has settled. Returns the leader, and the
 /// duration of all nodes' fsyncs.
-async fn start(apply_ms: u64) -> (Cluster, Group, Arc<AtomicU64>) {
+pub(super) async fn start(apply_ms: u64) -> (Cluster, Group, Arc<AtomicU64>) {
     let mut cluster = Cluster::empty();
     let fsync_ms = Arc::new(AtomicU64::new(FSYNC_MS));
     for node in (1..=3).map(TestNode::new) {
