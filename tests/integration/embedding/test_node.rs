@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kontiki::testing::node;
 use kontiki::{Error, Level, WriteBatch};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -46,6 +47,34 @@ async fn a_key_expires_on_time_after_minutes_without_a_call() -> Result<(), Erro
     assert!(node.client().get("session").await?.is_some());
     sleep(2 * SECOND).await;
     assert_eq!(node.client().get("session").await?, None);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_node_seldom_wakes_and_still_serves_at_once() -> Result<(), Error> {
+    let node = node().await;
+    let client = node.client();
+    client.write(WriteBatch::new().put_for(3600 * SECOND, "session", "anna")).await?;
+    sleep(1799 * SECOND).await;
+
+    // Each time that the runtime runs out of work, it parks and advances the clock.
+    let parks = || Handle::current().metrics().worker_park_count(0);
+    let before = parks();
+    sleep(1800 * SECOND).await;
+    let per_second = (parks() - before) as f64 / 1800.0;
+    println!("{per_second} wake-ups a second");
+    assert!(per_second < 16.0, "{per_second} wake-ups a second, of which expiry needs 10");
+
+    assert!(client.get("session").await?.is_some());
+    sleep(2 * SECOND).await;
+    assert_eq!(client.get("session").await?, None);
+
+    let since = Instant::now();
+    client.split_at("m").await?;
+    client.write(WriteBatch::new().put("a", "1").put("z", "1")).await?;
+    assert!(client.get("z").await?.is_some());
+    node.stop().await;
+    assert!(since.elapsed() < 2 * SECOND, "{:?}", since.elapsed());
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::base::loops::poll_interval;
 use crate::log::exec::run_blocking;
 use crate::node::groups::Groups;
 
@@ -23,7 +24,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut wait = ASK_EVERY;
     loop {
         tokio::select! {
-            () = sleep(wait) => {}
+            () = sleep(poll_interval(wait)) => {}
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };

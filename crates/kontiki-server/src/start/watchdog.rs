@@ -22,6 +22,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_raft::poll_interval;
 use kontiki_types::{Incarnation, StoreId};
 use tokio::time::{Instant, sleep};
 
@@ -67,7 +68,7 @@ pub(crate) async fn run(
                 }
             }
             () = standing.stopping.cancelled() => return,
-            () = sleep(POLL_EVERY) => {}
+            () = sleep(poll_interval(POLL_EVERY)) => {}
         }
 
         let map = map_copy.current();

@@ -24,8 +24,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::{Endpoint, NodeStatus, backoff};
+use kontiki_raft::poll_interval;
 use kontiki_types::{NodeInfo, PartitionMap};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use crate::base::options::NodeOptions;
 use crate::cluster::peers::map_sync::{Fetcher, hear_unless_forked};
@@ -73,7 +74,7 @@ pub(crate) async fn run(fetcher: Fetcher, configured_addrs: Vec<String>) {
                 Ok(()) => due = Instant::now(),
                 Err(_) => return,
             },
-            () = sleep_until(due.min(Instant::now() + POLL_EVERY)) => {}
+            () = sleep(poll_interval(due.duration_since(Instant::now()).min(POLL_EVERY))) => {}
         }
     }
 }

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_raft::poll_interval;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -30,7 +31,7 @@ pub(crate) async fn run(
         drop(groups);
         reopened.iter().for_each(|group| wake(replicas.node, &access, &standing.stopping, group));
         tokio::select! {
-            () = sleep(POLL_EVERY) => {}
+            () = sleep(poll_interval(POLL_EVERY)) => {}
             () = standing.stopping.cancelled() => return,
         }
     }
