@@ -85,6 +85,7 @@ def test_rows_are_read_by_key_range_and_index(users: Table[Any], kontiki_client:
     assert [[row.key, row.value] for row in users.scan()] == VECTORS["rows"]
     assert [row and row.value[0] for row in [users.get(47), *users.batch_get([8, 7])]] == ["bo", None, "anna"]
     assert keys_of(users.scan(start=8, end=55)) == [47]
+    assert keys_of(users.scan(start=8, end=None)) == keys_of(users.scan(start=8)) != []
     assert keys_of(users.scan(reverse=True, limit=2)) == [55, 47]
     assert keys_of(users.scan(start=55, end=7)) == keys_of(users.find("age", start=30, end=1)) == []
 

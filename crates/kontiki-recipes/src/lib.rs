@@ -57,7 +57,7 @@ pub use registry::{Channel, Instance, Registration, Registry};
 pub use schema_error::SchemaError;
 pub use table::{
     ByIndex, ByKey, Codec, CodecError, Cursor, Index, KeyLike, Mismatch, MismatchKind,
-    OrderedByKey, Page, Query, RangeLike, Table, TableEvent, TableMirror, TableNeedsVersion,
-    TableStream, TableUpdate, UndecodableRow, UniqueIndex, UniqueViolation,
+    OrderedByKey, Page, PrefixLike, Query, RangeLike, Table, TableEvent, TableMirror,
+    TableNeedsVersion, TableStream, TableUpdate, UndecodableRow, UniqueIndex, UniqueViolation,
 };
 pub use watched::Watched;

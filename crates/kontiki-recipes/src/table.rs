@@ -16,14 +16,15 @@
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
 //!   write    changes a row together with its index entries
-//!   direct   does so with one conditional write, if its guesses hold
+//!   oversized  limits the entries of a row, so that it can be deleted
 //!   entries  the changes of index entries, and uniqueness
 //!   read     reads ranges of rows, directly or through an index
 //!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
 //!   witness  rows that stand for the schema record in other partitions
 //!   hints    what a handle remembers from its earlier writes
-//!   expiry   when a row expires
+//!   expiry   when a row and its entries expire
+//!   announcement  keeps puts of Kontiki 0.1.13 from erasing fields
 //!   stored_key  which table a stored key belongs to
 //!   key_like the borrowed forms of keys
 //! ```
@@ -31,11 +32,10 @@
 //! **Invariant:** an index entry is used only if its row exists and has the indexed value. A stale
 //! entry therefore never returns a wrong row, and never causes a false uniqueness violation.
 
-mod blind;
+mod announcement;
 mod codec;
 mod cursor;
 mod delete;
-mod direct;
 mod entries;
 mod expiry;
 mod hints;
@@ -43,6 +43,7 @@ mod index;
 mod key_like;
 mod layout;
 mod mirror;
+mod oversized;
 mod query;
 mod read;
 mod repair;
@@ -67,7 +68,6 @@ use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOption
 use kontiki_types::{Error, Row, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
 
 pub use self::codec::{Codec, CodecError};
 use self::codec::{Json, Typed};
@@ -75,7 +75,7 @@ pub use self::cursor::Cursor;
 pub use self::entries::UniqueViolation;
 use self::expiry::Expiry;
 pub use self::index::{Index, Mismatch, UniqueIndex};
-pub use self::key_like::{KeyLike, RangeLike};
+pub use self::key_like::{KeyLike, PrefixLike, RangeLike};
 pub use self::layout::UndecodableRow;
 use self::layout::{RawTable, Span};
 pub use self::mirror::TableMirror;
@@ -171,9 +171,9 @@ impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
         self.build(Some(version))
     }
 
-    /// Returns a table for data that may be lost, such as a cache. A put is a single write that
-    /// replaces the whole row, including the fields of newer programs. The table can have neither
-    /// indexes nor upgrades.
+    /// Returns a table for data that may be lost, such as a cache. A put replaces the whole row
+    /// without reading it, including the fields of newer programs. The handle can have neither
+    /// indexes nor upgrades. It counts as version 0, so the upgrade of any version shuts it out.
     #[must_use]
     pub fn plain(self) -> Table<K, V> {
         self.build(None)
@@ -262,7 +262,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         value: impl Fn(&V) -> I + Send + Sync + 'static,
     ) -> Result<Index<I, K, V>, Error> {
-        self.multi_index(name, move |row| [value(row)])
+        Index::declare(&self.0, name, false, false, move |row| [value(row)])
     }
 
     /// Like [`Table::index`], but no two rows may have the same value. `None` is a value like any
@@ -272,17 +272,17 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         value: impl Fn(&V) -> I + Send + Sync + 'static,
     ) -> Result<UniqueIndex<I, K, V>, Error> {
-        self.unique_multi_index(name, move |row| [value(row)])
+        Index::declare(&self.0, name, true, false, move |row| [value(row)]).map(UniqueIndex)
     }
 
     /// Like [`Table::index`], but with any number of values for each row, such as a list of tags or
-    /// an `Option`.
+    /// an `Option`. A row can have up to 8,000 entries in all indexes together.
     pub fn multi_index<I: EncodeKey, Values: IntoIterator<Item = I>>(
         &self,
         name: &str,
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<Index<I, K, V>, Error> {
-        Index::declare(&self.0, name, false, values)
+        Index::declare(&self.0, name, false, true, values)
     }
 
     /// Like [`Table::multi_index`], but no two rows may have a value in common.
@@ -291,7 +291,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         name: &str,
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<UniqueIndex<I, K, V>, Error> {
-        Index::declare(&self.0, name, true, values).map(UniqueIndex)
+        Index::declare(&self.0, name, true, true, values).map(UniqueIndex)
     }
 
     /// Returns the key under which a row is stored, for conditions and for `Client::split_at`. A
@@ -362,10 +362,9 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         })
     }
 
-    /// Inserts or replaces a row, which then has no TTL. In a plain table this is a single write.
-    /// Otherwise it is conditional on the old row, and runs again after a conflict. Puts of one row
-    /// do not conflict if the table has no indexes, and the value is a JSON scalar or has a custom
-    /// codec. Scalars may conflict from a rollout until an upgrade to a higher version.
+    /// Inserts or replaces a row, which then has no TTL. The write is conditional on the old row,
+    /// and runs again after a conflict, unless the table is plain, or has a custom codec and no
+    /// indexes.
     ///
     /// Fails with `ErrorKind::ConditionFailed` if another row has the same value in a unique index
     /// (see [`UniqueViolation`]), and with `Invalid` if the encoded value cannot be decoded. JSON
@@ -436,32 +435,26 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     ) -> Result<Option<V>, Error> {
         let table = Arc::clone(&self.0);
         let key = self.stored_key(key);
-        let began = Instant::now();
-
-        // An error or a panic for an outdated row is not the outcome of this call.
-        if let Some((attempt, row)) = table.raw.try_read(Bytes::from(&key), began).await?
-            && let Ok(Ok((value, (_, encoded)))) =
-                panics::catch(|| table.changed(key.clone(), &row, change.clone()))
-            && attempt.write_back(row, encoded).await?.is_some()
-        {
-            return Ok(Some(value));
-        }
-
-        let client = self.0.raw.client.since(began);
-        let updated = client.transact(async move |tx| {
+        let stored_key = Bytes::from(&key);
+        let updated = self.0.raw.write(&stored_key, async move |tx| {
             let Some(row) = table.raw.read_for_write(tx, &Bytes::from(&key)).await? else {
                 return Ok(None);
             };
-            let (value, encoded) = table.changed(key, &row, change)?;
+            let change_row = || table.changed(key, &row, change);
+            let (value, encoded) = if tx.is_guessing() {
+                // A panic for an outdated row is not the outcome of this call.
+                panics::catch(change_row).map_err(|why| table.raw.invalid(&row.key, &why))??
+            } else {
+                change_row()?
+            };
             table.raw.write_back(tx, encoded).await?;
             Ok(Some(value))
         });
-        updated.await
+        Ok(updated.await?.0)
     }
 
-    /// Lets a row expire `ttl` from now, without sending its value, and returns whether it exists.
-    /// An expired row stays absent. See `Client::touch`. Like [`Table::put_for`], this fails if the
-    /// table has an index.
+    /// Lets a row and its index entries expire `ttl` from now, and returns whether it exists. An
+    /// expired row stays absent. Without indexes, the value is not sent. See `Client::touch`.
     #[doc(alias = "expire", alias = "extend_ttl")]
     pub async fn touch<Q: KeyLike<K> + ?Sized>(
         &self,
@@ -471,8 +464,9 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.0.raw.touch(self.stored_key(key).into(), ttl).await
     }
 
-    /// Inserts or replaces a row that expires after `ttl`. Fails with `ErrorKind::Invalid` if the
-    /// table has an index, because a row and its index entries would not expire atomically.
+    /// Inserts or replaces a row that expires after `ttl`, as do its index entries. Once that time
+    /// is over, a lookup may miss the row, and its unique values may be taken, shortly before the
+    /// row itself is deleted.
     #[doc(alias = "ttl", alias = "expiry", alias = "put_with_ttl")]
     pub async fn put_for<Q: KeyLike<K> + ?Sized>(
         &self,
@@ -498,8 +492,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     }
 
     /// Replaces a row without changing when it expires. Fails with `ErrorKind::ConditionFailed` if
-    /// the row is absent or has expired. Like [`Table::put_for`], this fails if the table has an
-    /// index.
+    /// the row is absent or has expired.
     pub async fn put_keeping_ttl<Q: KeyLike<K> + ?Sized>(
         &self,
         key: &Q,
@@ -542,7 +535,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
 
     /// Selects the rows whose tuple keys start with the given elements. Only whole elements match:
     /// `"ann"` selects `("ann", 1)`, but not `("anna", 1)`.
-    pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V> {
+    pub fn prefix<Length>(&self, elements: impl PrefixLike<K, Length>) -> Query<K, V> {
         Query::new(&self.0, None, Span::prefix(&self.0.raw.rows.with(elements)))
     }
 

@@ -54,9 +54,6 @@ impl Level {
     /// the previous release.
     pub const OLDEST: Self = Self(18);
 
-    /// Writes to tables that rely on a witness in place of the schema record. It keeps older
-    /// programs from upgrading them.
-    pub const WITNESSES: Self = Self(18);
     /// The newest level that this program supports.
     pub const NEWEST: Self = Self(19);
 

@@ -7,7 +7,7 @@ use kontiki_recipes::{Index, MismatchKind, Table, UniqueIndex, UniqueViolation};
 use serde::{Deserialize, Serialize};
 
 use super::table::{Plain, keys};
-use super::{TTL, assert_invalid, assert_undecodable, rows};
+use super::{assert_invalid, assert_undecodable, rows};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct User {
@@ -206,7 +206,6 @@ fn clones_share_indexes_and_wrong_declarations_are_rejected() {
         early_clone.put(&1, &user("a", 1)).await?;
         assert_eq!(keys(by_mail.find("a")).await?, [1]);
         assert_invalid(users.index("age", |user| user.age), "is declared after a write");
-        assert_invalid(users.put_for(TTL, &2, &user("b", 1)).await, "cannot have a TTL");
         assert_invalid(
             users.put(&2, &user(&"b".repeat(limits::KEY_BYTES_MAX), 1)).await,
             "index a shorter value",
@@ -265,7 +264,6 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
     Cluster::builder().boundaries(["users/.rows/"]).run(|cluster| async move {
         let client = cluster.client().await?;
         let Schema { users, by_mail, .. } = schema(&client)?;
-        let unaware = Table::<u64, User>::new(&client, "users")?.plain();
         let check = async || {
             by_mail
                 .check()
@@ -275,9 +273,9 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
         for (id, mail) in [(1, "a"), (2, "b"), (3, "c")] {
             users.put(&id, &user(mail, 1)).await?;
         }
-        unaware.delete(&1).await?;
-        unaware.put(&2, &user("d", 1)).await?;
-        unaware.put(&4, &user("c", 1)).await?;
+        client.delete(users.stored_key(&1)).await?;
+        client.put(users.stored_key(&2), r#"{"mail":"d","age":1}"#).await?;
+        client.put(users.stored_key(&4), r#"{"mail":"c","age":1}"#).await?;
         client.put(users.stored_key(&5), "{").await?;
         client.put("users/.index/mail/damaged", vec![0xfe; limits::KEY_BYTES_MAX]).await?;
         let stale = [(Stale, Some(1)), (Stale, Some(2)), (Stale, None)];

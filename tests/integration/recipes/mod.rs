@@ -2,6 +2,7 @@
 
 mod callbacks;
 mod election;
+mod entries;
 mod examples;
 mod index;
 mod index_faults;

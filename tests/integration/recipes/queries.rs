@@ -68,16 +68,22 @@ async fn fill(client: &Client, table: &Table<u64, u64>, ids: Range<u64>) -> Resu
 fn a_count_equals_the_length_of_a_fetch() {
     Cluster::builder().nodes(1).boundaries(["sessions/.rows/"]).run(|cluster| async move {
         let client = cluster.client().await?;
-        let Sessions { table, by_deadline, .. } = sessions(&client)?;
+        let Sessions { table, by_deadline, decoded } = sessions(&client)?;
         assert_eq!((table.range(..).count().await?, by_deadline.range(..).count().await?), (0, 0));
         fill(&client, &table, 0..1100).await?;
 
+        decoded.store(0, Relaxed);
         assert_eq!(
             (table.range(..).count().await?, by_deadline.range(..).count().await?),
             (1100, 1100)
         );
         assert_eq!(table.range(..50).after(9).count().await?, 40);
         assert_eq!(by_deadline.range(..50).reverse().limit(7).count().await?, 7);
+        assert_eq!(decoded.load(Relaxed), 0);
+
+        // This is the record as Kontiki 0.1.13 writes it.
+        let record = client.get("sessions/.schema").await?.ok_or("no record")?;
+        client.put(&record.key, record.value_str()?.trim_end().to_owned()).await?;
 
         // These writes leave stale entries. One has the version of its row, as after a restore.
         let entry = WriteBatch::new().put("sessions/.index/deadline/\x15\x02\x15\x02", "\x15\x02");

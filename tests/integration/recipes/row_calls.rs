@@ -48,7 +48,6 @@ fn insert_update_and_put_if_lose_no_concurrent_write() {
             (by_mail.get("a").await?, by_mail.get("b").await?),
             (None, Some((1, user("b", 1))))
         );
-        assert_invalid(users.touch(&1, TTL).await, "cannot have a TTL");
         Ok(())
     });
 }
@@ -89,6 +88,16 @@ fn keys_may_have_borrowed_parts() {
         );
         assert_eq!(orders.range((name, 7, &owned.2)..).count().await?, 1);
         assert_eq!(orders.range(..).after(&owned).count().await?, 0);
+        for query in [
+            orders.prefix(name),
+            orders.prefix(&owned.0),
+            orders.prefix((name,)),
+            orders.prefix((name, 7)),
+            orders.prefix(&owned),
+        ] {
+            assert_eq!(query.count().await?, 1);
+        }
+        assert_eq!(by_item.prefix(3).count().await?, 1);
         assert_eq!(by_item.find(&(3, "tea")).count().await?, 1);
         assert_eq!(by_item.range((3, "a")..(3, "t")).count().await?, 0);
         Ok(())

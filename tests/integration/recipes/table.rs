@@ -152,7 +152,12 @@ fn the_stored_bytes_never_change() {
             (b"users/.rows/\x15\x07", br#"["anna",30]"#),
             (
                 b"users/.schema",
-                br#"{"min_version":0,"version":1,"indexes":{"age":{"unique":false,"finished":true},"name":{"unique":true,"finished":true}}}"#,
+                concat!(
+                    r#"{"min_version":0,"version":1,"indexes":{"age":{"unique":false,"finished":true},"#,
+                    r#""name":{"unique":true,"finished":true}}}"#,
+                    "\t"
+                )
+                .as_bytes(),
             ),
         ];
         let stored = rows(&client, "").await?;

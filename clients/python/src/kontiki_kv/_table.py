@@ -48,7 +48,7 @@ class _Layout:
 def _select(base: bytes, prefix: Key, start: Key, end: Key, reverse: bool) -> kv_pb2.ScanRequest:
     """Selects the keys that continue `base` with the elements of `prefix`, or with elements in `[start, end)`."""
     low, high = keys.bounds(prefix, prefix=base)
-    first, stop = keys.pack(start), keys.pack(end)
+    first, stop = (b"" if bound is None else keys.pack(bound) for bound in (start, end))
     if low != base and (first or stop):
         raise InvalidError("both a prefix or value and a range are given; give only one")
 
@@ -191,7 +191,10 @@ class Table(Generic[V]):
     def scan(
         self, prefix: Key = (), *, start: Key = (), end: Key = (), limit: int | None = None, reverse: bool = False
     ) -> TableScan[V]:
-        """Iterates at one version over the rows whose keys begin with the elements of `prefix`, or lie in `[start, end)`."""
+        """Iterates at one version over the rows whose keys begin with the elements of `prefix`, or lie in `[start, end)`.
+
+        A bound of `None` is no bound. The key that is null is `(None,)`.
+        """
         request = _select(self._layout.rows, prefix, start, end, reverse)
         request.not_resumable = True
         return TableScan(Scan(self._scope, request, 0 if request.start == request.end else limit), self._convert)

@@ -11,11 +11,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use kontiki_client::{Transaction, WriteBatch};
-use kontiki_types::{Error, ErrorKind, OpResult, Row, key};
+use kontiki_client::Transaction;
+use kontiki_types::{Error, ErrorKind, Row, key};
 use parking_lot::Mutex;
 
 use super::layout::{RawIndex, RawTable, Span};
+use super::oversized::is_too_large;
 
 /// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed
 /// a limit of transactions.
@@ -188,10 +189,7 @@ impl Deletion<'_> {
     /// conflict of several rows is returned instead of retried, so that the next batch can be
     /// smaller.
     async fn delete_batch(&self, keys: &[Found]) -> Result<(u64, Vec<Vec<u8>>), Error> {
-        let Some(version) = self.table.version()? else {
-            return Ok((self.delete_blindly(keys).await?, Vec::new()));
-        };
-
+        let version = self.table.writer_version()?;
         let first_run = Mutex::new(Some(()));
         let deleted = self.table.client.transact(async |tx| {
             if first_run.lock().take().is_none() && keys.len() > 1 {
@@ -202,16 +200,20 @@ impl Deletion<'_> {
             }
             self.delete_in(tx, version, keys).await
         });
-        deleted.await
-    }
-
-    /// Deletes rows that have no index entries, and that only their keys select.
-    async fn delete_blindly(&self, keys: &[Found]) -> Result<u64, Error> {
-        let batch =
-            keys.iter().fold(WriteBatch::new(), |batch, found| batch.delete(found.row_key.clone()));
-        let results = self.table.client.write(batch).await?.results;
-        Ok(results.iter().filter(|result| **result == OpResult::Deleted { existed: true }).count()
-            as u64)
+        match (deleted.await, keys) {
+            (Err(error), [found]) if is_too_large(&error) => {
+                let is_selected = |row: &Row| {
+                    self.index.is_none_or(|index| {
+                        let is_found =
+                            self.table.is_found_at(index, &self.selection, row, &found.at);
+                        is_found.unwrap_or(false)
+                    })
+                };
+                let is_deleted = self.table.delete_oversized(&found.row_key, &is_selected).await?;
+                Ok((u64::from(is_deleted), Vec::new()))
+            }
+            (deleted, _) => deleted,
+        }
     }
 
     async fn delete_in(
@@ -223,18 +225,22 @@ impl Deletion<'_> {
         let table = self.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
-        table.admit(tx, version).await?;
+        let lacks_index = table.admit(tx, version).await?.is_changed;
 
         let mut doomed = BTreeSet::new();
         let mut kept = Vec::new();
         let mut edits = Vec::new();
+        let mut leaves_entries = false;
         for (found, row) in found.iter().zip(rows) {
             let Some(row) = row else { continue };
             match self.index.map_or(Ok(true), |index| {
                 table.is_found_at(index, &self.selection, &row, &found.at)
             }) {
                 Ok(true) => {
-                    edits.extend(table.edits(&row.key, Some(&row.value), None)?);
+                    let (known, is_complete) =
+                        table.known_edits(&row.key, Some(&row.value), None)?;
+                    edits.extend(known);
+                    leaves_entries |= lacks_index || !is_complete;
                     doomed.insert(row.key);
                 }
                 Ok(false) => {}
@@ -243,6 +249,10 @@ impl Deletion<'_> {
                     kept.push(row.key.to_vec());
                 }
             }
+        }
+
+        if leaves_entries {
+            table.allow_stale_entries(tx).await?;
         }
 
         // The rows that stay are likely to be those that writers are busy with.

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row};
 
+use super::expiry::Expiry;
 use super::layout::{RawIndex, RawTable};
-use super::read::{Fetcher, Source};
+use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 
 /// The cause of an `ErrorKind::ConditionFailed` that a unique index has raised.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,8 +42,10 @@ impl std::error::Error for UniqueViolation {}
 pub(super) struct Edit {
     pub(super) index: Arc<RawIndex>,
     pub(super) action: Action,
-    row_key: Bytes,
+    pub(super) row_key: Bytes,
     pub(super) entry_key: Bytes,
+    /// When the entry expires, if it is put.
+    pub(super) expiry: Expiry,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,21 +66,34 @@ impl RawTable {
         old: Option<&Bytes>,
         new: Option<&Bytes>,
     ) -> Result<Vec<Edit>, Error> {
-        let Some(first) = self.seal().first() else { return Ok(Vec::new()) };
+        self.known_edits(key, old, new).map(|(edits, _)| edits)
+    }
+
+    /// Like [`RawTable::edits`], but also returns whether they are complete. If the old row cannot
+    /// be indexed, its entries are unknown, and any that exist stay behind as stale ones.
+    pub(super) fn known_edits(
+        &self,
+        key: &Bytes,
+        old: Option<&Bytes>,
+        new: Option<&Bytes>,
+    ) -> Result<(Vec<Edit>, bool), Error> {
+        let Some(first) = self.seal().first() else { return Ok((Vec::new(), true)) };
         let new = new.map(|value| self.decode(first, key, value)).transpose()?;
-        // If the old row cannot be indexed, its index entries are unknown. Any that exist stay
-        // behind as stale entries.
-        let old = old.and_then(|value| self.decode(first, key, value).ok());
+        let old = old.map(|value| self.decode(first, key, value).ok());
 
         let mut edits = Vec::new();
+        let mut is_complete = true;
         for index in self.seal() {
             let new = new
                 .as_deref()
                 .map_or(Ok(BTreeSet::new()), |value| self.entries_of_decoded(index, key, value))?;
-            let old = old
-                .as_deref()
-                .and_then(|value| self.entries_of_decoded(index, key, value).ok())
-                .unwrap_or_default();
+            let old = match &old {
+                Some(Some(value)) => self.entries_of_decoded(index, key, value.as_ref()).ok(),
+                Some(None) => None,
+                None => Some(BTreeSet::new()),
+            };
+            is_complete &= old.is_some();
+            let old = old.unwrap_or_default();
             for entry_key in old.union(&new).cloned() {
                 let action = match (old.contains(&entry_key), new.contains(&entry_key)) {
                     (true, true) => Action::Keep,
@@ -89,10 +105,12 @@ impl RawTable {
                     action,
                     row_key: key.clone(),
                     entry_key,
+                    expiry: Expiry::Never,
                 });
             }
         }
-        Ok(edits)
+        self.check_entries(key, &edits)?;
+        Ok((edits, is_complete))
     }
 
     /// Drops the edits that keep an existing entry, and prefetches the entries that
@@ -121,14 +139,16 @@ impl RawTable {
             .filter(|edit| edit.index.is_unique)
             .map(|edit| edit.entry_key.clone())
             .collect();
-        tx.batch_get(unique).await?;
+        for keys in unique.chunks(PAGE_KEYS_MAX) {
+            tx.batch_get(keys).await?;
+        }
         Ok(edits)
     }
 
     /// Returns whether an edit must be applied. Fails if another row has the value in a unique
     /// index.
     pub(super) async fn is_needed(&self, tx: &mut Transaction, edit: &Edit) -> Result<bool, Error> {
-        let Edit { index, action, row_key, entry_key } = edit;
+        let Edit { index, action, row_key, entry_key, .. } = edit;
         if !index.is_unique {
             return Ok(true);
         }
@@ -145,7 +165,9 @@ impl RawTable {
 
     pub(super) fn apply(&self, tx: &mut Transaction, edit: Edit) {
         match edit.action {
-            Action::Add | Action::Keep => tx.put(edit.entry_key, self.pointer(&edit.row_key)),
+            Action::Add | Action::Keep => {
+                edit.expiry.put_in(tx, edit.entry_key, self.pointer(&edit.row_key))
+            }
             Action::Remove => tx.delete(edit.entry_key),
         }
     }
@@ -163,15 +185,9 @@ impl RawTable {
         batch.put(edit.entry_key, self.pointer(&edit.row_key))
     }
 
-    /// Removes an entry without having read it. The batch fails unless the entry of a unique value
-    /// points to the row.
-    pub(super) fn remove_if_own(&self, batch: WriteBatch, edit: Edit) -> WriteBatch {
-        let batch = if edit.index.is_unique {
-            batch.if_value(edit.entry_key.clone(), self.pointer(&edit.row_key))
-        } else {
-            batch
-        };
-        batch.delete(edit.entry_key)
+    /// Returns the condition that the stored entry of an edit points to the edit's row.
+    pub(super) fn if_own(&self, edit: &Edit) -> WriteBatch {
+        WriteBatch::new().if_value(edit.entry_key.clone(), self.pointer(&edit.row_key))
     }
 
     pub(super) fn duplicate(&self, index: &RawIndex, key: &[u8], owner_key: &[u8]) -> Error {

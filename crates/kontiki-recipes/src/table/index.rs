@@ -11,7 +11,7 @@ use kontiki_client::{EncodeKey, Key, Transaction};
 use kontiki_types::Error;
 
 use super::codec::Typed;
-use super::key_like::{KeyLike, RangeLike};
+use super::key_like::{KeyLike, PrefixLike, RangeLike};
 use super::layout::{RawIndex, Span};
 use super::query::{ByIndex, Query};
 use super::repair::{MismatchKind, RawMismatch};
@@ -24,6 +24,8 @@ use super::repair::{MismatchKind, RawMismatch};
 pub struct Index<I, K, V> {
     table: Arc<Typed<K, V>>,
     raw: Arc<RawIndex>,
+    /// Whether a row may have several values.
+    is_multi: bool,
     value: PhantomData<fn(I)>,
 }
 
@@ -47,6 +49,7 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         table: &Arc<Typed<K, V>>,
         name: &str,
         is_unique: bool,
+        is_multi: bool,
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let codec = Arc::clone(&table.codec);
@@ -61,23 +64,27 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         };
 
         let raw = table.raw.declare(name, is_unique, Box::new(decode), Box::new(extract))?;
-        Ok(Self { raw, table: Arc::clone(table), value: PhantomData })
+        Ok(Self { raw, table: Arc::clone(table), is_multi, value: PhantomData })
     }
 
     /// Selects the rows that have this value.
     pub fn find<Q: KeyLike<I> + ?Sized>(&self, value: &Q) -> Query<K, V, ByIndex> {
-        self.prefix(value)
+        Query::new(&self.table, Some(&self.raw), Span::prefix(&self.raw.entries.with(value)))
     }
 
     /// Selects the rows whose values are in a range.
     pub fn range(&self, values: impl RangeLike<I>) -> Query<K, V, ByIndex> {
-        Query::new(&self.table, Some(&self.raw), Span::range(&self.raw.entries, &values))
+        self.select(Span::range(&self.raw.entries, &values))
     }
 
     /// Selects the rows whose indexed value is a tuple that starts with the given elements. Only
     /// whole elements match.
-    pub fn prefix(&self, elements: impl EncodeKey) -> Query<K, V, ByIndex> {
-        Query::new(&self.table, Some(&self.raw), Span::prefix(&self.raw.entries.with(elements)))
+    pub fn prefix<Length>(&self, elements: impl PrefixLike<I, Length>) -> Query<K, V, ByIndex> {
+        self.select(Span::prefix(&self.raw.entries.with(elements)))
+    }
+
+    fn select(&self, values: Span) -> Query<K, V, ByIndex> {
+        Query::new(&self.table, Some(&self.raw), Span { may_repeat_rows: self.is_multi, ..values })
     }
 
     /// Adds missing index entries and deletes stale ones, which writes to raw keys can leave, and
@@ -135,7 +142,7 @@ impl<I, K, V> Deref for UniqueIndex<I, K, V> {
 
 impl<I, K, V> Clone for Index<I, K, V> {
     fn clone(&self) -> Self {
-        Self { table: Arc::clone(&self.table), raw: Arc::clone(&self.raw), value: PhantomData }
+        Self { table: Arc::clone(&self.table), raw: Arc::clone(&self.raw), ..*self }
     }
 }
 

@@ -1,5 +1,6 @@
-//! The borrowed forms in which calls accept keys and indexed values.
+//! The borrowed forms in which calls accept keys and indexed values, and their prefixes.
 
+use std::marker::PhantomData;
 use std::ops::{
     Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
 };
@@ -54,6 +55,64 @@ tuples!([] A A2 B B2 C C2 D D2 E E2);
 tuples!([] A A2 B B2 C C2 D D2 E E2 F F2);
 tuples!([] A A2 B B2 C C2 D D2 E E2 F F2 G G2);
 tuples!([] A A2 B B2 C C2 D D2 E E2 F F2 G G2 H H2);
+
+/// The first elements of a `K`, in a form that [`KeyLike`] accepts: `"ann"` or `("ann", 7)` for a
+/// `(String, u64, u64)`. The compiler infers `Length`. For a key type of your own, implement it for
+/// each prefix that you need, as in `impl PrefixLike<OrderKey> for CustomerId {}`.
+///
+/// ```compile_fail,E0277
+/// fn by_author(articles: kontiki_recipes::Table<(String, u64), String>) {
+///     let _ = articles.prefix((7_u64, "rust"));
+/// }
+/// ```
+#[diagnostic::on_unimplemented(message = "no `{K}` starts with a `{Self}`")]
+pub trait PrefixLike<K, Length = ()>: EncodeKey {}
+
+/// The `Length` of a prefix that is a whole key.
+#[derive(Debug)]
+pub enum Whole {}
+
+/// The `Length` of a prefix that ends in the first element of a tuple.
+#[derive(Debug)]
+pub struct InFirst<Length>(PhantomData<Length>);
+
+/// The `Length` of a prefix that is a tuple of `N` elements.
+#[derive(Debug)]
+pub enum Elements<const N: usize> {}
+
+impl<K, Q: KeyLike<K>> PrefixLike<K, Whole> for Q {}
+
+/// Implements the trait for the prefixes of the tuples of one length.
+macro_rules! prefixes {
+    ($first:ident $($rest:ident)*) => {
+        #[doc(hidden)]
+        #[diagnostic::do_not_recommend]
+        impl<Length, Q: PrefixLike<$first, Length>, $first, $($rest,)*>
+            PrefixLike<($first, $($rest,)*), InFirst<Length>> for Q
+        {
+        }
+        prefixes!(@split [$first] $($rest)*; 1 2 3 4 5 6 7 8);
+    };
+    (@split [$($head:ident)+]; $($length:literal)*) => {};
+    (@split [$($head:ident)+] $next:ident $($tail:ident)*; $length:literal $($longer:literal)*) => {
+        #[doc(hidden)]
+        #[diagnostic::do_not_recommend]
+        impl<Q: KeyLike<($($head,)+)>, $($head,)+ $next, $($tail,)*>
+            PrefixLike<($($head,)+ $next, $($tail,)*), Elements<$length>> for Q
+        {
+        }
+        prefixes!(@split [$($head)+ $next] $($tail)*; $($longer)*);
+    };
+}
+
+prefixes!(A);
+prefixes!(A B);
+prefixes!(A B C);
+prefixes!(A B C D);
+prefixes!(A B C D E);
+prefixes!(A B C D E F);
+prefixes!(A B C D E F G);
+prefixes!(A B C D E F G H);
 
 /// A range, or a pair of bounds, whose ends are [`KeyLike<K>`].
 pub trait RangeLike<K> {

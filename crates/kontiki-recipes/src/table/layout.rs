@@ -151,6 +151,11 @@ impl RawTable {
         Ok(self.version)
     }
 
+    /// Returns the version with which this handle writes. That of a plain handle is 0.
+    pub(super) fn writer_version(&self) -> Result<u32, Error> {
+        Ok(self.version()?.unwrap_or(0))
+    }
+
     /// Returns the version of a table that must have one for `purpose`.
     pub(super) fn version_for(&self, purpose: &str) -> Result<u32, Error> {
         let why = || {
@@ -365,10 +370,19 @@ impl RawTable {
             );
         }
 
-        let entries = self.entry_keys(index, key, &values);
-        let mut selected = entries.iter().filter(|entry| selection.contains(entry));
-        Ok(Some(entry_key)
-            == if selection.reverse { selected.next_back() } else { selected.next() })
+        Ok(selection.first_of(self.entry_keys(index, key, &values)).as_ref() == Some(entry_key))
+    }
+
+    /// Returns the entry at which a query of the entries in `selection` finds a row, if any.
+    pub(super) fn found_at(
+        &self,
+        index: &RawIndex,
+        selection: &Span,
+        row: &Row,
+    ) -> Result<Option<Bytes>, Error> {
+        let value = self.decode(index, &row.key, &row.value)?;
+        let values = self.indexed_values(index, &row.key, value.as_ref())?;
+        Ok(selection.first_of(self.entry_keys(index, &row.key, &values)))
     }
 
     /// Describes a row for an error message.
@@ -420,6 +434,8 @@ pub(super) struct Span {
     pub(super) end: Bytes,
     pub(super) reverse: bool,
     pub(super) limit: u64,
+    /// Whether the keys are index entries of which a row may have several.
+    pub(super) may_repeat_rows: bool,
 }
 
 impl Span {
@@ -445,11 +461,23 @@ impl Span {
             Bound::Excluded(key) => key.range().0,
             Bound::Unbounded => prefix.range().1,
         };
-        Self { end: end.max(start.clone()), start, reverse: false, limit: u64::MAX }
+        Self {
+            end: end.max(start.clone()),
+            start,
+            reverse: false,
+            limit: u64::MAX,
+            may_repeat_rows: false,
+        }
     }
 
     pub(super) fn contains(&self, key: &Bytes) -> bool {
         (&self.start..&self.end).contains(&key)
+    }
+
+    /// Returns the first of some keys that a scan of the span meets.
+    fn first_of(&self, keys: BTreeSet<Bytes>) -> Option<Bytes> {
+        let mut selected = keys.into_iter().filter(|key| self.contains(key));
+        if self.reverse { selected.next_back() } else { selected.next() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -462,6 +490,14 @@ impl Span {
             self.end = last.clone();
         } else {
             self.start = key::successor(last);
+        }
+    }
+
+    /// Narrows the span to what is left after a scan with a limit of `wanted` has returned `page`.
+    pub(super) fn skip_page(&mut self, page: &[Row], wanted: u64) {
+        match page.last() {
+            Some(last) if page.len() as u64 == wanted => self.skip_through(&last.key),
+            _ => self.start = self.end.clone(),
         }
     }
 

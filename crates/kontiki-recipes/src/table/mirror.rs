@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::codec::Typed;
-use super::key_like::{KeyLike, RangeLike};
+use super::key_like::{KeyLike, PrefixLike, RangeLike};
 use super::layout::{RawTable, Span};
 use crate::mirror::{Rows, apply, next_update};
 
@@ -72,7 +72,10 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
 
     /// Decodes the rows whose tuple keys start with the given elements, in key order. Only whole
     /// elements match.
-    pub fn prefix(&self, elements: impl EncodeKey) -> Result<Vec<(K, V)>, Error> {
+    pub fn prefix<Length>(
+        &self,
+        elements: impl PrefixLike<K, Length>,
+    ) -> Result<Vec<(K, V)>, Error> {
         self.decode(Span::prefix(&self.table.raw.rows.with(elements)))
     }
 

@@ -158,8 +158,9 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         )
     }
 
-    /// Returns the number of rows that [`Query::fetch`] would return, in constant memory. A query
-    /// of a table reads only keys. A query of an index also reads the rows, to verify its entries.
+    /// Returns the number of rows that [`Query::fetch`] would return. It reads only keys or index
+    /// entries, unless entries may be stale: in a table whose rows expire, or that awaits an
+    /// upgrade. A range of a multi-index keeps the keys of its rows in memory.
     pub async fn count(self) -> Result<u64, Error> {
         Arc::clone(&self.table.raw).count(None, self.index.clone(), self.selection()).await
     }
@@ -181,9 +182,14 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     ///
     /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all
     /// others, and then fails with `ErrorKind::Undecodable`.
+    ///
+    /// `None` sorts first, so `..Some(now)` also selects the rows that have no deadline. If there
+    /// are any, a range that has only an end fails with `ErrorKind::Invalid`, and deletes nothing.
     #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
     pub async fn delete(self) -> Result<u64, Error> {
-        self.table.raw.delete_all(self.index.as_deref(), self.selection()).await
+        let mut selection = self.selection();
+        self.table.raw.spare_none(self.index.as_deref(), &mut selection).await?;
+        self.table.raw.delete_all(self.index.as_deref(), selection).await
     }
 
     /// Undoes changes and deletions: puts back the rows that the query selected at an earlier

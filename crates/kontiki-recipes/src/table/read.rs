@@ -1,22 +1,27 @@
 //! Reads rows as bytes, directly or through an index, from a snapshot or inside a transaction.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, Transaction};
-use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
-use tokio::time::Instant;
+use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
 
 use super::layout::{RawIndex, RawTable, Span};
+use super::oversized::is_too_large;
+use super::schema::is_exact;
 
 /// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
 /// A query of up to this many index entries needs no snapshot.
 const SHORT_ENTRIES_MAX: u64 = 128;
+/// The number of rows after which a lookup forgets those that it has read, and may read them again.
+const PLACES_MAX: usize = 256 * 1024;
 
 /// The state of the store that reads see. Only with `Latest` can it differ from read to read.
 pub(super) enum Source<'a> {
@@ -34,6 +39,33 @@ impl Source<'_> {
             }
             Self::Transaction(tx) => tx.scan(options).await,
         }
+    }
+
+    async fn count(&mut self, options: ScanOptions) -> Result<u64, Error> {
+        let (client, level) = match self {
+            Self::Latest(client) => (*client, ReadLevel::Linearizable),
+            Self::Snapshot(client, version) => (*client, ReadLevel::Snapshot(*version)),
+            Self::Transaction(tx) => return Ok(tx.scan(options.keys_only()).await?.len() as u64),
+        };
+        let pages = client.scan_pages(options.keys_only().level(level));
+        pages.try_fold(0, |count, page| ready(Ok(count + page.rows.len() as u64))).await
+    }
+
+    /// Counts the rows that the entries of an exact index point to.
+    async fn count_rows(&mut self, mut entries: Span) -> Result<u64, Error> {
+        if !entries.may_repeat_rows {
+            return self.count(entries.options()).await;
+        }
+
+        let mut rows = BTreeSet::new();
+        let mut wanted = entries.limit.min(PAGE_KEYS_MAX as u64);
+        while !entries.is_empty() && (rows.len() as u64) < entries.limit {
+            let page = self.scan(entries.options().limit(wanted)).await?;
+            entries.skip_page(&page, wanted);
+            rows.extend(page.iter().map(|entry| entry.value.to_vec()));
+            wanted = (2 * wanted).min(PAGE_KEYS_MAX as u64);
+        }
+        Ok(entries.limit.min(rows.len() as u64))
     }
 
     async fn is_vacant(&mut self, options: ScanOptions) -> Result<bool, Error> {
@@ -77,9 +109,7 @@ impl<T> Fetcher<T> {
             let count = self.unread.len().min(self.batch_keys_max);
             let keys = self.unread.iter().take(count).map(|(key, _)| key.clone()).collect();
             match source.get(keys).await {
-                Err(error)
-                    if count > 1 && matches!(error.reject(), Some(Reject::TooLarge { .. })) =>
-                {
+                Err(error) if count > 1 && is_too_large(&error) => {
                     self.batch_keys_max = count.div_ceil(4);
                 }
                 rows => {
@@ -124,8 +154,13 @@ struct Lookup {
     selection: Span,
     /// The range of index entries that is still to be scanned, and the number of rows still wanted.
     span: Span,
-    /// The rows of the scanned entries, each with the key of its entry.
-    rows: Fetcher<Bytes>,
+    /// The keys of the scanned entries. One whose row an earlier entry has read has that row's key.
+    entries: VecDeque<(Bytes, Option<Bytes>)>,
+    /// The rows of the other entries.
+    rows: Fetcher<()>,
+    /// If rows may repeat: the keys of those that were read, each with the entry at which the query
+    /// finds the row, unless it has been returned.
+    places: BTreeMap<Bytes, Option<Bytes>>,
     /// The number of index entries skipped so far. Each scan fetches this many extra entries, so
     /// that a query with a small limit does not step over them one at a time.
     skipped: u64,
@@ -140,7 +175,9 @@ impl Lookup {
             index,
             span: selection.clone(),
             selection,
+            entries: VecDeque::new(),
             rows: Fetcher::new(VecDeque::new()),
+            places: BTreeMap::new(),
             skipped: 0,
             undecodable: BTreeSet::new(),
         }
@@ -149,24 +186,43 @@ impl Lookup {
     /// Returns a row with the key of its entry.
     async fn next(&mut self, source: &mut Source<'_>) -> Result<Option<(Bytes, Row)>, Error> {
         while self.span.limit > 0 {
-            match self.rows.next(source).await? {
-                Some((entry, row)) => match row.filter(|row| self.is_found(row, &entry)) {
-                    Some(row) => {
-                        self.span.limit -= 1;
-                        return Ok(Some((entry, row)));
-                    }
-                    None => self.skipped += 1,
-                },
-                None if self.span.is_empty() => break,
-                None => self.scan(source).await?,
+            let Some((entry, repeated)) = self.entries.pop_front() else {
+                if self.span.is_empty() {
+                    break;
+                }
+                self.scan(source).await?;
+                continue;
+            };
+
+            let row = match repeated {
+                None => self.rows.next(source).await?.and_then(|((), row)| row),
+                // The earlier entries of this row were stale.
+                Some(key)
+                    if self.places.get(&key).is_some_and(|at| at.as_ref() == Some(&entry)) =>
+                {
+                    source.get(vec![key]).await?.pop().flatten()
+                }
+                Some(_) => None,
+            };
+            if let Some(row) = row.filter(|row| self.is_found(row, &entry)) {
+                self.span.limit -= 1;
+                return Ok(Some((entry, row)));
             }
+            self.skipped += 1;
         }
         Ok(None)
     }
 
     /// A row that does not decode is found too, so that the caller reports it.
     fn is_found(&mut self, row: &Row, entry_key: &Bytes) -> bool {
-        let is_found = self.table.is_found_at(&self.index, &self.selection, row, entry_key);
+        let Self { table, index, selection, .. } = self;
+        let is_found = match self.places.get_mut(&row.key) {
+            None => table.is_found_at(index, selection, row, entry_key),
+            Some(place) => table.found_at(index, selection, row).map(|at| {
+                *place = at;
+                place.take_if(|at| *at == *entry_key).is_some()
+            }),
+        };
         is_found.unwrap_or_else(|_| self.undecodable.insert(row.key.to_vec()))
     }
 
@@ -195,13 +251,25 @@ impl Lookup {
     async fn scan(&mut self, source: &mut Source<'_>) -> Result<(), Error> {
         let wanted = self.span.limit.saturating_add(self.skipped).min(PAGE_KEYS_MAX as u64);
         let entries = source.scan(self.span.options().limit(wanted)).await?;
-        match entries.last() {
-            Some(last) if entries.len() as u64 == wanted => self.span.skip_through(&last.key),
-            _ => self.span.start = self.span.end.clone(),
+        self.span.skip_page(&entries, wanted);
+        if self.places.len() >= PLACES_MAX {
+            self.places.clear();
         }
-        self.rows = Fetcher::new(
-            entries.into_iter().map(|entry| (self.table.target(&entry), entry.key)).collect(),
-        );
+
+        let mut unread = VecDeque::new();
+        for entry in entries {
+            let key = self.table.target(&entry);
+            if self.selection.may_repeat_rows {
+                let Entry::Vacant(place) = self.places.entry(key.clone()) else {
+                    self.entries.push_back((entry.key, Some(key)));
+                    continue;
+                };
+                place.insert(None);
+            }
+            self.entries.push_back((entry.key, None));
+            unread.push_back((key, ()));
+        }
+        self.rows = Fetcher::new(unread);
         Ok(())
     }
 }
@@ -234,7 +302,7 @@ impl RawTable {
                     Source::Transaction(tx)
                 }
                 None => match self.client.get_many(&keys).await {
-                    Err(error) if matches!(error.reject(), Some(Reject::TooLarge { .. })) => {
+                    Err(error) if is_too_large(&error) => {
                         Source::Snapshot(&self.client, self.current_version().await?)
                     }
                     rows => return rows,
@@ -267,15 +335,24 @@ impl RawTable {
         })
     }
 
-    /// Fails if the index may lack rows in the state that `source` reads.
-    async fn check_finished(&self, source: &mut Source<'_>, index: &RawIndex) -> Result<(), Error> {
-        let is_finished = match source.get(vec![self.schema_key.clone()]).await?.pop().flatten() {
-            Some(record) => self.is_finished_in(&record, index)?,
+    /// Fails if the index may lack rows in the state that `source` reads. Returns whether it also
+    /// has no stale entries there.
+    async fn check_finished(
+        &self,
+        source: &mut Source<'_>,
+        index: &RawIndex,
+    ) -> Result<bool, Error> {
+        let record = source.get(vec![self.schema_key.clone()]).await?.pop().flatten();
+        let is_finished = match &record {
+            Some(record) => self.is_finished_in(record, index)?,
             // A transaction need not depend on the range, because a concurrent first put conflicts
             // on the record.
             None => source.is_vacant(Span::prefix(&self.rows).options()).await?,
         };
-        if is_finished { Ok(()) } else { Err(self.unfinished(index)) }
+        if !is_finished {
+            return Err(self.unfinished(index));
+        }
+        Ok(record.as_ref().is_some_and(is_exact))
     }
 
     /// Like [`RawTable::owner_in`], but for the application, which must not see an unfinished
@@ -288,101 +365,72 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
             self.check_namespace(tx)?;
+            tx.batch_get(vec![entry_key.clone(), self.schema_key.clone()]).await?;
             self.check_finished(&mut Source::Transaction(tx), index).await?;
             self.owner_in(tx, index, entry_key).await
         })
     }
 
-    /// Like [`RawTable::look_up_in`], but outside a transaction. It reads the entry and then the
-    /// row. If the row has the indexed value, it is the only such row at that moment, however stale
-    /// the entry was. Only an absent entry needs a quorum itself.
+    /// Like [`RawTable::look_up_in`], but in a transaction of its own.
     pub(super) fn owner<'a>(
         &'a self,
         index: &'a RawIndex,
         entry_key: &'a Bytes,
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
-            let began = Instant::now();
-            if let Some(entry) = self.client.get_unconfirmed(entry_key).await?
-                && let Some(Some(row)) =
-                    self.get_if_finished(index, &self.target(&entry), began).await?
-                && self.confirms(index, &row, entry_key)
-            {
-                return Ok(Some(row));
-            }
-
-            if let Some(entry) = self.get_if_finished(index, entry_key, began).await? {
-                let Some(entry) = entry else { return Ok(None) };
-                let row = self.client.since(began).get(self.target(&entry)).await?;
-                if let Some(row) = row.filter(|row| self.confirms(index, row, entry_key)) {
-                    return Ok(Some(row));
-                }
-            }
-
-            // The value may have moved to another row between the two reads.
             self.client
-                .since(began)
-                .transact(async |tx| self.look_up_in(tx, index, entry_key).await)
+                .transact_reading(async |tx| self.look_up_in(tx, index, entry_key).await)
                 .await
         })
     }
 
-    /// Reads a key together with the record. Returns `None` unless that calls the index finished.
-    async fn get_if_finished(
+    /// Runs a short query as a transaction, which needs no snapshot. Returns `None` if the query is
+    /// not short after all, or if a write has interfered.
+    async fn read_once<T>(
         &self,
-        index: &RawIndex,
-        key: &[u8],
-        began: Instant,
-    ) -> Result<Option<Option<Row>>, Error> {
-        let (row, Some(record)) = self.client.since(began).get_pair(key, &self.schema_key).await?
-        else {
-            return Ok(None);
-        };
-        Ok(self.is_finished_in(&record, index)?.then_some(row))
+        query: impl AsyncFnOnce(&mut Transaction) -> Result<Option<T>, Error> + Clone,
+    ) -> Result<Option<T>, Error> {
+        let has_run = &AtomicBool::new(false);
+        let result = self.client.transact_reading(async move |tx| {
+            if has_run.swap(true, Relaxed) { Ok(None) } else { query(tx).await }
+        });
+        result.await
     }
 
-    /// Reads a few entries and their rows with one confirmation by a quorum. Returns `None` if the
-    /// query needs a snapshot.
+    /// Reads a few entries and their rows. Returns `None` if the query needs a snapshot.
     pub(super) fn short_lookup<'a>(
         &'a self,
         index: &'a RawIndex,
         span: &'a Span,
     ) -> BoxFuture<'a, Result<Option<ShortLookup>, Error>> {
-        Box::pin(async move {
-            if span.is_empty() {
-                return Ok(None);
-            }
+        Box::pin(self.read_once(async move |tx| self.short_lookup_in(tx, index, span).await))
+    }
 
-            let wanted = span.limit.min(SHORT_ENTRIES_MAX);
-            let keys_for = |entries: &[Row]| -> Option<Vec<Bytes>> {
-                let may_suffice = (entries.len() as u64) < wanted || wanted == span.limit;
-                may_suffice.then(|| {
-                    entries
-                        .iter()
-                        .map(|entry| self.target(entry))
-                        .chain([self.schema_key.clone()])
-                        .collect()
-                })
-            };
-            let found = self
-                .client
-                .scan_and_get(span.options().limit(wanted), &self.schema_key, &keys_for)
-                .await?;
-            let Some((entries, mut rows)) = found else { return Ok(None) };
+    async fn short_lookup_in(
+        &self,
+        tx: &mut Transaction,
+        index: &RawIndex,
+        span: &Span,
+    ) -> Result<Option<ShortLookup>, Error> {
+        let wanted = span.limit.min(SHORT_ENTRIES_MAX);
+        let entries = tx.scan(span.options().limit(wanted)).await?;
+        let is_complete = (entries.len() as u64) < wanted;
+        if !is_complete && wanted < span.limit {
+            return Ok(None);
+        }
 
-            let Some(record) = rows.pop().flatten() else { return Ok(None) };
-            if !self.is_finished_in(&record, index)? {
-                return Err(self.unfinished(index));
-            }
+        let targets: Vec<_> = entries.iter().map(|entry| self.target(entry)).collect();
+        let mut keys = BTreeSet::from_iter(targets.clone());
+        keys.insert(self.schema_key.clone());
+        match tx.batch_get(keys).await {
+            Err(error) if is_too_large(&error) => return Ok(None),
+            read => drop(read?),
+        }
+        self.check_finished(&mut Source::Transaction(tx), index).await?;
 
-            let is_complete = (entries.len() as u64) < wanted;
-            let rows = entries
-                .into_iter()
-                .zip(rows)
-                .filter_map(|(entry, row)| Some((entry.key, row?)))
-                .collect();
-            Ok(Some(ShortLookup { rows, is_complete, limit: span.limit }))
-        })
+        let found = entries.into_iter().zip(tx.batch_get(targets).await?);
+        let rows = found.filter_map(|(entry, row)| Some((entry.key, row?))).collect();
+        Ok(Some(ShortLookup { rows, is_complete, limit: span.limit }))
     }
 
     /// Like [`RawTable::page`], if a short lookup suffices.
@@ -450,7 +498,7 @@ impl RawTable {
                 Some(at) => self
                     .check_finished(&mut Source::Snapshot(&self.client, at), &index)
                     .await
-                    .map(|()| at)?,
+                    .map(|_| at)?,
                 None => self.index_version(&index, &span).await?,
             };
             let state = (self.client.clone(), Lookup::new(self, index, span));
@@ -519,23 +567,72 @@ impl RawTable {
         span: Span,
     ) -> BoxFuture<'_, Result<u64, Error>> {
         Box::pin(async move {
-            if let Some(index) = index.as_ref().filter(|_| tx.is_none())
-                && let Some(rows) = self.short_rows(index, &span, &span).await?
-            {
-                return Ok(rows.len() as u64);
+            let Some(index) = index else {
+                return self.source(tx, None, &span).await?.count(span.options()).await;
+            };
+            if let Some(tx) = tx {
+                self.check_namespace(tx)?;
+                return self.count_found(Source::Transaction(tx), &index, span).await;
             }
 
-            let mut source = self.source(tx, index.as_deref(), &span).await?;
-            let keys = span.options().keys_only();
-            match (index, &source) {
-                (None, Source::Latest(client)) => {
-                    client.scan(keys).try_fold(0, |count, _| ready(Ok(count + 1))).await
-                }
-                (None, _) => Ok(source.scan(keys).await?.len() as u64),
-                (Some(index), _) => {
-                    Lookup::new(Arc::clone(&self), index, span).count(&mut source).await
-                }
+            let short = Span { limit: span.limit.min(SHORT_ENTRIES_MAX), ..span.clone() };
+            let counted = self.read_once(async |tx| {
+                let count =
+                    self.count_found(Source::Transaction(tx), &index, short.clone()).await?;
+                Ok((count < short.limit || short.limit == span.limit).then_some(count))
+            });
+            if let Some(count) = counted.await? {
+                return Ok(count);
             }
+
+            let version = self.snapshot_version(span.start.clone()).await?;
+            self.count_found(Source::Snapshot(&self.client, version), &index, span).await
+        })
+    }
+
+    /// Counts the rows that some entries find. It reads those rows only if entries may be stale.
+    fn count_found<'a>(
+        self: &'a Arc<Self>,
+        mut source: Source<'a>,
+        index: &'a Arc<RawIndex>,
+        span: Span,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        Box::pin(async move {
+            if self.check_finished(&mut source, index).await? {
+                return source.count_rows(span).await;
+            }
+            Lookup::new(Arc::clone(self), Arc::clone(index), span).count(&mut source).await
+        })
+    }
+
+    /// Fails if a span that has only an end selects a `None`. Otherwise it narrows the span, so
+    /// that it selects no later one either.
+    pub(super) fn spare_none<'a>(
+        &'a self,
+        index: Option<&'a RawIndex>,
+        span: &'a mut Span,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let prefix = index.map_or(&self.rows, |index| &index.entries);
+            let (first, last) = prefix.range();
+            let nones = Span::prefix(&prefix.with(None::<()>));
+            if span.start != first || span.end == last || span.end <= nones.end {
+                return Ok(());
+            }
+
+            if Source::Latest(&self.client).is_vacant(nones.options()).await? {
+                span.start = nones.end;
+                return Ok(());
+            }
+            let place =
+                index.map_or("its key".into(), |index| format!("the index `{}`", index.name));
+            let why = format!(
+                "the range has no start, so it would also delete the rows of the table `{}` that \
+                 have `None` in {place}; start it at the lowest `Some` value, or at `None` to \
+                 delete those too",
+                self.name
+            );
+            Err(Error::new(ErrorKind::Invalid, why))
         })
     }
 

@@ -11,9 +11,11 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::{BoxFuture, join_all};
 use kontiki_client::Transaction;
+use kontiki_types::lease::Ttl;
 use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version};
 use tokio::time::Instant;
 
+use super::expiry::Expiry;
 use super::layout::{RawIndex, RawTable, Span};
 use super::read::{Fetcher, PAGE_KEYS_MAX, Source};
 
@@ -24,6 +26,9 @@ const REPAIRS_MAX: usize = 64;
 /// How long a comparison reads from one snapshot before it takes a new one. A new snapshot can cost
 /// a Raft log entry in each partition of the table.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// A row with less of its TTL left may have outlasted its entries.
+const LAST_MOMENTS: Duration = Duration::from_secs(2);
 
 /// The way in which an index differs from the rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,9 +106,33 @@ impl<'a> Comparison<'a> {
         } else {
             self.of_rows(source, page.rows).await?
         };
+        let found = self.without_expiring(found).await?;
         let span = if in_entries { &mut self.entries } else { &mut self.rows };
         span.start = page.resume.unwrap_or_else(|| span.end.clone());
         Ok(Some(found))
+    }
+
+    /// Drops the mismatches that only show that a row and its entries expire one after another.
+    async fn without_expiring(&self, found: Vec<RawMismatch>) -> Result<Vec<RawMismatch>, Error> {
+        let RawTable { client, schema_key, .. } = self.table;
+        let record = if found.is_empty() { None } else { client.get(schema_key).await? };
+        if !record.is_some_and(|row| self.table.parse_schema(&row).is_ok_and(|it| it.expiring)) {
+            return Ok(found);
+        }
+
+        let mut lasting = Vec::new();
+        for mismatch in found {
+            let (key, soon) = match mismatch.kind {
+                MismatchKind::Stale => (&mismatch.entry_key, Duration::MAX),
+                _ => (&mismatch.row_key, LAST_MOMENTS),
+            };
+            match client.ttl(key).await? {
+                None => {}
+                Some(Ttl::Remaining(left)) if left < soon => {}
+                Some(_) => lasting.push(mismatch),
+            }
+        }
+        Ok(lasting)
     }
 
     async fn of_entries(
@@ -263,7 +292,12 @@ impl RawTable {
             Some(owner) if owner.key == row_key => Ok(false),
             Some(owner) => Err(self.duplicate(index, row_key, &owner.key)),
             None => {
-                tx.put(entry_key.clone(), self.pointer(row_key));
+                let expiry = if admitted.schema.expiring {
+                    self.remaining_expiry(tx, row_key).await?
+                } else {
+                    Expiry::Never
+                };
+                expiry.put_in(tx, entry_key.clone(), self.pointer(row_key));
                 Ok(true)
             }
         }

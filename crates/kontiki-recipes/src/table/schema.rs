@@ -8,15 +8,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use kontiki_client::Transaction;
-use kontiki_types::{Error, ErrorKind, Reject, Row, Version};
+use kontiki_client::{ScanOptions, Transaction};
+use kontiki_types::{Error, ErrorKind, Reject, Row, Version, key, limits};
 use serde::{Deserialize, Serialize};
 
-use super::hints::Record;
+use super::hints::{Record, check_not_guessing};
 use super::layout::{RawIndex, RawTable, Span};
 use super::witness::Witness;
 use crate::schema_error::SchemaError;
@@ -25,9 +23,13 @@ use crate::schema_error::SchemaError;
 /// quotes the field in its error.
 pub(super) const RESTORING: &str = r#"{"a restore of this table has not finished":true}"#;
 
+/// Follows the JSON of a record whose finished indexes have no stale entries. Kontiki 0.1.13 takes
+/// it for white space, and drops it when it changes the record.
+const EXACT: &[u8] = b"\t";
+
 /// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it
 /// must not be ignored.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Schema {
     /// The lowest version that may write. It is 0 until the first upgrade starts.
@@ -39,6 +41,12 @@ pub(super) struct Schema {
     /// committing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) contended: Option<u32>,
+    /// Whether index entries may have TTLs. It is never cleared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) expiring: bool,
+    /// Whether the finished indexes have no stale entries, so that a count needs no rows.
+    #[serde(skip)]
+    pub(super) is_exact: bool,
 }
 
 /// An index that all writers maintain.
@@ -59,6 +67,11 @@ impl Schema {
     }
 }
 
+/// Returns [`Schema::is_exact`] of a stored record, without parsing it.
+pub(super) fn is_exact(record: &Row) -> bool {
+    record.value.ends_with(EXACT)
+}
+
 /// The record as it must be after a put by this handle.
 pub(super) struct Admitted {
     pub(super) schema: Schema,
@@ -76,7 +89,7 @@ pub(super) struct Permit {
 impl RawTable {
     pub(super) fn permit(&self, key: &Bytes) -> Option<Permit> {
         let record = self.hints.lock().record.clone()?;
-        let witness = self.witnesses.find(key, record.row.version);
+        let witness = self.witnesses.find(key, record.version());
         Some(Permit { record, witness })
     }
 
@@ -104,21 +117,38 @@ impl RawTable {
             return Err(Error::new(ErrorKind::Unavailable, why));
         }
 
-        serde_json::from_slice(&row.value).map_err(|why| {
+        let schema: Schema = serde_json::from_slice(&row.value).map_err(|why| {
             let why = format!(
                 "the key `{}/.schema` is not a schema record that this release can read: {why}; \
                  use a newer release of Kontiki, or delete the key and call `Table::upgrade`",
                 self.name
             );
-            Reject::invalid(why).into()
-        })
+            Reject::invalid(why)
+        })?;
+        Ok(Schema { is_exact: is_exact(row), ..schema })
+    }
+
+    pub(super) async fn stored_schema(
+        &self,
+        tx: &mut Transaction,
+    ) -> Result<Option<Schema>, Error> {
+        tx.get(self.schema_key.clone()).await?.map(|row| self.parse_schema(&row)).transpose()
     }
 
     pub(super) fn put_schema(&self, tx: &mut Transaction, schema: &Schema) {
-        tx.put(
-            self.schema_key.clone(),
-            serde_json::to_vec(schema).expect("JSON can hold every schema"),
-        );
+        let mut value = serde_json::to_vec(schema).expect("JSON can hold every schema");
+        if schema.is_exact && !schema.expiring && !schema.indexes.is_empty() {
+            value.extend(EXACT);
+        }
+        tx.put(self.schema_key.clone(), value);
+    }
+
+    /// Records that the transaction may leave stale entries.
+    pub(super) async fn allow_stale_entries(&self, tx: &mut Transaction) -> Result<(), Error> {
+        if let Some(schema) = self.stored_schema(tx).await?.filter(|schema| schema.is_exact) {
+            self.put_schema(tx, &Schema { is_exact: false, ..schema });
+        }
+        Ok(())
     }
 
     /// Checks that this handle may write, and makes the transaction conditional on the record.
@@ -127,33 +157,23 @@ impl RawTable {
         tx: &mut Transaction,
         version: u32,
     ) -> Result<Admitted, Error> {
-        let Some(row) = tx.get(self.schema_key.clone()).await? else {
-            return Ok(Admitted {
-                schema: self.first_schema(version, tx.time_left()).await?,
-                is_changed: true,
-            });
+        let row = tx.get(self.schema_key.clone()).await?;
+        let admitted = match &row {
+            Some(row) => self.admit_record(row, version)?,
+            // A plain handle creates no record.
+            None if version == 0 => Admitted { schema: Schema::default(), is_changed: false },
+            None => Admitted { schema: self.first_schema(tx, version).await?, is_changed: true },
         };
-        let admitted = self.admit_record(&row, version)?;
-        self.remember(row, &admitted, version);
+        self.remember(row, &admitted);
         Ok(admitted)
     }
 
     /// Keeps a record for later permits, unless a write would have to change it.
-    fn remember(&self, row: Row, Admitted { schema, is_changed }: &Admitted, version: u32) {
-        let mut hints = self.hints.lock();
-        if hints.record.as_ref().is_some_and(|record| record.row.version == row.version) {
-            return;
-        }
-
-        let is_settled = !is_changed && schema.contended.is_none() && row.version != Version::ZERO;
-        let is_finished = self.seal().iter().all(|index| schema.is_finished(index));
-        let record = Record {
-            row,
-            is_own: schema.version == version,
-            has_indexes: !schema.indexes.is_empty(),
-            is_finished,
-        };
-        hints.record = is_settled.then(|| Arc::new(record));
+    fn remember(&self, row: Option<Row>, Admitted { schema, is_changed }: &Admitted) {
+        let is_stored = row.as_ref().is_none_or(|row| row.version != Version::ZERO);
+        let is_settled = !is_changed && schema.contended.is_none() && is_stored;
+        self.hints.lock().record =
+            is_settled.then(|| Arc::new(Record { row, schema: schema.clone() }));
     }
 
     /// Checks that a record lets this handle write.
@@ -161,9 +181,11 @@ impl RawTable {
         let mut schema = self.parse_schema(row)?;
         let table = &self.name;
         if version < schema.min_version {
+            let writer =
+                if version == 0 { "a plain handle".into() } else { format!("version {version}") };
             let why = format!(
-                "the table `{table}` was upgraded to version {0}, so version {version} may no \
-                 longer write; deploy a program with version {0} or higher",
+                "the table `{table}` was upgraded to version {0}, so {writer} may no longer \
+                 write; deploy a program with version {0} or higher",
                 schema.min_version
             );
             return Err(Error::with_source(ErrorKind::Invalid, why, SchemaError::Outdated));
@@ -190,20 +212,35 @@ impl RawTable {
     }
 
     /// Returns the record for a table that has none. The indexes of an empty table are complete.
-    /// The scan need not be part of the transaction, because a concurrent first put conflicts on
-    /// the record.
-    async fn first_schema(&self, version: u32, timeout: Duration) -> Result<Schema, Error> {
-        let client = self.client.with_timeout(timeout);
-        let is_empty = client
-            .scan(Span::prefix(&self.rows).options().keys_only().limit(1))
-            .try_next()
-            .await?
-            .is_none();
+    async fn first_schema(&self, tx: &mut Transaction, version: u32) -> Result<Schema, Error> {
+        check_not_guessing(tx)?;
+        let is_empty = self.is_empty_in(tx).await?;
+        // A lower version may still write, and under Kontiki 0.1.13 leave stale entries unnoticed.
+        let entries = format!("{}/.index/", self.name);
+        let is_exact = is_empty
+            && version == 1
+            && !self.seal().is_empty()
+            && tx.is_vacant(ScanOptions::prefix(entries)).await?;
+
         let finished = self.seal().iter().filter(|_| is_empty);
         let indexes = finished
             .map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true }))
             .collect();
-        Ok(Schema { min_version: 0, version, indexes, contended: None })
+        Ok(Schema { version, indexes, is_exact, ..Schema::default() })
+    }
+
+    /// Returns whether a table without a record has no rows. The first put of a versioned handle
+    /// conflicts on the record. That of a plain handle must conflict too if it could bypass an
+    /// index, as far as the limit on partitions allows.
+    async fn is_empty_in(&self, tx: &mut Transaction) -> Result<bool, Error> {
+        let rows = Span::prefix(&self.rows);
+        let map = self.client.map();
+        let partition = |key: &[u8]| map.index_of(&key::internal(self.client.namespace_id(), key));
+        let splits = partition(&rows.end).zip(partition(&rows.start)).map(|(a, b)| a.abs_diff(b));
+        if self.seal().is_empty() || splits >= Some(limits::TXN_PARTITIONS_MAX / 2) {
+            return tx.is_vacant(rows.options()).await;
+        }
+        Ok(tx.scan(rows.options().keys_only().limit(1)).await?.is_empty())
     }
 
     pub(super) fn unfinished(&self, index: &RawIndex) -> Error {

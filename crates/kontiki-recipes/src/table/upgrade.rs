@@ -316,7 +316,7 @@ impl Upgrade<'_> {
             }
         };
 
-        let Page { rows: page, next, .. } =
+        let Page { rows: page, next, version } =
             self.page(start.max(position.next.clone()), end, self.page_keys).await?;
         if let Some(first) = page.first().filter(|_| self.conflicts >= CONFLICTS_MAX) {
             let contended = Some(crc32fast::hash(&if in_rows {
@@ -335,7 +335,7 @@ impl Upgrade<'_> {
             return Ok(Step::Advanced(Position { next, ..position }, 0));
         }
 
-        let rewritten = self.rewrite(tx, schema, page, &position.changed_until).await?;
+        let rewritten = self.rewrite(tx, schema, page, version, &position.changed_until).await?;
         Ok(Step::Advanced(self.after_rows(&position, next), rewritten))
     }
 
@@ -375,8 +375,9 @@ impl Upgrade<'_> {
     async fn rewrite(
         &self,
         tx: &mut Transaction,
-        schema: &Schema,
+        schema: &mut Schema,
         page: Vec<Row>,
+        mut version: Version,
         changed_until: &Bytes,
     ) -> Result<u64, Error> {
         let mut edits = Vec::new();
@@ -385,11 +386,14 @@ impl Upgrade<'_> {
         for row in tx.batch_get(keys).await?.into_iter().flatten() {
             let (value, own_edits) = self.change_row(&row, changed_until)?;
             edits.extend(own_edits);
+            version = version.max(row.version);
             if value != row.value {
                 tx.also(WriteBatch::new().put_keeping_ttl(row.key, value));
                 rewritten += 1;
             }
         }
+        self.table.expire_with_rows(tx, schema, &mut edits, version).await?;
+
         // Each edit must see those before it, because two rows of the page may have the same unique
         // value.
         for edit in self.table.prepare(tx, edits).await? {

@@ -12,19 +12,18 @@
 //! has therefore either read the record of an upgrade, or its witness changes before that upgrade
 //! reads any row. Deleting the table changes all witnesses too. No clock is part of this argument.
 //! Leases expire only so that writers also notice the other changes of the record.
-//!
-//! The upgrade of Kontiki 0.1.12 rewrites no witness. A lease therefore needs the *guard*, a value
-//! of `NAME/.upgrade` at which that upgrade fails before it has changed anything.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kontiki_client::{Client, Key, ScanOptions, WriteBatch};
-use kontiki_types::{Error, ErrorKind, KeyRange, Level, PartitionId, Row, Version, key};
+use kontiki_client::{Client, Key, ScanOptions, Transaction, WriteBatch};
+use kontiki_types::{Error, ErrorKind, KeyRange, PartitionId, Row, Version, key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use super::hints::check_not_guessing;
 
 /// A handle gets or renews its lease in a partition when it has begun this many writes there within
 /// `PERIOD`.
@@ -40,7 +39,9 @@ const USEFUL_WRITES: u64 = 64;
 const CANDIDATES: u64 = 16;
 /// The key of a witness is part of another key, and of every write.
 const KEY_BYTES_MAX: usize = 2048;
-/// Takes the place of an upgrade's position while there is none. It is no tuple.
+/// A transaction reads only the key of a larger witness, which takes a call of its own.
+const SMALL_BYTES_MAX: usize = 4096;
+/// Kontiki 0.1.13 stores this in place of an upgrade's position while there is none.
 const GUARD: &str = "witnesses";
 
 /// Returns whether the content of `NAME/.upgrade` is the position of an upgrade.
@@ -50,8 +51,16 @@ pub(super) fn is_position(row: &Row) -> bool {
 
 #[derive(Clone)]
 pub(super) struct Witness {
-    pub(super) key: Bytes,
-    pub(super) version: Version,
+    key: Bytes,
+    version: Version,
+    is_small: bool,
+}
+
+impl Witness {
+    fn of(row: Row) -> Self {
+        let is_small = row.value.len() <= SMALL_BYTES_MAX;
+        Self { key: Bytes::copy_from_slice(&row.key), version: row.version, is_small }
+    }
 }
 
 struct Lease {
@@ -124,7 +133,7 @@ impl Witnesses {
     pub(super) fn find(self: &Arc<Self>, row_key: &Bytes, record: Version) -> Option<Witness> {
         let map = self.client.map();
         let home = map.lookup(&self.internal(row_key))?;
-        if map.level < Level::WITNESSES || home.range.contains(&self.internal(&self.schema_key)) {
+        if home.range.contains(&self.internal(&self.schema_key)) {
             return None;
         }
 
@@ -149,8 +158,35 @@ impl Witnesses {
         known.filter(|_| is_valid)
     }
 
+    /// Makes a transaction conditional on a witness, and returns whether that is unchanged. The row
+    /// at `other` is read in the same round trip, if possible.
+    pub(super) async fn confirm(
+        &self,
+        tx: &mut Transaction,
+        witness: &Witness,
+        other: Option<Bytes>,
+    ) -> Result<bool, Error> {
+        // The value is left out, because a write that guesses reads no row but its own.
+        let Witness { key, version, is_small } = witness;
+        tx.assume(key, Some(Row { key: key.clone(), value: Bytes::new(), version: *version }));
+
+        let is_known = tx.row_before_writes(key).is_some();
+        let found = if *is_small || is_known {
+            let keys: Vec<_> = other.into_iter().chain([key.clone()]).collect();
+            tx.batch_get(keys).await?.pop().flatten()
+        } else {
+            tx.scan(ScanOptions::range(key, key::successor(key)).keys_only()).await?.pop()
+        };
+
+        let is_unchanged = found.is_some_and(|row| row.version == *version);
+        if !is_unchanged {
+            self.forget(witness);
+        }
+        Ok(is_unchanged)
+    }
+
     /// Gives up a witness whose row has changed.
-    pub(super) fn forget(&self, witness: &Witness) {
+    fn forget(&self, witness: &Witness) {
         for partition in self.partitions.lock().values_mut() {
             partition.give_up_if(|own| own.key == witness.key && own.version == witness.version);
         }
@@ -168,6 +204,23 @@ impl Witnesses {
             }
             self.client.delete(self.listed_at(&witness)).await?;
         }
+        Ok(())
+    }
+
+    /// Like [`Witnesses::revoke`], for a transaction that changes the record. After an error, its
+    /// writes are unchanged.
+    pub(super) async fn revoke_in(&self, tx: &mut Transaction) -> Result<(), Error> {
+        check_not_guessing(tx)?;
+        let entries = tx.scan(ScanOptions::under(&self.list).keys_only()).await?;
+        let mut changes = WriteBatch::new();
+        for witness in self.decode(&entries) {
+            let row = tx.get(witness.key.clone()).await?;
+            if let Some(row) = row.filter(|row| row.version == witness.version) {
+                changes = changes.put_keeping_ttl(row.key, row.value);
+            }
+            changes = changes.delete(self.listed_at(&witness));
+        }
+        tx.also(changes);
         Ok(())
     }
 
@@ -198,19 +251,12 @@ impl Witnesses {
 
         let until = Instant::now() + LEASE;
         let keys = [self.listed_at(&witness), self.schema_key.clone(), self.position_key.clone()];
-        let mut rows = self.client.get_many(&keys).await?;
-        if matches!(rows[..], [Some(_), Some(_), None]) {
-            self.put_guard().await?;
-            rows = self.client.get_many(&keys).await?;
-        }
+        let rows = self.client.get_many(&keys).await?;
+        let [Some(_), record, position] = &rows[..] else { return Ok(None) };
 
-        let [Some(_), Some(record), Some(guard)] = &rows[..] else { return Ok(None) };
-        Ok((!is_position(guard)).then_some(Lease { witness, record: record.version, until }))
-    }
-
-    async fn put_guard(&self) -> Result<(), Error> {
-        let batch = WriteBatch::new().if_exists(&self.schema_key).if_absent(&self.position_key);
-        self.write_if_current(batch.put(&self.position_key, GUARD)).await
+        let record = record.as_ref().map_or(Version::ZERO, |record| record.version);
+        let is_upgrading = position.as_ref().is_some_and(is_position);
+        Ok((!is_upgrading).then_some(Lease { witness, record, until }))
     }
 
     /// Writes a batch that is unnecessary if one of its conditions fails.
@@ -231,7 +277,7 @@ impl Witnesses {
                 continue;
             }
             match self.unchanged(&witness).await? {
-                Some(_) => chosen = Some(witness),
+                Some(row) => chosen = Some(Witness::of(row)),
                 None => changes = changes.delete(self.listed_at(&witness)),
             }
         }
@@ -263,18 +309,26 @@ impl Witnesses {
             .into_iter()
             .filter(|row| row.key.len() <= KEY_BYTES_MAX)
             .min_by_key(|row| row.version);
-        Ok(oldest.map(|row| Witness { key: row.key, version: row.version }))
+        let Some(oldest) = oldest else { return Ok(None) };
+        Ok(self.client.get(oldest.key).await?.map(Witness::of))
     }
 
     async fn listed(&self) -> Result<Vec<Witness>, Error> {
         let entries = self.client.scan(ScanOptions::under(&self.list).keys_only()).fetch().await?;
+        Ok(self.decode(&entries))
+    }
+
+    fn decode(&self, entries: &[Row]) -> Vec<Witness> {
         let decoded = entries
             .iter()
             .filter_map(|entry| self.list.decode_suffix::<(u64, Bytes)>(&entry.key).ok());
         let row_key = |pointer: Bytes| Bytes::from([self.rows.as_ref(), &pointer[..]].concat());
-        Ok(decoded
-            .map(|(version, pointer)| Witness { key: row_key(pointer), version: Version(version) })
-            .collect())
+        let witness = |(version, pointer)| Witness {
+            key: row_key(pointer),
+            version: Version(version),
+            is_small: false,
+        };
+        decoded.map(witness).collect()
     }
 
     fn listed_at(&self, witness: &Witness) -> Bytes {

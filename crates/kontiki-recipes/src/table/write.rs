@@ -1,5 +1,12 @@
-//! Changes a row together with its index entries, in a transaction. A call without one first tries
-//! a direct write.
+//! Changes a row together with its index entries, in a transaction.
+//!
+//! A call outside of a transaction makes its own, whose first run guesses:
+//!
+//! ```text
+//!   the record from an earlier call ──┐
+//!   the row from the nearest replica ─┼──> one commit, which checks all three ── fails ──> an ordinary run
+//!   unique values taken to be free ───┘
+//! ```
 
 use std::time::Duration;
 
@@ -7,12 +14,14 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::{Transaction, WriteBatch};
 use kontiki_types::{Error, ErrorKind, Row, Version};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-use super::entries::Action;
+use super::entries::{Action, Edit};
 use super::expiry::Expiry;
+use super::hints::check_not_guessing;
 use super::layout::RawTable;
-use super::schema::{Admitted, Permit};
+use super::oversized::is_too_large;
+use super::schema::{Admitted, Permit, Schema};
 use crate::schema_error::SchemaError;
 use crate::unknown_fields;
 
@@ -28,6 +37,19 @@ pub(super) enum Unknown {
 }
 
 impl RawTable {
+    /// Runs the change of one row as a transaction of its own.
+    pub(super) async fn write<T>(
+        &self,
+        key: &Bytes,
+        change: impl AsyncFnOnce(&mut Transaction) -> Result<T, Error> + Clone,
+    ) -> Result<(T, Option<Version>), Error> {
+        let (result, version) = self.client.transact_guessing(change).await?;
+        if let Some(version) = version {
+            self.hints.lock().note_written(key, version);
+        }
+        Ok((result, version))
+    }
+
     pub(super) fn put<'a>(
         &'a self,
         tx: Option<&'a mut Transaction>,
@@ -35,52 +57,24 @@ impl RawTable {
         (key, value): (Bytes, Bytes),
     ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
-            if expiry != Expiry::Never {
-                self.check_may_expire(&key)?;
-            }
-
-            let began = Instant::now();
-            if tx.is_none()
-                && self.version()?.is_some()
-                && self.try_put(&key, &value, expiry, began).await?.is_some()
-            {
-                return Ok(());
-            }
-
-            if tx.is_none() && self.version()?.is_some() && self.replaces_whole_row(&value) {
+            if let Some(tx) = tx {
+                self.check_namespace(tx)?;
                 return self
-                    .client
-                    .since(began)
-                    .transact(async |tx| self.overwrite(tx, &key, &value, expiry).await)
-                    .await;
-            }
-
-            if self.version()?.is_some() {
-                return self.replace(tx, key, Some(value), expiry, began).await.map(drop);
-            }
-
-            let Some(tx) = tx else {
-                return self
-                    .client
-                    .write(expiry.put(WriteBatch::new(), key, value))
+                    .replace_in(tx, &key, Some(value), expiry, Unknown::Keep)
                     .await
                     .map(drop);
-            };
-            expiry.put_in(tx, key, value);
+            }
+
+            let put = self.write(&key, async |tx| {
+                if self.put_reads_row()? && self.hints.lock().expects_insert() {
+                    tx.assume(&key, None);
+                }
+                self.replace_in(tx, &key, Some(value.clone()), expiry, Unknown::Keep).await
+            });
+            let (existed, _) = put.await?;
+            self.hints.lock().note_put(!existed);
             Ok(())
         })
-    }
-
-    fn check_may_expire(&self, key: &[u8]) -> Result<(), Error> {
-        let Some(index) = self.seal().first() else { return Ok(()) };
-        let why = format!(
-            "cannot have a TTL, because its entries in the index `{}` would not expire atomically \
-             with it; use a table without indexes, or index a deadline and delete the rows that \
-             are due with `Query::delete`",
-            index.name
-        );
-        Err(self.invalid(key, &why))
     }
 
     /// Puts a row if it has a version, or is absent for `Version::ZERO`. Returns the version of the
@@ -91,16 +85,13 @@ impl RawTable {
         row: (Bytes, Bytes),
     ) -> BoxFuture<'_, Result<Version, Error>> {
         Box::pin(async move {
-            let began = Instant::now();
-            if let Some(version) = self.try_put_if(expected, &row.0, &row.1, began).await? {
-                return Ok(version);
-            }
-
-            let client = self.client.since(began);
-            let ((), version) = client
-                .transact_with(async |tx| self.put_if_in(tx, expected, row.clone()).await)
-                .await?;
-            version.ok_or_else(|| {
+            let put = self.write(&row.0, async |tx| {
+                if expected == Version::ZERO {
+                    tx.assume(&row.0, None);
+                }
+                self.put_if_in(tx, expected, row.clone()).await
+            });
+            put.await?.1.ok_or_else(|| {
                 Error::new(ErrorKind::Internal, "the transaction of a put has written nothing")
             })
         })
@@ -147,9 +138,7 @@ impl RawTable {
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         let key = key.clone();
         Box::pin(async move {
-            if self.version()?.is_some() {
-                self.prefetch(tx, &key).await?;
-            }
+            self.prefetch(tx, &key, true).await?;
             tx.get(key).await
         })
     }
@@ -168,24 +157,33 @@ impl RawTable {
     /// Gives a row a new TTL, and returns whether it exists.
     pub(super) fn touch(&self, key: Bytes, ttl: Duration) -> BoxFuture<'_, Result<bool, Error>> {
         Box::pin(async move {
-            self.check_may_expire(&key)?;
-            let Some(version) = self.version()? else { return self.client.touch(key, ttl).await };
-            let began = Instant::now();
-            if self.try_touch(&key, ttl, began).await?.is_some() {
-                return Ok(true);
-            }
-
-            let client = self.client.since(began);
-            let touched = client.transact(async |tx| {
-                self.admit(tx, version).await?;
-                tx.also(WriteBatch::new().if_exists(key.clone()).touch(key.clone(), ttl));
-                Ok(())
-            });
+            let touched = self.write(&key, async |tx| self.touch_in(tx, &key, ttl).await);
             match touched.await {
+                // The row is absent, or its time is over and another row has its unique value.
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => Ok(false),
-                touched => touched.map(|()| true),
+                touched => touched.map(|(exists, _)| exists),
             }
         })
+    }
+
+    async fn touch_in(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+        ttl: Duration,
+    ) -> Result<bool, Error> {
+        if !self.seal().is_empty() {
+            let Some(row) = self.read_for_write(tx, key).await? else { return Ok(false) };
+            let expiry = Expiry::After(ttl);
+            return self.replace_in(tx, key, Some(row.value), expiry, Unknown::Discard).await;
+        }
+
+        let (admitted, _) = self.admit_write(tx, key, false).await?;
+        if admitted.is_changed {
+            self.put_schema(tx, &admitted.schema);
+        }
+        tx.also(WriteBatch::new().if_exists(key.clone()).touch(key.clone(), ttl));
+        Ok(true)
     }
 
     pub(super) fn delete<'a>(
@@ -194,60 +192,29 @@ impl RawTable {
         key: Bytes,
     ) -> BoxFuture<'a, Result<bool, Error>> {
         Box::pin(async move {
-            tx.as_deref().map_or(Ok(()), |tx| self.check_namespace(tx))?;
-            if self.version()?.is_none() && tx.is_none() {
-                return Ok(self.client.delete(key).await?.existed);
+            if let Some(tx) = tx {
+                self.check_namespace(tx)?;
+                return self.replace_in(tx, &key, None, Expiry::Never, Unknown::Keep).await;
             }
 
-            let began = Instant::now();
-            if tx.is_none()
-                && let Some(existed) = self.try_delete(&key, began).await?
-            {
-                return Ok(existed);
+            let deleted = self.write(&key, async |tx| {
+                self.replace_in(tx, &key, None, Expiry::Never, Unknown::Keep).await
+            });
+            match deleted.await {
+                Err(error) if is_too_large(&error) => self.delete_oversized(&key, &|_| true).await,
+                deleted => deleted.map(|(existed, _)| existed),
             }
-            self.replace(tx, key, None, Expiry::Never, began).await
         })
     }
 
-    /// Puts a row as the only work of a transaction, blindly if that is safe.
-    async fn overwrite(
-        &self,
-        tx: &mut Transaction,
-        key: &Bytes,
-        value: &Bytes,
-        expiry: Expiry,
-    ) -> Result<(), Error> {
-        let is_blind = self.may_put_blindly(tx, key).await?;
-        self.replace_in(tx, key, Some(value.clone()), expiry, Unknown::Keep).await?;
-        if is_blind {
-            tx.forget_read(key);
-        }
-        Ok(())
+    /// Returns whether a put takes anything from the old row: its index entries, or its unknown
+    /// fields.
+    fn put_reads_row(&self) -> Result<bool, Error> {
+        Ok(self.version()?.is_some() && (self.recode.is_some() || !self.seal().is_empty()))
     }
 
-    /// Sets or deletes a row, in the given transaction or in a new one. Returns whether the row
-    /// existed.
-    async fn replace(
-        &self,
-        tx: Option<&mut Transaction>,
-        key: Bytes,
-        value: Option<Bytes>,
-        expiry: Expiry,
-        began: Instant,
-    ) -> Result<bool, Error> {
-        match tx {
-            Some(tx) => self.replace_in(tx, &key, value, expiry, Unknown::Keep).await,
-            None => {
-                let client = self.client.since(began);
-                client
-                    .transact(async |tx| {
-                        self.replace_in(tx, &key, value.clone(), expiry, Unknown::Keep).await
-                    })
-                    .await
-            }
-        }
-    }
-
+    /// Sets or deletes a row. Returns whether the row existed, or `false` for a put that need not
+    /// read it.
     pub(super) async fn replace_in(
         &self,
         tx: &mut Transaction,
@@ -256,42 +223,61 @@ impl RawTable {
         expiry: Expiry,
         unknown: Unknown,
     ) -> Result<bool, Error> {
-        let admitted = self.admit_write(tx, key).await?;
-        let old = tx.get(key.clone()).await?;
-        if let (Some(_), Some(new), Unknown::Keep) = (&admitted, &mut value, unknown) {
+        let reads_row = value.is_none() || self.put_reads_row()?;
+        let (Admitted { mut schema, is_changed }, record) =
+            self.admit_write(tx, key, reads_row).await?;
+        let old = if reads_row { tx.get(key.clone()).await? } else { None };
+        if let (true, Some(new), Unknown::Keep) = (reads_row, &mut value, unknown) {
             self.keep_unknown(key, old.as_ref(), tx, new)?;
         }
-        let mut edits = self.edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
+
+        let may_outlive_row = !self.seal().is_empty() && matches!(expiry, Expiry::After(_));
+        let starts_expiry =
+            may_outlive_row && !schema.expiring && self.version()? == Some(schema.version);
+        schema.expiring |= starts_expiry;
+
+        let (edits, is_complete) =
+            self.known_edits(key, old.as_ref().map(|row| &row.value), value.as_ref())?;
         let is_own_write = old.as_ref().is_some_and(|row| row.version == Version::ZERO);
-        edits.retain(|edit| {
-            let is_indexed = is_own_write
-                || admitted
-                    .as_ref()
-                    .is_some_and(|admitted| admitted.schema.is_finished(&edit.index));
-            edit.action != Action::Keep || !is_indexed
-        });
-        let mut needed = Vec::new();
-        for edit in self.prepare(tx, edits).await? {
-            if self.is_needed(tx, &edit).await? {
-                needed.push(edit);
-            }
+        let mut edits = self.needed_edits(tx, &schema, edits, expiry, is_own_write).await?;
+        if schema.expiring && edits.iter().any(|edit| edit.action != Action::Remove) {
+            let expiry = match expiry {
+                Expiry::Unchanged => self.remaining_expiry(tx, key).await?,
+                new => new,
+            };
+            edits.iter_mut().for_each(|edit| edit.expiry = expiry);
         }
 
-        let announcement = match (&admitted, &value) {
-            (Some(admitted), Some(value)) => self.announcement(tx, &admitted.schema, value).await?,
-            _ => None,
+        let announcement = match &value {
+            Some(value) => self.announcement(tx, (&schema, record), value).await?,
+            None => None,
         };
 
+        // A delete cannot make an index miss a row, so it leaves the list of indexes alone. The
+        // entries of an index that this handle lacks then stay behind.
+        let stores_schema = is_changed && value.is_some();
+        let lacks_index = is_changed && value.is_none() && old.is_some();
+        let leaves_entries = may_outlive_row || !is_complete || lacks_index;
+        let ends_exactness = schema.is_exact && leaves_entries;
+        if (starts_expiry || ends_exactness) && !stores_schema {
+            // A witness may have stood for the record.
+            schema = self.stored_schema(tx).await?.unwrap_or(schema);
+        }
+        schema.expiring |= starts_expiry;
+        schema.is_exact &= !leaves_entries;
+
         // Add the writes to the transaction only after all checks have passed, because the caller
-        // may handle an error and still commit. A delete cannot make an index miss a row, and must
-        // work in a full namespace, so it leaves the schema alone.
-        if let Some(admitted) = admitted.filter(|admitted| admitted.is_changed && value.is_some()) {
-            self.put_schema(tx, &admitted.schema);
+        // may handle an error and still commit.
+        if starts_expiry {
+            self.witnesses.revoke_in(tx).await?;
+        }
+        if stores_schema || starts_expiry || ends_exactness {
+            self.put_schema(tx, &schema);
         }
         if let Some(announcement) = announcement {
             tx.put(self.mixed_key.clone(), announcement);
         }
-        needed.into_iter().for_each(|edit| self.apply(tx, edit));
+        edits.into_iter().for_each(|edit| self.apply(tx, edit));
         match value {
             Some(value) => expiry.put_in(tx, key.clone(), value),
             None => tx.delete(key.clone()),
@@ -299,42 +285,104 @@ impl RawTable {
         Ok(old.is_some())
     }
 
-    /// Checks that a versioned handle may write a row, which is prefetched with the schema. Returns
-    /// `None` for other handles.
+    /// Returns those edits of a row that must be applied. Fails for a duplicate in a unique index.
+    async fn needed_edits(
+        &self,
+        tx: &mut Transaction,
+        schema: &Schema,
+        edits: Vec<Edit>,
+        expiry: Expiry,
+        is_own_write: bool,
+    ) -> Result<Vec<Edit>, Error> {
+        let renews = schema.expiring && expiry != Expiry::Unchanged;
+        let mut needed = Vec::new();
+        let mut unchecked = Vec::new();
+        for mut edit in edits {
+            let is_new = edit.action == Action::Add;
+            match edit.action {
+                Action::Keep if renews => edit.action = Action::Add,
+                Action::Keep if is_own_write || schema.is_finished(&edit.index) => continue,
+                _ => {}
+            }
+
+            // A guess reads no unique entry, and so no owner, which might be its witness.
+            if tx.is_guessing() && edit.index.is_unique {
+                if !is_new && edit.action != Action::Keep {
+                    tx.also(self.if_own(&edit));
+                    needed.push(edit);
+                    continue;
+                }
+                if !is_new || !tx.assume(&edit.entry_key, None) {
+                    check_not_guessing(tx)?;
+                }
+            }
+            unchecked.push(edit);
+        }
+
+        for edit in self.prepare(tx, unchecked).await? {
+            if self.is_needed(tx, &edit).await? {
+                needed.push(edit);
+            }
+        }
+        Ok(needed)
+    }
+
+    /// Checks that this handle may write a row. Also returns the row version of the record.
     async fn admit_write(
         &self,
         tx: &mut Transaction,
         key: &Bytes,
-    ) -> Result<Option<Admitted>, Error> {
-        let Some(version) = self.version()? else { return Ok(None) };
-        if let Some(record) = self.prefetch(tx, key).await? {
-            return self.admit_record(&record, version).map(Some);
+        reads_row: bool,
+    ) -> Result<(Admitted, Version), Error> {
+        if let Some(Permit { record, .. }) = self.prefetch(tx, key, reads_row).await? {
+            let admitted = Admitted { schema: record.schema.clone(), is_changed: false };
+            return Ok((admitted, record.version()));
         }
 
-        let mut admitted = self.admit(tx, version).await?;
+        let mut admitted = self.admit(tx, self.writer_version()?).await?;
         if admitted.schema.contended.take_if(|hash| *hash == crc32fast::hash(key)).is_some() {
             // The commit ends the pause for all writers, because the upgrade may have died.
             admitted.is_changed = true;
             sleep(PAUSE_FOR_UPGRADE).await;
         }
-        Ok(Some(admitted))
+        let record = tx.row_before_writes(&self.schema_key);
+        Ok((admitted, record.map_or(Version::ZERO, |record| record.version)))
     }
 
-    /// Reads a row together with a witness, and returns the record for which that stands. Otherwise
-    /// it reads the record itself.
-    async fn prefetch(&self, tx: &mut Transaction, key: &Bytes) -> Result<Option<Row>, Error> {
-        if tx.row_before_writes(&self.schema_key).is_none()
-            && let Some(Permit { record, witness: Some(witness) }) = self.permit(key)
-        {
-            let found = tx.batch_get(vec![key.clone(), witness.key.clone()]).await?.pop().flatten();
-            if found.is_some_and(|row| row.version == witness.version) {
-                return Ok(Some(record.row.clone()));
+    /// Reads the record or a witness for it, together with the row if `reads_row`. Returns this
+    /// handle's permit if that is still valid.
+    async fn prefetch(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+        reads_row: bool,
+    ) -> Result<Option<Permit>, Error> {
+        let row_key = reads_row.then(|| key.clone());
+        let permit = self.permit(key);
+        let has_record = tx.row_before_writes(&self.schema_key).is_some();
+        let witness = permit.as_ref().and_then(|permit| permit.witness.clone());
+
+        let mut is_valid = false;
+        if let Some(witness) = witness.filter(|_| !has_record) {
+            is_valid = self.witnesses.confirm(tx, &witness, row_key.clone()).await?;
+        }
+        if !is_valid {
+            if let Some(permit) = &permit {
+                tx.assume(&self.schema_key, permit.record.row.clone());
             }
-            self.witnesses.forget(&witness);
+            let keys: Vec<_> = row_key.into_iter().chain([self.schema_key.clone()]).collect();
+            let found = tx.batch_get(keys).await?.pop().flatten().map(|row| row.version);
+            is_valid = permit
+                .as_ref()
+                .is_some_and(|permit| permit.record.row.as_ref().map(|row| row.version) == found);
         }
 
-        tx.batch_get(vec![key.clone(), self.schema_key.clone()]).await?;
-        Ok(None)
+        // A replica that lacks an earlier write of this handle would make the commit fail.
+        let written = self.hints.lock().written(key);
+        if tx.row_before_writes(key).is_some_and(|row| row.version < written) {
+            check_not_guessing(tx)?;
+        }
+        Ok(permit.filter(|_| is_valid))
     }
 
     /// Adds the content of the old JSON row that the table's type does not know to its new value.

@@ -4,26 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use kontiki_client::{Client, Key};
+use kontiki_client::Client;
 use kontiki_recipes::inspect::TableView;
 use kontiki_recipes::{Index, SchemaError, Table};
 use kontiki_testing::{Hang, Outcome};
-use kontiki_types::{Bytes, Error, ErrorKind, ReadLevel};
+use kontiki_types::{Error, ErrorKind, ReadLevel};
 use tokio::time::{Instant, sleep};
 
 use super::scene::{SECOND, play};
 
 #[test]
-fn puts_of_a_scalar_do_not_conflict() {
+fn puts_of_a_plain_table_do_not_conflict() {
     play(async |_, client| {
-        // The table has been through a rollout with objects.
-        Table::<u64, u64>::new(&client, "t")?.version(1).put(&1, &0).await?;
-        let objects = Table::<u64, BTreeMap<String, u64>>::new(&client, "t")?.version(2);
-        objects.put(&2, &BTreeMap::new()).await?;
-        objects.delete(&2).await?;
-
-        let table = Table::<u64, u64>::new(&client, "t")?.version(3);
-        table.upgrade(|_, value| Ok(value)).await?;
+        let table = Table::<u64, u64>::new(&client, "t")?.plain();
         table.put(&1, &0).await?;
 
         let since = Instant::now();
@@ -152,16 +145,26 @@ fn an_upgrade_shuts_out_a_writer_that_relies_on_a_witness() {
 }
 
 #[test]
-fn witnesses_keep_out_only_the_upgrade_that_would_not_revoke_them() {
+fn the_guard_of_an_older_kontiki_is_no_upgrade() {
     play(async |_, client| {
+        client.put("t/.upgrade", "witnesses").await?;
         let table = write_past_the_record(&client, "t", false).await?;
-
-        // This is how Kontiki 0.1.12 reads the position, before each step of an upgrade.
-        let guard = client.get("t/.upgrade").await?.ok_or("no guard")?;
-        assert!(Key::decode::<(Bytes, Bytes)>(&guard.value).is_err());
-
         assert!(!TableView::new(&client, "t")?.is_upgrading().await?);
         assert!(table.upgrade(|_, n| Ok(n + 1)).await? > 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn the_first_ttl_of_an_entry_reaches_a_writer_that_relies_on_a_witness() {
+    play(async |_, client| {
+        let busy = write_past_the_record(&client, "t", false).await?;
+        let (other, by_n) = indexed(&client, "t")?;
+        other.put_for(SECOND, &500, &7).await?;
+        busy.put(&500, &7).await?;
+
+        sleep(3 * SECOND).await;
+        assert_eq!(by_n.find(&7).fetch().await?, [(500, 7)]);
         Ok(())
     });
 }

@@ -7,8 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::time::Duration;
 
 use bytes::Bytes;
+use kontiki_types::lease::{Life, Ttl};
 use kontiki_types::{Condition, Epoch, KeyRange, Op, Reject, Row, Version, Write, counter};
 
 use crate::client::keys::user;
@@ -32,6 +34,14 @@ pub(super) struct Buffer {
     pub(super) conditions: Vec<Condition<Bytes>>,
     /// Why the transaction cannot commit, if one of its batches is invalid.
     pub(super) mistake: Option<&'static str>,
+}
+
+impl super::Transaction {
+    /// Returns the expiry that this transaction gives a key, if it changes that. Used by tables.
+    #[doc(hidden)]
+    pub fn written_ttl(&self, key: &[u8]) -> Option<Ttl> {
+        self.writes.ttl(&kontiki_types::key::internal(self.client.namespace, key))
+    }
 }
 
 impl Buffer {
@@ -99,6 +109,24 @@ impl Buffer {
         self.plain.contains_key(key)
             || self.cleared.iter().any(|range| range.contains(key))
             || self.ops_of(key).any(|op| !matches!(op, Op::Add { .. } | Op::Touch { .. }))
+    }
+
+    /// Returns the expiry that the buffered writes give a key, or `None` if they leave it alone.
+    fn ttl(&self, key: &[u8]) -> Option<Ttl> {
+        if self.plain.contains_key(key) {
+            return Some(Ttl::Unlimited);
+        }
+
+        let after = |ms: &u64| Ttl::Remaining(Duration::from_millis(*ms));
+        let last = *self.positions.get(key)?.last()?;
+        self.ops[..=last].iter().rev().filter(|op| op.key() == key).find_map(|op| match op {
+            Op::Put { .. } | Op::Delete { .. } => Some(Ttl::Unlimited),
+            Op::Touch { ttl_ms, .. } => Some(after(ttl_ms)),
+            _ => op.life().map(|life| match life {
+                Life::Ms(ms) => after(ms),
+                Life::Lease { lease, .. } => Ttl::Leased(*lease),
+            }),
+        })
     }
 
     /// Returns an upper bound on the number of stored rows in a range that the buffered writes

@@ -99,6 +99,10 @@ impl Upgrade<'_> {
         let expiring = self.table.client.lifetimes(start.clone(), end.clone(), page.version);
         let (expiring, mut batch) = try_join(expiring, self.entries(schema, edits)).await?;
 
+        if !self.table.seal().is_empty() && (schema.expiring || !expiring.is_empty()) {
+            return Err(unsuitable("index entries may need TTLs"));
+        }
+
         // A put that keeps a TTL makes every replica read the row.
         let expiry = if expiring.is_empty() { Expiry::Never } else { Expiry::Unchanged };
         let rewritten = rows.len() as u64;

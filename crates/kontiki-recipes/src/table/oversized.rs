@@ -1,0 +1,85 @@
+//! Keeps every row deletable: it limits the index entries of a row, and deletes in several steps a
+//! row that no single write can hold.
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use kontiki_client::Transaction;
+use kontiki_types::{Error, Reject, Row, limits};
+
+use super::entries::{Action, Edit};
+use super::layout::RawTable;
+
+/// The maximum number of entries of a row, in all indexes together. One write can delete them.
+const ENTRIES_MAX: usize = 8000;
+/// The maximum size of their keys. A unique entry counts twice, because it is also a condition.
+const ENTRIES_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// This many entries fit in one transaction, whatever their sizes and partitions.
+const STEP_ENTRIES: usize = 48;
+
+const _: () = assert!(ENTRIES_MAX < limits::WRITE_RAISED_OPS_MAX);
+const _: () = assert!(ENTRIES_BYTES_MAX < limits::REQUEST_BYTES_MAX);
+const _: () = assert!(STEP_ENTRIES < limits::TXN_PARTITIONS_MAX);
+
+/// Returns whether a transaction has failed because it exceeds a limit.
+pub(super) fn is_too_large(error: &Error) -> bool {
+    matches!(error.reject(), Some(Reject::TooLarge { .. }))
+}
+
+/// Returns the number and the size of the entries whose action is not `other`.
+fn measure(edits: &[Edit], other: Action) -> (usize, usize) {
+    let entries = edits.iter().filter(|edit| edit.action != other);
+    let size = |edit: &Edit| edit.entry_key.len() * (1 + usize::from(edit.index.is_unique));
+    (entries.clone().count(), entries.map(size).sum())
+}
+
+impl RawTable {
+    /// Refuses edits that take a row beyond a limit. A row that is beyond it already may shrink.
+    pub(super) fn check_entries(&self, key: &[u8], edits: &[Edit]) -> Result<(), Error> {
+        let (count, bytes) = measure(edits, Action::Remove);
+        let (old_count, old_bytes) = measure(edits, Action::Add);
+        let excess = if count > ENTRIES_MAX.max(old_count) {
+            format!("{count} index entries, and the limit is {ENTRIES_MAX}")
+        } else if bytes > ENTRIES_BYTES_MAX.max(old_bytes) {
+            format!("{bytes} bytes of index entries, and the limit is {ENTRIES_BYTES_MAX}")
+        } else {
+            return Ok(());
+        };
+        Err(self.invalid(key, &format!("needs {excess}; keep those values in rows of their own")))
+    }
+
+    /// Deletes a row if it is selected, and afterwards its entries. Returns whether it has done so.
+    /// An interruption leaves stale entries, which the next upgrade removes.
+    pub(super) fn delete_oversized<'a>(
+        &'a self,
+        key: &'a Bytes,
+        is_selected: &'a (dyn Fn(&Row) -> bool + Sync),
+    ) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(async move {
+            let deleted = self.client.transact(async |tx| {
+                self.admit(tx, self.writer_version()?).await?;
+                let row = tx.get(key.clone()).await?;
+                let Some(row) = row.filter(|row| is_selected(row)) else { return Ok(None) };
+                self.allow_stale_entries(tx).await?;
+                tx.delete(key.clone());
+                self.edits(key, Some(&row.value), None).map(Some)
+            });
+            let Some(edits) = deleted.await? else { return Ok(false) };
+
+            for step in edits.chunks(STEP_ENTRIES) {
+                self.client.transact(async |tx| self.delete_stale(tx, step).await).await?;
+            }
+            Ok(true)
+        })
+    }
+
+    async fn delete_stale(&self, tx: &mut Transaction, edits: &[Edit]) -> Result<(), Error> {
+        let keys: Vec<_> = edits.iter().map(|edit| edit.entry_key.clone()).collect();
+        tx.batch_get(keys).await?;
+        for edit in edits {
+            if self.owner_in(tx, &edit.index, &edit.entry_key).await?.is_none() {
+                tx.delete(edit.entry_key.clone());
+            }
+        }
+        Ok(())
+    }
+}
