@@ -155,7 +155,7 @@ fn with_the_indexes_in_another_partition() {
     let expected = [
         (Call::ByUniqueIndex, [1, 1]),
         (Call::AbsentByUniqueIndex, [1, 1]),
-        (Call::TenByIndex, [1, 2]),
+        (Call::TenByIndex, [1, 1]),
         (Call::Insert, [2, 3]),
         (Call::Put, [2, 3]),
         (Call::Update, [1, 2]),
@@ -197,10 +197,10 @@ async fn impatient_table(client: Client, timeout: Duration) -> Result<Table<u64,
     Ok(table)
 }
 
-/// The direct write of an existing row fails after one round trip, and the transaction needs
+/// The guess that the row is absent fails after one round trip, and the ordinary run needs
 /// another.
 #[test]
-fn a_direct_write_and_its_transaction_share_one_timeout() {
+fn a_guess_and_the_ordinary_run_share_one_timeout() {
     Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
         let client = cluster.client().await?;
         gather_leaders(&client, 1).await?;
