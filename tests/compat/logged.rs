@@ -9,7 +9,7 @@ use kontiki_server::env::Env;
 use kontiki_server::offline::Survivor;
 use kontiki_tests::processes::{Cluster, Cuts, DEADLINE, Server};
 use kontiki_tests::progress;
-use kontiki_types::{Bytes, Command, Epoch, Op, Write, encoding, key};
+use kontiki_types::{Bytes, Command, Epoch, Op, Role, Write, encoding, key};
 
 use super::left::{self, CUTS, Left};
 use super::sample::{self, Release};
@@ -76,6 +76,12 @@ fn the_samples_replay_every_command() {
     }
     assert!(missing.is_empty(), "no sample replays {missing:?}");
     assert!(has_rejected_write, "no sample replays a write that the lower limits rejected");
+}
+
+#[test]
+fn the_roles_in_a_descriptor_keep_their_bytes() {
+    let roles = [Role::Joining, Role::Voter, Role::Leaving, Role::Learner];
+    assert_eq!(encoding::encode(&roles), [encoding::FORMAT, 0, 1, 2, 3]);
 }
 
 /// Makes the writes whose outcome depends on a limit of 4,096 keys, which a replay must apply as

@@ -217,10 +217,12 @@ fn a_rollout_without_leave_keeps_the_data_whenever_the_old_instances_end() {
     for ends_late in [false, true] {
         let builder = Cluster::builder().with_spares(3).boundaries(["m"]).within(5 * MINUTE);
         builder.run(async move |cluster| {
-            cluster.client().await?.put("order", "paid").await?;
+            let client = cluster.client().await?.with_timeout(MINUTE);
+            client.put("order", "paid").await?;
             for old in 1..=3 {
                 start_through(&cluster, old + 3, old + 2).await?;
                 ready(&cluster, old + 3).await?;
+                client.refresh_map().await?;
                 match (ends_late, old) {
                     (false, _) => cluster.wipe(old).await?,
                     (true, 1) => {}
@@ -232,7 +234,6 @@ fn a_rollout_without_leave_keeps_the_data_whenever_the_old_instances_end() {
             }
             cluster.wipe(3).await?;
 
-            let client = cluster.client().await?;
             assert_eq!(client.get("order").await?.ok_or("it is lost")?.value, "paid");
             while layout(&client).await? != vec![(vec![4, 5, 6], None); 3] {
                 sleep(SECOND).await;
@@ -245,14 +246,14 @@ fn a_rollout_without_leave_keeps_the_data_whenever_the_old_instances_end() {
 #[test]
 fn a_restart_moves_no_replicas_once_the_newest_node_has_passed_its_probation() {
     let builder = Cluster::builder().with_spares(1).within(5 * MINUTE);
-    builder.configure(|node| node.dead_after(MINUTE / 2)).run(async |cluster| {
+    builder.configure(|node| node.dead_after(20 * SECOND)).run(async |cluster| {
         let client = cluster.client().await?;
         start_with_join(&cluster, 4).await?;
-        sleep(MINUTE).await;
+        sleep(30 * SECOND).await;
 
         let before = layout(&client).await?;
         cluster.crash(before[0].0[0]).await?;
-        sleep(15 * SECOND).await;
+        sleep(12 * SECOND).await;
         assert_eq!(layout(&client).await?, before);
         Ok(())
     });
