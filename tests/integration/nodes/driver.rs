@@ -62,6 +62,10 @@ async fn killing_who_leads_the_changes_loses_none_and_repeats_none() {
                 .with("--spread-leaders", "true"),
         )
         .await;
+    // After a restart, the node no longer counts as the successor of a leader that is killed.
+    assert!(cluster.node(4).stop().await.success());
+    cluster.node(4).start();
+    cluster.node(4).ready().await.unwrap_or_else(|why| panic!("{why}"));
     until("four nodes hold three replicas each", &cluster, &load.client, is_shared).await;
     let bulk = Bulk::put(&load.client, VALUES).await;
 
