@@ -163,9 +163,9 @@ const CASES: &[Case] = &[
     },
     Case {
         name: "level_max",
-        forms: &["17", " 17 ", "'17'"],
+        forms: &["18", " 18 ", "'18'"],
         actual: |s| s.level_max.unwrap_or_default().to_string(),
-        expected: "17",
+        expected: "18",
     },
     Case {
         name: "slow_call",
