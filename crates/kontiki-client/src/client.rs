@@ -36,7 +36,6 @@ pub(crate) mod check;
 pub mod health;
 pub(crate) mod key;
 mod keys;
-mod lookups;
 mod map_updates;
 mod member;
 mod partitioning;

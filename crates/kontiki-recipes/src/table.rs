@@ -180,9 +180,10 @@ impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
     }
 
     fn build(self, version: Option<u32>) -> Table<K, V> {
-        let raw = Arc::new(self.raw.with_version(version));
+        let reader = Arc::new(self.raw.with_version(version));
         Table(Arc::new(Typed {
-            raw,
+            raw: reader.through(reader.client.linearizable()),
+            reader,
             codec: self.codec,
             decode_key: |rows, key| rows.decode_suffix(key),
         }))
@@ -300,9 +301,16 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         self.0.raw.rows.with(key)
     }
 
+    /// Returns a handle whose gets and queries come from the embedded node's own replica, as with
+    /// [`Client::allow_stale`]. Its writes are not affected. Each index has such a method too.
+    #[must_use = "only the returned handle reads stale rows"]
+    pub fn allow_stale(&self, age_max: Duration) -> Self {
+        Self(self.0.allow_stale(age_max))
+    }
+
     /// Reads a row with linearizable consistency.
     pub async fn get<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Result<Option<V>, Error> {
-        let row = self.0.raw.get(None, self.stored_key(key).into()).await?;
+        let row = self.0.reader.get(None, self.stored_key(key).into()).await?;
         row.map(|row| self.0.value(&row.key, &row.value)).transpose()
     }
 
@@ -313,7 +321,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         &self,
         key: &Q,
     ) -> Result<Option<(V, Version)>, Error> {
-        let row = self.0.raw.get(None, self.stored_key(key).into()).await?;
+        let row = self.0.reader.get(None, self.stored_key(key).into()).await?;
         row.map(|row| Ok((self.0.value(&row.key, &row.value)?, row.version))).transpose()
     }
 
@@ -355,7 +363,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         keys: Vec<Bytes>,
     ) -> BoxFuture<'a, Result<Vec<Option<V>>, Error>> {
         Box::pin(async move {
-            let rows = self.0.raw.get_many(tx, keys).await?;
+            let rows = self.0.reader.get_many(tx, keys).await?;
             rows.into_iter()
                 .map(|row| row.map(|row| self.0.value(&row.key, &row.value)).transpose())
                 .collect()

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-
 use kontiki_types::Error;
 
 use super::Client;
@@ -55,12 +53,5 @@ impl Client {
     /// ```
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
-    }
-
-    /// Returns a clone whose timeout is what is left of this one's, for the next part of a call
-    /// that began earlier. Used by tables.
-    #[doc(hidden)]
-    pub fn since(&self, began: Instant) -> Self {
-        self.with_timeout(self.timeout.saturating_sub(began.elapsed()))
     }
 }

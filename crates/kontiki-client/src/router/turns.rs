@@ -34,7 +34,7 @@ pub(super) struct BusyKeys {
 }
 
 impl BusyKeys {
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    fn contains(&self, key: &[u8]) -> bool {
         self.recent.lock().get(key).is_some_and(|at| at.elapsed() < BUSY_FOR)
     }
 
@@ -77,13 +77,11 @@ impl Contender {
     }
 }
 
-/// Which reads of a run take turns.
+/// Whether the reads of a run take turns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Taking {
     Never,
-    /// Those that go to a leader anyway.
-    AtLeaders,
-    /// Also those of keys that are known to be busy, which therefore bypass followers.
+    /// Those of keys that are known to be busy therefore bypass followers.
     Always,
 }
 
@@ -128,11 +126,6 @@ impl Router {
             contended: BTreeSet::new(),
             busy: Arc::clone(&self.busy),
         }
-    }
-
-    /// Returns whether a transaction of this client has recently had a turn on an internal key.
-    pub(crate) fn is_busy(&self, key: &[u8]) -> bool {
-        self.busy.contains(key)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Converts typed rows to bytes and back.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::Key;
@@ -39,12 +40,24 @@ impl<V: Serialize + DeserializeOwned> Codec<V> for Json {
 
 /// A table, with the conversions for its keys and values.
 pub(super) struct Typed<K, V> {
+    /// Its reads are linearizable, as writes and repairs need them to be.
     pub(super) raw: Arc<RawTable>,
+    /// The same table for the application's reads, which may be stale.
+    pub(super) reader: Arc<RawTable>,
     pub(super) codec: Arc<dyn Codec<V>>,
     pub(super) decode_key: fn(&Key, &[u8]) -> Result<K, Error>,
 }
 
 impl<K, V: 'static> Typed<K, V> {
+    pub(super) fn allow_stale(&self, age_max: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            raw: Arc::clone(&self.raw),
+            reader: self.raw.through(self.raw.client.allow_stale(age_max)),
+            codec: Arc::clone(&self.codec),
+            decode_key: self.decode_key,
+        })
+    }
+
     /// Returns the key and the value to store. Rejects a value that no reader could decode.
     pub(super) fn encode(&self, key: Key, value: &V) -> Result<(Bytes, Bytes), Error> {
         match guarded(|| {

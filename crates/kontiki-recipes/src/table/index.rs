@@ -5,6 +5,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{EncodeKey, Key, Transaction};
@@ -100,6 +101,13 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         self.table.raw.rebuild(&self.raw).await
     }
 
+    /// Returns a handle whose queries may be stale, as with
+    /// [`Table::allow_stale`](super::Table::allow_stale).
+    #[must_use = "only the returned handle reads stale rows"]
+    pub fn allow_stale(&self, age_max: Duration) -> Self {
+        Self { table: self.table.allow_stale(age_max), ..self.clone() }
+    }
+
     /// Compares the index with the rows, page by page, and returns the first 1000 mismatches. It
     /// changes no key, and concurrent writes cause no false reports.
     pub async fn check(&self) -> Result<Vec<Mismatch<K>>, Error> {
@@ -114,9 +122,15 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
 }
 
 impl<I: EncodeKey, K: 'static, V: 'static> UniqueIndex<I, K, V> {
+    /// Like [`Index::allow_stale`], also for [`UniqueIndex::get`].
+    #[must_use = "only the returned handle reads stale rows"]
+    pub fn allow_stale(&self, age_max: Duration) -> Self {
+        Self(self.0.allow_stale(age_max))
+    }
+
     /// Reads the row that has this value, with linearizable consistency.
     pub async fn get<Q: KeyLike<I> + ?Sized>(&self, value: &Q) -> Result<Option<(K, V)>, Error> {
-        let row = self.table.raw.owner(&self.raw, &self.raw.entries.with(value).into()).await?;
+        let row = self.table.reader.owner(&self.raw, &self.raw.entries.with(value).into()).await?;
         row.map(|row| self.table.row(&row.key, &row.value)).transpose()
     }
 

@@ -65,7 +65,8 @@ impl fmt::Display for UndecodableRow {
 
 impl std::error::Error for UndecodableRow {}
 
-/// The untyped part of a table, which works on bytes.
+/// The untyped part of a table, which works on bytes. Clones share all that changes.
+#[derive(Clone)]
 pub(super) struct RawTable {
     pub(super) client: Client,
     pub(super) name: String,
@@ -76,8 +77,8 @@ pub(super) struct RawTable {
     pub(super) mixed_key: Bytes,
     /// The row version of the last schema record for which this handle has found an announcement in
     /// `mixed_key`, or 0.
-    pub(super) announced_for: AtomicU64,
-    pub(super) hints: Mutex<Hints>,
+    pub(super) announced_for: Arc<AtomicU64>,
+    pub(super) hints: Arc<Mutex<Hints>>,
     pub(super) witnesses: Arc<Witnesses>,
     /// `None` for a plain table.
     version: Option<u32>,
@@ -86,8 +87,8 @@ pub(super) struct RawTable {
     format_key: FormatKey,
     /// The indexes declared so far. The first write moves them to `sealed` and prevents further
     /// declarations, so that no write can miss an index.
-    declared: Mutex<Option<Vec<Arc<RawIndex>>>>,
-    sealed: OnceLock<Vec<Arc<RawIndex>>>,
+    declared: Arc<Mutex<Option<Vec<Arc<RawIndex>>>>>,
+    sealed: Arc<OnceLock<Vec<Arc<RawIndex>>>>,
 }
 
 /// The untyped part of an index, which works on bytes.
@@ -115,29 +116,39 @@ impl RawTable {
         let schema_key = Bytes::from(format!("{name}/.schema"));
         let position_key = Bytes::from(format!("{name}/.upgrade"));
         let list = Key::new(format!("{name}/.schema-witness/"));
-        let witnesses =
-            Witnesses::new(client, rows.clone(), schema_key.clone(), position_key.clone(), list);
+        let witnesses = Witnesses::new(
+            &client.linearizable(),
+            rows.clone(),
+            schema_key.clone(),
+            position_key.clone(),
+            list,
+        );
 
         Ok(Self {
-            client: client.linearizable(),
+            client: client.clone(),
             name: name.to_owned(),
             rows,
             schema_key,
             position_key,
             mixed_key: format!("{name}/.schema-mixed").into(),
-            announced_for: AtomicU64::new(0),
-            hints: Mutex::default(),
+            announced_for: Arc::default(),
+            hints: Arc::default(),
             witnesses,
             version: None,
             recode,
             format_key,
-            declared: Mutex::new(Some(Vec::new())),
-            sealed: OnceLock::new(),
+            declared: Arc::new(Mutex::new(Some(Vec::new()))),
+            sealed: Arc::default(),
         })
     }
 
     pub(super) fn with_version(self, version: Option<u32>) -> Self {
         Self { version, ..self }
+    }
+
+    /// Returns the same table, with another client of the same namespace.
+    pub(super) fn through(&self, client: Client) -> Arc<Self> {
+        Arc::new(Self { client, ..self.clone() })
     }
 
     pub(super) fn version(&self) -> Result<Option<u32>, Error> {

@@ -118,8 +118,9 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
 
         // One further row shows whether there is a next page.
         span.limit = span.limit.min(rows.saturating_add(1));
-        let mut found =
-            Arc::clone(&self.table.raw).page(self.index.clone(), selection.clone(), span).await?;
+        let mut found = Arc::clone(&self.table.reader)
+            .page(self.index.clone(), selection.clone(), span)
+            .await?;
         let has_more = found.len() as u64 > rows;
         found.truncate(found.len() - usize::from(has_more));
 
@@ -151,7 +152,8 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// Streams the selected rows, reading one page at a time. A row that does not decode yields an
     /// error, and the stream continues. After any other error, the stream ends.
     pub fn stream(self) -> TableStream<(K, V)> {
-        let rows = Arc::clone(&self.table.raw).stream(self.index.clone(), self.selection(), None);
+        let rows =
+            Arc::clone(&self.table.reader).stream(self.index.clone(), self.selection(), None);
         let table = self.table;
         TableStream::new(
             rows.map(move |row| row.and_then(|row| table.row(&row.key, &row.value))).boxed(),
@@ -162,13 +164,13 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// entries, unless entries may be stale: in a table whose rows expire, or that awaits an
     /// upgrade. A range of a multi-index keeps the keys of its rows in memory.
     pub async fn count(self) -> Result<u64, Error> {
-        Arc::clone(&self.table.raw).count(None, self.index.clone(), self.selection()).await
+        Arc::clone(&self.table.reader).count(None, self.index.clone(), self.selection()).await
     }
 
     /// Like [`Query::count`], but inside a transaction, with the conflicts and limits of
     /// [`Query::fetch_in`].
     pub async fn count_in(self, tx: &mut Transaction) -> Result<u64, Error> {
-        Arc::clone(&self.table.raw).count(Some(tx), self.index.clone(), self.selection()).await
+        Arc::clone(&self.table.reader).count(Some(tx), self.index.clone(), self.selection()).await
     }
 
     /// Deletes the selected rows and their index entries, and returns the number of rows. It works
@@ -235,14 +237,14 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     async fn collect(self, tx: Option<&mut Transaction>) -> Result<Vec<(K, V)>, Error> {
         let selection = self.selection();
         if let Some(index) = self.index.as_ref().filter(|_| tx.is_none())
-            && let Some(lookup) = self.table.raw.short_lookup(index, &selection).await?
+            && let Some(lookup) = self.table.reader.short_lookup(index, &selection).await?
             && let Some(rows) = lookup
                 .select(|entry_key, row| self.decode_if_found(index, &selection, &entry_key, &row))
         {
             return Ok(rows);
         }
 
-        let rows = Arc::clone(&self.table.raw).fetch(tx, self.index.clone(), selection).await?;
+        let rows = Arc::clone(&self.table.reader).fetch(tx, self.index.clone(), selection).await?;
         let mut decoded = Vec::with_capacity(rows.len());
         for row in rows {
             decoded.push(self.table.row(&row.key, &row.value)?);

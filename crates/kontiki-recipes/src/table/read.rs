@@ -42,12 +42,12 @@ impl Source<'_> {
     }
 
     async fn count(&mut self, options: ScanOptions) -> Result<u64, Error> {
-        let (client, level) = match self {
-            Self::Latest(client) => (*client, ReadLevel::Linearizable),
-            Self::Snapshot(client, version) => (*client, ReadLevel::Snapshot(*version)),
+        let (client, options) = match self {
+            Self::Latest(client) => (*client, options),
+            Self::Snapshot(client, at) => (*client, options.level(ReadLevel::Snapshot(*at))),
             Self::Transaction(tx) => return Ok(tx.scan(options.keys_only()).await?.len() as u64),
         };
-        let pages = client.scan_pages(options.keys_only().level(level));
+        let pages = client.scan_pages(options.keys_only());
         pages.try_fold(0, |count, page| ready(Ok(count + page.rows.len() as u64))).await
     }
 
@@ -488,10 +488,11 @@ impl RawTable {
         at: Option<Version>,
     ) -> BoxStream<'static, Result<Row, Error>> {
         let Some(index) = index else {
-            return self
-                .client
-                .scan(span.options().level(at.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot)))
-                .boxed();
+            let options = match at {
+                Some(at) => span.options().level(ReadLevel::Snapshot(at)),
+                None => span.options(),
+            };
+            return self.client.scan(options).boxed();
         };
         let start = async move {
             let version = match at {

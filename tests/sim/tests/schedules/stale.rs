@@ -1,6 +1,8 @@
 //! Clients that allow stale reads, beside a follower that lags or is cut off.
 
+use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, Transaction, WriteBatch};
+use kontiki_recipes::Table;
 use kontiki_testing::{Cluster, Outcome, clock};
 use kontiki_types::{Bytes, Error, ErrorKind, NodeId, PartitionId, ReadLevel};
 use tokio::time::sleep;
@@ -138,6 +140,54 @@ fn no_write_rests_on_a_stale_read() {
         client.put("c", "new").await?;
         let kept = near(&cluster, async |near| near.update("c", Ok).await).await?;
         assert_eq!(kept, Some("new".into()));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_stale_table_answers_without_a_quorum_and_its_writes_read_the_latest_rows() {
+    play(async |cluster, client| {
+        let open = |client: &Client| {
+            let table = Table::<u64, u64>::new(client, "t")?.version(1);
+            Ok::<_, Error>((table.unique_index("n", |n| *n)?, table))
+        };
+        let (_, table) = open(&client)?;
+        table.put(&1, &10).await?;
+        prepare(&cluster, &client).await?;
+        near(&cluster, async |near| near.get("z").await).await?;
+        cluster.hold([FOLLOWER], cluster.others(FOLLOWER)).await?;
+        table.put(&2, &20).await?;
+
+        let reading = cluster.on(FOLLOWER, async move |node| {
+            let (index, table) = open(&node.client())?;
+            let derived = (index.allow_stale(BOUND), table.allow_stale(BOUND));
+            for (index, table) in [derived, open(&node.client().allow_stale(BOUND))?] {
+                assert_eq!(table.get(&1).await?, Some(10));
+                assert_eq!(table.get_many(&[1, 2]).await?, [Some(10), None]);
+                assert_eq!(index.get(&10).await?, Some((1, 10)));
+                assert_eq!(index.get(&20).await?, None);
+
+                assert_eq!(table.range(..).fetch().await?, [(1, 10)]);
+                assert_eq!(index.range(..).fetch().await?, [(1, 10)]);
+                assert_eq!(
+                    (table.range(..).count().await?, index.range(..).count().await?),
+                    (1, 1)
+                );
+                assert_eq!(table.range(..).stream().try_collect::<Vec<_>>().await?, [(1, 10)]);
+                assert_eq!(index.range(..).stream().try_collect::<Vec<_>>().await?, [(1, 10)]);
+            }
+            Ok::<_, Error>(())
+        });
+        reading.await??;
+
+        stall(&cluster, None)?;
+        cluster.heal().await;
+        let updated = near(&cluster, async move |near| {
+            let (_, table) = open(&near)?;
+            table.update(&2, |n| *n += 1).await?;
+            table.get(&2).await
+        });
+        assert_eq!(updated.await?, Some(21));
         Ok(())
     });
 }
