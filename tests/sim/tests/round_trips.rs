@@ -63,13 +63,13 @@ const EXPECTED: [(Operation, [u32; 2]); 23] = [
     (Operation::TwoPartitionsAndCommit, [4, 5]),
     (Operation::FivePartitionsOldestFirst, [6, 6]),
     (Operation::ReadsBesideWriter, [1, 1]),
-    (Operation::AlternatingReads, [5, 5]),
+    (Operation::AlternatingReads, [6, 6]),
     (Operation::PutAndReadWithToken, [1, 2]),
     (Operation::PutAndStaleGet, [1, 3]),
     (Operation::StaleReads, [0, 0]),
     (Operation::FailingReads, [1, 1]),
-    (Operation::VersionedPut, [2, 3]),
-    (Operation::PutWithUniqueIndex, [2, 3]),
+    (Operation::VersionedPut, [1, 2]),
+    (Operation::PutWithUniqueIndex, [1, 2]),
 ];
 
 async fn read(tx: &mut Transaction, keys: &[&'static str]) -> Result<(), Error> {
