@@ -730,11 +730,11 @@ pub mod op {
         /// Adds to a counter.
         #[prost(message, tag = "9")]
         Add(super::AddOp),
-        /// Sets a key, and keeps its remaining TTL or its lease. Returns a `PutResult`. From cluster level 18, the write fails with
+        /// Sets a key, and keeps its remaining TTL or its lease. Returns a `PutResult`. The write fails with
         /// CONDITION_FAILED if the key is absent, even if it has an else branch.
         #[prost(message, tag = "10")]
         PutKeepingTtl(super::PutOp),
-        /// Gives a key a new TTL. Returns a `PutResult`. Requires cluster level 18. An older node rejects the whole write.
+        /// Gives a key a new TTL. Returns a `PutResult`.
         #[prost(message, tag = "11")]
         Touch(super::TouchOp),
     }
@@ -1086,7 +1086,7 @@ pub mod stream_call {
         /// A `Pinned.Call` whose response has at most one key-value pair.
         #[prost(message, tag = "11")]
         Pinned(super::PinnedRequest),
-        /// A `Scan` call with a `route`, which returns one page. Needs cluster level 18.
+        /// A `Scan` call with a `route`, which returns one page.
         #[prost(message, tag = "12")]
         Scan(::prost::alloc::boxed::Box<super::ScanRequest>),
     }
@@ -8442,7 +8442,7 @@ pub struct CreateWatch {
     /// does the node also save reading them.
     #[prost(bool, tag = "11")]
     pub newest_only: bool,
-    /// Requests the default order explicitly. Nodes up to version 0.1.12 keep that order only if this is set.
+    /// Requests the default order explicitly.
     #[prost(bool, tag = "12")]
     pub in_order: bool,
     /// The initial flow-control credit. The node sends responses while this, plus all credit added later, exceeds the total `cost`
