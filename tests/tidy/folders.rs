@@ -76,6 +76,7 @@ const FOLDERS: &[(&str, &[&str])] = &[
             "pressure",
             "planner",
             "replicas",
+            "learners",
             "leaders",
             "merges",
             "splits",

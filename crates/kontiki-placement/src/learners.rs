@@ -7,7 +7,7 @@
 
 use kontiki_types::{Descriptor, Level, NodeId, NodeState, Replica};
 
-use crate::replicas::step;
+use crate::step::step;
 use crate::{CHANGES_MAX, Step, View};
 
 /// Removes a learner that is no longer of use, or else adds a missing one.

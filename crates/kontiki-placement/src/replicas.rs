@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki_types::{Descriptor, NodeId, NodeState, PartitionId, Replica, Role};
 
 use crate::probation::Probation;
+use crate::step::step;
 use crate::{CHANGES_MAX, Step, View, learners, merges, splits};
 
 /// The total weight of each node's replicas.
@@ -424,15 +425,6 @@ fn conflicts(view: &View, nodes: impl Iterator<Item = NodeId>) -> usize {
 
 fn load(holds: &Weights, node: NodeId) -> isize {
     holds.get(&node).copied().unwrap_or(0) as isize
-}
-
-pub(crate) fn step(descriptor: &Descriptor, add: &[NodeId], remove: &[Replica]) -> Step {
-    Step::ChangeReplicas {
-        partition: descriptor.id,
-        conf: descriptor.epoch.conf,
-        add: add.to_vec(),
-        remove: remove.iter().map(|replica| replica.id).collect(),
-    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kontiki_types::command::Route;
-use kontiki_types::{Epoch, NodeId, PartitionId, ReplicaId};
+use kontiki_types::{Descriptor, Epoch, NodeId, PartitionId, Replica, ReplicaId};
 
 /// One placement action. Steps are deliberately small, and the cluster is observed again after each
 /// round of them.
@@ -71,6 +71,16 @@ impl Step {
             ) => (partition, epoch) == (other, other_epoch),
             _ => self == other,
         }
+    }
+}
+
+/// Returns the step that changes the replicas of a partition.
+pub(crate) fn step(descriptor: &Descriptor, add: &[NodeId], remove: &[Replica]) -> Step {
+    Step::ChangeReplicas {
+        partition: descriptor.id,
+        conf: descriptor.epoch.conf,
+        add: add.to_vec(),
+        remove: remove.iter().map(|replica| replica.id).collect(),
     }
 }
 
