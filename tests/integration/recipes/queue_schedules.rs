@@ -54,20 +54,26 @@ fn each_tick_pushes_one_job_and_one_stands_for_those_that_were_missed() {
 
 #[test]
 fn ticks_go_on_after_a_clock_was_far_ahead() {
-    Cluster::builder().nodes(1).run(|cluster| async move {
-        let client = cluster.client().await?;
-        Queue::new(&client, "mail").every("digest", EVERY_5_S, "UTC", "").await?;
-        cluster.jump_clock(1, 86_400_000).await?;
-        client.put("ahead", "").await?;
-        cluster.jump_clock(1, -86_400_000).await?;
+    // Versions stop early or late between two ticks.
+    for wrong_for in [Duration::ZERO, 4 * SECOND] {
+        Cluster::builder().nodes(1).run(move |cluster| async move {
+            let client = cluster.client().await?;
+            cluster.jump_clock(1, 86_400_000).await?;
+            let now_ms = client.put("now", "").await?.ms();
+            sleep(Duration::from_millis(5100 - now_ms % 5000)).await;
+            Queue::new(&client, "mail").every("digest", EVERY_5_S, "UTC", "").await?;
+            sleep(wrong_for).await;
+            client.put("ahead", "").await?;
+            cluster.jump_clock(1, -86_400_000).await?;
 
-        let mut ticks = 0;
-        for _ in 0..7 {
-            ticks += work(&client, 3 * SECOND).await?.len();
-        }
-        assert!((4..=6).contains(&ticks), "{ticks}");
-        Ok(())
-    });
+            let mut ticks = 0;
+            for _ in 0..7 {
+                ticks += work(&client, 3 * SECOND).await?.len();
+            }
+            assert!((3..=5).contains(&ticks), "{ticks} after {wrong_for:?}");
+            Ok(())
+        });
+    }
 }
 
 #[test]

@@ -196,15 +196,20 @@ async fn tick(queue: &Queue, rows: &Rows, name: &str, now_ms: u64) -> Result<Dur
     let (key, timer) = keys_of(&keys, name);
     let Some((value, version)) = rows.get(&key) else { return Ok(SLEEP_MAX) };
     let old = Definition::read(&key, value)?;
-    let Some(time_ms) = old.due(now_ms, rows.contains_key(&timer)) else {
-        return Ok(Duration::from_millis(old.next_ms - now_ms));
+    let has_timer = rows.contains_key(&timer);
+    let relies_on_timer = now_ms < old.next_ms;
+    let (mut batch, new) = match old.due(now_ms, has_timer) {
+        Some(time_ms) => (
+            queue.pushing(name, &old.body)?,
+            Definition { last_ms: time_ms, ..old }.advanced(now_ms, time_ms)?,
+        ),
+        None if has_timer => return Ok(Duration::from_millis(old.next_ms - now_ms)),
+        // Versions may have stopped shortly before the tick. A timer for the rest shows that.
+        None => (WriteBatch::new(), Definition { written_ms: now_ms, from_ms: now_ms, ..old }),
     };
-
-    let mut batch = queue.pushing(name, &old.body)?;
-    if now_ms < old.next_ms {
+    if relies_on_timer {
         batch = batch.if_absent(timer);
     }
-    let new = Definition { last_ms: time_ms, ..old }.advanced(now_ms, time_ms)?;
     match queue.client.write(batch.and(new.replacing(&keys, name, *version))).await {
         Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
         _ => Ok(PAUSE),

@@ -386,7 +386,7 @@ impl Operator {
             self.push_one().await?;
         }
         self.split().await?;
-        sleep(Duration::from_millis(self.dice.below(5000))).await;
+        sleep(Duration::from_millis(self.dice.between(4000, 5000))).await;
         self.world.lock().has_no_workers = false;
         Ok(())
     }
