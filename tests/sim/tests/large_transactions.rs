@@ -184,7 +184,7 @@ fn a_scanned_page_hides_no_write_that_the_closure_has_learned_of_through_the_cli
     on_one_node(async |_, client| {
         let create = async |tx: &mut Transaction| {
             if tx.scan(ScanOptions::prefix("setting/")).await?.is_empty() {
-                client.put("setting/mode", "default").await?;
+                tx.outside(client.put("setting/mode", "default")).await?;
             }
             Ok(tx.get("setting/mode").await?.expect("it was just written").value)
         };
@@ -194,11 +194,10 @@ fn a_scanned_page_hides_no_write_that_the_closure_has_learned_of_through_the_cli
 }
 
 #[test]
-fn an_unchecked_error_does_not_rest_on_a_scanned_page() {
+fn an_error_does_not_rest_on_an_outdated_page() {
     on_one_node(async |cluster, client| {
         let rival = cluster.client().await?;
         let find = async |tx: &mut Transaction| {
-            client.put("log", "").await?;
             if tx.scan(ScanOptions::prefix("cart/")).await?.is_empty() {
                 rival.put("cart/tea", "").await?;
             }
