@@ -23,7 +23,8 @@
 //!   layout   the keys of rows and index entries
 //!   witness  rows that stand for the schema record in other partitions
 //!   hints    what a handle remembers from its earlier writes
-//!   expiry   when a row and its entries expire
+//!   lifetimes  the TTLs of index entries
+//!   expiry   when a key expires after a put
 //!   announcement  keeps puts of Kontiki 0.1.13 from erasing fields
 //!   stored_key  which table a stored key belongs to
 //!   key_like the borrowed forms of keys
@@ -42,6 +43,7 @@ mod hints;
 mod index;
 mod key_like;
 mod layout;
+mod lifetimes;
 mod mirror;
 mod oversized;
 mod query;

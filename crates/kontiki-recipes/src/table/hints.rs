@@ -10,8 +10,6 @@ use std::sync::Arc;
 use kontiki_client::Transaction;
 use kontiki_types::{Error, ErrorKind, Row, Version};
 
-use super::schema::Schema;
-
 /// After this many consecutive puts of new rows, a put assumes that its row is new too.
 const INSERTS_MIN: u32 = 8;
 
@@ -19,7 +17,6 @@ const INSERTS_MIN: u32 = 8;
 pub(super) struct Record {
     /// `None` in a table that only plain handles have written.
     pub(super) row: Option<Row>,
-    pub(super) schema: Schema,
 }
 
 impl Record {

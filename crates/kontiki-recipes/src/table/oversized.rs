@@ -4,10 +4,11 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::Transaction;
-use kontiki_types::{Error, Reject, Row, limits};
+use kontiki_types::{Error, Row, limits};
 
 use super::entries::{Action, Edit};
 use super::layout::RawTable;
+pub(super) use super::read::is_too_large;
 
 /// The maximum number of entries of a row, in all indexes together. One write can delete them.
 const ENTRIES_MAX: usize = 8000;
@@ -19,11 +20,6 @@ const STEP_ENTRIES: usize = 48;
 const _: () = assert!(ENTRIES_MAX < limits::WRITE_RAISED_OPS_MAX);
 const _: () = assert!(ENTRIES_BYTES_MAX < limits::REQUEST_BYTES_MAX);
 const _: () = assert!(STEP_ENTRIES < limits::TXN_PARTITIONS_MAX);
-
-/// Returns whether a transaction has failed because it exceeds a limit.
-pub(super) fn is_too_large(error: &Error) -> bool {
-    matches!(error.reject(), Some(Reject::TooLarge { .. }))
-}
 
 /// Returns the number and the size of the entries whose action is not `other`.
 fn measure(edits: &[Edit], other: Action) -> (usize, usize) {

@@ -10,10 +10,9 @@ use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, Transaction};
-use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 
 use super::layout::{RawIndex, RawTable, Span};
-use super::oversized::is_too_large;
 use super::schema::is_exact;
 
 /// The maximum number of keys that an index lookup or an index check reads at a time.
@@ -22,6 +21,11 @@ pub(super) const PAGE_KEYS_MAX: usize = 1024;
 const SHORT_ENTRIES_MAX: u64 = 128;
 /// The number of rows after which a lookup forgets those that it has read, and may read them again.
 const PLACES_MAX: usize = 256 * 1024;
+
+/// Returns whether a call has failed because it exceeds a limit.
+pub(super) fn is_too_large(error: &Error) -> bool {
+    matches!(error.reject(), Some(Reject::TooLarge { .. }))
+}
 
 /// The state of the store that reads see. Only with `Latest` can it differ from read to read.
 pub(super) enum Source<'a> {

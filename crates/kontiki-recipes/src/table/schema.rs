@@ -172,8 +172,7 @@ impl RawTable {
     fn remember(&self, row: Option<Row>, Admitted { schema, is_changed }: &Admitted) {
         let is_stored = row.as_ref().is_none_or(|row| row.version != Version::ZERO);
         let is_settled = !is_changed && schema.contended.is_none() && is_stored;
-        self.hints.lock().record =
-            is_settled.then(|| Arc::new(Record { row, schema: schema.clone() }));
+        self.hints.lock().record = is_settled.then(|| Arc::new(Record { row }));
     }
 
     /// Checks that a record lets this handle write.

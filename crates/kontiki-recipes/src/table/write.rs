@@ -335,7 +335,8 @@ impl RawTable {
         reads_row: bool,
     ) -> Result<(Admitted, Version), Error> {
         if let Some(Permit { record, .. }) = self.prefetch(tx, key, reads_row).await? {
-            let admitted = Admitted { schema: record.schema.clone(), is_changed: false };
+            let schema = record.row.as_ref().map(|row| self.parse_schema(row)).transpose()?;
+            let admitted = Admitted { schema: schema.unwrap_or_default(), is_changed: false };
             return Ok((admitted, record.version()));
         }
 
