@@ -45,7 +45,7 @@ mod upkeep;
 
 pub use base::failures::Failures;
 pub use base::identity::{Member, Members, Suspicion};
-pub use base::loops::{Loops, Polling, poll_interval};
+pub use base::loops::Loops;
 pub use base::options::{HistoryOptions, LogRetention, RaftOptions};
 pub use base::transport::{Envelope, Refusal, Transport, TransportError};
 pub use log::disk_watch::DiskHang;

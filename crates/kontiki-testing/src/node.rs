@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use kontiki_raft::{Exec, LogWriter, Polling};
+use kontiki_raft::{Exec, LogWriter};
 use kontiki_server::env::{DataDir, DataDirs, Env};
 use kontiki_server::{LogOptions, Node, RocksOptions};
 use kontiki_storage::disk::{Disk, SimulatedDisk};
@@ -86,17 +86,6 @@ impl Exec for Tasks {
 
     fn blocking(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         tokio::spawn(async move { work() }).map(drop).boxed()
-    }
-
-    /// This node has no peers and no disk that could fail, so it polls ever less often as it ages.
-    /// A short test sees the usual intervals, and one that sleeps for a day costs little.
-    fn polling(&self) -> Option<Polling> {
-        let began = Instant::now();
-        Some(Arc::new(move |usual| {
-            // The quickest loops also release the locks of abandoned transactions.
-            let longest = Duration::from_secs(if usual.as_millis() <= 200 { 1 } else { 60 });
-            (began.elapsed() / 20).min(longest).max(usual)
-        }))
     }
 }
 

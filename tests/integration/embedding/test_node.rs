@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use kontiki::testing::node;
 use kontiki::{Error, Level, WriteBatch};
-use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -47,34 +46,6 @@ async fn a_key_expires_on_time_after_minutes_without_a_call() -> Result<(), Erro
     assert!(node.client().get("session").await?.is_some());
     sleep(2 * SECOND).await;
     assert_eq!(node.client().get("session").await?, None);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_old_node_seldom_wakes_and_still_serves_at_once() -> Result<(), Error> {
-    let node = node().await;
-    let client = node.client();
-    client.write(WriteBatch::new().put_for(3600 * SECOND, "session", "anna")).await?;
-    sleep(1799 * SECOND).await;
-
-    // The runtime parks about twice for each timer. Expiry has ten a second, and with all loops at
-    // their usual intervals, there are 47 parks.
-    let parks = || Handle::current().metrics().worker_park_count(0);
-    let before = parks();
-    sleep(1800 * SECOND).await;
-    let per_second = (parks() - before) as f64 / 1800.0;
-    assert!(per_second < 38.0, "{per_second} parks a second");
-
-    assert!(client.get("session").await?.is_some());
-    sleep(2 * SECOND).await;
-    assert_eq!(client.get("session").await?, None);
-
-    let since = Instant::now();
-    client.split_at("m").await?;
-    client.write(WriteBatch::new().put("a", "1").put("z", "1")).await?;
-    assert!(client.get("z").await?.is_some());
-    node.stop().await;
-    assert!(since.elapsed() < 2 * SECOND, "{:?}", since.elapsed());
     Ok(())
 }
 

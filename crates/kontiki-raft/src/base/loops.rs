@@ -12,20 +12,6 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
-use tokio::time::Duration;
-
-/// Maps the usual interval of a loop that polls for trouble or for garbage to the one to use.
-pub type Polling = Arc<dyn Fn(Duration) -> Duration + Send + Sync>;
-
-tokio::task_local! {
-    static POLLING: Option<Polling>;
-}
-
-/// Returns how long a loop waits between two polls, if it would usually wait for `usual`. A loop
-/// that must be punctual for the sake of callers does not use it.
-pub fn poll_interval(usual: Duration) -> Duration {
-    POLLING.try_with(|polling| Some(polling.as_ref()?(usual))).ok().flatten().unwrap_or(usual)
-}
 
 /// The background loops of one node. Each is named after its work, such as `log trimming`. Cheap to
 /// clone.
@@ -33,15 +19,9 @@ pub fn poll_interval(usual: Duration) -> Duration {
 pub struct Loops {
     stopped: Arc<Mutex<BTreeSet<&'static str>>>,
     stopped_vital: Arc<OnceLock<&'static str>>,
-    polling: Option<Polling>,
 }
 
 impl Loops {
-    /// Creates the set. `polling` decides what [`poll_interval`] returns in its loops.
-    pub(crate) fn new(polling: Option<Polling>) -> Self {
-        Self { polling, ..Self::default() }
-    }
-
     /// Starts a loop without which the node can still serve.
     pub fn spawn(
         &self,
@@ -87,7 +67,6 @@ impl Loops {
     ) -> BoxFuture<'static, ()> {
         let loops = self.clone();
         Box::pin(async move {
-            let work = POLLING.scope(loops.polling.clone(), work);
             let Err(panic) = AssertUnwindSafe(work).catch_unwind().await else { return };
             loops.stopped.lock().insert(name);
             if is_vital {

@@ -30,7 +30,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
-use crate::base::loops::Polling;
 use crate::log::exec::{Exec, executor_gone};
 use crate::log::read_queue::{ReadKind, ReadQueue};
 use crate::log::writer::LogWriter;
@@ -295,10 +294,6 @@ impl Exec for DiskWatch {
 
     fn keys_per_survey_step(&self) -> usize {
         self.exec.keys_per_survey_step()
-    }
-
-    fn polling(&self) -> Option<Polling> {
-        self.exec.polling()
     }
 }
 

@@ -7,7 +7,6 @@ use std::io;
 use futures::future::BoxFuture;
 use kontiki_types::{Fault, PartitionId};
 
-use crate::base::loops::Polling;
 use crate::log::writer::LogWriter;
 
 /// The abstraction over threads, which a simulation replaces.
@@ -41,11 +40,6 @@ pub trait Exec: Send + Sync + 'static {
     /// simulation lowers it, so that even its small data sets need several rounds.
     fn keys_per_survey_step(&self) -> usize {
         8192
-    }
-
-    /// Returns the rule by which the background loops poll less often than usual, if there is one.
-    fn polling(&self) -> Option<Polling> {
-        None
     }
 }
 

@@ -197,7 +197,7 @@ impl Groups {
             opened.await?;
         let reader = log.reader();
         let (queue, writer, preallocator) = log_queue(log, config.exec.clone());
-        let loops = Loops::new(config.exec.polling());
+        let loops = Loops::default();
         loops.spawn("preallocating log segments", preallocator.run(config.exec.clone()));
         config
             .exec

@@ -32,7 +32,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::adapter::acknowledged::SILENT_AFTER;
-use crate::base::loops::poll_interval;
 use crate::base::options::LogRetention;
 use crate::base::type_config::child_start_position;
 use crate::log::exec::discard;
@@ -91,7 +90,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             return;
         };
         tokio::select! {
-            () = sleep(poll_interval(every)) => {}
+            () = sleep(every) => {}
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };

@@ -14,7 +14,6 @@ use std::sync::Weak;
 use tokio::time::{Duration, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::loops::poll_interval;
 use crate::log::disk_watch::{CHECK_EVERY, DiskHang};
 use crate::node::groups::Groups;
 use crate::replica::step_down::step_down;
@@ -27,7 +26,7 @@ const REFUSES_AFTER: Duration = Duration::from_secs(5);
 /// Checks the disk until the node stops.
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut before: Option<DiskHang> = None;
-    while stopping.run_until_cancelled(sleep(poll_interval(CHECK_EVERY))).await.is_some() {
+    while stopping.run_until_cancelled(sleep(CHECK_EVERY)).await.is_some() {
         let Some(groups) = groups.upgrade() else { return };
         let hang = groups.disk_watch().check(groups.engine(), groups.log_reader().disk_reads());
         match (before, hang) {

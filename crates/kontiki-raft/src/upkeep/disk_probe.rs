@@ -12,7 +12,6 @@ use kontiki_types::PartitionId;
 use tokio::time::{Duration, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::loops::poll_interval;
 use crate::node::groups::Groups;
 
 /// How often an idle disk is probed. A disk is judged by its median latency, which changes only
@@ -33,7 +32,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             return;
         };
         tokio::select! {
-            () = sleep(poll_interval(PROBE_EVERY)) => {}
+            () = sleep(PROBE_EVERY) => {}
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };

@@ -7,7 +7,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::loops::poll_interval;
 use crate::log::exec::run_blocking;
 use crate::node::groups::Groups;
 
@@ -24,7 +23,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut wait = ASK_EVERY;
     loop {
         tokio::select! {
-            () = sleep(poll_interval(wait)) => {}
+            () = sleep(wait) => {}
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };

@@ -29,7 +29,6 @@ use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::identity::ReplicaIdentity;
-use crate::base::loops::poll_interval;
 use crate::base::options::RaftOptions;
 use crate::base::transport::{Refusal, TransportError};
 use crate::base::type_config::Vote;
@@ -46,9 +45,8 @@ use crate::replica::group::Group;
 pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut was_late = false;
     loop {
-        let Some(every) = groups
-            .upgrade()
-            .map(|groups| poll_interval(groups.config().options.quiescent_heartbeat()))
+        let Some(every) =
+            groups.upgrade().map(|groups| groups.config().options.quiescent_heartbeat())
         else {
             return;
         };

@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::garbage::PART_BYTES;
-use crate::base::loops::poll_interval;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
@@ -37,7 +36,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
     let mut wait = ASK_EVERY;
     loop {
         tokio::select! {
-            () = sleep(poll_interval(wait)) => {}
+            () = sleep(wait) => {}
             () = stopping.cancelled() => return,
         }
         let (Some(groups), began) = (groups.upgrade(), Instant::now()) else { return };

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use kontiki_raft::{Exec, LogWriter, Polling};
+use kontiki_raft::{Exec, LogWriter};
 use kontiki_types::PartitionId;
 use tokio_util::task::TaskTracker;
 
@@ -59,9 +59,5 @@ impl Exec for CountedExec {
 
     fn keys_per_survey_step(&self) -> usize {
         self.exec.keys_per_survey_step()
-    }
-
-    fn polling(&self) -> Option<Polling> {
-        self.exec.polling()
     }
 }

@@ -22,7 +22,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_raft::poll_interval;
 use kontiki_types::{Incarnation, StoreId};
 use tokio::time::{Instant, sleep};
 
@@ -68,7 +67,7 @@ pub(crate) async fn run(
                 }
             }
             () = standing.stopping.cancelled() => return,
-            () = sleep(poll_interval(POLL_EVERY)) => {}
+            () = sleep(POLL_EVERY) => {}
         }
 
         let map = map_copy.current();

@@ -10,7 +10,6 @@ mod reverted;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kontiki_raft::poll_interval;
 use kontiki_types::problem::{Problem, Severity, code};
 use tokio::time::sleep;
 
@@ -29,13 +28,13 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
     let watching = async {
         while !this.standing.is_excluded() {
             look(&this, &configured).await;
-            sleep(poll_interval(ASK_EVERY)).await;
+            sleep(ASK_EVERY).await;
         }
     };
     let watching_copies = async {
         let mut reverted = reverted::Reverted::default();
         while !this.standing.is_excluded() {
-            sleep(poll_interval(ASK_EVERY)).await;
+            sleep(ASK_EVERY).await;
             reverted.look(&this).await;
         }
         this.problems.note("reverted", None);

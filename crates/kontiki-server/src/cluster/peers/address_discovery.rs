@@ -24,9 +24,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::{Endpoint, NodeStatus, backoff};
-use kontiki_raft::poll_interval;
 use kontiki_types::{NodeInfo, PartitionMap};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use crate::base::options::NodeOptions;
 use crate::cluster::peers::map_sync::{Fetcher, hear_unless_forked};
@@ -74,7 +73,7 @@ pub(crate) async fn run(fetcher: Fetcher, configured_addrs: Vec<String>) {
                 Ok(()) => due = Instant::now(),
                 Err(_) => return,
             },
-            () = sleep(poll_interval(due.duration_since(Instant::now()).min(POLL_EVERY))) => {}
+            () = sleep_until(due.min(Instant::now() + POLL_EVERY)) => {}
         }
     }
 }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_raft::poll_interval;
 use kontiki_types::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -33,7 +32,6 @@ pub(crate) async fn run(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        ticks.reset_after(poll_interval(PROBE_EVERY));
         for peer in transport.take_disrupted() {
             peers.suspect(peer);
         }

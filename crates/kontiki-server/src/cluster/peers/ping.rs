@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_raft::poll_interval;
 use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::{Code, Status};
@@ -54,7 +53,7 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = ticks.tick() => ticks.reset_after(poll_interval(ASK_EVERY)),
+            _ = ticks.tick() => {}
             () = this.stopping.cancelled() => return,
         }
 

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use kontiki_client::{Client, ClusterChange, Endpoint, PartitionStatus};
 use kontiki_placement::namespaces::kept_bounds;
 use kontiki_placement::{Classifier, LeaderPolicy, Step, View, probation_period};
-use kontiki_raft::{Group, poll_interval};
+use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::{Figures, ReplicaReport};
 use kontiki_types::{
@@ -139,7 +139,7 @@ pub(crate) async fn run(
     let mut pause = POLL_SOON;
     loop {
         tokio::select! {
-            () = sleep(poll_interval(pause)) => {}
+            () = sleep(pause) => {}
             () = driver.this.stopping.cancelled() => return,
         }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use kontiki_placement::load::{Gauge, Periods, price};
 use kontiki_placement::{LEASE_PERCENT_MAX, adaptive_settings, least_split_bytes};
-use kontiki_raft::{Group, poll_interval};
+use kontiki_raft::Group;
 use kontiki_storage::size::{Precision, Size};
 use kontiki_types::partitioning::{Figures, Hot, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
@@ -82,7 +82,7 @@ struct Load {
 async fn follow_loads(this: &ThisNode, periods: Periods) {
     let mut loads: BTreeMap<PartitionId, Load> = BTreeMap::new();
     loop {
-        sleep(poll_interval(periods.tick)).await;
+        sleep(periods.tick).await;
         let mut before = std::mem::take(&mut loads);
         let mut has_new_meters = false;
         for group in this.replicas.all().iter().filter(|group| group.is_leader()) {
@@ -244,7 +244,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
     let mut debt_bytes = 0_u64;
     loop {
         // Run more often than the load loop, so that a new meter has a size by its first tick.
-        sleep(poll_interval(periods.tick / 2)).await;
+        sleep(periods.tick / 2).await;
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
         let meters = this.meters.all();
         let limit_bytes = least_split_bytes(&this.repartitioning.received_settings());

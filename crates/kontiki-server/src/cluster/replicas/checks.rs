@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use kontiki_client::backoff;
 use kontiki_placement::change;
-use kontiki_raft::{Group, poll_interval};
+use kontiki_raft::Group;
 use kontiki_types::check::{CheckState, ROUND_PPM};
 use kontiki_types::{
     CallError, Descriptor, Error, ErrorKind, NodeId, PartitionId, ReplicaId, Role,
@@ -76,7 +76,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
     let mut pause = LOOK_EVERY;
     loop {
-        sleep(std::mem::replace(&mut pause, poll_interval(LOOK_EVERY))).await;
+        sleep(std::mem::replace(&mut pause, LOOK_EVERY)).await;
 
         failed_at.retain(|_, at| at.elapsed() < delay);
         for partition in this
@@ -172,7 +172,7 @@ async fn remove_stopped(peers: &KnownPeers, replicas: &Replicas) {
         // Back off, because the placement driver cancels a removal as long as the remaining
         // replicas have no majority.
         retries = if has_tried { retries + 1 } else { 0 };
-        sleep(poll_interval(backoff(RETRY_MIN, RETRY_MAX, retries))).await;
+        sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
 }
 
@@ -277,7 +277,7 @@ async fn give_up_damaged(this: &ThisNode) {
         }
 
         retries = if has_tried { retries + 1 } else { 0 };
-        sleep(poll_interval(backoff(RETRY_MIN, RETRY_MAX, retries))).await;
+        sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
 }
 

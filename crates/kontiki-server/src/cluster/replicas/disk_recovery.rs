@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_raft::poll_interval;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +30,7 @@ pub(crate) async fn run(
         drop(groups);
         reopened.iter().for_each(|group| wake(replicas.node, &access, &standing.stopping, group));
         tokio::select! {
-            () = sleep(poll_interval(POLL_EVERY)) => {}
+            () = sleep(POLL_EVERY) => {}
             () = standing.stopping.cancelled() => return,
         }
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_placement::{MemberStep, Membership, Progress, next_step};
-use kontiki_raft::{Group, GroupMembership, poll_interval};
+use kontiki_raft::{Group, GroupMembership};
 use kontiki_types::{CallError, NodeId, PartitionId, Role};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -73,7 +73,7 @@ pub(crate) async fn run(
 
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { break },
-            () = sleep(poll_interval(POLL_EVERY)) => {}
+            () = sleep(POLL_EVERY) => {}
             () = stopping.cancelled() => break,
         }
     }

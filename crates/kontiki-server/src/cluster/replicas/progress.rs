@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_raft::{Group, poll_interval};
+use kontiki_raft::Group;
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{NodeId, PartitionId};
 use tokio::time::sleep;
@@ -80,7 +80,7 @@ pub(crate) async fn run(replicas: Arc<Replicas>, problems: Arc<Problems>) {
     let mut waits = BTreeMap::new();
     let mut terms = BTreeMap::new();
     loop {
-        sleep(poll_interval(POLL_EVERY)).await;
+        sleep(POLL_EVERY).await;
         let groups = replicas.all();
         note_stalls(replicas.node, &problems, &groups, &mut waits);
         note_elections(replicas.node, &problems, &groups, &mut terms);

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kontiki_raft::{Group, poll_interval};
+use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
 use kontiki_types::reshape::Seal;
 use kontiki_types::{
@@ -33,7 +33,7 @@ pub(crate) async fn run(this: ThisNode) {
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             changed = others.changed() => if changed.is_err() { return },
-            () = sleep(poll_interval(RETRY_AFTER)) => {}
+            () = sleep(RETRY_AFTER) => {}
             () = this.stopping.cancelled() => return,
         }
     }

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_raft::poll_interval;
 use kontiki_types::Role;
 use kontiki_types::problem::{Problem, Severity, code};
 use tokio::time::sleep;
@@ -25,7 +24,7 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
     loop {
-        sleep(poll_interval(POLL_EVERY)).await;
+        sleep(POLL_EVERY).await;
         note_damage(&this).await;
         note_log_damage(&this.replicas, &this.problems);
         diverged::note(&this);

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki_client::backoff;
-use kontiki_raft::{Group, poll_interval};
+use kontiki_raft::Group;
 use kontiki_types::{Bytes, CallError, NodeId, PartitionId};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,7 +44,7 @@ pub(super) async fn run(this: &ThisNode) {
     this.own.floor_reached().await;
     loop {
         let is_watching = !restarted.is_empty() || has_work;
-        sleep(if is_watching { LOOK_EVERY } else { poll_interval(RETRY_MIN) }).await;
+        sleep(if is_watching { LOOK_EVERY } else { RETRY_MIN }).await;
 
         restarted.retain(|partition, before| {
             this.replicas
