@@ -59,14 +59,13 @@ use kontiki_types::{
 use tokio::time::Instant;
 use tracing::debug;
 
-pub(crate) use call::Call;
+pub(crate) use call::{Call, Stale};
 pub(crate) use confirmed::Confirmed;
 pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
 pub(crate) use turns::{Taking, Turns};
 pub(crate) use txn::Recency;
-pub(crate) use unconfirmed::Stale;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;
 

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::access::OnBehalf;
-use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
+use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry, Token};
 use tokio::time::Instant;
 use tracing::Span;
 
 use super::confirmed::Confirmed;
 use super::turns::Turns;
-use super::unconfirmed::Stale;
 use crate::endpoint::Endpoint;
 
 /// The span of a call. The span is entered once more when the call ends, because OpenTelemetry uses
@@ -27,6 +26,14 @@ impl Drop for CallSpan {
 /// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a
 /// limited range.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24);
+
+/// What a stale read must show.
+pub(crate) struct Stale {
+    /// Every write that is older than this.
+    pub(crate) age_ms_max: u64,
+    /// Everything that the client had read or written when the read began.
+    pub(crate) token: Token,
+}
 
 /// The deadline, settings and retry state of one call.
 pub(crate) struct Call {

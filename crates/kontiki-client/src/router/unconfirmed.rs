@@ -15,14 +15,6 @@ use super::write::locate_key;
 use super::{Aim, Call, Router, Target};
 use crate::endpoint::Endpoint;
 
-/// What a stale read must show.
-pub(crate) struct Stale {
-    /// Every write that is older than this.
-    pub(crate) age_ms_max: u64,
-    /// Everything that the client had read or written when the read began.
-    pub(crate) token: Token,
-}
-
 impl Router {
     /// Returns `None` if the read needs a quorum, or is best sent to `target`, the presumed leader.
     pub(super) async fn read_unconfirmed(

@@ -76,13 +76,12 @@ impl Transaction {
         };
         self.turns.end();
 
+        let stands = |error: &Error| {
+            self.conflict.is_none() && (error.is_transient() || error.may_have_applied())
+        };
         match ended {
             Some(Ok(version)) => return Ok(ControlFlow::Break(version)),
-            Some(Err(error)) if error.is_transient() || error.may_have_applied() => {
-                if self.conflict.is_none() {
-                    return Err(self.explain_timeout(error));
-                }
-            }
+            Some(Err(error)) if stands(&error) => return Err(self.explain_timeout(error)),
             Some(Err(_)) | None => {}
         }
 
