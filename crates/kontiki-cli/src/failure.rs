@@ -98,6 +98,17 @@ impl Failure {
         self
     }
 
+    /// Marks the failure of a command that has already changed something, so that its exit code
+    /// does not deny that.
+    pub fn partly_applied(self) -> Self {
+        match self.exit {
+            Exit::NotFound | Exit::Usage | Exit::Unavailable | Exit::Denied | Exit::Quota => {
+                Self { exit: Exit::Ambiguous, kind: ErrorKind::Ambiguous.name(), ..self }
+            }
+            _ => self,
+        }
+    }
+
     /// The signal that has interrupted the command, if one has.
     pub fn signal(&self) -> Option<Signal> {
         signals::last().filter(|_| self.exit == Exit::Interrupted)
@@ -153,7 +164,7 @@ impl From<Error> for Failure {
                 return Self { exit: Exit::Storage, kind: "io", message: error.to_string() };
             }
             Some(Cause::Contents) => return Self::bad_file(error.message()),
-            Some(Cause::Usage) => return Self::usage(error.message()),
+            Some(Cause::Usage) if !error.may_have_applied() => return Self::usage(error.message()),
             Some(Cause::Cancelled) => return Self::interrupted(error.message()),
             _ => {}
         }

@@ -44,6 +44,29 @@ async fn is_refused(client: &Client, batch: WriteBatch, sentence: &str) {
 }
 
 #[test]
+fn a_paged_delete_that_fails_says_whether_it_has_deleted_a_key() {
+    let unreplicated = Cluster::builder().boundaries(["m"]).configure(|node| node.replicas(1));
+    unreplicated.run(|cluster| async move {
+        let client = cluster.client().await?;
+        client.write(WriteBatch::new().put("a", "").put("z", "")).await?;
+        let first = cluster.leader_of("a").await?;
+        let last = cluster.leader_of("z").await?;
+        assert_ne!(first, last);
+        cluster.crash(last).await?;
+
+        let error = client.delete_all().await.expect_err("a partition is down");
+        assert_eq!(
+            (error.kind(), error.cause_kind()),
+            (ErrorKind::Ambiguous, ErrorKind::Unavailable)
+        );
+        assert!(error.is_transient() && error.message().contains("deleted 1 of the keys"));
+        assert_eq!(client.get("a").await?, None);
+        assert!(client.delete_all().await.expect_err("it is still down").is_retryable());
+        Ok(())
+    });
+}
+
+#[test]
 fn a_batch_deletes_its_whole_range_or_nothing_wherever_the_cuts_are() {
     for cut in [None, Some("b"), Some("y")] {
         Cluster::builder().nodes(1).boundaries(cut).run(move |cluster| async move {

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, TypeVar, overload
 
 from ._batch import Batch, set_put
 from ._connection import GET, NAMESPACES, Connection
-from ._errors import ConditionFailedError, InvalidError
+from ._errors import AmbiguousError, ConditionFailedError, InvalidError, KontikiError
 from ._lease import Lease, LeaseState
 from ._lock import Lock
 from ._proto import kv_pb2, namespace_pb2, watch_pb2
@@ -200,7 +200,7 @@ class Client:
     async def delete_range(self, start: Data, end: Data) -> int:
         """Deletes the keys in `[start, end)`, and returns their number. Neither bound may be empty.
 
-        This is a series of writes, so some keys may be deleted after any error. Repeat the call to delete the rest.
+        This is a series of writes. An error after the first deleted key is an `AmbiguousError`: repeat the call to delete the rest.
         """
         first = _start_of_delete(start)
         if not encode(end):
@@ -230,7 +230,13 @@ class Client:
         for stop in [*(key for key in split_keys if start < key and (not end or key < end)), end]:
             while True:
                 page = kv_pb2.DeleteRangeOp(start=start, end=stop, paged=True, unbounded=True)
-                written = await scope.apply(kv_pb2.Op(delete_range=page))
+                try:
+                    written = await scope.apply(kv_pb2.Op(delete_range=page))
+                except KontikiError as error:
+                    if not deleted:
+                        raise
+                    done = f"it has deleted {deleted} of the keys; repeat it to delete the rest"
+                    raise AmbiguousError(f"{error}; the call was partly applied: {done}") from error
                 result = written.results[0].delete_range
                 deleted, start = deleted + result.deleted, result.resume or stop
                 if not result.resume:

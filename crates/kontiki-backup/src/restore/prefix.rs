@@ -125,7 +125,7 @@ impl PrefixRestore {
             deleted = plan.carry_out(&restore.reporter) => deleted,
         };
         let deleted = deleted.map_err(|error| {
-            error.with_advice(
+            error.partly_applied(
                 "the keys may be restored in part, and their tables closed: run the command again \
                  with --replace",
             )

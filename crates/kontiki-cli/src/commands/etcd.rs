@@ -196,9 +196,11 @@ pub async fn import(
     let mut signals = Signals::listen_for(&[Signal::SIGINT, Signal::SIGTERM]);
     let finish = CancellationToken::new();
     let is_following = AtomicBool::new(false);
+    let has_copied = AtomicBool::new(false);
     let mut last_report = None::<(u8, Instant)>;
     let mut tell = |progress: Progress| {
         if !matches!(progress, Progress::Delayed(_)) {
+            has_copied.store(true, Ordering::Relaxed);
             is_following.store(matches!(progress, Progress::Following { .. }), Ordering::Relaxed);
         }
         let (kind, text, waits) = line(&progress, asked.once);
@@ -223,7 +225,12 @@ pub async fn import(
             .with_advice("the namespace accepts no writes until the same command has finished")
     };
     let Imported { revision, copied, leases, source_revision, .. } = tokio::select! {
-        imported = import::import(&mut source, &client, &finish, &mut tell) => imported?,
+        imported = import::import(&mut source, &client, &finish, &mut tell) => match imported {
+            Err(error) if has_copied.load(Ordering::Relaxed) => {
+                return Err(Failure::from(error).partly_applied().into());
+            }
+            imported => imported?,
+        },
         failure = interrupted => return Err(failure.into()),
     };
 

@@ -205,6 +205,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
                 show_rows(rows)
             )
         };
+        let failure = if rows > 0 { failure.partly_applied() } else { failure };
         return Err(failure.with_advice(advice).into());
     }
 

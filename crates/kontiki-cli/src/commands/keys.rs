@@ -246,11 +246,7 @@ pub async fn delete_range(
     force: bool,
 ) -> Result<(), Stop> {
     table_guard::guard_range(client, &span, force).await?;
-    let done = client.delete_pages(span.start, span.end).await;
-    let count = done.map(|seen| seen.value).map_err(|error| {
-        Failure::from(error)
-            .with_advice("some keys of the range may be gone already: run it again to finish")
-    })?;
+    let count = client.delete_pages(span.start, span.end).await?.value;
     output.confirm(
         || format!("deleted {count} {}", if count == 1 { "key" } else { "keys" }),
         || json!({ "deleted": count }),

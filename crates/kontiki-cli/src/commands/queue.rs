@@ -298,17 +298,20 @@ impl Named {
     async fn retry_dead(&self) -> Result<(), Stop> {
         let mut retried = 0_u64;
         let mut pages = Pages::new(&self.queue, &[State::Dead]);
-        while let Some(page) = pages.next(PAGE_JOBS).await? {
-            for ListedJob { job, .. } in page {
-                let advised = |error| {
-                    Failure::from(error).with_advice(format!(
-                        "{retried} jobs were retried: run it again for the rest"
-                    ))
-                };
-                retried +=
-                    u64::from(self.queue.retry(job.order_key, job.number).await.map_err(advised)?);
+        let retry_all = async {
+            while let Some(page) = pages.next(PAGE_JOBS).await? {
+                for ListedJob { job, .. } in page {
+                    retried += u64::from(self.queue.retry(job.order_key, job.number).await?);
+                }
             }
+            Ok::<_, Failure>(())
+        };
+        if let Err(failure) = retry_all.await {
+            let failure = if retried > 0 { failure.partly_applied() } else { failure };
+            let advice = format!("{retried} jobs were retried: run it again for the rest");
+            return Err(failure.with_advice(advice).into());
         }
+
         let jobs = if retried == 1 { "job" } else { "jobs" };
         self.confirm(&format!("retried {retried} {jobs} of"), json!({ "retried": retried }))
     }

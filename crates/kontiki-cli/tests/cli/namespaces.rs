@@ -365,7 +365,7 @@ async fn a_namespace_is_replaced_from_a_backup_and_refuses_what_was_held_of_the_
     )
     .expect("written");
     let import = format!("-n orders import {dir}/rows");
-    fails(&server, &import, 2, "1 row put and checkpointed").await;
+    fails(&server, &import, 4, "1 row put and checkpointed").await;
     let root = kontiki::Client::connect([server.addr.clone()]).await.expect("connects");
     let old = root.namespace("orders").await.expect("is there");
     let mut watch = old.watch(WatchOptions::prefix("").rows_first());
