@@ -6,6 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kontiki_client::{Client, Update, Watch, WatchOptions};
 use kontiki_types::{Error, ErrorKind, Version};
+use tokio::time::sleep;
+
+use crate::calls::RETRY_AFTER;
+
+/// The longest delay before a failed watch is started again.
+const REWATCH_AFTER_MAX: Duration = Duration::from_secs(5);
 
 /// Values and versions by key.
 pub(crate) type Rows = BTreeMap<Bytes, (Bytes, Version)>;
@@ -71,4 +77,15 @@ pub(crate) async fn next_update(watch: &mut Watch) -> Result<Update, Error> {
     watch.next().await.unwrap_or_else(|| {
         Err(Error::new(ErrorKind::Internal, "a watch has ended without an error"))
     })
+}
+
+/// Waits before a watch is started again, longer after each of its `failures` in a row. No error is
+/// final, because a right can be granted again, and a namespace undeleted.
+pub(crate) async fn back_off(error: &Error, failures: &mut u32) {
+    if *failures == 0 {
+        tracing::error!(%error, "a copy in memory is not updated until its watch succeeds again");
+    }
+    let delay = RETRY_AFTER.saturating_mul(2_u32.saturating_pow(*failures));
+    *failures = failures.saturating_add(1);
+    sleep(delay.min(REWATCH_AFTER_MAX)).await;
 }

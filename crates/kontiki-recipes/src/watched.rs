@@ -117,11 +117,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Watched<T> {
         self.known.now().good
     }
 
-    /// Returns an error while the key is absent or does not parse, in which case [`Watched::get`]
-    /// returns an older value. The problem is also logged, without details, because they may quote
-    /// the value.
+    /// Returns an error while the key is absent, does not parse or cannot be watched, in which case
+    /// [`Watched::get`] may return an older value. The problem is also logged, without the details
+    /// that may quote the value.
     pub fn problem(&self) -> Option<Error> {
-        self.known.now().problem
+        self.known.problem().or_else(|| self.known.now().problem)
     }
 
     /// Waits for the next valid value. The errors are those of [`Live::changed`].

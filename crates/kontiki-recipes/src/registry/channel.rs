@@ -10,6 +10,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use kontiki_client::Dial;
+use kontiki_types::ErrorKind;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -64,14 +65,13 @@ impl Channel {
     }
 }
 
-/// Runs one connection task for each instance. If the watch ends permanently, the last known
-/// instances are kept.
+/// Runs one connection task for each instance. While the watch fails, the last known instances are
+/// kept.
 async fn follow(mut instances: Live<Vec<Instance>>, dial: Arc<dyn Dial>, pool: Pool) {
     let mut tasks = BTreeMap::new();
-    let mut known = Ok(instances.now());
-    while let Ok(now) = known {
+    loop {
         let mut old = std::mem::take(&mut tasks);
-        for instance in now {
+        for instance in instances.now() {
             let name = (instance.address.clone(), instance.zone.clone());
             let begin = || {
                 AbortOnDropHandle::new(tokio::spawn(keep(
@@ -84,9 +84,12 @@ async fn follow(mut instances: Live<Vec<Instance>>, dial: Arc<dyn Dial>, pool: P
             tasks.insert(name, task);
         }
         drop(old);
-        known = instances.changed().await;
+
+        // A node or runtime that has stopped never starts again.
+        if instances.changed().await.is_err_and(|error| error.kind() == ErrorKind::Stopped) {
+            return std::future::pending().await;
+        }
     }
-    std::future::pending().await
 }
 
 impl Shared {

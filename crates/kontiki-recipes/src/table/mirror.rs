@@ -1,6 +1,7 @@
 //! An in-memory copy of a table. `Live` derives its whole value again after each change, whereas
 //! this copy is changed in place, so an update costs little even in a large table.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 use super::codec::Typed;
 use super::key_like::{KeyLike, PrefixLike, RangeLike};
 use super::layout::{RawTable, Span};
-use crate::mirror::{Rows, apply, next_update};
+use crate::mirror::{Rows, apply, back_off, next_update};
 
 /// The most changes that `wait_for` reads in one call, only to learn their versions.
 const CHANGES_AT_ONCE: u32 = 16;
@@ -25,9 +26,9 @@ const CHANGES_AT_ONCE: u32 = 16;
 /// it never shows part of a transaction. It may lag behind the store, even behind the writes of
 /// this process: see [`TableMirror::wait_for`].
 ///
-/// During an outage it keeps its rows. If the watch ends permanently, for example with
-/// `ErrorKind::Denied`, reads return that error. It is cheap to clone, and the watch is cancelled
-/// when the last clone is dropped.
+/// During an outage it keeps its rows. If the watch fails, for example with `ErrorKind::Denied`,
+/// reads return that error until a new watch has loaded the rows again. It is cheap to clone, and
+/// the watch is cancelled when the last clone is dropped.
 pub struct TableMirror<K, V> {
     table: Arc<Typed<K, V>>,
     state: watch::Receiver<State>,
@@ -140,7 +141,13 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
 
     async fn reach(&self, version: Version) -> Result<(), Error> {
         let mut reached = self.reached.clone();
-        let is_reached = reached.wait_for(|reached| *reached >= version).await.is_ok();
+        let mut state = self.state.clone();
+        let reaching = async { reached.wait_for(|reached| *reached >= version).await.is_ok() };
+        let is_reached = tokio::select! {
+            biased;
+            is_reached = reaching => is_reached,
+            error = failure(&mut state) => return Err(error),
+        };
         self.state.borrow().rows()?;
         if is_reached { Ok(()) } else { Err(stopped()) }
     }
@@ -158,12 +165,18 @@ impl<K: EncodeKey, V: 'static> TableMirror<K, V> {
     }
 }
 
+/// Waits until the watch fails.
+async fn failure(state: &mut watch::Receiver<State>) -> Error {
+    let failed = state.wait_for(|state| state.rows.is_err()).await;
+    failed.ok().and_then(|state| state.rows().err()).unwrap_or_else(stopped)
+}
+
 fn stopped() -> Error {
     Error::new(ErrorKind::Stopped, "the runtime of the mirror has stopped; create a new mirror")
 }
 
 struct State {
-    /// The rows, or the error that ended the watch.
+    /// The rows, or the error with which the watch has failed.
     rows: Result<Rows, Error>,
     /// When the last watch update arrived, and how stale it was at that time.
     updated: (Instant, Duration),
@@ -204,20 +217,31 @@ fn start(
     table: &RawTable,
     progress: watch::Sender<Version>,
 ) -> BoxFuture<'static, Result<watch::Receiver<State>, Error>> {
-    let mut changes = table.client.watch(table.watch_options().in_order_or_reload());
+    let client = table.client.clone();
+    let options = table.watch_options().in_order_or_reload();
+    let mut changes = client.watch(options.clone());
     Box::pin(async move {
         let first = next_update(&mut changes).await?;
         let (state, version) = State::load(&mut changes, first).await?;
         let (sender, receiver) = watch::channel(state);
         progress.send_replace(version);
         tokio::spawn(async move {
+            let keep_following = async {
+                let mut failures = 0;
+                loop {
+                    let Err(error) = follow(changes, &sender, &progress).await;
+                    if sender.borrow().rows.is_ok() {
+                        failures = 0;
+                    }
+                    sender.send_modify(|state| state.rows = Err(error.clone()));
+                    back_off(&error, &mut failures).await;
+                    changes = client.watch(options.clone());
+                }
+            };
             tokio::select! {
                 biased;
                 () = sender.closed() => {}
-                Err(error) = follow(changes, &sender, &progress) => {
-                    tracing::error!(%error, "the mirror of a table is no longer updated");
-                    sender.send_modify(|state| state.rows = Err(error));
-                }
+                () = keep_following => {}
             }
         });
         Ok(receiver)
@@ -229,10 +253,10 @@ async fn follow(
     mut changes: Watch,
     sender: &watch::Sender<State>,
     progress: &watch::Sender<Version>,
-) -> Result<(), Error> {
+) -> Result<Infallible, Error> {
     loop {
         let update = next_update(&mut changes).await?;
-        if update.restarts {
+        if update.restarts || sender.borrow().rows.is_err() {
             // Readers keep the old rows until the new snapshot is complete.
             let (state, version) = State::load(&mut changes, update).await?;
             sender.send_replace(state);
