@@ -266,6 +266,8 @@ def test_paused_lock_holder(cluster, client, connect, flavour, p):
     with fails("condition_failed"):
         client("write", guarded=True, put={p + "report": "stale"})
     client("lost")
+    with fails("lease_ended"):
+        client("unlock")
     assert cluster.value(p + "report") == "new"
     successor("unlock")
 

@@ -12,7 +12,7 @@ from datetime import timedelta
 import pytest
 
 import kontiki_kv as kv
-from kontiki_kv import Batch, Client, _connection, _scan, _transaction
+from kontiki_kv import Batch, Client, _connection, _scan, _scope, _transaction
 from kontiki_kv._clock import monotonic
 from kontiki_kv._runtime import finish
 from kontiki_kv.testing import _reserve_address, start_node
@@ -540,7 +540,7 @@ def test_age_of_an_update_includes_its_time_in_the_buffer(db):
 
 
 def test_lock_gives_up_waiting_and_notices_its_removal(db):
-    with db.lock("job", ttl=HOUR, wait=0) as lock:
+    with pytest.raises(kv.LeaseEndedError, match="was lost before its release"), db.lock("job", ttl=HOUR, wait=0) as lock:
         for wait in (0, 0.2):
             with pytest.raises(kv.LockBusyError):
                 db.lock("job", ttl=HOUR, wait=wait)
@@ -552,6 +552,35 @@ def test_lock_gives_up_waiting_and_notices_its_removal(db):
             db.transact(lambda tx: tx.guard(lock))
     with db.lock("job", ttl=HOUR, wait=0) as later:
         assert later.number > lock.number
+
+
+def test_lost_lock_is_reported_once_and_hides_no_other_error(db):
+    with db.lock("job", ttl=HOUR) as lock:
+        db.delete_prefix("job/.lock/")
+        with pytest.raises(kv.LeaseEndedError):
+            lock.release()
+    with pytest.raises(ZeroDivisionError), db.lock("job", ttl=HOUR):
+        db.delete_prefix("job/.lock/")
+        raise ZeroDivisionError
+    with db.lock("job", ttl=HOUR) as lock:
+        lock._renewal.valid_until = 0.0  # It is in doubt, as after an outage, but nobody else has held it.
+    lock.release()
+
+
+def test_range_delete_that_fails_after_its_first_key_is_ambiguous(db, split, monkeypatch):
+    async def fail_at_m(scope, op):
+        if op.delete_range.start == b"p/m":
+            raise kv.UnavailableError("no leader")
+        return await apply(scope, op)
+
+    split("p/m")
+    db.write(Batch().put("p/a", "").put("p/z", ""))
+    apply = _scope.Scope.apply
+    monkeypatch.setattr(_scope.Scope, "apply", fail_at_m)
+    with pytest.raises(kv.AmbiguousError, match=r"no leader; .* deleted 1 of the keys"):
+        db.delete_prefix("p/")
+    with pytest.raises(kv.UnavailableError):
+        db.delete_prefix("p/")
 
 
 def test_closing_ends_waiting_calls_and_threads(kontiki_node, kontiki_namespace):

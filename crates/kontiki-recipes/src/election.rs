@@ -77,7 +77,8 @@ impl Election {
     /// writes with the term.
     ///
     /// When the task returns, this resigns and returns its result. If it fails after the term has
-    /// ended, as a guarded write then does, the candidate campaigns again instead. A campaign
+    /// ended, as a guarded write then does, the candidate campaigns again instead. If it succeeds
+    /// although the term had ended, the call fails with `ErrorKind::LeaseEnded`. A campaign
     /// outlasts outages, and fails only for a permanent reason.
     pub async fn while_leading<T, E: From<Error>>(
         &self,
@@ -94,9 +95,13 @@ impl Election {
             };
 
             if result.is_ok() || term.0.is_first().boxed().await.unwrap_or(false) {
-                // If this fails, the term ends with its TTL.
-                drop(term.resign().await);
-                return result;
+                return match term.resign().await {
+                    Err(lost) if lost.kind() == ErrorKind::LeaseEnded => {
+                        result.and(Err(lost.into()))
+                    }
+                    // After any other error, the term ends with its TTL.
+                    _ => result,
+                };
             }
         }
     }
@@ -143,10 +148,10 @@ impl Term {
         self.0.lost().await;
     }
 
-    /// Resigns, so that the next candidate becomes the leader. If this fails, the term ends when
-    /// its TTL expires.
+    /// Resigns, so that the next candidate becomes the leader. The errors are those of
+    /// [`crate::Held::release`].
     pub async fn resign(self) -> Result<(), Error> {
-        self.0.guard.end().await
+        self.0.release().await
     }
 }
 

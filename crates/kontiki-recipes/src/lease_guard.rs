@@ -3,7 +3,7 @@
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use kontiki_client::{Client, Lease, Seen, WriteBatch};
-use kontiki_types::{Error, WriteReply};
+use kontiki_types::{Error, OpResult, WriteReply};
 use tokio::runtime::Handle;
 
 type Granting = Shared<BoxFuture<'static, Result<Seen<WriteReply>, Error>>>;
@@ -40,6 +40,20 @@ impl LeaseGuard {
         let ended = self.lease.end().boxed().await;
         self.is_over = true;
         ended
+    }
+
+    /// Like [`LeaseGuard::end`], and returns whether the lease's `key` still existed when the call
+    /// began, as far as that is known.
+    pub(crate) async fn end_with(mut self, client: &Client, key: &[u8]) -> Result<bool, Error> {
+        let was_valid = !self.lease.is_in_doubt();
+        let batch = WriteBatch::new().delete(key).end(self.lease.id(), self.lease.at());
+        let ended = client.write(batch).boxed().await;
+        self.is_over = true;
+
+        // A call that an outage has delayed finds no key, although it began in time.
+        let has_expired_since = was_valid && self.lease.is_in_doubt();
+        let existed = ended?.results.first() == Some(&OpResult::Deleted { existed: true });
+        Ok(existed || has_expired_since)
     }
 }
 

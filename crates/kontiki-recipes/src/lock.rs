@@ -30,7 +30,7 @@ const _: () = assert!(LABEL_MARKER.len() + LABEL_BYTES_MAX <= limits::FULL_LEASE
 ///     () = upload(lock.number()) => {}
 ///     () = lock.lost() => {} // Completes before anyone else can acquire the lock.
 /// }
-/// lock.release().await
+/// lock.release().await // Fails with `LeaseEnded` if the lock was lost.
 /// # }
 /// ```
 #[derive(Clone, Debug)]
@@ -134,11 +134,13 @@ impl Held {
         self.0.lost().await;
     }
 
-    /// Releases the lock, so that the next waiter can acquire it. If this fails, the lock is
-    /// released when its TTL expires.
+    /// Releases the lock, so that the next waiter can acquire it.
+    ///
+    /// Fails with `ErrorKind::LeaseEnded` if the lock had been lost, so that another holder may
+    /// have run meanwhile. After any other error, the lock is released when its TTL expires.
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<(), Error> {
-        self.0.guard.end().await
+        self.0.release().await
     }
 }
 

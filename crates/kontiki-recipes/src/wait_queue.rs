@@ -157,6 +157,20 @@ impl Candidate {
         }
     }
 
+    /// Removes the holder's entry. Fails with `LeaseEnded` if it was gone already.
+    pub(crate) async fn release(self) -> Result<(), Error> {
+        if self.guard.end_with(&self.client, &self.key).await? {
+            return Ok(());
+        }
+        let why = format!(
+            "the lock or term at `{}` was lost before its release, because its lease expired or \
+             another caller removed it; check the work that it did not guard, because another \
+             holder may have run meanwhile",
+            key::display(&self.prefix)
+        );
+        Err(Error::new(ErrorKind::LeaseEnded, why))
+    }
+
     /// Checks the position once, and returns `true` if the entry is first. Otherwise waits until
     /// another check is needed, and returns `false`.
     async fn advance(&self) -> Result<bool, Error> {

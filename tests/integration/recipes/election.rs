@@ -56,6 +56,17 @@ fn followers_see_each_leader_until_it_dies_or_resigns() {
 }
 
 #[test]
+fn a_term_that_has_ended_unnoticed_fails_its_task() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let election = Election::new(&client, "boss");
+        let led = election.while_leading("me", async |term| client.delete(term.fence().0).await);
+        assert_eq!(led.await.unwrap_err().kind(), ErrorKind::LeaseEnded);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_task_runs_only_while_it_leads_and_starts_again() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;

@@ -177,7 +177,39 @@ fn a_holder_that_an_operator_removes_is_told_at_once() {
         };
         let (told, removed) = tokio::join!(timeout(SECOND + SECOND / 5, lock.lost()), remove);
         assert!(removed?.existed && told.is_ok());
+        assert_eq!(lock.release().await.expect_err("it was lost").kind(), ErrorKind::LeaseEnded);
+        assert_eq!(client.leases().await?, []);
         Ok(())
+    });
+}
+
+#[test]
+fn a_release_fails_only_if_the_lock_was_lost_before_it_began() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(60 * SECOND);
+        let lock = Lock::new(&client, "job").ttl(TTL);
+        let cut_off = async || {
+            cluster.isolate(Machine::Test).await?;
+            sleep(3 * TTL).await;
+            cluster.heal().await;
+            Ok::<_, Error>(())
+        };
+
+        let held = lock.acquire().await?;
+        cut_off().await?;
+        assert_eq!(held.release().await.expect_err("it was lost").kind(), ErrorKind::LeaseEnded);
+
+        // The lease expires while the release is on its way.
+        let held = lock.acquire().await?;
+        cluster.isolate(Machine::Test).await?;
+        tokio::try_join!(held.release(), cut_off())?;
+
+        // The holder has stopped relying on its lock, but nobody else could get it.
+        let held = lock.ttl(3 * TTL).acquire().await?;
+        cluster.blackout().await;
+        held.lost().await;
+        cluster.restart_all().await;
+        Ok(held.release().await?)
     });
 }
 

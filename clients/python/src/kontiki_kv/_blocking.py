@@ -186,7 +186,7 @@ class Lock(LockState, Lease):
     """A held lock. Pass it to `guard` to make a write depend on it. Leaving `with` releases it."""
 
     def release(self) -> None:
-        """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""
+        """Lets the next waiter in. Raises `LeaseEndedError` if the lock was lost. After other errors, its TTL ends it."""
         self._renewal.is_abandoned = True
         finish(self._revoke())
 

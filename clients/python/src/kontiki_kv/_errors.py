@@ -20,7 +20,7 @@ class KontikiError(Exception):
 
 
 class AmbiguousError(KontikiError):
-    """The write may have been applied, or may still be. Read its keys before you repeat it."""
+    """The write may have been applied, or a range delete was partly applied. Read its keys before you repeat it."""
 
     kind = "ambiguous"
 
@@ -70,7 +70,7 @@ class InvalidError(KontikiError, ValueError):
 
 
 class LeaseEndedError(KontikiError):
-    """The lease has expired or was revoked."""
+    """The lease has expired or was revoked, or the lock was lost before its release."""
 
     kind = "lease_ended"
 

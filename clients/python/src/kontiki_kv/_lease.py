@@ -41,6 +41,10 @@ class _Renewal:
         self.warns_of_drop = True
         self.is_abandoned = False
         """Set as soon as the holder lets go. If it is interrupted before it revokes the lease, the renewal does so."""
+        self.entries: list[bytes] = []
+        """The key of a held lock, until the first revocation takes it. That revocation sets `was_lost`, and then `checked`."""
+        self.checked = self._process.runtime.Signal()
+        self.is_lock = self.was_lost = False
 
     async def grant(self, *ops: kv_pb2.Op) -> int:
         sent = monotonic()
@@ -106,10 +110,33 @@ class _Renewal:
                 _log.warning("lease %016x was not renewed: %s", self._ref.id, error)
 
     async def revoke(self) -> None:
+        try:
+            entry = self.entries.pop()
+        except IndexError:
+            if self.is_lock:
+                await self.checked.wait(math.inf)
+        else:
+            await self._release(entry)
+            return
+
         self.stopped.set()
         if self.granting:
             await self.granting.done.wait(math.inf)  # A revocation that overtook the grant would have no effect.
         await self._scope.apply(kv_pb2.Op(end_lease=self._ref))
+
+    async def _release(self, entry: bytes) -> None:
+        """Revokes the lease of a held lock, and finds out whether the lock had been lost."""
+        try:
+            self.was_lost = was_in_doubt = self.stopped.is_set or monotonic() >= self.valid_until
+            self.stopped.set()
+            written = await self._scope.apply(kv_pb2.Op(delete=kv_pb2.DeleteOp(key=entry)), kv_pb2.Op(end_lease=self._ref))
+            # A call that an outage has delayed finds no entry, although it began in time.
+            self.was_lost = not written.results[0].delete.existed and (was_in_doubt or monotonic() < self.valid_until)
+        except (HistoryChangedError, NoNamespaceError):
+            self.was_lost = True
+            raise
+        finally:
+            self.checked.set()
 
     async def revoke_or_log(self) -> None:
         try:

@@ -4,6 +4,7 @@ Each candidate appends one key under `NAME/.lock/`, attached to its own lease. T
 watches only its predecessor.
 """
 
+import logging
 import os
 import socket
 from contextlib import closing
@@ -32,9 +33,13 @@ _LABEL_MARKER = b".lock:"
 _HEADS_MAX = 1024
 _RETRY_DELAY = 0.2
 
+_log = logging.getLogger("kontiki_kv")
+
 
 class LockState(LeaseState):
     """A lease that has one entry in a wait queue. The blocking and the asyncio handle share this part."""
+
+    _is_released = False
 
     def __init__(self, scope: Scope, name: bytes, ttl: float, label: Data | None) -> None:
         if not 0 < len(name) <= _NAME_BYTES_MAX or b"/.lock" in name:
@@ -54,6 +59,8 @@ class LockState(LeaseState):
             self.number = await self._grant(kv_pb2.Op(append=append))
             self._key = self._prefix + self.number.to_bytes(8, "big") + bytes(2)
             await self._await_turn(deadline)
+            self._renewal.entries.append(self._key)
+            self._renewal.is_lock = True
         except BaseException as error:
             await self._give_up(error)  # A waiter that has left must not block the others.
             raise
@@ -98,6 +105,30 @@ class LockState(LeaseState):
                 if (await watch._next(min(deadline, monotonic() + 1))).events:
                     return
 
+    async def _revoke(self) -> None:
+        is_first, self._is_released = not self._is_released, True
+        await super()._revoke()
+        if is_first and self._renewal.was_lost:
+            raise self._lost("was lost")
+
+    async def _exit(self, cause: BaseException | None) -> None:
+        """Raises only for a lost lock, and never in place of the block's own exception."""
+        if cause is not None or self._is_released or self._scope.connection.is_closed or self._renewal.pid != os.getpid():
+            await super()._exit(cause)
+            return
+        try:
+            await self._revoke()
+        except LeaseEndedError:
+            raise
+        except KontikiError as error:
+            if self._renewal.was_lost:
+                raise self._lost("may have been lost") from error
+            _log.warning("lease %016x was not revoked, and expires after its TTL: %s", self.id, error)
+
+    def _lost(self, how: str) -> LeaseEndedError:
+        remedy = "check the work that it did not guard, because another holder may have run meanwhile"
+        return LeaseEndedError(f"the lock at {self._prefix!r} {how} before its release; {remedy}")
+
     async def _wait_lost(self, deadline: float) -> bool:
         create = watch_pb2.CreateWatch(start=self._key, end=self._key + b"\0", rows_first=True, keys_only=True)
         with closing(Watch(self._scope, create)) as watch:
@@ -123,5 +154,5 @@ class Lock(LockState, Lease):
     """A held lock. Pass it to `guard` to make a write depend on it. Leaving `async with` releases it."""
 
     async def release(self) -> None:
-        """Lets the next waiter acquire the lock. If this fails, the lock expires after its TTL."""
+        """Lets the next waiter in. Raises `LeaseEndedError` if the lock was lost. After other errors, its TTL ends it."""
         await self._revoke()

@@ -200,7 +200,7 @@ class Client:
     async def delete_range(self, start: Data, end: Data) -> int:
         """Deletes the keys in `[start, end)`, and returns their number. Neither bound may be empty.
 
-        This is a series of writes. An error after the first deleted key is an `AmbiguousError`: repeat the call to delete the rest.
+        This is a series of writes. An error after the first deleted key is an `AmbiguousError`. A repeat deletes the rest.
         """
         first = _start_of_delete(start)
         if not encode(end):

@@ -95,10 +95,18 @@ pub async fn run(
         }
     };
 
-    if let Err(error) = held.release().await {
-        say(&format!(
+    match held.release().await {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::LeaseEnded => {
+            return Err(lost(format!(
+                "the lock `{name}` was lost before the command ended, so another holder may have \
+                 run meanwhile"
+            ))
+            .into());
+        }
+        Err(error) => say(&format!(
             "kontiki: the lock `{name}` was not released, and expires after its TTL: {error}"
-        ));
+        )),
     }
     Err(stop)
 }
@@ -268,10 +276,10 @@ impl Supervisor<'_> {
             ));
         }
         let why = match timeout(EXPLAINING_TAKES, held.release()).await {
-            Ok(Ok(())) => {
+            Ok(Err(error)) if error.kind() != ErrorKind::LeaseEnded => error.to_string(),
+            Ok(_) => {
                 format!("another caller has removed it, or it could not be renewed for {ttl:?}")
             }
-            Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the cluster has not answered for {ttl:?}"),
         };
         lost(format!(

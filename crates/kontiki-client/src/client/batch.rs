@@ -230,7 +230,8 @@ impl WriteBatch {
         self.op(Op::Grant { lease: lease.id(), at: stored(lease.at()), ttl_ms })
     }
 
-    pub(super) fn end(self, lease: LeaseId, at: &[u8]) -> Self {
+    #[doc(hidden)]
+    pub fn end(self, lease: LeaseId, at: &[u8]) -> Self {
         self.op(Op::End { lease, at: stored(at) })
     }
 
