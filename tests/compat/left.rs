@@ -271,16 +271,16 @@ pub(crate) async fn has_ends(client: &Client, is_copy: bool) {
         expected.extend(status.keys.into_iter().map(|key| (key, Lifetime::Leased(lease.id))));
     }
     expected.sort_by(|a: &(Bytes, _), b| a.0.cmp(&b.0));
-    // A copy has the time that was left.
-    let in_days = |lifetime| match lifetime {
-        Lifetime::Timed { ttl_ms } => Lifetime::Timed {
-            ttl_ms: ttl_ms.next_multiple_of(if is_copy { 86_400_000 } else { 1 }),
-        },
-        leased @ Lifetime::Leased(_) => leased,
+    // A copy has the time that is left.
+    let in_years = |lifetime| match lifetime {
+        Lifetime::Timed { ttl_ms } if is_copy => {
+            Lifetime::Timed { ttl_ms: ttl_ms.next_multiple_of(YEAR.as_millis() as u64) }
+        }
+        other => other,
     };
     let found = client.lifetimes("", "", version).await.expect("lifetimes");
     assert_eq!(
-        found.into_iter().map(|row| (row.key, in_days(row.lifetime))).collect::<Vec<_>>(),
+        found.into_iter().map(|row| (row.key, in_years(row.lifetime))).collect::<Vec<_>>(),
         expected
     );
 }
@@ -501,7 +501,7 @@ pub(crate) async fn strict(client: &Client) {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

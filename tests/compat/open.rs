@@ -285,11 +285,16 @@ async fn holds_the_rows(data: &Path, left: &Left) {
         start(data.to_owned(), 1, "127.0.0.1:0".to_owned(), &Moved::default(), left.made_ms).await;
     node.ready(DEADLINE).await.expect("ready");
     let rows = left::rows(&node.client().with_timeout(DEADLINE)).await;
-    assert_eq!(
-        rows.into_iter().map(|(key, value, _)| (key, value)).collect::<Vec<_>>(),
-        left.pairs()
-    );
-    if left.has_ends {
+    let mut rows: Vec<_> = rows.into_iter().map(|(key, value, _)| (key, value)).collect();
+    let mut expected = left.pairs();
+
+    // The TTLs of a sample pass after a year, and a restore then leaves their keys out.
+    let is_aged = (Env::production().wall_ms)().saturating_sub(left.made_ms) > 360 * 86_400_000;
+    for pairs in [&mut rows, &mut expected] {
+        pairs.retain(|(key, _)| !(is_aged && key.starts_with(&left::hex(b"b/timed/"))));
+    }
+    assert_eq!(rows, expected);
+    if left.has_ends && !is_aged {
         left::has_ends(&node.client().with_timeout(DEADLINE), true).await;
     }
     if left.has_namespaces {

@@ -100,6 +100,15 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Returns this machine's time, in ms since the Unix epoch.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this crate's interface to the wall clock: a restore has no cluster to ask"
+)]
+pub(crate) fn wall_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

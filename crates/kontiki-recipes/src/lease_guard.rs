@@ -46,7 +46,7 @@ impl LeaseGuard {
     /// began, as far as that is known.
     pub(crate) async fn end_with(mut self, client: &Client, key: &[u8]) -> Result<bool, Error> {
         let was_valid = !self.lease.is_in_doubt();
-        let batch = WriteBatch::new().delete(key).end(self.lease.id(), self.lease.at());
+        let batch = WriteBatch::new().delete(key).end(self.lease.id(), &self.lease.at());
         let ended = client.write(batch).boxed().await;
         self.is_over = true;
 

@@ -16,6 +16,7 @@ mod grants;
 mod reshape;
 mod side_effects;
 mod soon;
+mod standstill;
 mod ttl;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::side_effects::{Appended, Deeds};
 use self::soon::Soon;
+use self::standstill::Standstills;
 use self::ttl::Shift;
 use crate::engine::{Batch, Engine};
 use crate::schema::{self, Key};
@@ -41,7 +43,8 @@ use crate::schema::{self, Key};
 pub struct Ends(Arc<Mutex<Table>>);
 
 /// The state of the lease clock. The stored record is this struct, followed by the byte 1 if the
-/// partition records the versions of lease grants.
+/// partition records the versions of lease grants. With `Standstills`, that byte is always there,
+/// and they follow it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct ClockState {
     /// The highest lease clock timestamp applied so far.
@@ -73,6 +76,8 @@ pub struct Table {
     range: KeyRange,
     /// The lease clock. `None` until the partition gets its first lease or key with a TTL.
     lease_clock: Option<ClockState>,
+    /// `None` until the partition has had a sole voter.
+    standstills: Option<Standstills>,
     /// The index of the last log entry that carried a lease clock timestamp. Not persisted.
     read_at_index: u64,
     leases: BTreeMap<LeaseId, Lease>,
@@ -147,7 +152,13 @@ impl Ends {
         let mut take = |key: Key<Bytes>, on_disk: &[u8], record: &[u8]| {
             match key {
                 Key::Led { .. } => {
-                    let (state, tracks_grants) = decode_extended(on_disk, record)?;
+                    let (state, tracks_grants) = match encoding::decode(record) {
+                        Ok((state, tracks_grants, standstills)) => {
+                            table.standstills = Some(standstills);
+                            (state, tracks_grants)
+                        }
+                        Err(_) => decode_extended(on_disk, record)?,
+                    };
                     table.lease_clock = Some(state);
                     table.tracks_grants = tracks_grants;
                 }
@@ -333,10 +344,10 @@ impl Table {
     fn update_lease_clock(&mut self, batch: &mut Batch, change: impl FnOnce(&mut ClockState)) {
         let state = self.lease_clock.get_or_insert_default();
         change(state);
-        let record = if self.tracks_grants {
-            encoding::encode(&(*state, true))
-        } else {
-            encoding::encode(state)
+        let record = match (self.tracks_grants, self.standstills) {
+            (tracks, Some(standstills)) => encoding::encode(&(*state, tracks, standstills)),
+            (true, None) => encoding::encode(&(*state, true)),
+            (false, None) => encoding::encode(state),
         };
         batch.put(&Key::<&[u8]>::Led { partition: self.partition }.encode(), &record);
     }

@@ -25,8 +25,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// It uses no files, ports or threads, and ends with the test's runtime.
 ///
 /// It follows tokio's clock. With paused time, `sleep` therefore expires keys and leases, at most a
-/// second after their TTL. `tokio::time::advance` does not, because a node takes a jump of its
-/// clock for a pause of its process.
+/// second after their TTL. `tokio::time::advance` expires no lease, because a node takes a jump of
+/// its clock for a pause of its process.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

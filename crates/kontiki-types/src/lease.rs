@@ -16,6 +16,15 @@ use crate::{KeyRange, Reject, Version, key};
 /// version and the operation's index.
 pub(crate) const APPENDED_BYTES: usize = 10;
 
+/// The start of 2020, in ms since the Unix epoch. A wall clock that shows less has not been set.
+const CLOCK_SET_FROM_MS: u64 = 1_577_836_800_000;
+
+/// Returns the wall time between two readings that a key's TTL may count. It is 0 if the clock has
+/// gone back, or had not been set at the first reading.
+pub fn wall_ms_between(earlier_ms: u64, later_ms: u64) -> u64 {
+    if earlier_ms < CLOCK_SET_FROM_MS { 0 } else { later_ms.saturating_sub(earlier_ms) }
+}
+
 /// The id of a lease, chosen by its holder. Prints as 16 hexadecimal digits.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -193,13 +202,19 @@ pub enum EndStep {
         /// version.
         leases: Vec<(LeaseId, Version)>,
     },
+    /// Shortens the TTLs of all keys, but not of leases, by the time for which a sole voter has
+    /// stood still. From now on, the partition records the wall time of each lease clock timestamp.
+    Standstill {
+        /// The sum of all standstills so far, in ms, so that a repeated step changes nothing.
+        total_ms: u64,
+    },
 }
 
 impl EndStep {
     /// Returns the payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Self::Time | Self::TrackGrants => 0,
+            Self::Time | Self::TrackGrants | Self::Standstill { .. } => 0,
             Self::Superseded { leases } => size_of_val(leases.as_slice()),
             Self::Renew { leases } | Self::Gone { leases, .. } => size_of_val(leases.as_slice()),
             Self::Expire { leases, keys } | Self::Purge { leases, keys, .. } => {

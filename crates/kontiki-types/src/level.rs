@@ -59,6 +59,8 @@ impl Level {
 
     /// Descriptors with a [`Role::Learner`](crate::Role::Learner).
     pub const LEARNERS: Self = Self(19);
+    /// `EndStep::Standstill`, and the wall time in the record of the lease clock.
+    pub const STANDSTILLS: Self = Self(19);
 
     /// Says why a cluster at this level, which is below the floor, does not serve.
     #[doc(hidden)]

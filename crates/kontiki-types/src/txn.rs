@@ -222,6 +222,9 @@ impl<B> Step<B> {
                 .flat_map(Part::ops)
                 .map(Op::level)
                 .fold(Level::OLDEST, Level::max),
+            Self::Ends(_, step) if matches!(**step, EndStep::Standstill { .. }) => {
+                Level::STANDSTILLS
+            }
             Self::Ends(..) | Self::Pinned(_) => Level::OLDEST,
         }
     }
@@ -473,7 +476,7 @@ pub enum StepReply {
         /// The outcome to return to the caller.
         outcome: Outcome,
     },
-    /// The reply to `Resolve`, `Forget`, `Time` and `TrackGrants`.
+    /// The reply to `Resolve`, `Forget`, `Time`, `TrackGrants` and `Standstill`.
     Done,
     /// The reply to `Renew`: each lease's TTL in ms, or 0 if this partition does not hold the
     /// lease.

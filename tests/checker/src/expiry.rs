@@ -1,6 +1,6 @@
 //! Checks the expiry of keys against real time, using the reads of a client that polls them (the
 //! witness). Expiry follows the lease clock, which runs only while a partition has a leader and a
-//! quorum.
+//! quorum. As an exception, a key's own TTL counts the outages of a sole voter, by its wall clock.
 //!
 //! | rule | meaning |
 //! |---|---|
@@ -34,6 +34,8 @@ const RECOVERY_US: u64 = 2_000_000;
 pub struct Life {
     /// The lease's home key (which selects its partition), or the key with the TTL.
     pub at: String,
+    /// Whether it is a key with a TTL, and no lease.
+    pub is_timed: bool,
     /// Its TTL.
     pub ttl_us: u64,
     /// A lower bound on when the last acknowledged renewal or grant was sent.
@@ -88,6 +90,10 @@ pub struct Upsets {
     pub outages_us: Vec<Range<u64>>,
     /// When the monotonic clock of a node jumped ahead of real time.
     pub leaps_us: Vec<u64>,
+    /// Whether a partition may have had a sole voter.
+    pub has_sole_voter: bool,
+    /// Whether a wall clock has jumped or drifted.
+    pub has_wrong_clock: bool,
 }
 
 impl Upsets {
@@ -186,11 +192,17 @@ impl Ends {
     }
 
     fn check_early(&self, life: &Life, key: &str, ended_us: u64) -> Result<(), String> {
+        let counts_wall_time = life.is_timed && self.upsets.has_sole_voter;
+        if counts_wall_time && self.upsets.has_wrong_clock {
+            return Ok(());
+        }
+
         let span = life.promised_us..ended_us;
         let stood: u64 = self
             .upsets
             .outages_us
             .iter()
+            .filter(|_| !counts_wall_time)
             .map(|outage| overlap(outage, &span).saturating_sub(UNNOTICED_US))
             .sum();
         let led_us = ended_us.saturating_sub(span.start + stood);
@@ -300,6 +312,26 @@ mod tests {
         assert!(verdict(18, |_| {}).contains("early"));
         assert_eq!(verdict(18, |ends| ends.lives[0].revoked_us = Some(SECOND)), "");
         assert!(verdict(21, |ends| ends.upsets.outages_us.push(0..2 * SECOND)).contains("early"));
+    }
+
+    #[test]
+    fn only_a_key_of_a_sole_voter_counts_outages_and_wrong_clocks() {
+        fn lease(ends: &mut Ends) {
+            ends.upsets.has_sole_voter = true;
+            ends.upsets.outages_us.push(0..2 * SECOND);
+        }
+        fn key(ends: &mut Ends) {
+            lease(ends);
+            ends.lives[0].is_timed = true;
+        }
+        assert!(verdict(21, lease).contains("early"));
+        assert_eq!(verdict(21, key), "");
+        assert!(verdict(18, key).contains("early"));
+        let wrong_clock = |ends: &mut Ends| {
+            key(ends);
+            ends.upsets.has_wrong_clock = true;
+        };
+        assert_eq!(verdict(18, wrong_clock), "");
     }
 
     #[test]

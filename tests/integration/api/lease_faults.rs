@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, Lease, NodeId, ScanOptions, WriteBatch};
-use kontiki_types::{Descriptor, Role};
+use kontiki::{Client, Lease, NodeId, ScanOptions, Ttl, WriteBatch};
+use kontiki_types::limits::LEASE_KEYS_MAX;
+use kontiki_types::{Descriptor, Level, Role};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -208,5 +209,111 @@ fn keys_in_other_partitions_stay_while_that_of_their_lease_has_no_majority() {
         assert!(client.get("z").await?.is_some() && lease.is_in_doubt());
         cluster.restart_all().await;
         stays_and_ends(&client, lease).await
+    });
+}
+
+const MINUTE: Duration = Duration::from_secs(60);
+const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+
+/// Returns a client of a cluster that has reached its level.
+async fn ready_client(cluster: &Cluster) -> Outcome<Client> {
+    let client = cluster.client().await?.with_timeout(PATIENCE);
+    kontiki_tests::progress::level_risen(&client, PATIENCE).await?;
+    Ok(client)
+}
+
+/// Returns the whole minutes that a key has left.
+async fn minutes_left(client: &Client, key: &str) -> Outcome<Option<u64>> {
+    Ok(match client.ttl(key).await? {
+        Some(Ttl::Remaining(left)) => Some(left.as_secs() / 60),
+        _ => None,
+    })
+}
+
+/// Restarts the only node, with a wall clock that has moved by so many ms meanwhile.
+async fn restart_after(cluster: &Cluster, ms: i64) -> Outcome {
+    cluster.power_cut(1).await?;
+    cluster.jump_clock(1, ms).await?;
+    Ok(cluster.restart(1).await?)
+}
+
+#[test]
+fn keys_count_the_time_for_which_a_single_node_was_down_and_leases_do_not() {
+    Cluster::builder().nodes(1).boundaries(["m"]).run(|cluster| async move {
+        let client = ready_client(&cluster).await?;
+        let codes = (0..LEASE_KEYS_MAX / 2).map(|number| format!("code/{number}"));
+        for round in 0..3 {
+            let put =
+                |batch: WriteBatch, code| batch.put_for(MINUTE, format!("{code}/{round}"), "");
+            client.write(codes.clone().fold(WriteBatch::new(), put)).await?;
+        }
+        client.write(WriteBatch::new().put_for(60 * MINUTE, "y", "")).await?;
+        let lease = client.new_lease("b", MINUTE);
+        client.write(WriteBatch::new().put_with(&lease, "b", "")).await?;
+        drop(lease);
+
+        restart_after(&cluster, 10 * 60_000).await?;
+        assert_eq!(keys(&client).await?, "b y", "at the first read");
+        assert_eq!(minutes_left(&client, "y").await?, Some(49));
+
+        // A later key loses none of the earlier standstill, and the lease runs on.
+        client.write(WriteBatch::new().put_for(30 * MINUTE, "x", "")).await?;
+        restart_after(&cluster, 10 * 60_000).await?;
+        assert_eq!(minutes_left(&client, "x").await?, Some(19));
+        assert_eq!(keys(&client).await?, "b x y");
+        sleep(MINUTE + LATE).await;
+        assert_eq!(keys(&client).await?, "x y");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_single_node_takes_no_wrong_clock_for_a_standstill() {
+    // The first clock shows 1970.
+    for behind_ms in [53 * YEAR_MS + YEAR_MS / 2, YEAR_MS] {
+        Cluster::builder().nodes(1).run(move |cluster| async move {
+            let client = ready_client(&cluster).await?;
+            client.write(WriteBatch::new().put_for(60 * MINUTE, "a", "")).await?;
+            restart_after(&cluster, -behind_ms).await?;
+            client.write(WriteBatch::new().put_for(60 * MINUTE, "b", "")).await?;
+            restart_after(&cluster, behind_ms).await?;
+            assert_eq!(keys(&client).await?, "a b");
+
+            // A jump of the clock of a running node is no standstill either.
+            cluster.jump_clock(1, YEAR_MS).await?;
+            sleep(MINUTE + LATE).await;
+            restart_after(&cluster, 0).await?;
+            for key in ["a", "b"] {
+                assert_eq!(minutes_left(&client, key).await?, Some(58));
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn keys_count_the_pause_of_a_single_node() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = ready_client(&cluster).await?;
+        let lease = client.new_lease("b", TTL);
+        client.write(WriteBatch::new().put_for(MINUTE, "a", "").put_with(&lease, "b", "")).await?;
+        cluster.jump_clock(1, 60_000).await?;
+        cluster.host(1)?.leap(60_000);
+        sleep(LATE).await;
+        assert_eq!(keys(&client).await?, "b");
+        Ok(())
+    });
+}
+
+#[test]
+fn no_standstill_is_recorded_while_a_rollback_is_possible() {
+    let held_back = Cluster::builder().nodes(1).configure(|node| node.level_max(Level::OLDEST));
+    held_back.run(|cluster| async move {
+        let client = cluster.client().await?.with_timeout(PATIENCE);
+        client.write(WriteBatch::new().put_for(MINUTE, "a", "")).await?;
+        restart_after(&cluster, 10 * 60_000).await?;
+        client.write(WriteBatch::new().put_for(MINUTE, "b", "")).await?;
+        assert_eq!(keys(&client).await?, "a b");
+        Ok(())
     });
 }

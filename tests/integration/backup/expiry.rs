@@ -1,5 +1,5 @@
-//! A copy of a store never makes an expiring key permanent. Keys keep the time that they had left,
-//! and leased keys are left out.
+//! A copy of a store never makes an expiring key permanent. Keys keep their deadlines, and
+//! leased keys are left out.
 
 use std::path::Path;
 use std::time::Duration;
@@ -105,6 +105,30 @@ async fn backups_exports_and_recoveries_keep_ttls_and_leave_leased_keys_out() {
         .await
         .expect_failure(2, &["line 1", "`ttl_ms` is not a whole number from 500"]);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_whose_ttl_has_passed_is_neither_restored_nor_recovered() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let at = |name: &str| text(&folder.path().join(name));
+    let mut env = kontiki::env::Env::production();
+    let wall_ms = env.wall_ms.clone();
+    env.wall_ms = std::sync::Arc::new(move || wall_ms() - 2 * 3_600_000);
+    let old = Node::builder(at("old")).listen("127.0.0.1:0");
+    let node = old.start_in(env).await.expect("it starts two hours ago");
+
+    let batch = WriteBatch::new().put("a", "1").put_for(HOUR, "b", "1").put_for(3 * HOUR, "c", "1");
+    node.client().with_timeout(DEADLINE).write(batch).await.expect("written");
+    program::run_at(&[node.addr().to_owned()], &["backup", "--to", &at("full")]).await.expect_ok();
+    node.stop().await;
+
+    program::run(["restore", "--from", &at("full"), "--data", &at("restored")]).await.expect_ok();
+    program::run(["recover", "--force", "--from", &at("old"), "--to", &at("recovered")])
+        .await
+        .expect_ok();
+    for copy in ["restored", "recovered"] {
+        assert_eq!(held(Path::new(&at(copy))).await, ["a=1", "c=1 for 1h"], "{copy}");
+    }
 }
 
 /// The time that the key `k` has left, in ms.

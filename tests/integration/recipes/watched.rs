@@ -73,7 +73,7 @@ fn every_copy_in_memory_reports_a_failed_watch_and_recovers() {
         let mut limits = Watched::or_insert(&client, "limits", &Limits { rate: 1.0 }).await?;
         let leader = Election::new(&client, "boss").follow().await?;
         let instances = Registry::new(&client).resolve("search").await?;
-        let table = Table::<u64, u64>::new(&client, "t")?;
+        let table = Table::<u64, u64>::new(&client, "t")?.version(1);
         table.put(&1, &1).await?;
         let mirror = table.mirror().await?;
         let problems = |limits: &Watched<Limits>| {

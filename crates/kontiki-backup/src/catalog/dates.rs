@@ -1,10 +1,8 @@
 //! Decides which dates of backups can be believed. There are three clocks, and any of them may be
 //! wrong: the cluster's, the store's, and that of the machine which restores.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use super::history::Member;
-use crate::report::millis;
+use crate::report::wall_ms;
 
 /// The time that selects the newest backup.
 pub(crate) const LATEST: u64 = u64::MAX;
@@ -24,12 +22,8 @@ pub(crate) fn is_after(one_ms: u64, other_ms: u64) -> bool {
 }
 
 impl Moment {
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "this crate's interface to the wall clock: a restore has no cluster to ask"
-    )]
     pub(super) fn new(at_ms: u64) -> Self {
-        Self { at_ms, now_ms: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis) }
+        Self { at_ms, now_ms: wall_ms() }
     }
 
     pub(super) fn is_future(self) -> bool {

@@ -9,6 +9,7 @@ use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::path::Path;
 
+use kontiki_types::lease::wall_ms_between;
 use kontiki_types::limits::TTL_MS_MIN;
 use kontiki_types::{Error, NamespaceId, key};
 
@@ -17,6 +18,7 @@ use super::part::Entry;
 use super::row::{Found, SavedRow};
 use super::spool::Spool;
 use crate::error::cancelled;
+use crate::report::wall_ms;
 
 /// The maximum number of increments that are read at once. The square of this number exceeds the
 /// length of any chain, so one round of temporary files is enough.
@@ -29,8 +31,8 @@ pub(super) type Source<'a> = Box<dyn Iterator<Item = Result<Entry, Error>> + 'a>
 /// Iterates in key order over the rows of `namespaces`, as of the newest backup. Yields the newest
 /// entry of each key, unless that entry is a deletion. If a backup lacks a namespace, all older
 /// backups are ignored for that namespace, because the first later backup that includes the
-/// namespace has a full copy. A TTL from an older backup is shortened by the time between that
-/// backup and the newest.
+/// namespace has a full copy. A TTL is shortened by the time since its backup, and a row whose TTL
+/// has passed is left out.
 ///
 /// Temporary files are created in `scratch`, or else in the system's temporary folder. Reading
 /// fails once `is_wanted` returns `false`.
@@ -40,13 +42,20 @@ pub(crate) fn rows<'a>(
     scratch: Option<&Path>,
     is_wanted: &'a dyn Fn() -> bool,
 ) -> Result<Box<dyn Iterator<Item = Found> + 'a>, Error> {
-    Ok(Box::new(
-        merged(chain, namespaces, scratch, is_wanted)?
-            .filter_map(|entry| entry.map(row_of).transpose()),
-    ))
+    // The version is never behind the cluster's wall clock, so it errs towards keeping a row.
+    let age_ms = wall_ms_between(chain.newest().manifest.version.ms(), wall_ms());
+    let aged = move |mut entry: Entry| {
+        if let Some(ttl_ms) = &mut entry.ttl_ms {
+            *ttl_ms = ttl_ms.checked_sub(age_ms)?.max(TTL_MS_MIN);
+        }
+        row_of(entry)
+    };
+    let entries = merged(chain, namespaces, scratch, is_wanted)?;
+    Ok(Box::new(entries.filter_map(move |entry| entry.map(aged).transpose())))
 }
 
-/// Like [`rows`], but yields entries with internal keys, deletions included.
+/// Like [`rows`], but yields entries with internal keys, deletions included, and with the TTLs that
+/// they had at the newest backup.
 pub(crate) fn merged<'a>(
     chain: &'a Chain,
     mut namespaces: BTreeSet<NamespaceId>,

@@ -1,7 +1,6 @@
-//! How backups, exports and recoveries treat keys that expire. A key with a TTL keeps the time that
-//! it had left, which runs again once the key is written to the new store. A key attached to a
-//! lease is left out, because the lease's holder is unknown to the new store and would never
-//! release it.
+//! How backups, exports and recoveries treat keys that expire. A key with a TTL is saved with the
+//! time that it has left. A key attached to a lease is left out, because the lease's holder is
+//! unknown to the new store and would never release it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

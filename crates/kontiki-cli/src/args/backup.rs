@@ -13,8 +13,8 @@ use crate::values::{amounts, times};
     after_help = "\
         After a failure or an interruption, the same command starts over. A directory is a \
         complete backup once it holds the file MANIFEST. Keep the base of an incremental backup: \
-        restoring needs it. Keys attached to a lease are left out; a key with a TTL keeps the time \
-        that it had left."
+        restoring needs it. Keys attached to a lease are left out; the TTL of a key runs on in the \
+        backup."
 )]
 pub struct BackupArgs {
     /// Directory to write to: new, empty, or that of an interrupted backup; or s3://BUCKET/PREFIX,

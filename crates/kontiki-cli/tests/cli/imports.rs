@@ -76,7 +76,7 @@ async fn an_import_goes_on_where_no_checkpoint_can_be_written() {
         "line 3 of",
         "2 rows put; use --state FILE",
     ];
-    assert!(code == Some(2) && words.iter().all(|word| err.contains(word)), "{err}");
+    assert!(code == Some(4) && words.iter().all(|word| err.contains(word)), "{err}");
     std::fs::write(&path, ROWS).expect("written");
     assert!(server.ok(&import).await.starts_with("imported 2 rows"));
     assert!(server.stop().await.success());

@@ -104,6 +104,7 @@ impl Groups {
         self.identity().check(message)?;
         let indexes = batched::decode_addresses(&message.payload)?.into_iter().map(|address| {
             let group = self.replica_at(message.from_node, address).ok();
+            let group = group.filter(|group| !group.may_hold_expired_keys());
             async move { group?.shared().read_index.index_for(address.from).await }
         });
         let indexes = join_all(indexes).await;

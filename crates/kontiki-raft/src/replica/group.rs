@@ -14,6 +14,7 @@ mod pinned;
 mod read;
 mod reshape;
 mod sessions;
+mod standstill;
 mod write;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,7 @@ use openraft::errors::Fatal;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Duration;
 
+use self::standstill::CatchUp;
 use crate::adapter::abstention::Abstention;
 use crate::adapter::acknowledged::Acknowledged;
 use crate::adapter::log_store::GroupLog;
@@ -87,6 +89,7 @@ struct Inner {
     changes: MembershipChanges,
     staleness: Staleness,
     lease_time: LeaseTime,
+    catch_up: CatchUp,
     lock_waits: LockWaits,
     clock_advances: ClockAdvances,
     surveyor: Surveyor,
@@ -203,6 +206,7 @@ impl Group {
             changes: MembershipChanges::new(shared.clone()),
             staleness: Staleness::new(shared.clone(), parts.freshness),
             lease_time: LeaseTime::new(shared.clone()),
+            catch_up: CatchUp::default(),
             lock_waits: LockWaits::new(shared.clone()),
             clock_advances: ClockAdvances::new(shared.clone()),
             surveyor: Surveyor::new(shared.clone(), parts.range_memory),

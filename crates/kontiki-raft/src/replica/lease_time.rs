@@ -19,8 +19,8 @@ const POLL_EVERY: Duration = Duration::from_millis(5);
 /// The time by which the leases and TTLs of one replica are measured.
 pub(super) struct LeaseTime {
     shared: Arc<Shared>,
-    clock: LeaseClock,
-    opened_at: Instant,
+    pub(super) clock: LeaseClock,
+    pub(super) opened_at: Instant,
 }
 
 impl LeaseTime {

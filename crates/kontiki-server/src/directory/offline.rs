@@ -7,7 +7,7 @@
 mod load;
 mod refusals;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -23,7 +23,7 @@ use kontiki_storage::system;
 use kontiki_storage::system::membership::{read_cluster_replicas, read_namespace_replicas};
 pub use kontiki_storage::system::partitioning::Partitioning;
 use kontiki_types::access::{Policy, Rules};
-use kontiki_types::lease::Lifetime;
+use kontiki_types::lease::{Expiring, Lifetime};
 use kontiki_types::limits::{SCAN_PAGE_BYTES_MAX, SCAN_ROWS_MAX};
 use kontiki_types::pinned::{self, Pair, Query};
 use kontiki_types::read::{ReadData, Scan};
@@ -44,6 +44,8 @@ use crate::directory::identity::Identity;
 pub struct Survivor {
     identity: Identity,
     offline: Offline,
+    /// The wall time at which the directory was opened.
+    opened_ms: u64,
     /// Keeps the directory locked.
     dir: Arc<dyn DataDir>,
 }
@@ -58,7 +60,7 @@ impl Survivor {
             Fault::io(format!("opening the raft log in {}", path.display()), error)
         })?;
         let offline = Offline::open(log, identity.store, LogOptions::default(), engine)?;
-        Ok(Self { identity, offline, dir })
+        Ok(Self { identity, offline, opened_ms: (env.wall_ms)(), dir })
     }
 
     /// Reads all data, and fails if the directory is damaged. Blocking.
@@ -100,7 +102,7 @@ impl Survivor {
         let identity = identity.map_or_else(|| infer_identity(damaged.as_ref(), &engine), Ok)?;
         let (offline, salvaged) =
             Offline::salvage(damaged.as_ref(), log, (identity.store, identity.node), engine, gaps)?;
-        Ok((Self { identity, offline, dir }, salvaged))
+        Ok((Self { identity, offline, opened_ms: (env.wall_ms)(), dir }, salvaged))
     }
 
     /// The cluster and node that the directory belongs to.
@@ -145,7 +147,10 @@ impl Survivor {
 
     /// Replays the log entries of a partition that this directory knows to be committed. Blocking.
     pub fn replay_committed(&self, partition: PartitionId) -> Result<Replayed, Error> {
-        Ok(Replayed { reader: self.offline.replay_committed(partition)? })
+        Ok(Replayed {
+            reader: self.offline.replay_committed(partition)?,
+            opened_ms: self.opened_ms,
+        })
     }
 
     /// Like [`Survivor::replay`], but skips a merge if `is_void` returns true for its right
@@ -155,12 +160,15 @@ impl Survivor {
         partition: PartitionId,
         is_void: impl Fn(PartitionId, Seal) -> bool,
     ) -> Result<Replayed, Error> {
-        Ok(Replayed { reader: self.offline.replay_unless(partition, is_void)? })
+        Ok(Replayed {
+            reader: self.offline.replay_unless(partition, is_void)?,
+            opened_ms: self.opened_ms,
+        })
     }
 
     /// Replays a partition's log to its end, including entries not known to be committed. Blocking.
     pub fn replay(&self, partition: PartitionId) -> Result<Replayed, Error> {
-        Ok(Replayed { reader: self.offline.replay(partition)? })
+        Ok(Replayed { reader: self.offline.replay(partition)?, opened_ms: self.opened_ms })
     }
 
     /// Like [`Survivor::replay`], but then lifts the seal of any unfinished merge and resolves the
@@ -171,7 +179,10 @@ impl Survivor {
         partition: PartitionId,
         decisions: &BTreeMap<TxnId, Decision>,
     ) -> Result<Replayed, Error> {
-        Ok(Replayed { reader: self.offline.resolve(partition, decisions)? })
+        Ok(Replayed {
+            reader: self.offline.resolve(partition, decisions)?,
+            opened_ms: self.opened_ms,
+        })
     }
 }
 
@@ -192,6 +203,7 @@ fn infer_identity(log: &dyn Disk, engine: &Arc<dyn Engine>) -> Result<Identity, 
 /// A replica after its log has been replayed.
 pub struct Replayed {
     reader: MachineReader,
+    opened_ms: u64,
 }
 
 impl Replayed {
@@ -314,9 +326,15 @@ impl Replayed {
         let range = self.reader.descriptor().range.intersect(keys);
         let at = self.reader.clock();
         let left = (!range.is_empty()).then_some(range);
+        let ttl_clock_ms = {
+            let expiry = self.reader.ends();
+            let table = expiry.lock();
+            table.led_ms() + table.uncounted_ms(self.opened_ms, table.led_ms())
+        };
         Rows {
             reader: self.reader,
             at,
+            ttl_clock_ms,
             left,
             page: VecDeque::new(),
             namespace: NamespaceId::DEFAULT,
@@ -325,10 +343,12 @@ impl Replayed {
     }
 }
 
-/// The rows of one replica.
+/// The rows of one replica, without those whose TTL has passed.
 pub struct Rows {
     reader: MachineReader,
     at: Version,
+    /// The lease clock, plus the time since a sole voter has stopped.
+    ttl_clock_ms: u64,
     left: Option<KeyRange>,
     page: VecDeque<Row>,
     /// The namespace of all rows in the page.
@@ -377,13 +397,17 @@ impl Rows {
             .first()
             .zip(rows.last())
             .map(|(first, last)| KeyRange::new(first.key.clone(), key::successor(&last.key)));
+        let mut expired = BTreeSet::new();
         while let Some(keys) = left {
             let (lifetimes, next) =
-                self.reader.lifetimes(&keys, self.at, 0).map_err(not_refused)?;
+                self.reader.lifetimes(&keys, self.at, self.ttl_clock_ms).map_err(not_refused)?;
+            let is_expired = |row: &&Expiring| row.left_ms == Some(0);
+            expired.extend(lifetimes.iter().filter(is_expired).map(|row| row.key.clone()));
             self.lifetimes
                 .extend(lifetimes.into_iter().map(|row| (row.key.clone(), row.remaining(0))));
             left = next.map(|user| KeyRange::new(key::internal(self.namespace, &user), keys.end));
         }
+        rows.retain(|row| !expired.contains(&row.key[key::NAMESPACE_PREFIX_BYTES..]));
         self.page = rows.into();
         self.left = resume.map(|start| KeyRange { start, end });
         Ok(())

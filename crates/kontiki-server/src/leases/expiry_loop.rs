@@ -35,10 +35,12 @@ const PRELOAD_BEFORE_MS: u64 = 10_000;
 /// A kind of job. Each partition runs at most one of each kind at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
+    /// Deletes the keys that have expired while the replica was closed, unless a call does.
+    CatchUp,
     Record,
     Expire,
     Walk,
-    /// The only job that runs on a follower.
+    /// Runs on a follower.
     Compare,
     /// Checks the remote leases that are stored in the given partition. There is one job per such
     /// partition, so that an unavailable one does not delay the others.
@@ -69,7 +71,14 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
             _ = ticks.tick() => {
                 tick_count += 1;
                 let counts_before = std::mem::take(&mut counts);
-                for group in replicas.all().into_iter().filter(|group| group.reader().has_ends()) {
+                for group in replicas.all() {
+                    if !group.is_caught_up() && busy.insert((group.partition(), Job::CatchUp)) {
+                        running.push(run_job(&owners, group.clone(), Job::CatchUp, Vec::new()));
+                    }
+                    if !group.reader().has_ends() {
+                        continue;
+                    }
+
                     let is_new = !counts_before.contains_key(&group.partition());
                     for (job, remotes) in due_jobs(
                         &owners,
@@ -91,14 +100,14 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
 
 /// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with
 /// followers records its clock when it hands over.
-pub(crate) async fn finish(replicas: &Replicas, disk: &Disk, metrics: &Metrics) {
+pub(crate) async fn finish(replicas: &Replicas, metrics: &Metrics) {
     let mut groups = replicas.all();
     groups.retain(|group| group.reader().has_ends() && group.is_sole_replica());
-    for finished in join_all(groups.iter().map(|group| jobs::finish(disk, metrics, group))).await {
+    for finished in join_all(groups.iter().map(|group| jobs::finish(metrics, group))).await {
         if let Err(error) = finished {
             tracing::debug!(
                 %error,
-                "the lease clock is not recorded, so leases and TTLs last longer"
+                "the lease clock is not recorded, so leases last longer"
             );
         }
     }
@@ -116,6 +125,7 @@ fn due_jobs(
     let now_ms = group.turn_led_time().filter(|_| group.reader().seal().is_none());
     let mut due = BTreeMap::<_, Vec<_>>::new();
     owners.metrics.leases.stood.inc_by(group.take_time_stood().as_secs_f64());
+    let has_stood_still = group.has_stood_still();
 
     let expiry = group.reader().ends();
     let mut table = expiry.lock();
@@ -139,8 +149,9 @@ fn due_jobs(
     } else {
         RECORD_EVERY_MS
     };
+    let is_record_due = has_stood_still || now_ms >= table.led_ms() + record_every;
     let wanted = [
-        (Job::Record, table.has_deadlines() && now_ms >= table.led_ms() + record_every),
+        (Job::Record, table.has_deadlines() && is_record_due),
         (Job::Expire, has_expired_at(now_ms)),
         (Job::Walk, table.needs_walk(now_ms + PRELOAD_BEFORE_MS)),
     ];
@@ -170,6 +181,7 @@ async fn run_job(
     remotes: Vec<LeaseRef>,
 ) -> (PartitionId, Job) {
     let result = match job {
+        Job::CatchUp => group.catch_up(|keys| owners.metrics.leases.expired(0, keys, None)).await,
         Job::Record => jobs::record(&group).await,
         Job::Expire => jobs::expire(&owners.metrics, &group).await,
         Job::Walk => jobs::preload(&owners.disk, &group).await,

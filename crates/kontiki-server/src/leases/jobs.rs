@@ -22,9 +22,6 @@ const PRELOAD_AHEAD_MS: u64 = 70_000;
 /// A write that was being applied when `preload` started is expected to be in the engine after this
 /// long. If it takes longer, its keys wait for the next `preload`.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
-/// A stop searches for expired keys whenever the lease clock has passed a multiple of this time, in
-/// ms.
-const SEARCH_EVERY_MS: u64 = 1000;
 /// The pause before a follower compares its lease clock with the leader's again.
 const COMPARE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -86,9 +83,11 @@ fn keys_of(group: &Group, step: &EndStep) -> Spans {
                 .map(|key| KeyRange::of_key(key))
                 .collect();
         }
-        EndStep::Time | EndStep::Renew { .. } | EndStep::Purge { .. } | EndStep::TrackGrants => {
-            (&[], &[])
-        }
+        EndStep::Time
+        | EndStep::Renew { .. }
+        | EndStep::Purge { .. }
+        | EndStep::TrackGrants
+        | EndStep::Standstill { .. } => (&[], &[]),
     };
     let expiry = group.reader().ends();
     let table = expiry.lock();
@@ -194,31 +193,7 @@ pub(super) async fn preload(disk: &Disk, group: &Group) -> Result<(), CallError>
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
     group.reader().ends().lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
     sleep(APPLIED_WITHIN).await;
-    walk(disk, group).await
-}
 
-/// Records the lease clock of a partition that takes no more writes, and removes what has expired.
-pub(super) async fn finish(disk: &Disk, metrics: &Metrics, group: &Group) -> Result<(), CallError> {
-    let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
-    let expiry = group.reader().ends();
-    let recorded_ms = expiry.lock().led_ms();
-    if !expiry.lock().has_deadlines() || now_ms <= recorded_ms {
-        return Ok(());
-    }
-    record(group).await?;
-
-    // The first search of a process reads all deadlines, so a series of short runs shares one.
-    let is_search_due =
-        now_ms / SEARCH_EVERY_MS > recorded_ms / SEARCH_EVERY_MS || !expiry.lock().has_deadlines();
-    if is_search_due && expiry.lock().needs_walk(u64::MAX) {
-        expiry.lock().keep_soon(now_ms + PRELOAD_AHEAD_MS);
-        walk(disk, group).await?;
-    }
-    expire(metrics, group).await
-}
-
-/// Reads the deadlines that the set of keys that expire soon may lack.
-async fn walk(disk: &Disk, group: &Group) -> Result<(), CallError> {
     let expiry = group.reader().ends();
     let mut from = Some(Bytes::new());
     while let Some(key) = from {
@@ -231,6 +206,18 @@ async fn walk(disk: &Disk, group: &Group) -> Result<(), CallError> {
         from = page.inspect_err(|_| expiry.lock().forget_soon())?;
     }
     Ok(())
+}
+
+/// Records the lease clock of a partition that takes no more writes, and removes what has expired.
+pub(super) async fn finish(metrics: &Metrics, group: &Group) -> Result<(), CallError> {
+    let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
+    let expiry = group.reader().ends();
+    let recorded_ms = expiry.lock().led_ms();
+    if !expiry.lock().has_deadlines() || now_ms <= recorded_ms {
+        return Ok(());
+    }
+    record(group).await?;
+    expire(metrics, group).await
 }
 
 /// Deletes the keys attached to those `remotes` (leases stored in another partition) that have

@@ -25,7 +25,7 @@ pub(super) async fn after_start(this: &ThisNode) {
 /// Records the lease clocks, and does whatever else is overdue. The node must take no more calls.
 pub(super) async fn before_stop(this: &ThisNode) {
     let upkeep = async {
-        expiry_loop::finish(&this.replicas, &this.disk, &this.metrics).await;
+        expiry_loop::finish(&this.replicas, &this.metrics).await;
         if let Some(groups) = this.replicas.groups().filter(|groups| groups.is_alone()) {
             groups.run_overdue_upkeep().await;
             // This comes last, because a large namespace may take the time of several stops.

@@ -9,7 +9,6 @@ use kontiki_server::env::Env;
 use kontiki_server::{HistoryOptions, LogOptions, Node, NodeBuilder};
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::{PartitionId, ReadLevel};
-use tokio::time::sleep;
 
 use crate::forgets::{tables, value};
 use crate::{PATIENCE, eventually, start_registered, start_when_free, stop};
@@ -178,22 +177,20 @@ async fn a_stop_records_the_lease_clock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_expires_in_runs_that_are_shorter_than_a_tick_of_the_expiry_loop() {
+async fn a_key_expires_between_runs() {
     let root = tempfile::tempdir().expect("a folder");
     let options = options(root.path());
-    let node = start_when_free(&options).await;
+    let node = start_later(&options, 0).await;
     client(&node)
-        .write(WriteBatch::new().put_for(Duration::from_millis(500), "token", "secret"))
+        .write(WriteBatch::new().put_for(Duration::from_mins(90), "token", "secret"))
         .await
         .expect("written");
     node.stop().await;
 
-    eventually("the key has expired", async || {
-        let node = start_when_free(&options).await;
+    for (hours, is_kept) in [(1, true), (1, true), (2, false)] {
+        let node = start_later(&options, hours).await;
         let row = client(&node).get("token").await.expect("read");
-        sleep(Duration::from_millis(40)).await;
+        assert_eq!(row.is_some(), is_kept, "after {hours} hours");
         node.stop().await;
-        row.is_none()
-    })
-    .await;
+    }
 }

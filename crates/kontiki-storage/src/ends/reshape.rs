@@ -104,6 +104,7 @@ impl Table {
         let Some(state) = self.lease_clock else { return expiry };
         let mut child_table = expiry.lock();
         child_table.tracks_grants = self.tracks_grants;
+        child_table.standstills = self.standstills;
         child_table.may_have_older_keys = true;
         child_table.update_lease_clock(batch, |own| *own = state);
         child_table.shifts.clone_from(&self.shifts);
@@ -166,10 +167,11 @@ impl Table {
                 latest: shift.latest.saturating_add_signed(by_ms),
                 ..*shift
             });
+            let stood_longer_ms = self.stood_ms().wrapping_sub(other.stood_ms()).cast_signed();
             self.shifts.extend(inherited.chain([Shift {
                 range: other.range.clone(),
                 upto: clock,
-                by_ms,
+                by_ms: by_ms.saturating_add(stood_longer_ms),
                 latest,
             }]));
             self.store_shifts(batch);

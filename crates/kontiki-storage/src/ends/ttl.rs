@@ -35,10 +35,15 @@ pub(super) struct Shift {
 }
 
 impl Table {
+    /// Returns whether a key of this partition has ever had a TTL.
+    pub fn has_had_ttls(&self) -> bool {
+        self.lease_clock.is_some_and(|state| state.latest > 0)
+    }
+
     /// Returns whether the leader must scan the deadline records: some keys that expire by
     /// `upto_ms` may not be in memory, and there is room for more.
     pub fn needs_walk(&self, upto_ms: u64) -> bool {
-        self.lease_clock.is_some_and(|state| state.latest > 0)
+        self.has_had_ttls()
             && self.soon.as_ref().is_none_or(|soon| soon.until < upto_ms && soon.has_room())
     }
 
@@ -74,10 +79,22 @@ impl Table {
         if self.lease_clock.is_none_or(|state| state.latest < deadline) {
             self.update_lease_clock(batch, |state| state.latest = deadline);
         }
-        batch.put(&Key::Timed { key }.encode(), &encoding::encode(&(version, deadline)));
         self.note_soon(key, Some(deadline));
         self.unwritten_deadline = Some(deadline.min(self.unwritten_deadline.unwrap_or(u64::MAX)));
-        (version, deadline)
+        self.store_deadline(key, version, deadline, batch)
+    }
+
+    /// Writes and returns the record for a deadline by the lease clock.
+    fn store_deadline(
+        &self,
+        key: &[u8],
+        version: Version,
+        deadline: u64,
+        batch: &mut Batch,
+    ) -> (Version, u64) {
+        let record = (version, deadline.saturating_add(self.stood_ms()));
+        batch.put(&Key::Timed { key }.encode(), &encoding::encode(&record));
+        record
     }
 
     /// Records that all deadlines set so far are in the engine.
@@ -96,9 +113,7 @@ impl Table {
         version: Version,
         batch: &mut Batch,
     ) -> (Version, u64) {
-        let record = (version, self.deadline_of(key, old));
-        batch.put(&Key::Timed { key }.encode(), &encoding::encode(&record));
-        record
+        self.store_deadline(key, version, self.deadline_of(key, old), batch)
     }
 
     /// Updates the set of keys that expire soon with a key's deadline, or removes the key if it has
@@ -112,11 +127,12 @@ impl Table {
     }
 
     /// Converts a record's deadline to this partition's lease clock, by adding the offsets from
-    /// earlier merges.
+    /// earlier merges, and subtracting the standstills.
     pub(crate) fn deadline_of(&self, key: &[u8], (version, deadline): (Version, u64)) -> u64 {
         let shifts =
             self.shifts.iter().filter(|shift| version <= shift.upto && shift.range.contains(key));
-        deadline.saturating_add_signed(shifts.fold(0, |sum, shift| shift.by_ms.saturating_add(sum)))
+        let by_ms = shifts.fold(0, |sum, shift| shift.by_ms.saturating_add(sum));
+        deadline.saturating_add_signed(by_ms).saturating_sub(self.stood_ms())
     }
 
     pub(super) fn drop_old_shifts(&mut self, batch: &mut Batch) {
@@ -161,6 +177,33 @@ impl Ends {
             Ok(keys.len() < LEASE_KEYS_MAX && bytes < ENTRY_BYTES_MAX / 2)
         })?;
         Ok(keys)
+    }
+
+    /// Reads one page of deadline records, starting at `from`. Returns the keys that are past their
+    /// deadlines, which fit in one log entry, and the start of the next page.
+    pub(crate) fn overdue_keys(
+        &self,
+        engine: &dyn Engine,
+        from: &Bytes,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>), Fault> {
+        let range = self.lock().range.intersect(&KeyRange::new(from.clone(), ""));
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut resume = None;
+        walk(engine, schema::timed(&range), |key, on_disk, record| {
+            let Key::Timed { key } = key else { return Ok(true) };
+            if records.len() == LEASE_KEYS_MAX || bytes >= ENTRY_BYTES_MAX / 2 {
+                resume = Some(key);
+                return Ok(false);
+            }
+            bytes += key.len();
+            records.push((key, decode(on_disk, record)?));
+            Ok(true)
+        })?;
+
+        let table = self.lock();
+        records.retain(|(key, record)| table.deadline_of(key, *record) <= table.led_ms());
+        Ok((records.into_iter().map(|(key, _)| key).collect(), resume))
     }
 
     /// Reads one page of the deadline records that may expire soon, starting at `from`, and adds

@@ -56,6 +56,11 @@ impl ApplyContext<'_, '_> {
                 self.state.expiry.lock().track_grants(&mut self.batch);
                 Ok(StepReply::Done)
             }
+            EndStep::Standstill { total_ms } => {
+                let mut table = self.state.expiry.lock();
+                table.count_standstills(*total_ms, stamp_ms, self.state.clock, &mut self.batch);
+                Ok(StepReply::Done)
+            }
             EndStep::Superseded { leases } => {
                 let version = self.next_version(stamp_ms)?;
                 let mut ended = 0;

@@ -232,6 +232,15 @@ impl Load {
         self.deadlines.put_last(namespace, &self.buffer)
     }
 
+    /// Lets the TTLs run from this wall time on, instead of from the node's next start. Needs
+    /// `Level::STANDSTILLS`.
+    pub fn start_ttls(&mut self, wall_ms: u64) {
+        for state in self.states.iter().filter(|state| takes_rows(state) && state.has_expiry) {
+            // The batch is not needed, because `finish` stores the lease clock.
+            state.expiry.lock().count_standstills(0, wall_ms, self.version, &mut self.buffer);
+        }
+    }
+
     /// Makes all rows visible at once. They are durable when this returns.
     pub fn finish(self) -> Result<(), Fault> {
         let Self { engine, mut states, mut rows, mut deadlines, version, fault, .. } = self;

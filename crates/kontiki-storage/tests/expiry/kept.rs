@@ -58,6 +58,35 @@ fn remaining(ms: u64) -> Option<Ttl> {
 }
 
 #[test]
+fn standstills_shorten_deadlines_once_through_splits_merges_and_snapshots() {
+    let stood = |total_ms| ends(EndStep::Standstill { total_ms });
+    let mut node = with_a_lease();
+    apply(&mut node, 0, write(vec![add("c", 9000), add("w", 9000)]));
+    apply(&mut node, 5, stood(100));
+    let record = node.record(&Key::<&[u8]>::Led { partition: descriptor().id }.encode());
+    assert_eq!(hex::encode(record.expect("stored")), "01 05 fbc422 00 00 64".replace(' ', ""));
+    assert_eq!(hex::encode(encoding::encode(&EndStep::Standstill { total_ms: 100 })), "010764");
+    assert_eq!(stood(0)(Epoch::default()).level(), Level::STANDSTILLS);
+
+    // Only the right partition stands still again.
+    node.split(internal("m"), false);
+    for total_ms in [2000, 2000, 100] {
+        apply(&mut node, 5, stood(total_ms));
+    }
+    apply(&mut node, 5, write(vec![keep("w"), add("v", 1000)]));
+    let [left, right] = ["c", "x"].map(|user| node.holder(&internal(user)).descriptor());
+    let seal = node.seal(&left, &right).expect("sealed");
+    node.reshape(left.id, Reshape::Absorb { right: right.id, seal });
+
+    node.reopen(left.id);
+    node.move_by_snapshots();
+    assert_eq!(["c", "w", "v"].map(|user| ttl(&node, user)), [8895, 6995, 1000].map(remaining));
+    let expire = ends(EndStep::Expire { leases: vec![LEASE], keys: vec![] });
+    assert_eq!(apply(&mut node, 999, expire), StepReply::Ended { leases: 0, keys: 0 });
+    node.check_follower();
+}
+
+#[test]
 fn a_deadline_is_kept_through_a_transaction_a_split_a_snapshot_and_a_merge() {
     let mut node = Node::new(&[descriptor()]);
     apply(&mut node, 0, write(vec![add("w", 1000), add("w", 9000)]));

@@ -300,7 +300,10 @@ impl Walk {
         let version = self.node.machines[&home.id].reader().clock();
         let expected = match &step {
             EndStep::Time => StepReply::Done,
-            EndStep::Purge { .. } | EndStep::TrackGrants | EndStep::Superseded { .. } => {
+            EndStep::Purge { .. }
+            | EndStep::TrackGrants
+            | EndStep::Superseded { .. }
+            | EndStep::Standstill { .. } => {
                 unreachable!("the walk has no such step")
             }
             EndStep::Renew { leases } => {

@@ -9,19 +9,18 @@ use crate::workload::Order;
 /// Records, for the expiry checker, a fault that begins now.
 pub(super) fn note(cluster: &Cluster, what: &What, until_us: u64) {
     let now_us = clock::now_us();
+    let is_alone = cluster.plan().nodes < 3
+        || matches!(what, What::Reshape(Order::Replicas(1) | Order::NamespaceReplicas(Some(1))));
+    cluster.note_upset(|upsets| upsets.has_sole_voter |= is_alone);
     cluster.note_upset(|upsets| match what {
         What::KillLeader { .. } | What::Transfer { .. } => upsets.handovers_us.push(now_us),
         What::Reshape(Order::Replicas(_) | Order::NamespaceReplicas(_))
         | What::Ambush(Ambush { order: Some(Order::Move(_)), .. }) => {
             upsets.faults_us.push(now_us..until_us)
         }
-        // Expiry does not depend on wall clocks. Splits and merges are recorded when they are
-        // applied.
-        What::Jump { .. }
-        | What::Drift { .. }
-        | What::ClientCrash { .. }
-        | What::Reshape(_)
-        | What::Ambush(_) => {}
+        What::Jump { .. } | What::Drift { .. } => upsets.has_wrong_clock = true,
+        // Splits and merges are recorded when they are applied.
+        What::ClientCrash { .. } | What::Reshape(_) | What::Ambush(_) => {}
         _ => upsets.faults_us.push(now_us..until_us),
     });
 }

@@ -82,6 +82,7 @@ pub(super) async fn run(mut caller: Caller) {
             [at.clone()].into_iter().chain((0..guests).map(|_| new_key(&mut caller))).collect();
         let life = Life {
             at,
+            is_timed: kind == 0,
             ttl_us: ttl_ms * 1000,
             keys: keys.iter().map(|key| (key.clone(), Mortal::default())).collect(),
             ..Life::default()
@@ -201,7 +202,13 @@ impl Holder<'_> {
             let keys = [(key.clone(), Mortal { seen_us: 0..0, ..Mortal::default() })].into();
             self.number = enter(
                 &self.caller.shared,
-                Life { at: key.clone(), ttl_us: self.ttl_ms * 1000, keys, ..Life::default() },
+                Life {
+                    at: key.clone(),
+                    is_timed: true,
+                    ttl_us: self.ttl_ms * 1000,
+                    keys,
+                    ..Life::default()
+                },
             );
             self.touch(put(key.clone()), |_| true).await?;
             self.note_key(&key, |mortal, now_us| {

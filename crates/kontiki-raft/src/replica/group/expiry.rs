@@ -91,7 +91,7 @@ impl Group {
         if own.is_pinned() || self.reader().ends().lock().tracks_grants() {
             return;
         }
-        let Ok(timestamp) = self.inner.lease_time.timestamp().await else { return };
+        let Ok(timestamp) = self.timestamp(None).await else { return };
         let step = Step::Ends(own.epoch, Box::new(EndStep::TrackGrants));
         let _ = self
             .shared()

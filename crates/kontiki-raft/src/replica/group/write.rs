@@ -155,7 +155,7 @@ impl Group {
             }
 
             let timestamp = if step.needs_time() {
-                Some(Box::pin(self.inner.lease_time.timestamp()).await?)
+                Some(Box::pin(self.timestamp(queue_timeout)).await?)
             } else {
                 None
             };

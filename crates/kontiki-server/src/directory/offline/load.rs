@@ -37,6 +37,8 @@ const CACHE_BYTES: usize = 8 * 1024 * 1024;
 pub struct Loader {
     load: Load,
     namespaces: Namespaces,
+    /// The wall clock, if the directory's cluster level lets TTLs count a standstill.
+    wall_ms: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
     /// Keeps the directory locked. Declared last, so that the engine is closed first.
     dir: Arc<dyn DataDir>,
 }
@@ -67,7 +69,10 @@ impl Loader {
                  start its node with this version first",
                 path.display()
             ))),
-            Ok((load, namespaces)) => Ok(Self { load, namespaces, dir }),
+            Ok((load, namespaces)) => {
+                let wall_ms = (level >= Level::STANDSTILLS).then(|| env.wall_ms.clone());
+                Ok(Self { load, namespaces, wall_ms, dir })
+            }
             Err(CallError::Reject(Reject::Invalid { reason })) => Err(storage(format!(
                 "rows cannot be loaded into data directory {}: {reason}",
                 path.display()
@@ -77,7 +82,7 @@ impl Loader {
     }
 
     /// Adds a row. It gets a version above every version that the cluster has used, and its `ttl`
-    /// runs from the node's next start.
+    /// runs from [`Loader::finish`] on.
     ///
     /// The rows of a namespace must be consecutive, and in ascending key order. Namespaces may come
     /// in any order. A namespace must exist, must never have been written to, and must not be
@@ -115,7 +120,10 @@ impl Loader {
 
     /// Stores all rows at once and durably, and releases the directory. After an error or a crash,
     /// the directory has either all of the rows or none.
-    pub fn finish(self) -> Result<(), Error> {
+    pub fn finish(mut self) -> Result<(), Error> {
+        if let Some(wall_ms) = &self.wall_ms {
+            self.load.start_ttls(wall_ms());
+        }
         Ok(self.load.finish()?)
     }
 }

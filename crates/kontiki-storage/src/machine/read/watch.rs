@@ -260,6 +260,13 @@ impl MachineReader {
         Ok(self.ends().walk_timed(gate.as_ref(), from)?)
     }
 
+    /// Returns the keys that are past their deadlines in one page of deadline records, and where
+    /// the next page starts. Blocks.
+    pub fn overdue_keys(&self, from: &Bytes) -> Result<(Vec<Bytes>, Option<Bytes>), CallError> {
+        let gate = self.open()?;
+        Ok(self.ends().overdue_keys(gate.as_ref(), from)?)
+    }
+
     /// The first keys of a range that have a deadline recorded, whether or not they still exist.
     /// Blocks.
     pub fn timed_keys(&self, range: &KeyRange) -> Result<Vec<Bytes>, CallError> {
