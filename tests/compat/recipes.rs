@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -66,7 +67,12 @@ async fn write_tables(client: &Client) {
         first_drafts.put(&id, &user(id)).await.expect("put");
     }
 
-    let stop = |id: &u64, user| if *id < STOPPED_AT { Ok(user) } else { Err("interrupted".into()) };
+    // The rehearsal passes, and the upgrade itself stops.
+    let is_rehearsed = AtomicBool::new(false);
+    let stop = |id: &u64, user| {
+        let stops = *id == STOPPED_AT && is_rehearsed.swap(true, Ordering::Relaxed);
+        if stops { Err("interrupted".into()) } else { Ok(user) }
+    };
     users(client, "drafts", 2).table.upgrade(stop).await.expect_err("it is interrupted");
 
     cache(client).put(&("anna".to_owned(), 7), &"cached".to_owned()).await.expect("put");

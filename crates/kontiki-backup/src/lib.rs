@@ -38,7 +38,7 @@
 //! | restore as a new cluster | `Restore::into_directory`, with the default feature `rocksdb` |
 //! | restore a point in time | [`Restore::at`] |
 //! | restore one namespace into a running cluster | [`Restore::into_namespace`] |
-//! | restore one table or prefix into a running cluster | [`Restore::into_prefix`] |
+//! | restore one table or prefix into a running cluster | [`Restore::into_table`], [`Restore::into_prefix`] |
 //!
 //! Everything except restoring into a directory needs only a `Client`, which may be embedded or
 //! remote. All futures are `Send`. They need a tokio runtime, because files are read and written on

@@ -57,7 +57,8 @@ pub use registry::{Channel, Instance, Registration, Registry};
 pub use schema_error::SchemaError;
 pub use table::{
     ByIndex, ByKey, Codec, CodecError, Cursor, Index, KeyLike, Mismatch, MismatchKind,
-    OrderedByKey, Page, PrefixLike, Query, RangeLike, Table, TableEvent, TableMirror,
-    TableNeedsVersion, TableStream, TableUpdate, UndecodableRow, UniqueIndex, UniqueViolation,
+    OrderedByKey, Page, PrefixLike, Query, RangeLike, Rehearsal, Table, TableEvent, TableMirror,
+    TableNeedsVersion, TableStream, TableUpdate, TableUpgrade, UndecodableRow, UniqueIndex,
+    UniqueViolation,
 };
 pub use watched::Watched;

@@ -16,6 +16,9 @@ pub enum SchemaError {
     /// The stored value has content that this program's type does not know, and the write cannot
     /// keep it. The message has its path.
     NewerRow,
+    /// The table has rows that an earlier [`Table::upgrade`](crate::Table::upgrade) must convert
+    /// first.
+    SkippedVersion,
 }
 
 impl SchemaError {
@@ -40,6 +43,7 @@ impl fmt::Display for SchemaError {
             Self::Outdated => "the table has a higher version",
             Self::UnfinishedIndex => "the index is not finished",
             Self::NewerRow => "the stored value has content that this program does not know",
+            Self::SkippedVersion => "the upgrade would skip a version",
         })
     }
 }

@@ -4,6 +4,7 @@
 //! in this crate.
 //!
 //! ```text
+//!   admin    closes, drops and checks a table without its types
 //!   view     reads a table without its types
 //!   index    the typed handles of indexes
 //!   mirror   an in-memory copy of a table
@@ -15,10 +16,12 @@
 //!   revert   puts back the rows of an earlier version
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
+//!   bulk     the errors of those calls
 //!   write    changes a row together with its index entries
 //!   oversized  limits the entries of a row, so that it can be deleted
 //!   entries  the changes of index entries, and uniqueness
 //!   read     reads ranges of rows, directly or through an index
+//!   sample   notices that an index has another function
 //!   schema   which versions may write, and which indexes are finished
 //!   layout   the keys of rows and index entries
 //!   witness  rows that stand for the schema record in other partitions
@@ -33,7 +36,9 @@
 //! **Invariant:** an index entry is used only if its row exists and has the indexed value. A stale
 //! entry therefore never returns a wrong row, and never causes a false uniqueness violation.
 
+pub(crate) mod admin;
 mod announcement;
+mod bulk;
 mod codec;
 mod cursor;
 mod delete;
@@ -50,6 +55,7 @@ mod query;
 mod read;
 mod repair;
 mod revert;
+mod sample;
 mod schema;
 pub(crate) mod stored_key;
 mod upgrade;
@@ -83,6 +89,7 @@ use self::layout::{RawTable, Span};
 pub use self::mirror::TableMirror;
 pub use self::query::{ByIndex, ByKey, OrderedByKey, Page, Query, TableStream};
 pub use self::repair::MismatchKind;
+pub use self::upgrade::{Rehearsal, TableUpgrade};
 pub use self::watch::{TableEvent, TableUpdate};
 use crate::panics;
 use crate::unknown_fields::{Recode, recode};
@@ -215,31 +222,34 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         TableNeedsVersion::new(client, name, Arc::new(codec), None)
     }
 
-    /// Shuts out the writers of lower versions, passes every row through `change`, and finishes the
-    /// indexes. Call it after the rollout, when no rollback is expected. Returns the number of rows
-    /// that this call is known to have rewritten.
+    /// Passes every row through `change`, and finishes the indexes. Call it at startup, or after a
+    /// rollout when no rollback is expected. The result is the number of rows that this call is
+    /// known to have rewritten.
     ///
-    /// It works page by page while writers continue. After an interruption, the next call resumes
-    /// it in any process. Concurrent calls wait for each other, and a call for a finished version
-    /// returns at once. Rows keep their TTLs.
+    /// It first rehearses on all rows. If any does not decode, violates a unique index, has a field
+    /// that neither `V` nor [`removing`](TableUpgrade::removing) names, or makes `change` fail or
+    /// panic, the call lists them and changes nothing. Otherwise it shuts out the writers of lower
+    /// versions, and works page by page while the others continue. Rows keep their TTLs.
     ///
-    /// It stores exactly what `change` returns, and so **removes the fields that `V` does not
-    /// know.** Finish it before a higher version starts to write.
+    /// It goes one step: unless the table is empty, it fails with [`SchemaError::SkippedVersion`]
+    /// if the previous version's upgrade is due. A step that is done returns at once, so a program
+    /// can call all its steps in order, each on a handle with that version's type and indexes.
     ///
-    /// `change` may run several times for a row, but only one result is stored. It also receives
-    /// rows that this version has written, and must return those unchanged.
+    /// After an interruption, or a minute without progress, the next call resumes it in any
+    /// process. Concurrent calls wait for each other.
     ///
-    /// It stops at the first row that does not decode, that violates a unique index, or for which
-    /// `change` fails or panics. The error names that row. It also fails after a minute without
-    /// progress.
+    /// `change` runs several times for a row, but only one result is stored. It also receives rows
+    /// that this version has written, and must return those unchanged.
+    ///
+    /// [`SchemaError::SkippedVersion`]: crate::SchemaError::SkippedVersion
     #[doc(alias = "migrate", alias = "backfill")]
-    pub async fn upgrade(
-        &self,
-        change: impl Fn(&K, V) -> Result<V, CodecError> + Sync,
-    ) -> Result<u64, Error> {
+    pub fn upgrade<'a>(
+        &'a self,
+        change: impl Fn(&K, V) -> Result<V, CodecError> + Send + Sync + 'a,
+    ) -> TableUpgrade<'a> {
         let table = &self.0;
         let raw = &self.0.raw;
-        let change = |row: &Row| {
+        let change = move |row: &Row| {
             let (key, old) = table.row(&row.key, &row.value)?;
             let new = panics::catch(|| change(&key, old).map_err(|why| why.to_string()))
                 .unwrap_or_else(Err);
@@ -251,7 +261,7 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
             };
             table.encode(Key::new(&row.key), &new.map_err(failed)?).map(|(_, value)| value)
         };
-        raw.upgrade(&change).await
+        TableUpgrade::new(raw, Arc::new(change))
     }
 
     /// Declares an index on the result of `value`, which must depend only on its argument. To index

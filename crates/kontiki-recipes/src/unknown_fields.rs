@@ -16,12 +16,16 @@
 mod merge;
 mod tally;
 mod text;
+mod without;
+
+use std::borrow::Cow;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::merge::Merge;
 use self::tally::{Nulls, Tally};
+use self::without::without;
 use crate::panics;
 
 /// An instance of [`recode`].
@@ -36,14 +40,34 @@ pub(crate) fn recode<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<Vec
 /// Returns `new` with the unknown content of `stored`, or `None` if `new` can be stored as it is.
 /// The error is the path of the content that would be lost.
 pub(crate) fn keep(stored: &[u8], new: &[u8], recode: Recode) -> Result<Option<Vec<u8>>, String> {
+    keep_except(stored, new, recode, &[])
+}
+
+/// Like [`keep`], but drops the unknown content at some paths.
+pub(crate) fn keep_except(
+    stored: &[u8],
+    new: &[u8],
+    recode: Recode,
+    paths: &[String],
+) -> Result<Option<Vec<u8>>, String> {
     let Ok(known) = recode(stored) else {
         return newer_content(stored, new, recode).map_or(Ok(None), Err);
     };
+    let Some(stored) = except(stored, paths) else { return Ok(None) };
 
     // A null nearly always means the same as an absent field, so it is kept where possible, but is
     // no reason to refuse.
-    merge(stored, &known, new, recode, Nulls::Counted)
-        .or_else(|_| merge(stored, &known, new, recode, Nulls::Ignored))
+    merge(&stored, &known, new, recode, Nulls::Counted)
+        .or_else(|_| merge(&stored, &known, new, recode, Nulls::Ignored))
+}
+
+/// Returns a text without the fields at some paths, or `None` if one of them is the whole text.
+fn except<'a>(json: &'a [u8], paths: &[String]) -> Option<Cow<'a, [u8]>> {
+    if paths.is_empty() {
+        return Some(Cow::Borrowed(json));
+    }
+    let paths: Vec<_> = paths.iter().map(|path| path.strip_prefix('.').unwrap_or(path)).collect();
+    (!paths.contains(&"")).then(|| without(json, &paths).into())
 }
 
 /// Returns the path at which an undecodable value may be the work of a newer program, such as an
@@ -63,7 +87,12 @@ fn newer_content(stored: &[u8], new: &[u8], recode: Recode) -> Option<String> {
 
 /// Returns the path of some content of a stored value that its type decodes, but does not know.
 pub(crate) fn find(stored: &[u8], recode: Recode) -> Option<String> {
-    unknown(stored, &recode(stored).ok()?, recode, Nulls::Ignored)
+    find_except(stored, recode, &[])
+}
+
+/// Like [`find`], but ignores the content at some paths.
+pub(crate) fn find_except(stored: &[u8], recode: Recode, paths: &[String]) -> Option<String> {
+    unknown(&except(stored, paths)?, &recode(stored).ok()?, recode, Nulls::Ignored)
 }
 
 fn unknown(stored: &[u8], known: &[u8], recode: Recode, nulls: Nulls) -> Option<String> {

@@ -296,7 +296,7 @@ fn check_finds_and_rebuild_corrects_what_other_writers_left() {
         );
         assert_eq!(check().await?, [(Invalid, Some(5)), (Duplicate, Some(4))]);
         users.put(&5, &user("e", 1)).await?;
-        assert_eq!(by_mail.rebuild().await.unwrap_err().kind(), ErrorKind::ConditionFailed);
+        assert_eq!(by_mail.rebuild().await.unwrap_err().cause_kind(), ErrorKind::ConditionFailed);
         users.delete(&4).await?;
         assert_eq!(
             keys(by_mail.range(..)).await?,

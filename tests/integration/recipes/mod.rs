@@ -4,6 +4,7 @@ mod callbacks;
 mod election;
 mod entries;
 mod examples;
+mod histories;
 mod index;
 mod index_faults;
 mod large_upgrade;
@@ -20,6 +21,7 @@ mod registry;
 mod rollout;
 mod row_calls;
 mod table;
+mod upgrades;
 mod vectors;
 mod versions;
 mod watched;
@@ -69,5 +71,5 @@ fn assert_undecodable<T: std::fmt::Debug>(result: Result<T, Error>, says: &str) 
 #[track_caller]
 fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, says: &str) {
     let error = result.expect_err(says);
-    assert!(error.kind() == kind && error.to_string().contains(says), "{error:?}");
+    assert!(error.cause_kind() == kind && error.to_string().contains(says), "{error:?}");
 }

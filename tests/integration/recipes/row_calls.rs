@@ -140,7 +140,8 @@ fn a_revert_goes_through_the_indexes_and_names_duplicates() {
         users.put(&9, &user("c", 2)).await?;
         let error = users.range(..).revert_to(good).await.unwrap_err();
         assert_eq!(UniqueViolation::of(&error).map(UniqueViolation::index), Some("mail"));
-        for words in ["the row 3 of", "as the row 9 of", "rows reverted: 3, not reverted: 1"] {
+        for words in ["the row 3 of", "as the row 9 of", "not reverted: 1", "3 rows were reverted"]
+        {
             assert!(error.message().contains(words), "{error}");
         }
         assert_eq!(keys(by_mail.range(..)).await?, [1, 2, 9, 4, 5]);
@@ -152,7 +153,12 @@ fn a_revert_goes_through_the_indexes_and_names_duplicates() {
         );
         assert_eq!((by_mail.check().await?, by_age.check().await?), (vec![], vec![]));
 
-        assert_invalid(users.upgrade(|_, _| Err("interrupted".into())).await, "interrupted");
+        let is_rehearsed = std::sync::atomic::AtomicBool::new(false);
+        let interrupted = users.upgrade(|id, user| {
+            let stops = *id == 5 && is_rehearsed.swap(true, std::sync::atomic::Ordering::Relaxed);
+            if stops { Err("interrupted".into()) } else { Ok(user) }
+        });
+        assert_invalid(interrupted.await, "interrupted");
         let midway = client.put("midway", "").await?;
         users.upgrade(|_, user| Ok(user)).await?;
         for version in [good, midway] {

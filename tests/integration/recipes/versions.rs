@@ -2,17 +2,19 @@
 //! bad, large or busy rows.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Outcome};
 use kontiki::{Client, Error, WriteBatch, limits};
+use kontiki_recipes::inspect::TableView;
 use kontiki_recipes::{SchemaError, Table, UniqueViolation, Watched};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::index::{User, schema, swap, user};
 use super::table::{Plain, keys};
-use super::{SECOND, TTL, assert_invalid, assert_undecodable, rows, until_rows};
+use super::{SECOND, TTL, assert_invalid, rows, until_rows};
 
 pub(super) fn on_one_node<R: Future<Output = Outcome> + 'static>(test: fn(Client) -> R) {
     Cluster::builder()
@@ -20,11 +22,11 @@ pub(super) fn on_one_node<R: Future<Output = Outcome> + 'static>(test: fn(Client
         .run(move |cluster| async move { test(cluster.client().await?).await });
 }
 
-fn numbers(client: &Client, version: u32) -> Result<Table<u64, u64>, Error> {
+pub(super) fn numbers(client: &Client, version: u32) -> Result<Table<u64, u64>, Error> {
     Ok(Table::new(client, "t")?.version(version))
 }
 
-fn cause<T>(result: Result<T, Error>) -> Option<SchemaError> {
+pub(super) fn cause<T>(result: Result<T, Error>) -> Option<SchemaError> {
     SchemaError::of(&result.err()?)
 }
 
@@ -50,7 +52,7 @@ fn only_an_upgrade_removes_unknown_fields() {
         old.update(&1, |user| user.age += 1).await?;
         assert_eq!(new.get(&1).await?, Some(banned(7)));
 
-        assert_eq!(old.upgrade(|_, user| Ok(user)).await?, 1);
+        assert_eq!(old.upgrade(|_, user| Ok(user)).removing(["banned"]).await?, 1);
         assert_eq!(new.get(&1).await?, Some(json!({"mail": "a", "age": 7})));
         // The upgrade has kept the TTL.
         until_rows(&client, "t/.rows/", 1).await.map(drop)
@@ -109,7 +111,7 @@ fn an_index_answers_only_while_it_is_complete() {
             cause(plain.rebuild().await),
         ];
         assert_eq!(writes, [Some(SchemaError::Outdated); 3]);
-        assert_eq!(cause(first.upgrade(|_, n| Ok(n)).await), Some(SchemaError::Outdated));
+        assert_eq!(first.upgrade(|_, n| Ok(n + 1)).await?, 0);
         assert_invalid(
             numbers(&client, 2)?.put(&2, &2).await,
             "has the unique index `n`, but this handle does not",
@@ -144,31 +146,36 @@ fn a_transaction_that_spans_an_upgrade_is_refused() {
 }
 
 #[test]
-fn an_upgrade_stops_at_a_bad_row_and_resumes_there() {
+fn an_upgrade_stops_at_a_row_that_goes_bad_after_the_rehearsal_and_resumes_there() {
     on_one_node(|client| async move {
         let table = numbers(&client, 2)?;
         let by_n = table.unique_index("n", |n| *n)?;
-        for (id, value) in (1..).zip(["1", "2", "{", "2", "0"]) {
-            client.put(table.stored_key(&id), value).await?;
+        for id in [1, 2, 4, 5] {
+            client.put(table.stored_key(&id), id.to_string()).await?;
         }
 
         assert_eq!(cause(by_n.get(&1).await), Some(SchemaError::UnfinishedIndex));
-        let upgrade = || table.upgrade(|_, n| if n == 0 { Err("zero".into()) } else { Ok(n * 10) });
-        assert_undecodable(upgrade().await, "the row 3 of the table `t` cannot be decoded");
+        let is_rehearsed = AtomicBool::new(false);
+        let stopped = table.upgrade(|id, n| {
+            let is_bad = *id == 5 && is_rehearsed.swap(true, Relaxed);
+            if is_bad { Err("bad".into()) } else { Ok(n * 10) }
+        });
+        let error = stopped.await.unwrap_err();
+        assert!(error.may_have_applied() && !error.is_transient());
+        assert_invalid(Err::<(), _>(error), "the row 5 of the table `t` cannot be upgraded: bad");
 
         let golden: [&[u8]; 2] = [
             br#"{"min_version":2,"version":2,"indexes":{"n":{"unique":true,"finished":false}}}"#,
-            b"\x01t/.rows/\x15\x03\x00\x01t/.rows/\x15\x03\x00",
+            b"\x01t/.rows/\x15\x05\x00\x01t/.rows/\x15\x05\x00",
         ];
-
         let stored = client.get_many(["t/.schema", "t/.upgrade"]).await?;
         assert_eq!(stored.into_iter().flatten().map(|row| row.value).collect::<Vec<_>>(), golden);
-        table.delete(&3).await?;
-        assert!(UniqueViolation::of(&upgrade().await.unwrap_err()).is_some());
 
-        table.put(&4, &4).await?;
-        assert_invalid(upgrade().await, "the row 5 of the table `t` cannot be upgraded: zero");
-        table.put(&5, &5).await?;
+        let progress = TableView::new(&client, "t")?.upgrade_progress(100).await?;
+        assert_eq!(progress.map(|progress| progress.rows_done), Some(3));
+        let next = numbers(&client, 3)?;
+        assert_eq!(cause(next.upgrade(|_, n| Ok(n)).await), Some(SchemaError::SkippedVersion));
+        let upgrade = || table.upgrade(|_, n| Ok(n * 10));
 
         // A writer without the index changes a row that is already done.
         numbers(&client, 3)?.put(&1, &11).await?;

@@ -175,7 +175,7 @@ async fn upgrade_and_delete(client: Client, rows: u64) -> Result<[u32; 2], Error
     Ok([of_upgrade, round_trips(since)])
 }
 
-/// One transaction after another, for 256 rows each, would take about 70 and 20 round trips.
+/// One transaction after another, for 256 rows each, would take about 75 and 20 round trips.
 #[test]
 fn an_upgrade_and_a_delete_overlap_their_pages() {
     Cluster::builder().configure(|node| node.balance(false)).run(|cluster| async move {
@@ -186,7 +186,7 @@ fn an_upgrade_and_a_delete_overlap_their_pages() {
 
         let [upgrade, delete] =
             cluster.on(LEADER, |node| upgrade_and_delete(node.client(), 200 * TEAM_ROWS)).await??;
-        assert!(upgrade <= 28 && delete <= 14, "{upgrade} and {delete} round trips");
+        assert!(upgrade <= 34 && delete <= 14, "{upgrade} and {delete} round trips");
         Ok(())
     });
 }

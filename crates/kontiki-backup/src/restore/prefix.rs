@@ -6,18 +6,21 @@
 //! ```
 //!
 //! **Invariant:** nothing is changed before every byte of the backup has been checked. No table of
-//! the backup can be written, nor its indexes read, while rows and entries may differ. A newer
-//! table is deleted as by a range delete, its schema record last.
+//! the backup can be written, nor its indexes read, while rows and entries may differ. The
+//! indexes of a newer table are closed before it is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use kontiki_client::{Client, Page, ScanOptions, WriteBatch};
-use kontiki_recipes::inspect::{QUEUE_MARKER, TableKey, TablePart, TableView};
+use kontiki_recipes::inspect::{
+    QUEUE_MARKER, TableKey, TablePart, TableView, close_indexes_in, queue_exists,
+};
 use kontiki_types::lease::Lifetime;
 use kontiki_types::{Error, NamespaceId, key};
 
@@ -51,7 +54,7 @@ pub struct PrefixRestore {
     restore: Restore,
     client: Client,
     namespace: String,
-    prefix: Bytes,
+    scope: Scope,
     replace: bool,
     cancel: BoxFuture<'static, ()>,
 }
@@ -60,8 +63,22 @@ impl fmt::Debug for PrefixRestore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PrefixRestore")
             .field("restore", &self.restore)
-            .field("prefix", &self.prefix)
+            .field("prefix", &self.scope.prefix)
             .finish_non_exhaustive()
+    }
+}
+
+/// The keys that are restored.
+#[derive(Clone)]
+struct Scope {
+    prefix: Bytes,
+    /// Whether the keys of a queue or a lock with the table's name are left out.
+    is_table: bool,
+}
+
+impl Scope {
+    fn contains(&self, key: &[u8]) -> bool {
+        key.starts_with(&self.prefix) && (!self.is_table || TableKey::parse(key).is_some())
     }
 }
 
@@ -79,8 +96,7 @@ pub struct RestoredPrefix {
 
 impl Restore {
     /// Restores the keys that start with `prefix` in the backup's namespace of this name, into the
-    /// cluster's namespace of the same name. The prefix `users/.` selects the table `users` with
-    /// its indexes.
+    /// cluster's namespace of the same name.
     pub fn into_prefix(
         self,
         client: &Client,
@@ -92,10 +108,23 @@ impl Restore {
             restore: self,
             client: client.clone(),
             namespace: namespace.into(),
-            prefix: Bytes::copy_from_slice(prefix.as_ref()),
+            scope: Scope { prefix: Bytes::copy_from_slice(prefix.as_ref()), is_table: false },
             replace: false,
             cancel,
         }
+    }
+
+    /// Like [`Restore::into_prefix`], for one table with its indexes and its version. A queue or a
+    /// lock of the same name stays as it is.
+    pub fn into_table(
+        self,
+        client: &Client,
+        namespace: impl Into<String>,
+        table: &str,
+    ) -> PrefixRestore {
+        let mut restore = self.into_prefix(client, namespace, format!("{table}/."));
+        restore.scope.is_table = true;
+        restore
     }
 }
 
@@ -112,11 +141,11 @@ impl PrefixRestore {
 
     /// Restores the keys.
     pub async fn run(self) -> Result<RestoredPrefix, Error> {
-        let Self { restore, client, namespace, prefix, replace, mut cancel } = self;
+        let Self { restore, client, namespace, scope, replace, mut cancel } = self;
         let plan = tokio::select! {
             biased;
             () = &mut cancel => Err(cancelled().with_advice("nothing was changed")),
-            plan = Plan::new(&restore, &client, &namespace, prefix, replace) => plan,
+            plan = Plan::new(&restore, &client, &namespace, scope, replace) => plan,
         }?;
 
         let deleted = tokio::select! {
@@ -145,8 +174,10 @@ struct Plan {
     client: Client,
     chain: Arc<Chain>,
     source: NamespaceId,
-    prefix: Bytes,
+    scope: Scope,
     rows: u64,
+    /// Whether the backup has keys of a queue in the scope.
+    has_jobs: bool,
     /// Each table of the backup by the key of its schema record, with that record unless the table
     /// is plain.
     tables: BTreeMap<Bytes, (TableView, Option<Bytes>)>,
@@ -157,9 +188,13 @@ impl Plan {
         restore: &Restore,
         client: &Client,
         namespace: &str,
-        prefix: Bytes,
+        scope: Scope,
         replace: bool,
     ) -> Result<Self, Error> {
+        let prefix = scope.prefix.clone();
+        let name = prefix.strip_suffix(b"/.").and_then(|name| str::from_utf8(name).ok());
+        let table = name.map(|name| TableView::new(client, name));
+        let table = if scope.is_table { table.transpose()? } else { table.and_then(Result::ok) };
         let shown = key::escape(&prefix);
         if prefix.is_empty() {
             return Err(usage(
@@ -185,11 +220,10 @@ impl Plan {
         }
 
         let client = client.namespace(namespace).await?;
+        let keys = client.scan(ScanOptions::prefix(prefix.clone()).keys_only());
         if !replace
-            && let Some(row) = client
-                .scan(ScanOptions::prefix(prefix.clone()).keys_only().limit(1))
-                .try_next()
-                .await?
+            && let Some(row) =
+                keys.try_filter(|row| ready(scope.contains(&row.key))).try_next().await?
         {
             return Err(usage(format!(
                 "the cluster has keys under `{shown}`, such as `{}`, and a restore overwrites \
@@ -198,8 +232,25 @@ impl Plan {
             )));
         }
 
-        let mut plan = Self { client, chain, source, prefix, rows: 0, tables: BTreeMap::new() };
+        let mut plan = Self {
+            client,
+            chain,
+            source,
+            scope,
+            rows: 0,
+            has_jobs: false,
+            tables: BTreeMap::new(),
+        };
         plan.survey().await?;
+        if let Some(table) = table.filter(|_| !plan.scope.is_table && !plan.tables.is_empty())
+            && (plan.has_jobs || queue_exists(&plan.client, table.name().as_bytes()).await?)
+        {
+            let name = key::escape(table.name().as_bytes());
+            return Err(usage(format!(
+                "`{shown}` covers both the table and the queue `{name}`; restore the table with \
+                 --table {name}, or the queue with --prefix {name}{QUEUE_MARKER}"
+            )));
+        }
         if plan.rows == 0 {
             return Err(usage(format!(
                 "the backup has no key under `{shown}` in the namespace {namespace}; nothing was \
@@ -211,14 +262,13 @@ impl Plan {
 
     /// Streams the backup's rows under the prefix. The other rows are read and checked too.
     fn saved_rows(&self) -> Rows {
-        let (chain, source, prefix) = (Arc::clone(&self.chain), self.source, self.prefix.clone());
+        let (chain, source, scope) = (Arc::clone(&self.chain), self.source, self.scope.clone());
         Rows::read(move |feed| {
             let is_wanted = || feed.is_open();
             let rows = merge::rows(&chain, BTreeSet::from([source]), None, &is_wanted)?;
             let is_witness =
                 |key: &[u8]| TableKey::parse(key).is_some_and(|key| key.part == TablePart::Witness);
-            let is_restored =
-                |row: &SavedRow| row.key.starts_with(&prefix) && !is_witness(&row.key);
+            let is_restored = |row: &SavedRow| scope.contains(&row.key) && !is_witness(&row.key);
             feed.send(rows.filter(|found| found.as_ref().map_or(true, |(_, row)| is_restored(row))))
         })
     }
@@ -229,6 +279,8 @@ impl Plan {
         let mut current = None::<TableView>;
         while let Some((_, row)) = saved.next().await? {
             self.rows += 1;
+            self.has_jobs |=
+                row.key[self.scope.prefix.len()..].starts_with(&QUEUE_MARKER.as_bytes()[2..]);
             let Some(TableKey { table: name, .. }) = TableKey::parse(&row.key) else { continue };
             let table = match current.take() {
                 Some(table) if table.name() == name => table,
@@ -247,12 +299,12 @@ impl Plan {
 
     fn add_table(&mut self, name: &str) -> Result<TableView, Error> {
         let table = TableView::new(&self.client, name)?;
-        if !table.prefix().starts_with(&self.prefix) {
+        if !table.prefix().starts_with(&self.scope.prefix) {
             return Err(usage(format!(
-                "`{}` is only a part of a table, whose rows and indexes belong together; give the \
-                 prefix `{}`",
-                key::escape(&self.prefix),
-                key::escape(&table.prefix())
+                "`{}` is only a part of a table, whose rows and indexes belong together; restore \
+                 it with --table {}",
+                key::escape(&self.scope.prefix),
+                key::escape(name.as_bytes())
             )));
         }
         self.tables.entry(table.schema_key()).or_insert_with(|| (table.clone(), None));
@@ -266,6 +318,11 @@ impl Plan {
             // The keys of jobs contain versions, and the clocks of the backup's cluster may have
             // been ahead.
             raise_clocks(&self.client, manifest.version).await?;
+        }
+
+        let prefix = &self.scope.prefix;
+        if !self.scope.is_table {
+            close_indexes_in(&self.client, prefix, &key::prefix_end(prefix)).await?;
         }
 
         let mut versions = Vec::new();
@@ -304,9 +361,9 @@ impl Plan {
         let mut copied = Copied::default();
         let mut deleted = 0;
 
-        let mut start = Some(self.prefix.clone());
+        let mut start = Some(self.scope.prefix.clone());
         while let Some(from) = start {
-            let options = ScanOptions::range(from, key::prefix_end(&self.prefix))
+            let options = ScanOptions::range(from, key::prefix_end(&self.scope.prefix))
                 .limit(BATCH_ROWS as u64)
                 .not_resumable();
             let page = self.client.scan_pages(options).try_next().await?;
@@ -349,7 +406,8 @@ impl Plan {
             page.version,
         )
         .await?;
-        let live = page.rows.into_iter().filter_map(|row| {
+        let rows = page.rows.into_iter().filter(|row| self.scope.contains(&row.key));
+        let live = rows.filter_map(|row| {
             match lifetimes.get(&row.key).map(|expiring| expiring.remaining(0)) {
                 None => Some((row.key, Some(row.value))),
                 Some(Lifetime::Timed { .. }) => Some((row.key, None)),

@@ -83,6 +83,8 @@ pub struct RestorePrefix {
     pub is_chosen: bool,
     /// The prefix.
     pub prefix: Bytes,
+    /// The table, if only its keys under the prefix are restored.
+    pub table: Option<String>,
     /// Whether the cluster may have keys under the prefix.
     pub replace: bool,
 }

@@ -556,12 +556,17 @@ fn restore(
 ) -> Result<Task, Failure> {
     let is_chosen = args.choice.at.is_some() || args.choice.history.is_some();
     let from = source(args.from, args.base, args.choice)?;
-    if let Some(typed) = args.prefix {
-        let prefix = encoding.decode_key("prefix", &typed)?;
+    let prefix = match (&args.table, &args.prefix) {
+        (Some(table), _) => Some(format!("{table}/.").into()),
+        (None, Some(typed)) => Some(encoding.decode_key("prefix", typed)?),
+        (None, None) => None,
+    };
+    if let Some(prefix) = prefix {
         return Ok(Task::RestorePrefix(RestorePrefix {
             from,
             is_chosen,
             prefix,
+            table: args.table,
             replace: args.replace,
         }));
     }

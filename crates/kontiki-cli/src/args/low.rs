@@ -505,7 +505,7 @@ pub struct ExportArgs {
     cluster are refused. Restore on one machine only, and start that node first. With their usual \
     --members or --join, the other nodes then join it with empty directories. No node starts on \
     the directory of an interrupted restore; the same command starts over.")]
-#[command(group = ArgGroup::new("running").args(["into", "prefix"]))]
+#[command(group = ArgGroup::new("running").args(["into", "prefix", "table"]))]
 pub struct RestoreArgs {
     /// The backup: a directory, s3://BUCKET/PREFIX, or a file of `etcdctl snapshot save`
     #[arg(long, value_name = "DIR", value_parser = TypedLocation::parser())]
@@ -533,17 +533,25 @@ pub struct RestoreArgs {
         conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
     )]
     pub into: Option<String>,
-    /// Instead, bring back the keys with this prefix in the running cluster; users/. is the table
-    /// users. Until the command has finished, its tables refuse writes and index lookups
+    /// Instead, bring back the keys with this prefix in the running cluster. Until the command has
+    /// finished, its tables refuse writes and index lookups
     #[arg(
         long,
         value_name = "PREFIX",
         conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
     )]
     pub prefix: Option<String>,
+    /// Like --prefix, for one table with its indexes, but not a queue of the same name
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_parser = super::recipes::table_name,
+        conflicts_with_all = ["data", "partitions", "boundaries", "replicas", "cluster_name", "level_max"]
+    )]
+    pub table: Option<String>,
     /// With --into: if the namespace exists, replace it in one step. Its quotas and grants stay,
-    /// and its former keys are kept for 24 hours. With --prefix: overwrite existing keys, and
-    /// delete those that the backup lacks
+    /// and its former keys are kept for 24 hours. With --prefix or --table: overwrite existing
+    /// keys, and delete those that the backup lacks
     #[arg(long, requires = "running", conflicts_with = "data")]
     pub replace: bool,
     /// Number of evenly split partitions of the new cluster

@@ -65,6 +65,12 @@ pub enum TableCommand {
         #[arg(value_parser = paths::parser())]
         file: Option<PathBuf>,
     },
+    /// Delete a table with its indexes, but not a queue of the same name. Stop its writers first
+    Drop {
+        /// The table
+        #[arg(value_parser = table_name)]
+        table: String,
+    },
 }
 
 /// Which rows of which table.
@@ -199,7 +205,7 @@ fn escaped(typed: &str) -> Result<Bytes, String> {
     Ok(key::unescape(typed.as_bytes()).into())
 }
 
-fn table_name(typed: &str) -> Result<String, String> {
+pub(super) fn table_name(typed: &str) -> Result<String, String> {
     String::from_utf8(key::unescape(typed.as_bytes()))
         .map_err(|_| "the name of a table or an index is UTF-8 text".to_owned())
 }

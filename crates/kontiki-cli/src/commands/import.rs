@@ -178,7 +178,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
-    let guard = Arc::new(ImportGuard::new(client, import.force));
+    let guard = Arc::new(ImportGuard::new(client, &import, output.encoding, start.rows > 0));
     let kept = Arc::<AtomicU64>::default();
     let put = putter(client.clone(), Arc::clone(&guard), &import, Arc::clone(&kept));
 

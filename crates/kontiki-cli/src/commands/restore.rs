@@ -147,11 +147,11 @@ pub async fn prefix(
     asked: RestorePrefix,
 ) -> Result<(), Stop> {
     let bar = bar(None);
-    let mut restore = asked.from.on_note(note).on_progress(shown_in(&bar)).into_prefix(
-        client,
-        namespace,
-        &asked.prefix,
-    );
+    let from = asked.from.on_note(note).on_progress(shown_in(&bar));
+    let mut restore = match &asked.table {
+        Some(table) => from.into_table(client, namespace, table),
+        None => from.into_prefix(client, namespace, &asked.prefix),
+    };
     if asked.replace {
         restore = restore.replace();
     }
@@ -162,13 +162,12 @@ pub async fn prefix(
     let RestoredPrefix { backup, rows, deleted, .. } = restored?;
     let version = backup.version;
     let keys = if rows == 1 { "key" } else { "keys" };
+    let place = match &asked.table {
+        Some(table) => format!("of the table `{}`", kontiki::key::escape(table.as_bytes())),
+        None => format!("under `{}`", output.key(&asked.prefix)),
+    };
     output.confirm(
-        || {
-            format!(
-                "restored {rows} {keys} under `{}` as of version {version}, and deleted {deleted}",
-                output.key(&asked.prefix)
-            )
-        },
+        || format!("restored {rows} {keys} {place} as of version {version}, and deleted {deleted}"),
         || {
             let result = json!({
                 "rows": rows,

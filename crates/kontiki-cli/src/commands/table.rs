@@ -1,11 +1,11 @@
-//! `table`: lists tables, and reads their rows with decoded keys. It writes nothing.
+//! `table`: lists tables, reads their rows with decoded keys, and drops them.
 
 use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kontiki::{Client, Error, key};
 use kontiki_recipes::inspect::{
-    IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, format_tuple,
+    IndexInfo, Kind, RowSelection, TableRow, TableSchema, TableView, UpgradeProgress, format_tuple,
 };
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -46,6 +46,15 @@ pub async fn run(client: &Client, output: Output, command: TableCommand) -> Resu
             let (table, selection) = select(client, rows)?;
             export(&table, output, selection, file).await
         }
+        TableCommand::Drop { table } => {
+            let table = TableView::new(client, &table)?;
+            check_exists(&table).await?;
+            let rows = table.drop_all().await?;
+            output.confirm(
+                || format!("dropped the table `{}`, with {}", name_of(&table), show_rows(rows)),
+                || json!({ "table": table.name(), "rows": rows }),
+            )
+        }
     }
 }
 
@@ -67,7 +76,7 @@ fn name_of(table: &TableView) -> String {
 }
 
 async fn check_exists(table: &TableView) -> Result<(), Stop> {
-    if table.count(1).await? > 0 || table.schema().await?.is_some() {
+    if table.exists().await? {
         return Ok(());
     }
     Err(Failure::not_found(format!(
@@ -136,10 +145,24 @@ fn described(table: &TableView, schema: Option<&TableSchema>) -> Value {
     })
 }
 
+fn show_progress(progress: &UpgradeProgress) -> String {
+    let rows = output::at_least(progress.rows_done, progress.rows_done == COUNTED_ROWS_MAX);
+    let step = if progress.is_sweeping {
+        "all rows are done, and stale index entries are being deleted".to_owned()
+    } else {
+        format!("rows done: {rows}")
+    };
+    format!("started, and not finished; {step}; if it has stopped, call `Table::upgrade` again")
+}
+
 async fn show(table: &TableView, output: Output) -> Result<(), Stop> {
     check_exists(table).await?;
-    let (schema, is_upgrading, count) =
-        tokio::try_join!(table.schema(), table.is_upgrading(), table.count(COUNTED_ROWS_MAX + 1))?;
+    let (schema, progress, closed, count) = tokio::try_join!(
+        table.schema(),
+        table.upgrade_progress(COUNTED_ROWS_MAX),
+        table.closed_indexes(),
+        table.count(COUNTED_ROWS_MAX + 1)
+    )?;
     let is_partial = count > COUNTED_ROWS_MAX;
     let count = count.min(COUNTED_ROWS_MAX);
 
@@ -149,20 +172,33 @@ async fn show(table: &TableView, output: Output) -> Result<(), Stop> {
         Some(schema) => facts.extend([
             ("version", schema.version.to_string()),
             ("writers", format!("version {} and higher", schema.min_version.max(1))),
-            (
-                "upgrade",
-                if is_upgrading { "started, and not finished" } else { "none under way" }
-                    .to_owned(),
-            ),
+            ("upgrade", progress.as_ref().map_or("none under way".to_owned(), show_progress)),
             (
                 "indexes",
-                if schema.indexes.is_empty() { "none".to_owned() } else { show_indexes(schema) },
+                match (schema.indexes.is_empty(), closed.is_empty()) {
+                    (false, _) => show_indexes(schema),
+                    (true, true) => "none".to_owned(),
+                    (true, false) => "none open".to_owned(),
+                },
             ),
         ]),
     }
+    if !closed.is_empty() {
+        let names: Vec<_> = closed.iter().map(|name| key::escape(name.as_bytes())).collect();
+        let why = format!(
+            "{}: a forced write or a program without the index has changed rows, so lookups fail \
+             until the application calls `Table::upgrade`; if no release needs the index, delete \
+             the keys under `{}/.index/INDEX/`",
+            names.join(", "),
+            name_of(table)
+        );
+        facts.push(("closed", why));
+    }
 
     let mut object = described(table, schema.as_ref());
-    object["upgrading"] = is_upgrading.into();
+    object["closed_indexes"] = closed.into();
+    object["upgrading"] = progress.is_some().into();
+    object["upgraded_rows"] = progress.map(|progress| progress.rows_done).into();
     object["rows"] = count.into();
     object["partial"] = is_partial.into();
     output.print(|| output::facts(facts), || object)

@@ -4,14 +4,16 @@
 //! refused. With `--force`, it removes the indexes from the table's schema record, so that lookups
 //! fail until an upgrade has built them again.
 
-use std::collections::BTreeMap;
+mod import;
 
 use bytes::Bytes;
 use kontiki::{Error, ErrorKind, key};
 use kontiki_client::{Client, WriteBatch};
-use kontiki_recipes::inspect::{TableKey, TablePart, TableSchema, TableView};
-use tokio::sync::Mutex;
+use kontiki_recipes::inspect::{
+    TableKey, TablePart, TableSchema, TableView, close_indexes_in, queue_exists,
+};
 
+pub use self::import::ImportGuard;
 use crate::args::KeySpan;
 use crate::log::say;
 
@@ -67,6 +69,10 @@ pub async fn guard_key(client: &Client, key: &[u8], force: bool) -> Result<Write
 /// Prepares the delete of a range. Only a table in which the range starts or ends can be deleted in
 /// part.
 pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result<(), Error> {
+    if !force {
+        check_not_table_and_queue(client, span).await?;
+    }
+
     let names = [&span.start, &span.end].into_iter().filter_map(|bound| TableKey::table_of(bound));
     for name in names.filter(|name| reaches_rows_or_entries(span, name)) {
         if let Some(table) = Table::read(client, name)
@@ -76,7 +82,28 @@ pub async fn guard_range(client: &Client, span: &KeySpan, force: bool) -> Result
             client.write(table.unfinish(force)?).await?;
         }
     }
-    Ok(())
+    close_indexes_in(client, &span.start, &span.end).await
+}
+
+/// The prefix `orders/.` is easily meant as the table `orders` alone.
+async fn check_not_table_and_queue(client: &Client, span: &KeySpan) -> Result<(), Error> {
+    let is_whole = |name: &&str| {
+        span.start.len() == name.len() + "/.".len() && span.end == key::prefix_end(&span.start)
+    };
+    let Some(name) = TableKey::table_of(&span.start).filter(is_whole) else { return Ok(()) };
+    let table = TableView::new(client, name)?;
+    match tokio::try_join!(table.exists(), queue_exists(client, name.as_bytes())) {
+        Ok((true, true)) => {
+            let name = key::escape(name.as_bytes());
+            let why = format!(
+                "`{name}/.` covers both the table and the queue `{name}`; delete the table with \
+                 `kontiki table drop {name}`, or both with --force"
+            );
+            Err(Error::new(ErrorKind::Invalid, why))
+        }
+        Err(error) if error.kind() != ErrorKind::Denied => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Any other range, such as `app/.cache/`, must not need the right to read a schema record.
@@ -85,72 +112,4 @@ fn reaches_rows_or_entries(span: &KeySpan, table: &str) -> bool {
         let prefix = Bytes::from(format!("{table}/.{part}/"));
         span.start < key::prefix_end(&prefix) && (span.end.is_empty() || prefix < span.end)
     })
-}
-
-/// A table as an import has first seen it, and whether the import has forced a write to it.
-type Seen = (Table, bool);
-
-/// Checks the rows of an import. A table that did not exist when the import met it is being copied,
-/// which needs no check.
-pub struct ImportGuard {
-    client: Client,
-    force: bool,
-    tables: Mutex<BTreeMap<String, Option<Seen>>>,
-}
-
-impl ImportGuard {
-    /// Creates the guard of one import.
-    pub fn new(client: &Client, force: bool) -> Self {
-        Self { client: client.clone(), force, tables: Mutex::default() }
-    }
-
-    /// Returns whether a row must be written.
-    pub async fn admits(&self, key: &Bytes, value: &Bytes) -> Result<bool, Error> {
-        let Some(TableKey { table: name, part, .. }) = TableKey::parse(key) else {
-            return Ok(true);
-        };
-        if part == TablePart::Witness {
-            return Ok(false);
-        }
-
-        let mut tables = self.tables.lock().await;
-        if !tables.contains_key(name) {
-            let table = Table::read(&self.client, name).await?;
-            tables.insert(name.to_owned(), table.map(|table| (table, false)));
-        }
-        let Some(Some((table, is_forced))) = tables.get_mut(name) else { return Ok(true) };
-
-        // An imported record could call an index finished that lacks the rows which were here
-        // before.
-        if part == TablePart::Record {
-            return Ok(false);
-        }
-        if *is_forced || !table.schema.is_harmed_by(key, &key::successor(key)) {
-            return Ok(true);
-        }
-
-        // A repeated or resumed import meets its own rows.
-        if self.client.get(key.clone()).await?.is_some_and(|row| row.value == value) {
-            return Ok(false);
-        }
-        self.client.write(table.unfinish(self.force)?).await?;
-        *is_forced = true;
-        Ok(true)
-    }
-
-    /// Makes the indexes unfinished again if an upgrade has run during the import, because it has
-    /// not seen the later rows.
-    pub async fn finish(&self) -> Result<(), Error> {
-        for (table, _) in
-            self.tables.lock().await.values().flatten().filter(|(_, is_forced)| *is_forced)
-        {
-            if let Some(table) = Table::read(&self.client, &table.name)
-                .await?
-                .filter(|table| !table.schema.indexes.is_empty())
-            {
-                self.client.write(table.unfinish(true)?).await?;
-            }
-        }
-        Ok(())
-    }
 }

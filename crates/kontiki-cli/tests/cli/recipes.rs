@@ -261,7 +261,7 @@ async fn a_table_comes_back_with_its_indexes_and_without_leftovers() {
 
     let restore = format!("restore --from {backup} --prefix");
     store.fails(&format!("{restore} users/."), 2, "add --replace").await;
-    store.fails(&format!("{restore} users/.rows/ --replace"), 2, "give the prefix `users/.`").await;
+    store.fails(&format!("{restore} users/.rows/ --replace"), 2, "with --table users").await;
     store
         .fails(&format!("{restore} users/other --replace"), 2, "the backup has no key under")
         .await;

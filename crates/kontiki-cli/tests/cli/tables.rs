@@ -1,9 +1,9 @@
-//! Raw writes to the keys of typed tables.
+//! Commands that change the keys of typed tables.
 
 use std::process::Stdio;
 
 use kontiki::Client;
-use kontiki_recipes::{SchemaError, Table};
+use kontiki_recipes::{Queue, SchemaError, Table};
 
 use crate::Server;
 
@@ -64,4 +64,76 @@ async fn raw_writes_leave_no_index_silently_wrong() {
 
     ok("delete users/.rows/\x15\x07 --force").await;
     assert_eq!(owner().await, Err(Some(SchemaError::UnfinishedIndex)));
+    let shown = ok("table show users").await;
+    assert!(shown.contains("mail: a forced write"), "{shown}");
+}
+
+#[tokio::test]
+async fn an_import_brings_no_rows_that_no_upgrade_would_convert() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let [old, bare, new] =
+        ["old", "bare", "new"].map(|name| folder.path().join(name).display().to_string());
+    let ok = async |line: &str| server.ok(&line.split(' ').collect::<Vec<_>>()).await;
+    let refused = async |line: &str, words: &str| {
+        let (code, _, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;
+        assert!(code == Some(2) && err.contains(words), "{line}: {code:?} {err}");
+    };
+
+    let client = Client::connect([server.addr.clone()]).await.expect("connects");
+    let prices = || Table::<u64, u64>::new(&client, "prices").expect("a table");
+    prices().version(1).put(&1, &5).await.expect("written");
+    ok(&format!("export {old} --prefix prices/.")).await;
+    let cents = prices().version(2);
+    cents.upgrade(|_, euros| Ok(euros * 100)).await.expect("upgraded");
+    ok(&format!("export {bare} --prefix prices/.rows/")).await;
+    ok(&format!("export {new} --prefix prices/.")).await;
+
+    cents.delete(&1).await.expect("deleted");
+    refused(&format!("import {old} --force"), "the file's rows of version 1").await;
+    refused(&format!("import {bare}"), "does not say which version").await;
+    assert_eq!(cents.get(&1).await.expect("read"), None);
+    ok(&format!("import {new}")).await;
+    assert_eq!(cents.get(&1).await.expect("read"), Some(500));
+
+    // The file's record would not describe a row that was there before.
+    ok("table drop prices").await;
+    prices().plain().put(&2, &7).await.expect("written");
+    ok(&format!("import {new}")).await;
+    assert!(ok("table show prices").await.contains("the table is plain"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_dropped_and_restored_without_the_queue_of_its_name() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let backup = folder.path().join("backup").display().to_string();
+    let ok = async |line: &str| server.ok(&line.split(' ').collect::<Vec<_>>()).await;
+
+    let client = Client::connect([server.addr.clone()]).await.expect("connects");
+    let orders = Table::<u64, u64>::new(&client, "orders").expect("a table").version(1);
+    let by_sum = orders.index("sum", |sum| *sum).expect("an index");
+    let queue = Queue::new(&client, "orders");
+    orders.put(&1, &5).await.expect("written");
+    queue.push("ida", "first").await.expect("pushed");
+    ok(&format!("backup --to {backup}")).await;
+    queue.push("ove", "second").await.expect("pushed");
+
+    let restore = format!("restore --from {backup}");
+    for line in
+        [format!("{restore} --prefix orders/. --replace"), "delete --prefix orders/.".into()]
+    {
+        let (code, _, err) = server.run(&line.split(' ').collect::<Vec<_>>()).await;
+        assert!(code == Some(2) && err.contains("both the table and the queue"), "{line}: {err}");
+    }
+
+    assert!(ok("table drop orders").await.contains("with 1 row"));
+    let left = ok("scan --prefix orders/ --keys-only").await;
+    assert!(!left.contains("/.rows") && !left.contains("/.index") && !left.contains("/.schema"));
+    assert_eq!(server.run(&["table", "drop", "orders"]).await.0, Some(1));
+
+    ok(&format!("{restore} --table orders")).await;
+    assert_eq!(by_sum.find(&5).fetch().await.expect("read"), [(1, 5)]);
+    let jobs = ok("queue jobs orders").await;
+    assert!(jobs.contains("first") && jobs.contains("second"), "{jobs}");
 }

@@ -81,15 +81,19 @@ struct Probe {
 impl Search {
     /// Reads nothing yet.
     pub fn new(client: &Client, prefix: &[u8]) -> Self {
-        let prefix = Bytes::copy_from_slice(prefix);
-        let pending = by_partition(client, &prefix).into();
+        let whole = Self::between(client, prefix, &key::prefix_end(prefix));
+        Self { prefix: Bytes::copy_from_slice(prefix), is_narrowed: false, ..whole }
+    }
+
+    /// Searches `[start, end)`, all of which the caller must be allowed to read.
+    pub(super) fn between(client: &Client, start: &[u8], end: &[u8]) -> Self {
         Self {
             client: client.linearizable(),
-            prefix,
-            pending,
+            prefix: Bytes::new(),
+            pending: by_partition(client, start, end).into(),
             cuts: 0,
             seen: BTreeSet::new(),
-            is_narrowed: false,
+            is_narrowed: true,
         }
     }
 
@@ -141,8 +145,10 @@ impl Search {
             return Err(denied);
         }
 
-        self.pending =
-            prefixes.iter().flat_map(|prefix| by_partition(&self.client, prefix)).collect();
+        self.pending = prefixes
+            .iter()
+            .flat_map(|prefix| by_partition(&self.client, prefix, &key::prefix_end(prefix)))
+            .collect();
         self.is_narrowed = true;
         Ok(())
     }
@@ -174,17 +180,17 @@ pub async fn readable_prefixes(client: &Client) -> Result<Vec<Bytes>, Error> {
     Ok(prefixes)
 }
 
-/// Divides a prefix at the partition boundaries. An outdated map does no harm, because the ranges
-/// cover the prefix anyway.
-fn by_partition(client: &Client, prefix: &Bytes) -> Vec<KeyRange> {
-    let end = key::prefix_end(prefix);
-    let whole = KeyRange::in_namespace(client.namespace_id(), prefix, &end);
+/// Divides a range at the partition boundaries. An outdated map does no harm, because the ranges
+/// cover it anyway.
+fn by_partition(client: &Client, start: &[u8], end: &[u8]) -> Vec<KeyRange> {
+    let whole = KeyRange::in_namespace(client.namespace_id(), start, end);
+    let [start, end] = [start, end].map(Bytes::copy_from_slice);
     let map = client.map();
     let starts = map.partitions.iter().map(|descriptor| &descriptor.range.start);
     let inner = starts.filter(|start| **start > whole.start && whole.contains(start));
     let inner = inner.map(|start| start.slice(key::NAMESPACE_PREFIX_BYTES..));
 
-    let bounds: Vec<Bytes> = [prefix.clone()].into_iter().chain(inner).chain([end]).collect();
+    let bounds: Vec<Bytes> = [start].into_iter().chain(inner).chain([end]).collect();
     bounds.windows(2).map(|pair| KeyRange::new(pair[0].clone(), pair[1].clone())).collect()
 }
 

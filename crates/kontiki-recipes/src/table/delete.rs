@@ -1,22 +1,24 @@
 //! Deletes the rows of a query while writers continue, as a series of small transactions.
 //!
 //! The scan is not part of these transactions, so an insert causes no conflict. It only moves
-//! forward, and never steps over the keys that it has deleted.
+//! forward. An index is scanned at one snapshot, so that no row can move behind the scan.
 //!
 //! **Invariant:** a row is deleted only by a commit that is conditional on a value which the query
 //! selects.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use kontiki_client::Transaction;
-use kontiki_types::{Error, ErrorKind, Row, key};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Row, Version, key};
 use parking_lot::Mutex;
 
+use super::bulk::after_rows;
 use super::layout::{RawIndex, RawTable, Span};
-use super::oversized::is_too_large;
+use super::read::is_too_large;
 
 /// The maximum number of rows in a transaction. It shrinks after a conflict, or if the rows exceed
 /// a limit of transactions.
@@ -27,6 +29,8 @@ const IN_FLIGHT_MAX: usize = 4;
 /// The number of transactions after which their size is adapted.
 const ROUND_BATCHES: usize = 16;
 const PAGE_KEYS_MAX: usize = ROUND_BATCHES * BATCH_ROWS_MAX;
+/// The maximum number of scans of an index. A further one follows each that outlasts its snapshot.
+const SCANS_MAX: usize = 8;
 
 /// A row that the scan has found.
 #[derive(Clone)]
@@ -43,12 +47,18 @@ struct Round {
     kept: Vec<Vec<u8>>,
     /// The rows of the batches that must be repeated in smaller ones.
     failed: Vec<Found>,
+    /// The first error that smaller batches would not avoid.
+    error: Option<Error>,
 }
 
 struct Deletion<'a> {
     table: &'a RawTable,
     index: Option<&'a RawIndex>,
     selection: Span,
+    /// The version at which the index is scanned.
+    snapshot: Option<Version>,
+    /// Whether an earlier snapshot of this scan has expired.
+    has_moved: bool,
     batch_rows: usize,
     deleted: u64,
     /// The keys of the rows that were kept because they do not decode. They count towards the
@@ -71,6 +81,8 @@ impl RawTable {
             table: self,
             index,
             selection,
+            snapshot: None,
+            has_moved: false,
             batch_rows: BATCH_ROWS_MAX,
             deleted: 0,
             kept: BTreeSet::new(),
@@ -83,19 +95,33 @@ impl RawTable {
 
 impl Deletion<'_> {
     async fn run(mut self) -> Result<u64, Error> {
-        if let Some(index) = self.index {
-            self.table.index_version(index, &self.selection).await?;
+        let mut ended = Ok(());
+        for _ in 0..SCANS_MAX {
+            ended = self.scan_and_delete().await;
+            if ended.is_err() || !std::mem::take(&mut self.has_moved) {
+                break;
+            }
         }
 
+        let error = ended.err().or(self.undecodable.into_inner());
+        error.map_or(Ok(self.deleted), |error| Err(after_rows(error, self.deleted, "deleted")))
+    }
+
+    async fn take_snapshot(&mut self) -> Result<(), Error> {
+        if let Some(index) = self.index {
+            self.snapshot = Some(self.table.index_version(index, &self.selection).await?);
+        }
+        Ok(())
+    }
+
+    async fn scan_and_delete(&mut self) -> Result<(), Error> {
+        self.take_snapshot().await?;
         let mut unread = self.selection.clone();
         let mut is_bounded = false;
         while self.wanted() > 0 && !unread.is_empty() {
             let page_keys = self.wanted().min(PAGE_KEYS_MAX as u64);
             let page = self.scan(&unread, page_keys).await?;
-            match page.last() {
-                Some(last) if page.len() as u64 == page_keys => unread.skip_through(&last.key),
-                _ => unread.start = unread.end.clone(),
-            }
+            unread.skip_page(&page, page_keys);
             if !is_bounded && page_keys < self.wanted() {
                 self.stop_at_last_key(&mut unread).await?;
                 is_bounded = true;
@@ -111,8 +137,7 @@ impl Deletion<'_> {
                 .collect();
             self.delete_page(found).await?;
         }
-
-        self.undecodable.into_inner().map_or(Ok(self.deleted), Err)
+        Ok(())
     }
 
     /// Returns the number of rows that the query's limit still allows.
@@ -120,18 +145,25 @@ impl Deletion<'_> {
         self.selection.limit - self.deleted - self.kept.len() as u64
     }
 
-    async fn scan(&self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
+    async fn scan(&mut self, span: &Span, limit: u64) -> Result<Vec<Row>, Error> {
+        let client = &self.table.client;
         let options = span.options().limit(limit);
-        self.table
-            .client
-            .scan(if self.index.is_some() { options } else { options.keys_only() })
-            .fetch()
-            .await
+        let Some(version) = self.snapshot else {
+            return client.scan(options.keys_only()).fetch().await;
+        };
+
+        match client.scan(options.clone().level(ReadLevel::Snapshot(version))).fetch().await {
+            Err(error) if error.kind() == ErrorKind::Version => self.has_moved = true,
+            page => return page,
+        }
+        self.take_snapshot().await?;
+        let level = self.snapshot.map_or(ReadLevel::Linearizable, ReadLevel::Snapshot);
+        client.scan(options.level(level)).fetch().await
     }
 
     /// Narrows a span to the keys that exist now. The deletion could otherwise follow a faster
     /// writer forever.
-    async fn stop_at_last_key(&self, span: &mut Span) -> Result<(), Error> {
+    async fn stop_at_last_key(&mut self, span: &mut Span) -> Result<(), Error> {
         let from_far_end = Span { reverse: !span.reverse, ..span.clone() };
         match self.scan(&from_far_end, 1).await?.pop() {
             Some(last) if span.reverse => span.start = last.key,
@@ -145,9 +177,10 @@ impl Deletion<'_> {
     async fn delete_page(&mut self, mut left: Vec<Found>) -> Result<(), Error> {
         while !left.is_empty() {
             let later = left.split_off(left.len().min(ROUND_BATCHES * self.batch_rows));
-            let Round { deleted, kept, failed } = self.round(&left).await?;
+            let Round { deleted, kept, failed, error } = self.round(&left).await;
             self.deleted += deleted;
             self.kept.extend(kept);
+            error.map_or(Ok(()), Err)?;
 
             self.batch_rows = match failed.len() {
                 0 => (self.batch_rows + self.batch_rows.div_ceil(2)).min(BATCH_ROWS_MAX),
@@ -159,10 +192,18 @@ impl Deletion<'_> {
         Ok(())
     }
 
-    async fn round(&self, keys: &[Found]) -> Result<Round, Error> {
+    async fn round(&self, keys: &[Found]) -> Round {
+        // After an error, the batches under way must still be counted, but no further one starts.
+        let has_failed = &AtomicBool::new(false);
         let mut batches = Vec::new();
         for batch in keys.chunks(self.batch_rows) {
-            batches.push(async move { (batch, self.delete_batch(batch).await) }.boxed());
+            let delete = async move {
+                if has_failed.load(Relaxed) {
+                    return (batch, Ok((0, Vec::new())));
+                }
+                (batch, self.delete_batch(batch).await)
+            };
+            batches.push(delete.boxed());
         }
 
         let mut round = Round::default();
@@ -179,10 +220,13 @@ impl Deletion<'_> {
                 {
                     round.failed.extend_from_slice(batch);
                 }
-                Err(error) => return Err(error),
+                Err(error) => {
+                    has_failed.store(true, Relaxed);
+                    round.error.get_or_insert(self.table.at_row(&batch[0].row_key, error));
+                }
             }
         }
-        Ok(round)
+        round
     }
 
     /// Deletes rows atomically, and returns their number and the keys of undecodable ones. A
@@ -202,18 +246,19 @@ impl Deletion<'_> {
         });
         match (deleted.await, keys) {
             (Err(error), [found]) if is_too_large(&error) => {
-                let is_selected = |row: &Row| {
-                    self.index.is_none_or(|index| {
-                        let is_found =
-                            self.table.is_found_at(index, &self.selection, row, &found.at);
-                        is_found.unwrap_or(false)
-                    })
-                };
-                let is_deleted = self.table.delete_oversized(&found.row_key, &is_selected).await?;
-                Ok((u64::from(is_deleted), Vec::new()))
+                let is_selected = |row: &Row| matches!(self.is_selected(row, found), Ok(true));
+                let deleted = self.table.delete_oversized(&found.row_key, &is_selected).await?;
+                Ok((deleted.into(), Vec::new()))
             }
             (deleted, _) => deleted,
         }
+    }
+
+    /// A row that has changed since the snapshot is selected wherever its entry now lies.
+    fn is_selected(&self, row: &Row, found: &Found) -> Result<bool, Error> {
+        let Some(index) = self.index else { return Ok(true) };
+        let at = self.table.found_at(index, &self.selection, row)?;
+        Ok(at.is_some_and(|at| at == found.at || Some(row.version) > self.snapshot))
     }
 
     async fn delete_in(
@@ -225,22 +270,18 @@ impl Deletion<'_> {
         let table = self.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
-        let lacks_index = table.admit(tx, version).await?.is_changed;
+        let mut leaves_entries = table.admit(tx, version).await?.is_changed;
 
         let mut doomed = BTreeSet::new();
         let mut kept = Vec::new();
         let mut edits = Vec::new();
-        let mut leaves_entries = false;
         for (found, row) in found.iter().zip(rows) {
-            let Some(row) = row else { continue };
-            match self.index.map_or(Ok(true), |index| {
-                table.is_found_at(index, &self.selection, &row, &found.at)
-            }) {
+            let Some(row) = row.filter(|row| !doomed.contains(&row.key)) else { continue };
+            match self.is_selected(&row, found) {
                 Ok(true) => {
-                    let (known, is_complete) =
-                        table.known_edits(&row.key, Some(&row.value), None)?;
-                    edits.extend(known);
-                    leaves_entries |= lacks_index || !is_complete;
+                    let (own, is_complete) = table.known_edits(&row.key, Some(&row.value), None)?;
+                    edits.extend(own);
+                    leaves_entries |= !is_complete;
                     doomed.insert(row.key);
                 }
                 Ok(false) => {}
@@ -251,7 +292,7 @@ impl Deletion<'_> {
             }
         }
 
-        if leaves_entries {
+        if leaves_entries && !doomed.is_empty() {
             table.allow_stale_entries(tx).await?;
         }
 

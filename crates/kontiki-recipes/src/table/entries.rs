@@ -113,6 +113,30 @@ impl RawTable {
         Ok((edits, is_complete))
     }
 
+    /// Returns the edits of some indexes for a row whose value stays.
+    pub(super) fn kept_entries(
+        &self,
+        row: &Row,
+        is_wanted: impl Fn(&RawIndex) -> bool,
+    ) -> Result<Vec<Edit>, Error> {
+        let mut indexes = self.seal().iter().filter(|index| is_wanted(index)).peekable();
+        let Some(first) = indexes.peek() else { return Ok(Vec::new()) };
+        let value = self.decode(first, &row.key, &row.value)?;
+
+        let mut edits = Vec::new();
+        for index in indexes {
+            let keys = self.entries_of_decoded(index, &row.key, value.as_ref())?;
+            edits.extend(keys.into_iter().map(|entry_key| Edit {
+                index: Arc::clone(index),
+                action: Action::Keep,
+                row_key: row.key.clone(),
+                entry_key,
+                expiry: Expiry::Never,
+            }));
+        }
+        Ok(edits)
+    }
+
     /// Drops the edits that keep an existing entry, and prefetches the entries that
     /// [`RawTable::is_needed`] reads.
     ///

@@ -94,9 +94,9 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
     /// unfinished index for lookups.
     ///
     /// If some rows cannot be indexed, it completes all others and then returns the error for the
-    /// first such row: `ErrorKind::ConditionFailed` for a duplicate in a unique index, `Conflict`
-    /// for a row that changed during every attempt, and otherwise `Undecodable` or `Invalid`.
-    /// [`Index::check`] lists such rows.
+    /// first such row, with this `Error::cause_kind`: `ErrorKind::ConditionFailed` for a duplicate
+    /// in a unique index, `Conflict` for a row that changed during every attempt, and otherwise
+    /// `Undecodable` or `Invalid`. [`Index::check`] lists such rows.
     pub async fn rebuild(&self) -> Result<u64, Error> {
         self.table.raw.rebuild(&self.raw).await
     }

@@ -8,7 +8,6 @@ use kontiki_types::{Error, Row, limits};
 
 use super::entries::{Action, Edit};
 use super::layout::RawTable;
-pub(super) use super::read::is_too_large;
 
 /// The maximum number of entries of a row, in all indexes together. One write can delete them.
 const ENTRIES_MAX: usize = 8000;
@@ -21,10 +20,13 @@ const _: () = assert!(ENTRIES_MAX < limits::WRITE_RAISED_OPS_MAX);
 const _: () = assert!(ENTRIES_BYTES_MAX < limits::REQUEST_BYTES_MAX);
 const _: () = assert!(STEP_ENTRIES < limits::TXN_PARTITIONS_MAX);
 
+fn size(edit: &Edit) -> usize {
+    edit.entry_key.len() * (1 + usize::from(edit.index.is_unique))
+}
+
 /// Returns the number and the size of the entries whose action is not `other`.
 fn measure(edits: &[Edit], other: Action) -> (usize, usize) {
     let entries = edits.iter().filter(|edit| edit.action != other);
-    let size = |edit: &Edit| edit.entry_key.len() * (1 + usize::from(edit.index.is_unique));
     (entries.clone().count(), entries.map(size).sum())
 }
 
@@ -41,6 +43,24 @@ impl RawTable {
             return Ok(());
         };
         Err(self.invalid(key, &format!("needs {excess}; keep those values in rows of their own")))
+    }
+
+    /// Fails unless one write can hold these edits of a row.
+    pub(super) fn check_fit<'e>(
+        &self,
+        key: &[u8],
+        edits: impl Iterator<Item = &'e Edit>,
+    ) -> Result<(), Error> {
+        let (count, bytes) =
+            edits.fold((0, 0), |(count, bytes), edit| (count + 1, bytes + size(edit)));
+        if count <= ENTRIES_MAX && bytes <= ENTRIES_BYTES_MAX {
+            return Ok(());
+        }
+        let why = format!(
+            "needs {count} index entries of {bytes} bytes changed at once, and the limits are \
+             {ENTRIES_MAX} and {ENTRIES_BYTES_MAX}; keep those values in rows of their own"
+        );
+        Err(self.invalid(key, &why))
     }
 
     /// Deletes a row if it is selected, and afterwards its entries. Returns whether it has done so.

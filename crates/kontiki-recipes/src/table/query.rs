@@ -175,15 +175,15 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
 
     /// Deletes the selected rows and their index entries, and returns the number of rows. It works
     /// page by page while writers continue, and checks each row again in the transaction that
-    /// deletes it. A row that has left the selection therefore survives, and one that enters it
-    /// during the call may survive too.
+    /// deletes it. It removes every row that is selected throughout the call. A row that has left
+    /// the selection survives, and one that enters it during the call may survive too.
     ///
-    /// **The call is not atomic.** If it fails or is cancelled, some rows may have been deleted,
-    /// and it can be repeated. For an atomic delete, use [`Query::fetch_in`] and
-    /// [`Table::delete_in`](crate::Table::delete_in).
+    /// **The call is not atomic.** An error after the first deleted row is `ErrorKind::Ambiguous`,
+    /// and `Error::cause_kind` tells why. The call can be repeated. For an atomic delete, use
+    /// [`Query::fetch_in`] and [`Table::delete_in`](crate::Table::delete_in).
     ///
     /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all
-    /// others, and then fails with `ErrorKind::Undecodable`.
+    /// others, and then fails with the cause `ErrorKind::Undecodable`.
     ///
     /// `None` sorts first, so `..Some(now)` also selects the rows that have no deadline. If there
     /// are any, a range that has only an end fails with `ErrorKind::Invalid`, and deletes nothing.
@@ -196,12 +196,16 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
 
     /// Undoes changes and deletions: puts back the rows that the query selected at an earlier
     /// version, exactly as they were, and maintains the indexes. Rows that were created since then
-    /// stay. A row that had a TTL comes back only if it still exists. Returns the number of rows
-    /// that it has written.
+    /// stay. Each row gets back its earlier deadline, or loses its TTL. If that deadline has
+    /// passed, an absent row stays absent, and a renewed one keeps its TTL. Returns the number of
+    /// rows that it has written.
     ///
     /// **The call is not atomic,** and can be repeated. A row stays as it is if its unique value
     /// now belongs to a row that is not reverted, or if it does not decode. The call then completes
     /// all others, and fails with the error for the first such row.
+    ///
+    /// Rows that hold each other's unique values are written atomically. If such a cycle exceeds
+    /// one transaction, one of its rows is absent until the others have been written.
     ///
     /// Fails with `ErrorKind::Version` if the version is no longer retained, and with `Invalid` if
     /// the table was upgraded since.

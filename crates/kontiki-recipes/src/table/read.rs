@@ -348,7 +348,7 @@ impl RawTable {
     ) -> Result<bool, Error> {
         let record = source.get(vec![self.schema_key.clone()]).await?.pop().flatten();
         let is_finished = match &record {
-            Some(record) => self.is_finished_in(record, index)?,
+            Some(record) => self.is_finished_in(record, index).await?,
             // A transaction need not depend on the range, because a concurrent first put conflicts
             // on the record.
             None => source.is_vacant(Span::prefix(&self.rows).options()).await?,

@@ -223,35 +223,50 @@ impl RawTable {
         })
     }
 
+    /// Returns whether some row that can be indexed lacks an entry.
+    pub(super) async fn lacks_rows(&self, index: &RawIndex) -> Result<bool, Error> {
+        let mut comparison = Comparison::new(self, index);
+        comparison.entries.limit = 0;
+        while let Some(page) = comparison.next().await? {
+            if page.iter().any(|mismatch| mismatch.kind != MismatchKind::Invalid) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub(super) fn rebuild<'a>(&'a self, index: &'a RawIndex) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
             let mut comparison = Comparison::new(self, index);
             let mut corrected = 0;
             let mut first_error = None;
-            while let Some(page) = comparison.next().await? {
+            let stopped = |error, corrected: u64| match corrected {
+                0 => error,
+                _ => Error::partly_applied(error, format_args!("entries corrected: {corrected}")),
+            };
+            while let Some(page) =
+                comparison.next().await.map_err(|error| stopped(error, corrected))?
+            {
                 for mismatches in page.chunks(REPAIRS_MAX) {
                     let repairs: Vec<_> =
                         mismatches.iter().map(|mismatch| self.repair(index, mismatch)).collect();
-                    for result in join_all(repairs).await {
-                        match result {
-                            Err(error)
-                                if matches!(
-                                    error.kind(),
-                                    ErrorKind::Invalid
-                                        | ErrorKind::Undecodable
-                                        | ErrorKind::ConditionFailed
-                                        | ErrorKind::Conflict
-                                ) =>
-                            {
-                                first_error.get_or_insert(error);
-                            }
-                            result => corrected += u64::from(result?),
+                    let results = join_all(repairs).await;
+                    corrected += results.iter().filter(|it| matches!(it, Ok(true))).count() as u64;
+                    for (mismatch, result) in mismatches.iter().zip(results) {
+                        let Err(error) = result else { continue };
+                        let error = self.at_row(&mismatch.row_key, error);
+                        match error.kind() {
+                            ErrorKind::Invalid
+                            | ErrorKind::Undecodable
+                            | ErrorKind::ConditionFailed
+                            | ErrorKind::Conflict => first_error = first_error.or(Some(error)),
+                            _ => return Err(stopped(error, corrected)),
                         }
                     }
                 }
             }
 
-            first_error.map_or(Ok(corrected), Err)
+            first_error.map_or(Ok(corrected), |error| Err(stopped(error, corrected)))
         })
     }
 

@@ -1,37 +1,60 @@
 //! Puts back the rows that a query selected at an earlier version, through the indexes, while
-//! writers continue.
+//! writers continue. A row whose unique value is taken waits until all others are done (`blocked`).
 //!
 //! **Invariant:** each row is written like a put, so a unique value never gets a second owner.
 
-use std::sync::Arc;
+mod blocked;
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::{FutureExt as _, StreamExt as _};
-use kontiki_client::Transaction;
-use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
-use parking_lot::Mutex;
+use kontiki_client::{Transaction, WriteBatch};
+use kontiki_types::lease::{Lifetime, Ttl};
+use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key, limits};
 
+use super::bulk::{after_rows, reworded};
 use super::entries::UniqueViolation;
 use super::expiry::Expiry;
 use super::layout::{RawIndex, RawTable, Span};
-use super::witness::is_position;
+use super::read::is_too_large;
+use super::schema::Schema;
+use super::upgrade::Stage;
 use super::write::Unknown;
 
 /// The maximum number of rows that are compared and written concurrently.
 const CONCURRENT_ROWS_MAX: usize = 64;
-/// The maximum number of rows that are tried again together, because other rows held their unique
-/// values.
-const BLOCKED_ROWS_MAX: usize = 256;
+/// Deadlines that differ by no more than this are equal, so that a repeated call writes nothing.
+const DEADLINE_TOLERANCE: Duration = Duration::from_secs(2);
+const TTL_MIN: Duration = Duration::from_millis(limits::TTL_MS_MIN);
 
 /// Fails if the table's type cannot read a row.
 pub(super) type Check<'a> = &'a (dyn Fn(&Row) -> Result<(), Error> + Sync);
 
+/// A row as it is to be written.
+struct Wanted {
+    key: Bytes,
+    value: Bytes,
+    expiry: Expiry,
+}
+
+enum Outcome {
+    Unchanged,
+    Written,
+    /// Another row has one of its unique values.
+    Blocked(Wanted),
+}
+
 struct Reversion<'a> {
     table: &'a RawTable,
     version: Version,
+    /// The record and the upgrade at that version.
+    then: Stage,
     check: Check<'a>,
     written: u64,
-    blocked: Vec<Row>,
+    blocked: Vec<Wanted>,
     /// The number of rows that were left as they are, and the error for the first.
     failed: Option<(u64, Error)>,
 }
@@ -46,176 +69,156 @@ impl RawTable {
         check: Check<'_>,
     ) -> BoxFuture<'_, Result<u64, Error>> {
         Box::pin(async move {
-            self.check_not_upgraded_since(version).await?;
-
+            let keys = [&self.schema_key, &self.position_key];
+            let then = self.client.batch_get(keys, ReadLevel::Snapshot(version)).await?;
             let mut reversion = Reversion {
                 table: &self,
                 version,
+                then: Stage::of(&self, &then)?,
                 check,
                 written: 0,
                 blocked: Vec::new(),
                 failed: None,
             };
+            reversion.check_not_upgraded(Stage::read(&self).await?.schema)?;
+
             let mut pages =
                 Arc::clone(&self).stream(index, span, Some(version)).chunks(CONCURRENT_ROWS_MAX);
-            while let Some(page) = pages.next().await {
-                let page = page.into_iter().collect::<Result<_, _>>()?;
-                reversion.page(page).await?;
-            }
-            reversion.retry_blocked().await?;
-
-            let Some((count, first)) = reversion.failed else { return Ok(reversion.written) };
-            let why =
-                format!("{first} (rows reverted: {}, not reverted: {count})", reversion.written);
-            Err(match UniqueViolation::of(&first) {
-                Some(violation) => Error::with_source(first.kind(), why, violation.clone()),
-                None => Error::new(first.kind(), why),
-            })
+            let ended = async {
+                while let Some(page) = pages.next().await {
+                    reversion.page(page.into_iter().collect::<Result<_, _>>()?).await?;
+                }
+                reversion.write_blocked().await
+            };
+            let error = match (ended.await, reversion.failed) {
+                (Ok(()), None) => return Ok(reversion.written),
+                (Ok(()), Some((count, first))) => {
+                    reworded(&first, format!("{first} (rows not reverted: {count})"))
+                }
+                (Err(error), _) => error,
+            };
+            Err(after_rows(error, reversion.written, "reverted"))
         })
     }
+}
 
+/// Returns whether an error concerns only the rows of one write, so that the others can go on.
+fn is_of_row(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::ConditionFailed | ErrorKind::Undecodable)
+        || error.message().starts_with("the row ")
+        || is_too_large(error)
+}
+
+impl Reversion<'_> {
     /// No later upgrade would visit the rows that come back in their older form.
-    async fn check_not_upgraded_since(&self, version: Version) -> Result<(), Error> {
-        let min_version = |row: Option<Row>| {
-            row.map_or(Ok(0), |row| self.parse_schema(&row).map(|schema| schema.min_version))
-        };
-        let then = min_version(
-            self.client
-                .get_with(self.schema_key.clone(), ReadLevel::Snapshot(version))
-                .await?
-                .value,
-        )?;
-        let now = min_version(self.client.get(self.schema_key.clone()).await?)?;
-
-        // An upgrade raises the version when it starts.
-        let position =
-            self.client.get_with(&self.position_key, ReadLevel::Snapshot(version)).await?;
-        if now <= then && position.value.filter(is_position).is_none() {
+    fn check_not_upgraded(&self, now: Option<Schema>) -> Result<(), Error> {
+        let Some(now) = now else { return Ok(()) };
+        let is_current = self.then.schema.as_ref().map_or(now.min_version == 0, |then| {
+            now.min_version <= then.min_version
+                && now.version <= self.then.oldest_version(self.table)
+        });
+        if is_current {
             return Ok(());
         }
 
         let why = format!(
-            "the table `{}` was upgraded to version {now} during or after {version}, so its rows \
-             of that time are outdated; revert to a later version, or import them with \
-             `kontiki import --force` and upgrade to a higher version",
-            self.name
+            "the table `{}` was upgraded to version {} during or after {}, so its rows of that \
+             time are outdated; revert to a later version, or bring the whole table back with \
+             `kontiki restore --table`",
+            self.table.name, now.version, self.version
         );
         Err(Reject::invalid(why).into())
     }
-}
 
-impl Reversion<'_> {
-    async fn page(&mut self, mut rows: Vec<Row>) -> Result<(), Error> {
+    async fn page(&mut self, rows: Vec<Row>) -> Result<(), Error> {
         let keys = rows.iter().map(|row| row.key.clone()).collect();
-        let mut current = self.table.get_many(None, keys).await?.into_iter();
-        rows.retain(|row| {
-            current.next().flatten().is_none_or(|current| current.value != row.value)
-        });
+        let current = self.table.get_many(None, keys).await?;
+        let mut reverts = Vec::new();
+        for (row, current) in rows.iter().zip(current) {
+            reverts.push(self.revert(row, current).boxed());
+        }
 
-        let writes: Vec<_> = rows.iter().map(|row| self.write(row).boxed()).collect();
-        let results = join_all(writes).await;
-        for (row, result) in rows.into_iter().zip(results) {
-            match result {
-                Ok(is_written) => self.written += u64::from(is_written),
-                Err(error)
-                    if UniqueViolation::of(&error).is_some()
-                        && self.blocked.len() < BLOCKED_ROWS_MAX =>
-                {
-                    self.blocked.push(row);
-                }
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::ConditionFailed | ErrorKind::Undecodable
-                    ) =>
-                {
-                    self.fail(error)
-                }
-                Err(error) => return Err(error),
+        let outcomes = join_all(reverts).await;
+        let mut stop = None;
+        for (row, outcome) in rows.iter().zip(outcomes) {
+            match outcome {
+                Ok(Outcome::Unchanged) => {}
+                Ok(Outcome::Written) => self.written += 1,
+                Ok(Outcome::Blocked(wanted)) => self.blocked.push(wanted),
+                Err(error) if is_of_row(&error) => self.fail(&row.key, error),
+                Err(error) => stop = stop.or(Some(self.table.at_row(&row.key, error))),
             }
         }
-        Ok(())
+        stop.map_or(Ok(()), Err)
     }
 
-    /// Returns `false` for a row that had a TTL and is gone, because it may have expired.
-    async fn write(&self, row: &Row) -> Result<bool, Error> {
+    async fn revert(&self, row: &Row, current: Option<Row>) -> Result<Outcome, Error> {
+        if current.as_ref().is_some_and(|current| current.version == row.version) {
+            return Ok(Outcome::Unchanged);
+        }
+        let has_value = current.is_some_and(|current| current.value == row.value);
+        let Some(expiry) = self.expiry(row, has_value).await? else {
+            return Ok(Outcome::Unchanged);
+        };
+
         (self.check)(row)?;
-        let table = self.table;
-        let had_ttl = !table
-            .client
-            .lifetimes(row.key.clone(), key::successor(&row.key), self.version)
-            .await?
-            .is_empty();
-
-        let written = table.client.transact(async |tx| {
-            if had_ttl && tx.get(row.key.clone()).await?.is_none() {
-                return Ok(false);
-            }
-            let expiry = if had_ttl { Expiry::Unchanged } else { Expiry::Never };
-            table
-                .replace_in(tx, &row.key, Some(row.value.clone()), expiry, Unknown::Discard)
-                .await
-                .map(|_| true)
-        });
-        written.await
+        // The originals would keep the buffer of their whole page alive.
+        let [key, value] = [&row.key, &row.value].map(|bytes| Bytes::copy_from_slice(bytes));
+        let wanted = Wanted { key, value, expiry };
+        match self.table.client.transact(async |tx| self.write_in(tx, &wanted).await).await {
+            Err(error) if UniqueViolation::of(&error).is_some() => Ok(Outcome::Blocked(wanted)),
+            written => written.map(|()| Outcome::Written),
+        }
     }
 
-    /// Writes the blocked rows in one transaction, because they may hold each other's values. Those
-    /// that other rows block drop out.
-    async fn retry_blocked(&mut self) -> Result<(), Error> {
-        while !self.blocked.is_empty() {
-            let duplicates = Mutex::new(Vec::new());
-            let written = self
-                .table
-                .client
-                .transact(async |tx| self.write_blocked(tx, &duplicates).await)
-                .await;
-            match written {
-                Ok(()) => self.written += std::mem::take(&mut self.blocked).len() as u64,
-                Err(error) if UniqueViolation::of(&error).is_some() => {
-                    for (removed, (position, error)) in
-                        duplicates.into_inner().into_iter().enumerate()
-                    {
-                        self.blocked.remove(position - removed);
-                        self.fail(error);
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    /// Fails if there are duplicates, and lists them with their positions.
-    async fn write_blocked(
-        &self,
-        tx: &mut Transaction,
-        duplicates: &Mutex<Vec<(usize, Error)>>,
-    ) -> Result<(), Error> {
-        for row in &self.blocked {
-            self.table.replace_in(tx, &row.key, None, Expiry::Never, Unknown::Discard).await?;
+    /// Returns the expiry that gives a row its earlier deadline, or `None` if it needs no write.
+    async fn expiry(&self, row: &Row, has_value: bool) -> Result<Option<Expiry>, Error> {
+        let client = &self.table.client;
+        let then = client.lifetimes(&row.key, key::successor(&row.key), self.version).await?.pop();
+        if then.is_none() && !has_value {
+            return Ok(Some(Expiry::Never));
         }
 
-        let mut found = Vec::new();
-        for (position, row) in self.blocked.iter().enumerate() {
-            match self
-                .table
-                .replace_in(tx, &row.key, Some(row.value.clone()), Expiry::Never, Unknown::Discard)
-                .await
+        let now = client.ttl(&row.key).await?;
+        let Some(then) = then else {
+            return Ok((now != Some(Ttl::Unlimited)).then_some(Expiry::Never));
+        };
+        let Lifetime::Timed { ttl_ms } = then.lifetime else {
+            return Ok((now.is_some() && !has_value).then_some(Expiry::Unchanged));
+        };
+
+        // A later write may have replaced the deadline, but the TTL began no later than the row's
+        // last write.
+        let clock = client.write(WriteBatch::moving_clock_at(&row.key)).await?.version;
+        let by_age = ttl_ms.saturating_sub(clock.ms().saturating_sub(row.version.ms()));
+        let left = Duration::from_millis(then.left_ms.map_or(by_age, |left| left.min(by_age)));
+        let left = match now {
+            None if left.is_zero() => return Ok(None),
+            Some(Ttl::Remaining(own))
+                if left.is_zero() || own.abs_diff(left) < DEADLINE_TOLERANCE =>
             {
-                Err(error) if UniqueViolation::of(&error).is_some() => {
-                    found.push((position, error))
+                if has_value {
+                    return Ok(None);
                 }
-                written => written.map(drop)?,
+                own
             }
-        }
-
-        let first = found.first().map(|(_, error)| error.clone());
-        *duplicates.lock() = found;
-        first.map_or(Ok(()), Err)
+            _ => left,
+        };
+        Ok(Some(Expiry::After(left.max(TTL_MIN))))
     }
 
-    fn fail(&mut self, error: Error) {
-        self.failed.get_or_insert((0, error)).0 += 1;
+    async fn write_in(&self, tx: &mut Transaction, wanted: &Wanted) -> Result<(), Error> {
+        let table = self.table;
+        let Wanted { key, value, expiry } = wanted;
+        tx.batch_get([key, &table.schema_key]).await?;
+        table.replace_in(tx, key, Some(value.clone()), *expiry, Unknown::Discard).await?;
+
+        // An upgrade may have begun since the call did.
+        self.check_not_upgraded(table.stored_schema(tx).await?)
+    }
+
+    fn fail(&mut self, row_key: &[u8], error: Error) {
+        let table = self.table;
+        self.failed.get_or_insert_with(|| (0, table.at_row(row_key, error))).0 += 1;
     }
 }

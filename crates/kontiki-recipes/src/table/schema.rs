@@ -34,7 +34,8 @@ const EXACT: &[u8] = b"\t";
 pub(super) struct Schema {
     /// The lowest version that may write. It is 0 until the first upgrade starts.
     pub(super) min_version: u32,
-    /// The version whose indexes are listed.
+    /// The version whose indexes are listed: that of the last upgrade, or else the lowest that has
+    /// written. It is 0 if the table had rows before it had a record.
     pub(super) version: u32,
     pub(super) indexes: BTreeMap<String, Listed>,
     /// The CRC-32 of the key of a row whose writers must pause, because they keep an upgrade from
@@ -93,14 +94,22 @@ impl RawTable {
         Some(Permit { record, witness })
     }
 
-    /// Returns whether a stored record calls an index finished.
-    pub(super) fn is_finished_in(&self, record: &Row, index: &RawIndex) -> Result<bool, Error> {
+    /// Returns whether a stored record calls an index finished, and means the same index as this
+    /// handle.
+    pub(super) async fn is_finished_in(
+        &self,
+        record: &Row,
+        index: &RawIndex,
+    ) -> Result<bool, Error> {
         // A transaction's own writes have no version yet.
         if record.version != Version::ZERO && index.finished_in.load(Relaxed) == record.version.0 {
             return Ok(true);
         }
 
-        let is_finished = self.parse_schema(record)?.is_finished(index);
+        let schema = self.parse_schema(record)?;
+        let is_finished = schema.is_finished(index)
+            && (self.version()? == Some(schema.version)
+                || self.agrees_with_sample(index, true).await?);
         if is_finished {
             index.finished_in.store(record.version.0, Relaxed);
         }
@@ -159,7 +168,24 @@ impl RawTable {
     ) -> Result<Admitted, Error> {
         let row = tx.get(self.schema_key.clone()).await?;
         let admitted = match &row {
-            Some(row) => self.admit_record(row, version)?,
+            Some(row) => {
+                let mut admitted = self.admit_record(row, version)?;
+                for index in self.seal() {
+                    let agrees = match admitted.schema.listed(index) {
+                        Some(listed) if listed.finished => self.is_finished_in(row, index).await?,
+                        Some(_) if version != admitted.schema.version => {
+                            self.agrees_with_sample(index, false).await?
+                        }
+                        _ => true,
+                    };
+                    // This handle would write other entries, as if it lacked the index.
+                    if !agrees {
+                        admitted.schema.indexes.remove(&index.name);
+                        admitted.is_changed = true;
+                    }
+                }
+                admitted
+            }
             // A plain handle creates no record.
             None if version == 0 => Admitted { schema: Schema::default(), is_changed: false },
             None => Admitted { schema: self.first_schema(tx, version).await?, is_changed: true },
@@ -205,7 +231,8 @@ impl RawTable {
             return Err(Reject::invalid(why).into());
         }
 
-        let is_changed = lacking.is_some();
+        let is_changed = lacking.is_some() || version < schema.version;
+        schema.version = schema.version.min(version);
         schema.indexes = maintained;
         Ok(Admitted { schema, is_changed })
     }
@@ -225,6 +252,7 @@ impl RawTable {
         let indexes = finished
             .map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true }))
             .collect();
+        let version = if is_empty { version } else { 0 };
         Ok(Schema { version, indexes, is_exact, ..Schema::default() })
     }
 
@@ -245,7 +273,7 @@ impl RawTable {
     pub(super) fn unfinished(&self, index: &RawIndex) -> Error {
         let why = format!(
             "the index `{}` of the table `{}` is not finished, so a lookup could miss rows; call \
-             `Table::upgrade` once all writers declare the index",
+             `Table::upgrade` once all writers declare the index with the same function",
             index.name, self.name
         );
         Error::with_source(ErrorKind::Invalid, why, SchemaError::UnfinishedIndex)

@@ -1,13 +1,18 @@
 //! Upgrades a table while its writers continue, as a series of small transactions:
 //!
 //! ```text
-//!   shut out lower versions --> revoke the witnesses --> rewrite and index the rows --> delete stale entries --> finish
+//!   rehearse --> shut out lower versions --> revoke the witnesses --> rewrite and index the rows
+//!            --> delete stale entries --> finish
 //! ```
 //!
 //! **Invariant:** each page commits together with the position after it. A row is therefore changed
 //! at most once for each version, however many upgrades run or are interrupted.
 
+mod call;
 mod pipeline;
+mod plan;
+mod rehearsal;
+mod stage;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,8 +26,13 @@ use kontiki_types::{Error, ErrorKind, Reject, Row, Version, key};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+pub use self::call::TableUpgrade;
+use self::plan::Plan;
+pub use self::rehearsal::Rehearsal;
+use self::rehearsal::Verdicts;
+pub(super) use self::stage::Stage;
 use super::entries::{Action, Edit};
-use super::layout::{RawIndex, RawTable};
+use super::layout::{RawIndex, RawTable, Span};
 use super::read::{Fetcher, Source};
 use super::schema::{Admitted, Listed, Schema};
 use super::witness::is_position;
@@ -38,15 +48,12 @@ const TAKE_OVER_AFTER: Duration = Duration::from_secs(1);
 /// How long an upgrade retries without progress before it returns the error.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Returns the new value of a row.
-pub(super) type Change<'a> = &'a (dyn Fn(&Row) -> Result<Bytes, Error> + Sync);
-
 /// The content of `NAME/.upgrade`. It is not part of the schema record, because each change of that
 /// conflicts with all writers.
 #[derive(Clone, PartialEq, Eq)]
-struct Position {
+pub(super) struct Position {
     /// The row or index entry at which the next page starts.
-    next: Bytes,
+    pub(super) next: Bytes,
     /// The rows before this key have been changed. It is ahead of `next` if they are visited again
     /// for another index.
     changed_until: Bytes,
@@ -55,6 +62,22 @@ struct Position {
 impl Position {
     fn encode(&self) -> Key {
         Key::tuple((&self.next, &self.changed_until))
+    }
+
+    /// Returns `None` for the guard of the witnesses.
+    fn decode(table: &RawTable, row: &Row) -> Result<Option<Self>, Error> {
+        if !is_position(row) {
+            return Ok(None);
+        }
+        let damaged = |_| {
+            let name = &table.name;
+            Reject::invalid(format!(
+                "the key `{name}/.upgrade` is damaged; delete it and `{name}/.schema`, and upgrade \
+                 again"
+            ))
+        };
+        let (next, changed_until) = Key::decode(&row.value).map_err(damaged)?;
+        Ok(Some(Self { next, changed_until }))
     }
 }
 
@@ -82,7 +105,8 @@ enum Step {
 struct Upgrade<'a> {
     table: &'a RawTable,
     version: u32,
-    change: Change<'a>,
+    call: Plan<'a>,
+    verdicts: Verdicts,
     /// The position that this call has last read or written.
     seen: Option<Position>,
     page_keys: u64,
@@ -90,22 +114,41 @@ struct Upgrade<'a> {
     conflicts: u32,
     /// The version of the record after which this call has last revoked the witnesses.
     revoked_after: Version,
-    /// Whether a finished index has lacked an entry. Its function may have changed, so it may have
-    /// stale entries too.
+    /// Whether a finished index has lacked the entry of a row that the rehearsal has not seen. Its
+    /// function may have changed, so it may have stale entries too.
     has_found_missing: AtomicBool,
     rewritten: u64,
     /// When the position last moved.
     advanced: Instant,
 }
 
-impl RawTable {
-    pub(super) fn upgrade<'a>(&'a self, change: Change<'a>) -> BoxFuture<'a, Result<u64, Error>> {
+impl<'a> Plan<'a> {
+    fn run(self) -> BoxFuture<'a, Result<u64, Error>> {
         Box::pin(async move {
-            let version = self.version_for("an upgrade")?;
-            let upgrade = Upgrade {
-                table: self,
+            let table = self.table;
+            let version = table.version_for("an upgrade")?;
+            let verdicts = loop {
+                let stage = self.stage().await?;
+                if stage.is_done(table, version) {
+                    return Ok(0);
+                }
+                if stage.is_under_way(table, version) {
+                    break Verdicts::default();
+                }
+
+                let (report, verdicts) = self.rehearse(&stage).await?;
+                let Some(failure) = report.failure() else { break verdicts };
+                // The rehearsal may have seen the work of a concurrent upgrade.
+                if Stage::read(table).await? == stage {
+                    return Err(failure);
+                }
+            };
+
+            let mut upgrade = Upgrade {
+                table,
                 version,
-                change,
+                call: self,
+                verdicts,
                 seen: None,
                 page_keys: PAGE_KEYS_MAX,
                 conflicts: 0,
@@ -114,13 +157,21 @@ impl RawTable {
                 rewritten: 0,
                 advanced: Instant::now(),
             };
-            upgrade.run().await
+            upgrade.run().await.map_err(|error| upgrade.stopped(error))
         })
     }
 }
 
 impl Upgrade<'_> {
-    async fn run(mut self) -> Result<u64, Error> {
+    /// Adds to an error how far the upgrade has come.
+    fn stopped(&self, error: Error) -> Error {
+        let Some(position) = &self.seen else { return error };
+        let is_in_rows = self.is_amid_rows(position);
+        let error = if is_in_rows { self.table.at_row(&position.next, error) } else { error };
+        error.partly_applied("lower versions are shut out; call `upgrade` again to resume")
+    }
+
+    async fn run(&mut self) -> Result<u64, Error> {
         loop {
             let step = self.attempt().await;
             let is_stalled = self.advanced.elapsed() >= STALL_MAX;
@@ -198,14 +249,17 @@ impl Upgrade<'_> {
     async fn step(&self, tx: &mut Transaction) -> Result<Step, Error> {
         let table = self.table;
         let position_key = table.position_key.clone();
-        let stored =
-            tx.batch_get([&table.schema_key[..], &position_key[..]]).await?.pop().flatten();
+        let stage =
+            Stage::of(table, &tx.batch_get([&table.schema_key[..], &position_key[..]]).await?)?;
+        if stage.is_done(table, self.version) {
+            return Ok(Step::Finished);
+        }
         let Admitted { mut schema, is_changed } = table.admit(tx, self.version).await?;
         let before = schema.clone();
-        let has_begun = self.has_begun(&schema);
+        let has_begun = table.has_begun_upgrade(&schema, self.version);
         let record =
             tx.row_before_writes(&table.schema_key).map_or(Version::ZERO, |record| record.version);
-        let step = match stored.filter(is_position).map(|row| self.parse(&row)).transpose()? {
+        let step = match stage.position.clone() {
             Some(position) if has_begun && self.seen.as_ref() != Some(&position) => {
                 Step::Overtaken(position)
             }
@@ -218,10 +272,7 @@ impl Upgrade<'_> {
                 Step::Revoked(record)
             }
             Some(position) if has_begun => self.advance(tx, &mut schema, position).await?,
-            None if has_begun && schema.indexes.values().all(|listed| listed.finished) => {
-                return Ok(Step::Finished);
-            }
-            position => Step::Advanced(self.begin(&mut schema, position)?, 0),
+            _ => Step::Advanced(self.begin(tx, &mut schema, &stage).await?, 0),
         };
         match &step {
             Step::Advanced(position, _) => tx.put(position_key, position.encode()),
@@ -232,11 +283,6 @@ impl Upgrade<'_> {
             table.put_schema(tx, &schema);
         }
         Ok(step)
-    }
-
-    fn has_begun(&self, schema: &Schema) -> bool {
-        schema.min_version == self.version
-            && self.table.seal().iter().all(|index| schema.listed(index).is_some())
     }
 
     /// Returns whether the first page of rows is done, but not the last.
@@ -253,19 +299,12 @@ impl Upgrade<'_> {
         }
     }
 
-    fn parse(&self, row: &Row) -> Result<Position, Error> {
-        let damaged = |_| {
-            let name = &self.table.name;
-            Reject::invalid(format!(
-                "the key `{name}/.upgrade` is damaged; delete it and `{name}/.schema`, and upgrade \
-                 again"
-            ))
-        };
-        let (next, changed_until) = Key::decode(&row.value).map_err(damaged)?;
-        Ok(Position { next, changed_until })
-    }
-
-    fn begin(&self, schema: &mut Schema, earlier: Option<Position>) -> Result<Position, Error> {
+    async fn begin(
+        &self,
+        tx: &mut Transaction,
+        schema: &mut Schema,
+        stage: &Stage,
+    ) -> Result<Position, Error> {
         if self.seen.is_some() {
             let why = format!(
                 "a program without the indexes of version {} has written to the table `{}` during \
@@ -274,22 +313,27 @@ impl Upgrade<'_> {
             );
             return Err(Reject::invalid(why).into());
         }
-        let (start, end) = self.table.rows.range();
-        let is_new = schema.min_version < self.version;
-        let changed_until = if is_new {
-            start.clone()
-        } else {
-            earlier.map_or(end, |earlier| earlier.changed_until)
-        };
+        let table = self.table;
+        let rows = Span::prefix(&table.rows);
+        if let Some(refusal) = self.call.refusal(stage, self.version)
+            && !tx.is_vacant(rows.options()).await?
+        {
+            return Err(refusal);
+        }
+
         schema.min_version = self.version;
         schema.version = self.version;
-        for index in self.table.seal() {
-            schema
-                .indexes
-                .entry(index.name.clone())
-                .or_insert(Listed { unique: index.is_unique, finished: false });
+        for index in table.seal() {
+            let finished =
+                schema.is_finished(index) && !self.verdicts.incomplete.contains(&index.name);
+            schema.indexes.insert(index.name.clone(), Listed { unique: index.is_unique, finished });
         }
-        Ok(Position { next: start, changed_until })
+        Ok(Position { next: rows.start, changed_until: stage.changed_until(table, self.version) })
+    }
+
+    /// Returns whether the rehearsal has found an index exact, and all writers have kept it so.
+    fn is_exact(&self, schema: &Schema, index: &RawIndex) -> bool {
+        self.verdicts.exact.contains(&index.name) && schema.is_finished(index)
     }
 
     /// Processes the page at a position. The rows come first, and then the indexes in the order of
@@ -304,14 +348,15 @@ impl Upgrade<'_> {
         let paused = schema.contended.take();
         let in_rows = position.next.starts_with(table.rows.as_ref());
         let left = table.seal().iter().filter(|index| position.next < index.entries.range().1);
-        let left =
-            left.filter(|index| !schema.is_finished(index) || self.has_found_missing.load(Relaxed));
+        let left = left
+            .filter(|index| !self.is_exact(schema, index) || self.has_found_missing.load(Relaxed));
         let index = left.min_by_key(|index| index.entries.clone());
         let (start, end) = match index {
             _ if in_rows => table.rows.range(),
             Some(index) => index.entries.range(),
             None => {
                 schema.indexes.values_mut().for_each(|listed| listed.finished = true);
+                schema.is_exact = true;
                 return Ok(Step::Finished);
             }
         };
@@ -359,10 +404,27 @@ impl Upgrade<'_> {
         Ok(Page { rows, next: resume.unwrap_or(end), version })
     }
 
-    /// Returns the new value of a row, and what that means for its entries.
-    fn change_row(&self, row: &Row, changed_until: &Bytes) -> Result<(Bytes, Vec<Edit>), Error> {
-        let value = if row.key < changed_until { row.value.clone() } else { (self.change)(row)? };
-        self.table.edits(&row.key, Some(&row.value), Some(&value)).map(|edits| (value, edits))
+    /// Returns the new value of a row, and what that means for its entries. If `spares` is given,
+    /// it leaves out the entries that this record and the rehearsal prove to exist.
+    fn change_row(
+        &self,
+        row: &Row,
+        changed_until: &Bytes,
+        spares: Option<&Schema>,
+    ) -> Result<(Bytes, Vec<Edit>), Error> {
+        let value =
+            if row.key < changed_until { row.value.clone() } else { self.call.new_value(row)? };
+        let is_proven = |index: &RawIndex| {
+            row.version <= self.verdicts.at && spares.is_some_and(|it| self.is_exact(it, index))
+        };
+        if value == row.value {
+            let edits = self.table.kept_entries(row, |index| !is_proven(index))?;
+            return Ok((value, edits));
+        }
+
+        let mut edits = self.table.edits(&row.key, Some(&row.value), Some(&value))?;
+        edits.retain(|edit| edit.action != Action::Keep || !is_proven(&edit.index));
+        Ok((value, edits))
     }
 
     /// Records an edit whose entry does not exist yet.
@@ -384,7 +446,7 @@ impl Upgrade<'_> {
         let mut rewritten = 0;
         let keys: Vec<_> = page.into_iter().map(|row| row.key).collect();
         for row in tx.batch_get(keys).await?.into_iter().flatten() {
-            let (value, own_edits) = self.change_row(&row, changed_until)?;
+            let (value, own_edits) = self.change_row(&row, changed_until, None)?;
             edits.extend(own_edits);
             version = version.max(row.version);
             if value != row.value {

@@ -19,13 +19,13 @@ const PAGE_ROWS_MAX: u32 = 1024;
 
 /// A table that is known only by its name.
 #[derive(Clone)]
-pub struct TableView(Arc<RawTable>);
+pub struct TableView(pub(super) Arc<RawTable>);
 
 /// The schema record of a table that is not plain.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct TableSchema {
-    /// The version that created the table or started the last upgrade.
+    /// The version that started the last upgrade, or else the lowest that has written.
     pub version: u32,
     /// The lowest version that may write. It is 0 until the first upgrade starts.
     pub min_version: u32,

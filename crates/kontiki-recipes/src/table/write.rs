@@ -20,7 +20,7 @@ use super::entries::{Action, Edit};
 use super::expiry::Expiry;
 use super::hints::check_not_guessing;
 use super::layout::RawTable;
-use super::oversized::is_too_large;
+use super::read::is_too_large;
 use super::schema::{Admitted, Permit, Schema};
 use crate::schema_error::SchemaError;
 use crate::unknown_fields;
@@ -396,8 +396,8 @@ impl RawTable {
     ) -> Result<(), Error> {
         let Some(recode) = self.recode else { return Ok(()) };
         let refusal = |path: String| {
-            let remedy = "first remove that content, with `Table::upgrade` at a higher version or \
-                          by deleting the row on its own";
+            let remedy = "first remove that content, with `upgrade(..).removing(..)` at a higher \
+                          version or by deleting the row on its own";
             SchemaError::newer_row(&self.describe(key), &path, remedy)
         };
 

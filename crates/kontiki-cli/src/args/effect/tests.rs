@@ -74,6 +74,7 @@ const TABLE: &[(&str, &str)] = &[
     (".. . . R ...... ...", "restore --from b --prefix 6b --replace"),
     (".. . w R ...... ...", "table list"),
     (".. . w R ...... ...", "table show t"),
+    (".. . w R ...... ...", "table drop t"),
     (".. . w R ...... ...", "table scan t"),
     (".. . w R ...... ...", "table get t 7"),
     (".. . w R ...... ...", "table export t f"),

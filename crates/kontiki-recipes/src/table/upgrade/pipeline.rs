@@ -58,7 +58,7 @@ impl Upgrade<'_> {
         let admitted = table.admit_record(&record, self.version)?;
         if admitted.is_changed
             || admitted.schema.contended.is_some()
-            || !self.has_begun(&admitted.schema)
+            || !table.has_begun_upgrade(&admitted.schema, self.version)
         {
             return Err(unsuitable("the record has changed"));
         }
@@ -93,7 +93,7 @@ impl Upgrade<'_> {
         let start = position.next.clone();
         let page = self.page(start.clone(), self.table.rows.range().1, PAGE_ROWS_MAX).await?;
         let Changes { rows, edits, left_from } =
-            self.change_rows(page.rows, &position.changed_until)?;
+            self.change_rows(schema, page.rows, &position.changed_until)?;
         let end = left_from.unwrap_or(page.next);
 
         let expiring = self.table.client.lifetimes(start.clone(), end.clone(), page.version);
@@ -114,7 +114,12 @@ impl Upgrade<'_> {
         Ok(Some(Planned { batch, next: self.after_rows(position, end), rewritten }))
     }
 
-    fn change_rows(&self, rows: Vec<Row>, changed_until: &Bytes) -> Result<Changes, Error> {
+    fn change_rows(
+        &self,
+        schema: &Schema,
+        rows: Vec<Row>,
+        changed_until: &Bytes,
+    ) -> Result<Changes, Error> {
         let mut changes = Changes::default();
         let mut bytes = 0;
         for row in rows {
@@ -123,7 +128,7 @@ impl Upgrade<'_> {
                 break;
             }
 
-            let (value, edits) = self.change_row(&row, changed_until)?;
+            let (value, edits) = self.change_row(&row, changed_until, Some(schema))?;
             // A unique entry appears in a condition and in an operation.
             bytes +=
                 edits.iter().map(|edit| 2 * edit.entry_key.len() + row.key.len()).sum::<usize>();

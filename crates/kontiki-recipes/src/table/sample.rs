@@ -1,0 +1,77 @@
+//! Notices that another version computes an index differently under the same name.
+//!
+//! The record lists the indexes of one version. Any other version compares some rows with their
+//! entries before it trusts one of them. It samples both ends of the table, and both ends of the
+//! index, where a renumbered enum shows. Only an upgrade compares all rows.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, try_join_all};
+use kontiki_types::lease::Ttl;
+use kontiki_types::{Error, ReadLevel, Row};
+
+use super::layout::{RawIndex, RawTable, Span};
+use super::read::{Fetcher, Source};
+
+/// The number of keys that are sampled at each end, and of the entries that are checked for a row.
+const SAMPLE_KEYS: usize = 16;
+/// The entries of a row that expires this soon may be gone already.
+const EXPIRES_SOON: Duration = Duration::from_secs(5);
+
+impl RawTable {
+    /// Returns whether the sampled rows have the entries that this handle computes. Of an
+    /// unfinished index, it samples only rows that have been indexed.
+    pub(super) fn agrees_with_sample<'a>(
+        &'a self,
+        index: &'a RawIndex,
+        is_finished: bool,
+    ) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(self.compare_sample(index, is_finished))
+    }
+
+    async fn compare_sample(&self, index: &RawIndex, is_finished: bool) -> Result<bool, Error> {
+        let version = self.snapshot_version(Bytes::from(&index.entries)).await?;
+        let mut scans = Vec::new();
+        for prefix in is_finished.then_some(&self.rows).into_iter().chain([&index.entries]) {
+            for reverse in [false, true] {
+                let end = Span { reverse, limit: SAMPLE_KEYS as u64, ..Span::prefix(prefix) };
+                let options = end.options().level(ReadLevel::Snapshot(version));
+                scans.push(self.client.scan(options).fetch());
+            }
+        }
+        let sampled = try_join_all(scans).await?.concat();
+        let (mut rows, entries): (Vec<Row>, Vec<Row>) =
+            sampled.into_iter().partition(|found| found.key.starts_with(self.rows.as_ref()));
+
+        let mut source = Source::Snapshot(&self.client, version);
+        let mut targets = Fetcher::new(entries.iter().map(|at| (self.target(at), ())).collect());
+        while let Some(((), row)) = targets.next(&mut source).await? {
+            rows.extend(row);
+        }
+
+        // A row that this version cannot index says nothing about its function.
+        let mut expected = VecDeque::new();
+        for row in &rows {
+            let keys = self.storable_entries(index, &row.key, &row.value).unwrap_or_default();
+            expected.extend(keys.into_iter().take(SAMPLE_KEYS).map(|key| (key, row.key.clone())));
+        }
+
+        let mut entries = Fetcher::new(expected);
+        while let Some((row_key, entry)) = entries.next(&mut source).await? {
+            let is_there = entry.is_some_and(|entry| self.target(&entry) == row_key);
+            if !is_there && self.will_last(&row_key).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    async fn will_last(&self, row_key: &Bytes) -> Result<bool, Error> {
+        Ok(match self.client.ttl(row_key).await? {
+            Some(Ttl::Remaining(left)) => left > EXPIRES_SOON,
+            ttl => ttl.is_some(),
+        })
+    }
+}

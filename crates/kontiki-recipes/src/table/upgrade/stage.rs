@@ -1,0 +1,114 @@
+//! Decides from the schema record whether an upgrade is done, has begun, or may begin.
+//!
+//! **Invariant:** an upgrade begins only if its function accepts the oldest version whose rows the
+//! table may hold.
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use kontiki_types::{Error, ErrorKind, Row};
+
+use super::Position;
+use super::plan::Plan;
+use crate::schema_error::SchemaError;
+use crate::table::layout::{RawTable, Span};
+use crate::table::schema::Schema;
+
+/// The schema record and the position of the upgrade, from one state of the store.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(in crate::table) struct Stage {
+    pub(in crate::table) schema: Option<Schema>,
+    pub(in crate::table) position: Option<Position>,
+}
+
+impl Stage {
+    pub(in crate::table) async fn read(table: &RawTable) -> Result<Self, Error> {
+        Self::of(table, &table.client.get_many([&table.schema_key, &table.position_key]).await?)
+    }
+
+    /// Parses the record and the position, in this order.
+    pub(in crate::table) fn of(table: &RawTable, rows: &[Option<Row>]) -> Result<Self, Error> {
+        let [Some(record), position] = rows else { return Ok(Self::default()) };
+        let schema = Some(table.parse_schema(record)?);
+        let position = position.as_ref().map(|row| Position::decode(table, row)).transpose()?;
+        Ok(Self { schema, position: position.flatten() })
+    }
+
+    /// Returns the oldest version whose rows the table may hold. It is 0 for a plain table.
+    pub(in crate::table) fn oldest_version(&self, table: &RawTable) -> u32 {
+        let Some(schema) = &self.schema else { return 0 };
+        let is_converting = |position: &Position| position.changed_until < table.rows.range().1;
+        schema.version.saturating_sub(self.position.as_ref().is_some_and(is_converting).into())
+    }
+
+    /// Returns whether an upgrade to this version has nothing left to do.
+    pub(super) fn is_done(&self, table: &RawTable, version: u32) -> bool {
+        self.schema.as_ref().is_some_and(|schema| {
+            let is_indexed = table.seal().iter().all(|index| schema.is_finished(index));
+            let is_finished = schema.min_version == version && self.position.is_none();
+            schema.version > version || (is_finished && is_indexed)
+        })
+    }
+
+    /// Returns whether an upgrade to this version has shut out the older writers.
+    pub(super) fn has_shut_out(&self, version: u32) -> bool {
+        self.schema.as_ref().is_some_and(|schema| schema.min_version >= version)
+    }
+
+    /// Returns whether an upgrade to this version only has to be resumed.
+    pub(super) fn is_under_way(&self, table: &RawTable, version: u32) -> bool {
+        let has_begun = |schema| table.has_begun_upgrade(schema, version);
+        self.position.is_some() && self.schema.as_ref().is_some_and(has_begun)
+    }
+
+    /// Returns the key before which all rows have passed through this version's function.
+    pub(super) fn changed_until(&self, table: &RawTable, version: u32) -> Bytes {
+        let (start, end) = table.rows.range();
+        if !self.has_shut_out(version) {
+            return start;
+        }
+        self.position.as_ref().map_or(end, |position| position.changed_until.clone())
+    }
+}
+
+impl RawTable {
+    pub(super) fn has_begun_upgrade(&self, schema: &Schema, version: u32) -> bool {
+        schema.min_version == version
+            && self.seal().iter().all(|index| schema.listed(index).is_some())
+    }
+}
+
+impl Plan<'_> {
+    /// Reads the stage, and fails if the upgrade would skip a version.
+    pub(super) async fn stage(&self) -> Result<Stage, Error> {
+        let table = self.table;
+        let version = table.version_for("an upgrade")?;
+        let stage = Stage::read(table).await?;
+        if let Some(refusal) = self.refusal(&stage, version) {
+            let first_row = Span::prefix(&table.rows).options().keys_only().limit(1);
+            if table.client.scan(first_row).try_next().await?.is_some() {
+                return Err(refusal);
+            }
+        }
+        Ok(stage)
+    }
+
+    /// Returns why the upgrade must not begin, unless the table is empty.
+    pub(super) fn refusal(&self, stage: &Stage, version: u32) -> Option<Error> {
+        let stored = stage.oldest_version(self.table);
+        // A plain table has counted no versions, so a program may regard it as its first.
+        let is_plain = stage.schema.as_ref().is_none_or(|schema| schema.version == 0);
+        let passes_for = if is_plain && self.removed.is_empty() { 1 } else { stored };
+        if stage.has_shut_out(version) || passes_for >= self.from.unwrap_or(version - 1) {
+            return None;
+        }
+
+        let why = format!(
+            "the table `{}` has rows of version {stored}, so the upgrade to version {version} \
+             would skip a step; first finish the upgrade to version {}, or add \
+             `.starting_from({stored})` if this function converts those rows too",
+            self.table.name,
+            stored + 1
+        );
+        Some(Error::with_source(ErrorKind::Invalid, why, SchemaError::SkippedVersion))
+    }
+}
