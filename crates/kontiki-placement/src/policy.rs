@@ -184,7 +184,11 @@ fn narrowed(view: &View, wanted: &Wanted) -> View {
         let must_leave =
             view.leaders.get(partition).is_some_and(|leader| !view.is_fit_to_lead(*leader));
         if !must_leave || !caught_up.is_disjoint(nodes) {
-            caught_up.retain(|node| nodes.contains(node));
+            // A learner never leads, and the next one is added only when it has caught up.
+            let learner = view.map.get(*partition).and_then(|descriptor| descriptor.learner());
+            caught_up.retain(|node| {
+                nodes.contains(node) || learner.is_some_and(|learner| learner.node == *node)
+            });
         }
     }
     narrowed
