@@ -47,7 +47,7 @@ impl LeaseGuard {
     pub(crate) async fn end_with(mut self, client: &Client, key: &[u8]) -> Result<bool, Error> {
         let was_valid = !self.lease.is_in_doubt();
         let batch = WriteBatch::new().delete(key).end(self.lease.id(), &self.lease.at());
-        let ended = client.write(batch).boxed().await;
+        let ended = Client::outside_transactions(client.write(batch)).boxed().await;
         self.is_over = true;
 
         // A call that an outage has delayed finds no key, although it began in time.
