@@ -35,9 +35,9 @@ const SEAMS: &[&str] = &[
     "tests/",
     "crates/kontiki/examples/",
     "crates/kontiki-backup/src/blocking.rs",
-    "crates/kontiki-backup/src/catalog/dates.rs", // a restore has no cluster to ask for the time
     // clears and moves the files of a restored data directory
     "crates/kontiki-backup/src/rebuild/place.rs",
+    "crates/kontiki-backup/src/report.rs", // a restore has no cluster to ask for the time
     "crates/kontiki-backup/src/store/local.rs",
     "crates/kontiki-backup/src/target/locked.rs", // locks and clears the directory of a backup
     "crates/kontiki-cli/",

@@ -121,7 +121,8 @@ def test_pages_of_deleted_keys_are_one_condition_that_covers_them_all(db, revers
             tx.scan(f"other/{other}/")
         [row] = tx.scan("q/", limit=1, reverse=reverse)
         if row.key == job:
-            db.put(inserted, "")
+            with tx.outside():
+                db.put(inserted, "")
         tx.delete(row.key)
         return row.key
 
@@ -201,7 +202,8 @@ def test_get_of_a_scanned_row_needs_no_call_until_the_body_uses_the_client(db, m
             assert tx.get("k/1") == scanned[0]
 
         if scanned[1].value == b"old":
-            db.put("k/2", "new")
+            with tx.outside():
+                db.put("k/2", "new")
         seen.append(tx.get("k/2").value)
         tx.put("k/2", "own")
 
