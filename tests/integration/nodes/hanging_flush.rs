@@ -12,17 +12,11 @@ async fn a_flush_that_hangs_beside_working_probes_makes_the_node_unready() {
     let mut cluster = Cluster::start(1, Cuts::Even(1)).await;
     let client = cluster.client().await;
     let node = cluster.node(1);
-    let tables = (1..100)
-        .map(|number| node.data().join(format!("data/{number:06}.sst")))
-        .filter(|table| !table.exists());
-    assert!(
-        tokio::process::Command::new("mkfifo")
-            .args(tables)
-            .status()
-            .await
-            .expect("it runs")
-            .success()
-    );
+    let table = |number: u32| node.data().join(format!("data/{number:06}.sst"));
+    // mkfifo skips the tables that exist, among them those that the node is writing just now.
+    let mut mkfifo = tokio::process::Command::new("mkfifo");
+    mkfifo.args((1..100).map(table)).output().await.expect("it runs");
+    assert!(table(99).exists());
 
     let write = async {
         for number in 0..u32::MAX {
