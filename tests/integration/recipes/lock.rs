@@ -204,7 +204,7 @@ fn a_release_fails_only_if_the_lock_was_lost_before_it_began() {
         cluster.isolate(Machine::Test).await?;
         tokio::try_join!(held.release(), cut_off())?;
 
-        // The holder has stopped relying on its lock, but nobody else could get it.
+        // The holder has stopped relying on its lock, but no other caller could acquire it.
         let held = lock.ttl(3 * TTL).acquire().await?;
         cluster.blackout().await;
         held.lost().await;

@@ -29,7 +29,7 @@ const STEP_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct CatchUp {
     is_done: AtomicBool,
-    /// The first key that has not been examined. Whoever holds the lock does the work.
+    /// The first key that has not been examined. The task that holds this lock does the work.
     next: Mutex<Bytes>,
 }
 
