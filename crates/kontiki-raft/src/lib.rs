@@ -43,6 +43,7 @@ mod replica;
 mod snapshot;
 mod upkeep;
 
+pub use base::dormancy::Dormancy;
 pub use base::failures::Failures;
 pub use base::identity::{Member, Members, Suspicion};
 pub use base::loops::Loops;

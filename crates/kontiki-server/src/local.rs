@@ -304,6 +304,10 @@ impl Local {
             )));
         }
 
+        if !self.is_internal {
+            self.this.dormancy.wake();
+        }
+
         let since = Instant::now();
         if !self.this.level.allows(Level::OLDEST) && !self.works_below_floor {
             Box::pin(floor::admit(&self.this, within)).await?;

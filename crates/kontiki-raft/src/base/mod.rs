@@ -5,6 +5,7 @@
 //! **Invariant:** nothing here depends on a log, a replica or a node.
 
 pub(crate) mod codec;
+pub(crate) mod dormancy;
 pub(crate) mod failures;
 pub(crate) mod identity;
 pub(crate) mod latency;

@@ -30,6 +30,7 @@ use self::creating::Creating;
 use crate::adapter::applier::Applier;
 use crate::adapter::link::Links;
 use crate::adapter::state_machine::EffectSink;
+use crate::base::dormancy::Dormancy;
 use crate::base::failures::Failures;
 use crate::base::identity::{Identity, Members};
 use crate::base::loops::Loops;
@@ -129,6 +130,7 @@ pub struct Groups {
     raft_config: Arc<Config>,
     worker: Worker,
     loops: Loops,
+    dormancy: Dormancy,
     failures: Failures,
     links: Arc<Links>,
     rounds: Rounds,
@@ -229,6 +231,7 @@ impl Groups {
             links: Arc::new(Links::new(identity.clone(), config.transport.clone())),
             rounds: Rounds::start(&loops, identity.clone(), config.transport.clone()),
             loops,
+            dormancy: Dormancy::default(),
             failures: Failures::default(),
             elected: Elected::new(kontiki_types::limits::PARTITIONS_MAX as usize),
             range_memory: Arc::default(),
@@ -522,6 +525,11 @@ impl Groups {
     /// Returns the node's background loops.
     pub fn loops(&self) -> &Loops {
         &self.loops
+    }
+
+    /// Returns the node's dormancy, which its loops follow.
+    pub fn dormancy(&self) -> &Dormancy {
+        &self.dormancy
     }
 
     /// Returns the repeated tasks that are failing.

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::adapter::raft::Raft;
+use crate::base::dormancy::Dormancy;
 use crate::base::options::RaftOptions;
 use crate::base::type_config::LogId;
 
@@ -53,6 +54,7 @@ impl State {
 /// The quiescence of one replica.
 pub(crate) struct Quiescence {
     raft: Raft,
+    dormancy: Dormancy,
     /// A leader accepts no writes if no majority has replied to it for this long.
     lease: Duration,
     /// How long a replica that wakes waits before it may start an election by itself.
@@ -85,9 +87,10 @@ struct Seen {
 
 impl Quiescence {
     /// Creates the state of a replica that has just started and is active.
-    pub(crate) fn new(raft: Raft, options: &RaftOptions) -> Arc<Self> {
+    pub(crate) fn new(raft: Raft, options: &RaftOptions, dormancy: Dormancy) -> Arc<Self> {
         Arc::new(Self {
             raft,
+            dormancy,
             lease: options.lease(),
             elects_after: options.tick(),
             state: Mutex::new(State::Active),
@@ -107,7 +110,8 @@ impl Quiescence {
     /// openraft accepts no write before that.
     pub(crate) async fn ensure_active(self: &Arc<Self>) {
         self.was_needed.store(true, Ordering::Relaxed);
-        if !self.is_quiescent() {
+        // A dormant node has no peers, so its own writes need no timers.
+        if !self.is_quiescent() || self.dormancy.is_dormant() {
             return;
         }
         let _one_at_a_time = self.waking.lock().await;

@@ -28,10 +28,11 @@ use futures::future::join_all;
 use kontiki_storage::log::Footprint;
 use kontiki_types::{CallError, KeyRange, PartitionId, ReplicaId};
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::adapter::acknowledged::SILENT_AFTER;
+use crate::base::dormancy::Dormancy;
 use crate::base::options::LogRetention;
 use crate::base::type_config::child_start_position;
 use crate::log::exec::discard;
@@ -81,7 +82,7 @@ struct Kept {
 }
 
 /// Trims logs periodically until the groups shut down.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
     let mut ages = Ages::default();
     let mut catch_up = CatchUp::default();
     let mut relocation = Relocation::default();
@@ -90,7 +91,7 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
             return;
         };
         tokio::select! {
-            () = sleep(every) => {}
+            () = dormancy.pause(every) => {}
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };

@@ -11,9 +11,10 @@
 
 use std::sync::Weak;
 
-use tokio::time::{Duration, sleep};
+use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+use crate::base::dormancy::Dormancy;
 use crate::log::disk_watch::{CHECK_EVERY, DiskHang};
 use crate::node::groups::Groups;
 use crate::replica::step_down::step_down;
@@ -24,9 +25,9 @@ use crate::replica::step_down::step_down;
 const REFUSES_AFTER: Duration = Duration::from_secs(5);
 
 /// Checks the disk until the node stops.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
     let mut before: Option<DiskHang> = None;
-    while stopping.run_until_cancelled(sleep(CHECK_EVERY)).await.is_some() {
+    while stopping.run_until_cancelled(dormancy.pause(CHECK_EVERY)).await.is_some() {
         let Some(groups) = groups.upgrade() else { return };
         let hang = groups.disk_watch().check(groups.engine(), groups.log_reader().disk_reads());
         match (before, hang) {

@@ -3,7 +3,8 @@
 //! An idle node performs no fsyncs, so its latency measurement would never be updated. That matters
 //! for a disk that was slow, and for the disks that it is compared with. While any disk in the
 //! cluster is slow, each idle node therefore writes and syncs a no-op record every second. At other
-//! times it does so only every few seconds, to detect a hung disk.
+//! times it does so only every few seconds, to detect a hung disk. A slow probe wakes a dormant
+//! node, so that it times the hang.
 
 use std::sync::Weak;
 
@@ -12,6 +13,7 @@ use kontiki_types::PartitionId;
 use tokio::time::{Duration, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::log::disk_watch::CHECK_EVERY;
 use crate::node::groups::Groups;
 
 /// How often an idle disk is probed. A disk is judged by its median latency, which changes only
@@ -41,10 +43,17 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
         if idle >= if queue.disk().needs_probing() { 1 } else { IDLE_INTERVALS } {
             idle = 0;
             let no_change = vec![Record::Forget { group: NO_PARTITION }];
+            let wake_if_slow = async {
+                sleep(CHECK_EVERY).await;
+                groups.dormancy().wake();
+                std::future::pending().await
+            };
             tokio::select! {
+                biased;
                 synced = queue.push_and_wait(no_change) => {
                     if synced.is_err() && queue.has_ended() { return }
                 }
+                () = wake_if_slow => {}
                 () = stopping.cancelled() => return,
             }
         }

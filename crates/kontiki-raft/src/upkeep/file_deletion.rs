@@ -4,9 +4,9 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::base::dormancy::Dormancy;
 use crate::log::exec::run_blocking;
 use crate::node::groups::Groups;
 
@@ -19,11 +19,11 @@ const PIECE_EVERY: Duration = Duration::from_millis(100);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Polls the engine until the node stops.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
     let mut wait = ASK_EVERY;
     loop {
         tokio::select! {
-            () = sleep(wait) => {}
+            () = dormancy.pause(wait) => {}
             () = stopping.cancelled() => return,
         }
         let Some(groups) = groups.upgrade() else { return };
@@ -40,6 +40,9 @@ pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
                 %fault,
                 "the space of compacted tables could not be freed; it is tried again every minute"
             );
+        }
+        if matches!(freed, Ok(true)) {
+            dormancy.wake();
         }
         wait = match freed {
             Ok(true) => PIECE_EVERY,

@@ -28,6 +28,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::base::dormancy::Dormancy;
 use crate::base::identity::ReplicaIdentity;
 use crate::base::options::RaftOptions;
 use crate::base::transport::{Refusal, TransportError};
@@ -42,9 +43,9 @@ use crate::node::heartbeat_wire::{
 use crate::replica::group::Group;
 
 /// Sends heartbeats until the groups shut down.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
     let mut was_late = false;
-    loop {
+    while stopping.run_until_cancelled(dormancy.until_awake()).await.is_some() {
         let Some(every) =
             groups.upgrade().map(|groups| groups.config().options.quiescent_heartbeat())
         else {

@@ -41,15 +41,17 @@ impl Groups {
         let groups = Self::recover(config).await?;
         let loops = groups.loops();
         let weak = || Arc::downgrade(&groups);
+        let dormancy = || groups.dormancy().clone();
         let stopping = || groups.stopping().clone();
         loops.spawn("following splits and merges", Self::follow_range_changes(weak(), stopping()));
-        loops.spawn("trimming the log", compaction::run(weak(), stopping()));
+        loops.spawn("trimming the log", compaction::run(weak(), dormancy(), stopping()));
         loops.spawn("removing old versions", history::run(weak(), stopping()));
-        loops.spawn("removing deleted keys", tombstones::run(weak(), stopping()));
-        loops.spawn("detecting disk hangs", disk_hang::run(weak(), stopping()));
+        loops.spawn("removing deleted keys", tombstones::run(weak(), dormancy(), stopping()));
+        loops.spawn("detecting disk hangs", disk_hang::run(weak(), dormancy(), stopping()));
         loops.spawn("probing the disk", disk_probe::run(weak(), stopping()));
-        loops.spawn("heartbeats of idle partitions", heartbeat::run(weak(), stopping()));
-        loops.spawn("deleting obsolete files", file_deletion::run(weak(), stopping()));
+        loops
+            .spawn("heartbeats of idle partitions", heartbeat::run(weak(), dormancy(), stopping()));
+        loops.spawn("deleting obsolete files", file_deletion::run(weak(), dormancy(), stopping()));
         Ok(groups)
     }
 }

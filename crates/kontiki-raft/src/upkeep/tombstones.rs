@@ -10,10 +10,11 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use kontiki_types::Fault;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::garbage::PART_BYTES;
+use crate::base::dormancy::Dormancy;
 use crate::log::exec::try_blocking;
 use crate::node::groups::Groups;
 
@@ -32,11 +33,11 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 const REMOVING: &str = "removing deleted keys";
 
 /// Runs until the node stops.
-pub(crate) async fn run(groups: Weak<Groups>, stopping: CancellationToken) {
+pub(crate) async fn run(groups: Weak<Groups>, dormancy: Dormancy, stopping: CancellationToken) {
     let mut wait = ASK_EVERY;
     loop {
         tokio::select! {
-            () = sleep(wait) => {}
+            () = dormancy.pause(wait) => {}
             () = stopping.cancelled() => return,
         }
         let (Some(groups), began) = (groups.upgrade(), Instant::now()) else { return };
@@ -64,6 +65,7 @@ pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     // Look for more tombstone ranges only while none is due for compaction, so that newly found
     // ranges do not displace waiting ones.
     if horizons.due_sweep().is_none() && horizons.is_probe_due() {
+        groups.dormancy().wake();
         let engine = groups.engine().clone();
         try_blocking(groups.exec(), REMOVING, move || engine.horizons().probe(&*engine)).await?;
     }
@@ -71,6 +73,7 @@ pub(super) async fn sweep_next(groups: &Groups) -> Result<(), Fault> {
     if horizons.due_sweep().is_none() {
         return Ok(());
     }
+    groups.dormancy().wake();
 
     // Flush first, because compactions use only durable horizons. An engine snapshot that is
     // created before the flush finishes still pins the old horizons, so check again afterwards.

@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use kontiki_raft::Group;
+use kontiki_raft::{Dormancy, Group};
+use kontiki_storage::ends::Table;
 use kontiki_types::PartitionId;
 use kontiki_types::lease::LeaseRef;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use super::jobs;
@@ -19,6 +20,9 @@ use crate::state::metrics::Metrics;
 use crate::state::{Disk, MapCopy, Network, Replicas};
 
 const TICK_EVERY: Duration = Duration::from_millis(100);
+/// The interval between ticks on a dormant node, while no deadline is near. It is shorter than
+/// `PRELOAD_BEFORE_MS`, so that no key's deadline is learned too late.
+const DORMANT_TICK_EVERY: Duration = Duration::from_secs(5);
 /// The number of ticks between checks of remote leases, which have keys in this partition but are
 /// stored in another.
 const REMOTES_EVERY: u64 = 10;
@@ -53,6 +57,7 @@ pub(crate) struct Expiry {
     pub network: Arc<Network>,
     pub disk: Disk,
     pub metrics: Arc<Metrics>,
+    pub dormancy: Dormancy,
 }
 
 /// Runs until the node stops.
@@ -62,13 +67,14 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
     let mut ticks = interval(TICK_EVERY);
     let mut tick_count = 0;
     let mut counts = BTreeMap::new();
+    let mut is_slow = false;
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
         tokio::select! {
             biased;
             () = stopping.cancelled() => return,
-            _ = ticks.tick() => {
+            () = next_tick(&mut ticks, is_slow, &owners.dormancy) => {
                 tick_count += 1;
                 let counts_before = std::mem::take(&mut counts);
                 for group in replicas.all() {
@@ -92,10 +98,45 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
                     }
                 }
                 owners.metrics.leases.leases.set(counts.values().sum::<usize>() as i64);
+
+                let was_slow = is_slow;
+                is_slow = owners.dormancy.is_dormant()
+                    && busy.is_empty()
+                    && replicas.all().iter().all(can_wait);
+                if is_slow || was_slow {
+                    let gap = if is_slow { DORMANT_TICK_EVERY } else { Duration::ZERO };
+                    replicas.all().iter().for_each(|group| group.expect_led_time_gap(gap));
+                    ticks.reset_after(gap.max(TICK_EVERY));
+                }
             }
             Some(done) = running.next() => drop(busy.remove(&done)),
         }
     }
+}
+
+/// Waits for the next tick. If the loop `is_slow`, a call to the node brings that tick forward.
+async fn next_tick(ticks: &mut Interval, is_slow: bool, dormancy: &Dormancy) {
+    tokio::select! {
+        biased;
+        _ = ticks.tick() => {}
+        () = dormancy.until_awake(), if is_slow => {}
+    }
+}
+
+/// Returns whether nothing in a partition expires within the next minute. The deadline of a remote
+/// lease is not known here.
+fn can_wait(group: &Group) -> bool {
+    if !group.reader().has_ends() {
+        return true;
+    }
+    let Some(now_ms) = group.turn_led_time() else { return false };
+    let expiry = group.reader().ends();
+    let table = expiry.lock();
+    !has_expired_at(&table, now_ms + RECORD_EVERY_MS) && table.guests().next().is_none()
+}
+
+fn has_expired_at(table: &Table, ms: u64) -> bool {
+    table.over(ms).next().is_some() || table.timed_over(ms).next().is_some()
 }
 
 /// Records the lease clocks, and removes what has expired, after the loop has ended. A leader with
@@ -142,9 +183,7 @@ fn due_jobs(
     };
 
     counts.insert(group.partition(), table.lease_count());
-    let has_expired_at =
-        |ms| table.over(ms).next().is_some() || table.timed_over(ms).next().is_some();
-    let record_every = if is_new || has_expired_at(now_ms + RECORD_EVERY_MS) {
+    let record_every = if is_new || has_expired_at(&table, now_ms + RECORD_EVERY_MS) {
         RECORD_NEAR_EVERY_MS
     } else {
         RECORD_EVERY_MS
@@ -152,7 +191,7 @@ fn due_jobs(
     let is_record_due = has_stood_still || now_ms >= table.led_ms() + record_every;
     let wanted = [
         (Job::Record, table.has_deadlines() && is_record_due),
-        (Job::Expire, has_expired_at(now_ms)),
+        (Job::Expire, has_expired_at(&table, now_ms)),
         (Job::Walk, table.needs_walk(now_ms + PRELOAD_BEFORE_MS)),
     ];
     due.extend(wanted.into_iter().filter(|(_, is_due)| *is_due).map(|(job, _)| (job, Vec::new())));

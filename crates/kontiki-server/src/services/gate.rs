@@ -246,6 +246,7 @@ impl Service<Request<Body>> for Gate {
     }
 
     fn call(&mut self, request: Request<Body>) -> GateFuture {
+        self.this.dormancy.wake();
         if is_from_page(&request) {
             return refuse(Status::permission_denied(browser::OTHER_ORIGIN));
         }

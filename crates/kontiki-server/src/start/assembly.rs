@@ -238,6 +238,7 @@ fn shared_state(
         stopping: ports.stopping.clone(),
         aborting: ports.aborting.clone(),
         loops,
+        dormancy: ground.groups.dormancy().clone(),
         leaders: Default::default(),
         transactions: Default::default(),
         repartitioning: Default::default(),

@@ -4,8 +4,8 @@
 //! A loop takes the owners that it uses (`state`), singly or in a struct of its own. These take the
 //! whole bundle, `this`:
 //!
-//! - Placement, reconciling, namespaces, replica checks, unfit replicas, founding, and second
-//!   clusters use most of the node.
+//! - Placement, reconciling, namespaces, replica checks, unfit replicas, founding, dormancy, and
+//!   second clusters use most of the node.
 //! - The audit log and the invitations after a restore write audit rows, with the code that serves
 //!   administrative calls.
 //! - The search for members that are too old asks for statuses, with the code that changes the
@@ -45,7 +45,7 @@ use crate::cluster::system::audit;
 use crate::leases::expiry_loop::{self, Expiry};
 use crate::local::Local;
 use crate::start::site::{Member, Settings};
-use crate::start::watchdog;
+use crate::start::{dormancy, watchdog};
 use crate::state::this_node::{Parts, ThisNode};
 use crate::transport::Peers;
 use crate::txn::resolver::{self, Resolver};
@@ -128,6 +128,7 @@ impl Loops<'_> {
             system,
             peers,
             loops,
+            dormancy,
             stopping,
             ..
         } = &**this;
@@ -138,13 +139,14 @@ impl Loops<'_> {
             || [clients.host.clone(), clients.services.clone(), clients.steps.clone()];
         let of_callers = [clients.host.clone(), clients.services.clone()];
 
-        let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
+        let fetcher = owners!(this, Fetcher { own, map, network, peers, problems, dormancy });
         let readmission = owners!(this, Readmission { own, standing, map, network, disk });
         let changer = membership::Changer {
             own: own.clone(),
             map: map.clone(),
             network: network.clone(),
             transport: transport.clone(),
+            dormancy: dormancy.clone(),
         };
 
         vec![
@@ -230,7 +232,13 @@ impl Loops<'_> {
             ),
             self.spawn(
                 "probing suspect links",
-                link_probe::run(peers.clone(), own.clone(), network.clone(), transport.clone()),
+                link_probe::run(
+                    peers.clone(),
+                    own.clone(),
+                    network.clone(),
+                    transport.clone(),
+                    dormancy.clone(),
+                ),
             ),
             self.spawn(
                 "notifying clients of leaders",
@@ -258,6 +266,7 @@ impl Loops<'_> {
             access,
             problems,
             loops,
+            dormancy,
             stopping,
             aborting,
             ..
@@ -288,10 +297,11 @@ impl Loops<'_> {
             options.listens() || options.etcd.listen.is_some() || options.http_listen.is_some();
         let configured = || address_discovery::configured_addrs(options);
 
-        let fetcher = owners!(this, Fetcher { own, map, network, peers, problems });
+        let fetcher = owners!(this, Fetcher { own, map, network, peers, problems, dormancy });
         let readiness = owners!(this, Readiness { own, map, network, replicas, system });
-        let resolver = owners!(this, Resolver { replicas, network, transactions, metrics });
-        let expiry = owners!(this, Expiry { map, network, disk, metrics });
+        let resolver =
+            owners!(this, Resolver { replicas, network, transactions, metrics, dormancy });
+        let expiry = owners!(this, Expiry { map, network, disk, metrics, dormancy });
 
         vec![
             loops.spawn(
@@ -305,6 +315,7 @@ impl Loops<'_> {
                     replicas.clone(),
                     standing.clone(),
                     access.clone(),
+                    dormancy.clone(),
                     aborting.clone(),
                 ),
             ),
@@ -325,7 +336,7 @@ impl Loops<'_> {
             self.spawn("replacing unfit replicas", self.after_floor(unfit::run(this.clone()))),
             self.spawn(
                 "detecting stalled writes",
-                progress::run(replicas.clone(), problems.clone()),
+                progress::run(replicas.clone(), problems.clone(), dormancy.clone()),
             ),
             loops.spawn(
                 "resolving abandoned transactions",
@@ -335,6 +346,7 @@ impl Loops<'_> {
                 "expiring leases and keys",
                 self.after_floor(expiry_loop::run(expiry, replicas.clone(), stopping.clone())),
             ),
+            self.spawn("deciding dormancy", dormancy::run(this.clone(), configured())),
             self.spawn("finding moved members", address_discovery::run(fetcher, configured())),
             loops.spawn(
                 "placement",

@@ -2,6 +2,7 @@
 
 mod assembly;
 pub(crate) mod builder;
+mod dormancy;
 pub(crate) mod ending;
 #[cfg(feature = "etcd")]
 mod etcd;

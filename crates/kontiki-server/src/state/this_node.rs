@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use kontiki_raft::Loops;
+use kontiki_raft::{Dormancy, Loops};
 use kontiki_types::{ClusterLevel, NodeId};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -65,6 +65,7 @@ pub(crate) struct Parts {
     pub metrics: Arc<Metrics>,
     pub slow_calls: SlowCalls,
     pub loops: Loops,
+    pub dormancy: Dormancy,
 
     /// The queue of audit rows (user and text) for changes outside the system partition.
     pub audit: mpsc::Sender<(String, String)>,

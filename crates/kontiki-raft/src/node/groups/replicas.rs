@@ -298,7 +298,7 @@ impl Groups {
         let raft =
             raft.map_err(|fatal| Fault::Invariant(format!("{partition} cannot start: {fatal}")))?;
         let wall_ms = self.config.wall_ms.clone();
-        let quiescence = Quiescence::new(raft.clone(), &self.config.options);
+        let quiescence = Quiescence::new(raft.clone(), &self.config.options, self.dormancy.clone());
         let group = Group::start(group::Parts {
             node: self.config.node,
             partition,

@@ -26,6 +26,12 @@ impl Group {
         self.inner.lease_time.tick()
     }
 
+    /// Lets the lease clock count a gap before the next [`Group::turn_led_time`], which it would
+    /// otherwise take for a pause of the process. It replaces any gap that was announced before.
+    pub fn expect_led_time_gap(&self, gap: Duration) {
+        self.inner.lease_time.clock.expect_gap(gap);
+    }
+
     /// Returns how long the lease clock has been paused since the last call, counting only the time
     /// while this replica was the leader.
     pub fn take_time_stood(&self) -> Duration {

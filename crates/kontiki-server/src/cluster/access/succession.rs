@@ -19,7 +19,7 @@ use kontiki_storage::system::access::{
 };
 use kontiki_types::namespace::{DRAFT_PREFIX, Namespaces};
 use kontiki_types::{Bytes, CallError, ClockKind, KeyRange, NamespaceId, Op, Reject, Version};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::state::this_node::ThisNode;
 
@@ -147,7 +147,7 @@ pub(crate) async fn raise(group: &Group, to: Version) {
 /// stale reads. Never returns.
 pub(crate) async fn run(this: &ThisNode, every: Duration) {
     loop {
-        sleep(every).await;
+        this.dormancy.pause(every).await;
         for group in this.replicas.all() {
             if let Some(version) = due(this, &group) {
                 raise(&group, version).await;

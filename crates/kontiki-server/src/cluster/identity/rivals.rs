@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kontiki_types::problem::{Problem, Severity, code};
-use tokio::time::sleep;
 
 use crate::cluster::identity::belonging::{Answer, Decision, Holding, Stage, ask_all, decide};
 use crate::state::Cause;
@@ -28,13 +27,13 @@ pub(crate) async fn watch(this: ThisNode, configured: Vec<String>) {
     let watching = async {
         while !this.standing.is_excluded() {
             look(&this, &configured).await;
-            sleep(ASK_EVERY).await;
+            this.dormancy.pause(ASK_EVERY).await;
         }
     };
     let watching_copies = async {
         let mut reverted = reverted::Reverted::default();
         while !this.standing.is_excluded() {
-            sleep(ASK_EVERY).await;
+            this.dormancy.pause(ASK_EVERY).await;
             reverted.look(&this).await;
         }
         this.problems.note("reverted", None);

@@ -33,7 +33,7 @@ const PAGE_PAUSE: Duration = Duration::from_millis(50);
 pub(super) async fn run(this: &ThisNode, tick: Duration) {
     let mut seen = BTreeMap::new();
     loop {
-        sleep(tick * ROUND_TICKS).await;
+        this.dormancy.pause(tick * ROUND_TICKS).await;
         let before = std::mem::take(&mut seen);
         for group in this.replicas.all().into_iter().filter(Group::is_leader) {
             let gone = gone_in(&this.access, &group);

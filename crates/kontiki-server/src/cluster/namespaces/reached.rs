@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use kontiki_types::problem::{Problem, Severity, code};
-use tokio::time::sleep;
 
 use super::total;
 use crate::state::this_node::ThisNode;
@@ -16,7 +15,7 @@ const BLOCKED_S_MIN: u64 = 5;
 /// Keeps the list up to date. Never returns.
 pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
-        sleep(tick).await;
+        this.dormancy.pause(tick).await;
         this.problems.note("quotas", problems(&this.access, &this.replicas));
     }
 }

@@ -107,7 +107,7 @@ pub(super) fn names(pieces: &[Piece]) -> BTreeSet<PieceName> {
 /// Keeps the estimates up to date. Never returns.
 pub(super) async fn follow(this: &ThisNode, tick: Duration) {
     loop {
-        sleep(tick / 2).await;
+        this.dormancy.pause(tick / 2).await;
         let mut due = pieces(&this.access, &this.replicas);
         this.usage.forget_all_but(&names(&due));
 
@@ -137,7 +137,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
 pub(super) async fn verify(this: &ThisNode, tick: Duration) {
     let mut verified_at = BTreeMap::new();
     loop {
-        sleep(tick).await;
+        this.dormancy.pause(tick).await;
         verified_at.retain(|name, _| this.usage.estimate(name).is_some());
         let is_unverified = |piece: &Piece| {
             piece.last(&this.usage).is_some_and(|last| last.size.precision == Precision::Quick)

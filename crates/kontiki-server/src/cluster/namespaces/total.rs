@@ -77,7 +77,7 @@ pub(super) async fn follow(this: &ThisNode, tick: Duration) {
         }
 
         this.usage.recounting().end();
-        sleep(PAUSE).await;
+        this.dormancy.pause(PAUSE).await;
         let _ = timeout(tick / 2, this.usage.recounting().until_asked()).await;
     }
 }

@@ -8,7 +8,6 @@ use kontiki_storage::system::partitioning::delete_cut;
 use kontiki_types::limits::WRITE_RAISED_OPS_MAX;
 use kontiki_types::namespace::NamespaceChange;
 use kontiki_types::{CallError, PartitionId, key};
-use tokio::time::sleep;
 
 use crate::cluster::access::access_change::change_namespace;
 use crate::cluster::access::clocks;
@@ -22,7 +21,7 @@ const POLL_TICKS: u32 = 2;
 /// Runs the maintenance loop. Never returns.
 pub(super) async fn run(this: &ThisNode, tick: Duration) {
     loop {
-        sleep(tick * POLL_TICKS).await;
+        this.dormancy.pause(tick * POLL_TICKS).await;
         let Ok(system) = leading(&this.replicas, PartitionId::SYSTEM) else { continue };
         remove_deleted(this).await;
         if let Err(error) = forget_split_keys(this, &system).await {

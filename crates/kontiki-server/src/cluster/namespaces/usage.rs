@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_types::namespace::{UsageQuery, Usages};
 use kontiki_types::{CallError, Denial, NamespaceId, NodeId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::{counts, sizes, total};
 use crate::state::tenants::Crowd;
@@ -105,7 +105,7 @@ pub(super) async fn exchange(this: &ThisNode, tick: Duration) {
     let heard = Reports::default();
     let mut ticked = Instant::now();
     loop {
-        sleep(tick).await;
+        this.dormancy.pause(tick).await;
         this.access
             .tenants()
             .tick(std::mem::replace(&mut ticked, Instant::now()).elapsed(), &sizes::led(this));

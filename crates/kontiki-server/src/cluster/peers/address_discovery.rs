@@ -25,7 +25,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_client::{Endpoint, NodeStatus, backoff};
 use kontiki_types::{NodeInfo, PartitionMap};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::base::options::NodeOptions;
 use crate::cluster::peers::map_sync::{Fetcher, hear_unless_forked};
@@ -73,7 +73,7 @@ pub(crate) async fn run(fetcher: Fetcher, configured_addrs: Vec<String>) {
                 Ok(()) => due = Instant::now(),
                 Err(_) => return,
             },
-            () = sleep_until(due.min(Instant::now() + POLL_EVERY)) => {}
+            () = fetcher.dormancy.pause((due - Instant::now()).min(POLL_EVERY)) => {}
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_raft::Dormancy;
 use kontiki_types::NodeId;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -27,10 +28,12 @@ pub(crate) async fn run(
     own: Arc<OwnIdentity>,
     network: Arc<Network>,
     transport: Arc<Peers>,
+    dormancy: Dormancy,
 ) {
     let mut ticks = interval(PROBE_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        dormancy.until_awake().await;
         ticks.tick().await;
         for peer in transport.take_disrupted() {
             peers.suspect(peer);

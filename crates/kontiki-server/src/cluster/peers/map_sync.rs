@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_client::{Client, ClientOptions, Dial, Endpoint};
-use kontiki_raft::Members as _;
+use kontiki_raft::{Dormancy, Members as _};
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{CallError, ClusterId, NodeId, PartitionId, PartitionMap};
 use tokio::sync::broadcast::error::RecvError;
@@ -55,6 +55,7 @@ pub(crate) struct Fetcher {
     pub network: Arc<Network>,
     pub peers: Arc<KnownPeers>,
     pub problems: Arc<Problems>,
+    pub dormancy: Dormancy,
 }
 
 /// Runs until the node stops.
@@ -73,7 +74,7 @@ pub(crate) async fn run(fetcher: Fetcher, replicas: Arc<Replicas>, stopping: Can
         }
         next = Instant::now() + polling_interval(&replicas, &fetcher.map);
         tokio::select! {
-            () = sleep(ASK_RETRY_AFTER) => {}
+            () = fetcher.dormancy.pause(ASK_RETRY_AFTER) => {}
             () = stopping.cancelled() => return,
         }
     }

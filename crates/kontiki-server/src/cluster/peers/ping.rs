@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use kontiki_types::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -53,7 +54,7 @@ pub(crate) async fn run(this: ThisNode, transport: Arc<Peers>, lease: Duration) 
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = ticks.tick() => {}
+            _ = this.dormancy.until_awake().then(|()| ticks.tick()) => {}
             () = this.stopping.cancelled() => return,
         }
 

@@ -21,7 +21,7 @@ use kontiki_types::partitioning::{Figures, ReplicaReport};
 use kontiki_types::{
     Bytes, CallError, Descriptor, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::cluster::access::access_change;
 use crate::cluster::members::level::Raising;
@@ -139,7 +139,7 @@ pub(crate) async fn run(
     let mut pause = POLL_SOON;
     loop {
         tokio::select! {
-            () = sleep(pause) => {}
+            () = driver.this.dormancy.pause(pause) => {}
             () = driver.this.stopping.cancelled() => return,
         }
 
@@ -268,6 +268,7 @@ impl Driver {
     ) -> Duration {
         // Steps that share a round are of one kind, and need the same precautions as the first.
         let Some(step) = steps.first().cloned() else { return POLL_EVERY };
+        self.this.dormancy.wake();
 
         // All steps but replica changes must be planned in two consecutive rounds, because a
         // leadership transfer or a split costs an election, and removing a node is permanent.

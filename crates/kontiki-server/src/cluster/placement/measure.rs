@@ -23,7 +23,7 @@ use kontiki_raft::Group;
 use kontiki_storage::size::{Precision, Size};
 use kontiki_types::partitioning::{Figures, Hot, PartitionSettings};
 use kontiki_types::{Fault, PartitionId, Version};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::base::env::DataDirs;
 use crate::state::meters::{Meter, SizeFigures};
@@ -82,7 +82,7 @@ struct Load {
 async fn follow_loads(this: &ThisNode, periods: Periods) {
     let mut loads: BTreeMap<PartitionId, Load> = BTreeMap::new();
     loop {
-        sleep(periods.tick).await;
+        this.dormancy.pause(periods.tick).await;
         let mut before = std::mem::take(&mut loads);
         let mut has_new_meters = false;
         for group in this.replicas.all().iter().filter(|group| group.is_leader()) {
@@ -244,7 +244,7 @@ async fn follow_sizes(this: &ThisNode, periods: Periods) {
     let mut debt_bytes = 0_u64;
     loop {
         // Run more often than the load loop, so that a new meter has a size by its first tick.
-        sleep(periods.tick / 2).await;
+        this.dormancy.pause(periods.tick / 2).await;
         debt_bytes = debt_bytes.saturating_sub(EFFORT_BYTES_PER_TICK / 2);
         let meters = this.meters.all();
         let limit_bytes = least_split_bytes(&this.repartitioning.received_settings());

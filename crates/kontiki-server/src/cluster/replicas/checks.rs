@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use kontiki_client::backoff;
 use kontiki_placement::change;
-use kontiki_raft::Group;
+use kontiki_raft::{Dormancy, Group};
 use kontiki_types::check::{CheckState, ROUND_PPM};
 use kontiki_types::{
     CallError, Descriptor, Error, ErrorKind, NodeId, PartitionId, ReplicaId, Role,
@@ -59,7 +59,7 @@ pub(crate) async fn run(this: ThisNode, period: Duration) {
     };
     futures::future::join4(
         unrequested,
-        remove_stopped(&this.peers, &this.replicas),
+        remove_stopped(&this.peers, &this.replicas, &this.dormancy),
         give_up_damaged(&this),
         pair::run(&this),
     )
@@ -76,7 +76,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
     let mut failed_at: BTreeMap<PartitionId, Instant> = BTreeMap::new();
     let mut pause = LOOK_EVERY;
     loop {
-        sleep(std::mem::replace(&mut pause, LOOK_EVERY)).await;
+        this.dormancy.pause(std::mem::replace(&mut pause, LOOK_EVERY)).await;
 
         failed_at.retain(|_, at| at.elapsed() < delay);
         for partition in this
@@ -97,6 +97,7 @@ async fn check_in_background(this: &ThisNode, period: Duration) {
                 continue;
             }
 
+            this.dormancy.wake();
             let checked = timeout(
                 SPAN_WITHIN,
                 span::check(this, &group, state.next.clone(), Pace::in_background(period)),
@@ -124,7 +125,7 @@ fn is_due(state: &CheckState, now_ms: u64, period: Duration) -> bool {
 }
 
 /// Starts the removal of the replicas that a check has stopped. Placement then adds new ones.
-async fn remove_stopped(peers: &KnownPeers, replicas: &Replicas) {
+async fn remove_stopped(peers: &KnownPeers, replicas: &Replicas, dormancy: &Dormancy) {
     let mut retries = 0;
     loop {
         let mut has_tried = false;
@@ -172,7 +173,7 @@ async fn remove_stopped(peers: &KnownPeers, replicas: &Replicas) {
         // Back off, because the placement driver cancels a removal as long as the remaining
         // replicas have no majority.
         retries = if has_tried { retries + 1 } else { 0 };
-        sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
+        dormancy.pause(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
 }
 
@@ -277,7 +278,7 @@ async fn give_up_damaged(this: &ThisNode) {
         }
 
         retries = if has_tried { retries + 1 } else { 0 };
-        sleep(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
+        this.dormancy.pause(backoff(RETRY_MIN, RETRY_MAX, retries)).await;
     }
 }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use kontiki_raft::Dormancy;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::replicas::replica::wake;
@@ -20,6 +20,7 @@ pub(crate) async fn run(
     replicas: Arc<Replicas>,
     standing: Arc<Standing>,
     access: Arc<Access>,
+    dormancy: Dormancy,
     aborting: CancellationToken,
 ) {
     while let Some(groups) = replicas.groups().filter(|_| !standing.is_excluded()) {
@@ -30,7 +31,7 @@ pub(crate) async fn run(
         drop(groups);
         reopened.iter().for_each(|group| wake(replicas.node, &access, &standing.stopping, group));
         tokio::select! {
-            () = sleep(POLL_EVERY) => {}
+            () = dormancy.pause(POLL_EVERY) => {}
             () = standing.stopping.cancelled() => return,
         }
     }

@@ -14,11 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_placement::{MemberStep, Membership, Progress, next_step};
-use kontiki_raft::{Group, GroupMembership};
+use kontiki_raft::{Dormancy, Group, GroupMembership};
 use kontiki_types::{CallError, NodeId, PartitionId, Role};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -41,6 +40,7 @@ pub(crate) struct Changer {
     pub map: Arc<MapCopy>,
     pub network: Arc<Network>,
     pub transport: Arc<Peers>,
+    pub dormancy: Dormancy,
 }
 
 /// Runs until the node stops. `changes` is notified when the descriptor of one of this node's
@@ -73,7 +73,7 @@ pub(crate) async fn run(
 
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { break },
-            () = sleep(POLL_EVERY) => {}
+            () = changer.dormancy.pause(POLL_EVERY) => {}
             () = stopping.cancelled() => break,
         }
     }

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_raft::Group;
+use kontiki_raft::{Dormancy, Group};
 use kontiki_types::problem::{Problem, Severity, code};
 use kontiki_types::{NodeId, PartitionId};
-use tokio::time::sleep;
 
 use super::open_tables;
 use crate::state::{Problems, Replicas};
@@ -76,11 +75,11 @@ impl Wait {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn run(replicas: Arc<Replicas>, problems: Arc<Problems>) {
+pub(crate) async fn run(replicas: Arc<Replicas>, problems: Arc<Problems>, dormancy: Dormancy) {
     let mut waits = BTreeMap::new();
     let mut terms = BTreeMap::new();
     loop {
-        sleep(POLL_EVERY).await;
+        dormancy.pause(POLL_EVERY).await;
         let groups = replicas.all();
         note_stalls(replicas.node, &problems, &groups, &mut waits);
         note_elections(replicas.node, &problems, &groups, &mut terms);

@@ -11,7 +11,6 @@ use kontiki_types::reshape::Seal;
 use kontiki_types::{
     Descriptor, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap, ReplicaId, Role,
 };
-use tokio::time::sleep;
 
 use crate::cluster::replicas::replica;
 use crate::state::map::merge;
@@ -33,7 +32,7 @@ pub(crate) async fn run(this: ThisNode) {
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             changed = others.changed() => if changed.is_err() { return },
-            () = sleep(RETRY_AFTER) => {}
+            () = this.dormancy.pause(RETRY_AFTER) => {}
             () = this.stopping.cancelled() => return,
         }
     }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use kontiki_types::Role;
 use kontiki_types::problem::{Problem, Severity, code};
-use tokio::time::sleep;
 
 use super::diverged;
 use crate::cluster::members::replication::way_to_three_replicas;
@@ -24,7 +23,7 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 /// Runs until the node stops.
 pub(crate) async fn run(this: ThisNode) {
     loop {
-        sleep(POLL_EVERY).await;
+        this.dormancy.pause(POLL_EVERY).await;
         note_damage(&this).await;
         note_log_damage(&this.replicas, &this.problems);
         diverged::note(&this);

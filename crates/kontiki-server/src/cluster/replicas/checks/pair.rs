@@ -11,7 +11,7 @@ use std::time::Duration;
 use kontiki_raft::Group;
 use kontiki_storage::machine::Machine;
 use kontiki_types::{Bytes, CallError, Descriptor, Fault, ReplicaId, Role};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{LOOK_EVERY, is_damaged, remove};
 use crate::state::this_node::ThisNode;
@@ -24,7 +24,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(super) async fn run(this: &ThisNode) {
     let mut stuck_since: BTreeMap<_, Instant> = BTreeMap::new();
     loop {
-        sleep(LOOK_EVERY).await;
+        this.dormancy.pause(LOOK_EVERY).await;
         let mut stuck = if this.fitness.unfit(this.node, &this.peers).is_empty() {
             Vec::new()
         } else {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use kontiki_client::backoff;
 use kontiki_raft::Group;
 use kontiki_types::{Bytes, CallError, NodeId, PartitionId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::span::{self, Pace, URGENT, is_urgent};
 use crate::state::KnownPeers;
@@ -44,7 +44,7 @@ pub(super) async fn run(this: &ThisNode) {
     this.own.floor_reached().await;
     loop {
         let is_watching = !restarted.is_empty() || has_work;
-        sleep(if is_watching { LOOK_EVERY } else { RETRY_MIN }).await;
+        this.dormancy.pause(if is_watching { LOOK_EVERY } else { RETRY_MIN }).await;
 
         restarted.retain(|partition, before| {
             this.replicas
@@ -80,6 +80,7 @@ pub(super) async fn run(this: &ThisNode) {
             }
 
             has_work = true;
+            this.dormancy.wake();
             let result = timeout(STEP_WITHIN, step(this, &group, starts)).await;
             match result.unwrap_or_else(|_| Err(CallError::unavailable("it took too long"))) {
                 Ok(()) => {
