@@ -548,6 +548,27 @@ fn a_step_that_fails_after_the_transaction_is_retried_without_its_writes() {
 }
 
 #[test]
+fn a_step_that_fails_after_the_transaction_leaves_its_dead_letter_after_an_outage() {
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = cluster.client().await?;
+        let mail = Queue::new(&client, "mail").ttl(TTL);
+        mail.push("key", "").await?;
+        let work = mail.work(1, async |job| {
+            client.transact(async |tx| job.complete_in(tx)).await?;
+            cluster.power_cut(1).await.expect("the node runs");
+            Err("the mail server is down".into())
+        });
+        let outage = async {
+            sleep(10 * TTL).await;
+            cluster.restart(1).await?;
+            until_rows(&client, "mail/.queue/dead/", 1).await
+        };
+        tokio::select! { biased; worked = work => panic!("{worked:?}"), done = outage => done? };
+        Ok(())
+    });
+}
+
+#[test]
 fn a_push_is_refused_in_another_namespace() {
     Cluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await?;

@@ -35,9 +35,9 @@ impl Job {
     /// once. Use it to change a table with indexes or a version, or to write something that depends
     /// on a read.
     ///
-    /// Make the transaction the job's last step, and return an empty batch. A crash or an ambiguous
-    /// commit would skip any later step, so push those as jobs in the transaction. If the
-    /// transaction does not commit, the job's result counts as usual. Pass on the transaction's
+    /// Make the transaction the job's last step, and return an empty batch. A cancelled attempt or
+    /// an ambiguous commit would skip any later step, so push those as jobs in the transaction. If
+    /// the transaction does not commit, the job's result counts as usual. Pass on the transaction's
     /// error, even `ErrorKind::Ambiguous`: the job runs again only if the commit was not applied.
     ///
     /// A job that fails after the commit, or returns another batch, leaves a dead letter that holds

@@ -93,18 +93,20 @@ async fn settle(
     result: Handled,
     permits: Vec<SemaphorePermit<'_>>,
 ) -> Result<(), Error> {
-    if attempt.commits.load(Relaxed) > 0
-        && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none()
+    let is_acknowledged = attempt.is_acknowledged.load(Relaxed);
+    if is_acknowledged
+        || (attempt.commits.load(Relaxed) > 0
+            && retry_transient(|| context.client.get(stored.key.clone())).await?.is_none())
     {
         context.reporter.completed();
         let why = match result {
             Ok(batch) if !batch.is_empty() => RETURNED_TOO_LATE.to_owned(),
             // Any other error is that of the commit, whose outcome the job does not know.
-            Err(failure) if attempt.is_acknowledged.load(Relaxed) => failure.to_string(),
+            Err(failure) if is_acknowledged => failure.to_string(),
             _ => return Ok(()),
         };
         drop(permits);
-        return report_unfinished(context, WriteBatch::new(), stored.clone(), why).await;
+        return report_completed(context, unfinished(stored.clone(), &why)).await;
     }
 
     let failure = match result {
@@ -150,7 +152,7 @@ async fn requeue(
     let mut batch = stored.removal().put(keys.timer(0, &stored.job.order_key), "");
     if let Some(failure) = failure.as_ref().filter(|_| stored.is_committed) {
         drop(permits);
-        return report_unfinished(context, batch, stored, failure.to_string()).await;
+        return report_mistake(context, batch, unfinished(stored, &failure.to_string())).await;
     }
 
     let has_failed = failure.is_some();
@@ -185,17 +187,30 @@ pub(super) async fn set_aside(context: &Context<'_>, error: Error) -> Result<(),
     report_mistake(context, letter.removal(), letter).await
 }
 
-/// Leaves a dead letter for a job whose transaction has committed, and whose later steps have not.
-async fn report_unfinished(
-    context: &Context<'_>,
-    batch: WriteBatch,
-    stored: Stored,
-    why: String,
-) -> Result<(), Error> {
-    let error = format!(
+/// Returns the dead letter of a job whose transaction has committed, and whose later steps have
+/// not.
+fn unfinished(mut stored: Stored, why: &str) -> Stored {
+    stored.job.failures = 0;
+    stored.error = format!(
         "{COMMITTED}, and then failed: {why}. A retry repeats it without the transaction's writes"
     );
-    report_mistake(context, batch, Stored { error, ..stored }).await
+    stored
+}
+
+/// Writes the dead letter of a job whose row is gone. No other worker could make up for that, so
+/// the write needs no lease, and has a task that outlasts an outage which restarts this worker.
+async fn report_completed(context: &Context<'_>, letter: Stored) -> Result<(), Error> {
+    let number = letter.job.number;
+    context.reporter.failed(number, &letter.error, true);
+
+    let client = context.client.clone();
+    let batch = WriteBatch::new().put(context.keys.dead_letter(number), letter.dead_value());
+    let may_pass = |error: &Error| error.is_transient() || error.kind() == ErrorKind::QuotaExceeded;
+    let write = tokio::spawn(async move { io::write_despite(&client, batch, may_pass).await });
+    match write.await {
+        Ok(Err(error)) if !error.is_transient() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Writes a batch with a dead letter that has no failures, and holds back nothing.
