@@ -1,6 +1,7 @@
-//! What a worker and a cancellation read does not grow with the queue.
+//! What a job, a cancellation and a tick cost does not grow with the queue.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use kontiki::testing::{Cluster, Outcome};
@@ -82,6 +83,29 @@ fn a_cancel_reads_no_other_delayed_job_and_leaves_nothing_behind() {
         work().await?;
         let left = rows(&client, "mail/").await?.into_iter().map(|row| text(&row.key));
         assert_eq!(Vec::from_iter(left), ["mail/.queue/crew/lane/00", "mail/.queue/turn/41"]);
+        Ok(())
+    });
+}
+
+#[test]
+fn schedules_that_are_due_together_are_each_written_once() {
+    const SCHEDULES: u32 = 200;
+    Cluster::builder().nodes(1).run(|cluster| async move {
+        let client = counted_client(&cluster).await?;
+        let mail = Queue::new(&client, "mail");
+        mail.pause().await?;
+        let names = Vec::from_iter((0..SCHEDULES).map(|number| number.to_string()));
+        let now_ms = client.put("now", "").await?.ms();
+        sleep(Duration::from_millis(21_000 - now_ms % 20_000)).await;
+        try_join_all(names.iter().map(|name| mail.every(name, "*/20 * * * * *", "UTC", [0; 1000])))
+            .await?;
+        sleep(20 * SECOND).await;
+
+        let before = bytes(&cluster).await?;
+        mail.work_until(sleep(15 * SECOND), SECOND, 1, async |_| Ok(WriteBatch::new())).await?;
+        let each = (bytes(&cluster).await? - before) / f64::from(SCHEDULES);
+        assert!(each < 6000.0, "{each} bytes for each schedule");
+        assert_eq!(mail.stats().await?.due, u64::from(SCHEDULES));
         Ok(())
     });
 }

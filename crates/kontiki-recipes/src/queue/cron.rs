@@ -139,7 +139,8 @@ impl Definition {
     fn value(&self) -> Vec<u8> {
         let times =
             [self.last_ms, self.next_ms, self.written_ms, self.from_ms].map(u64::to_be_bytes);
-        let (cron, zone) = (self.cron.as_bytes(), self.zone.as_bytes());
+        let cron = self.cron.as_bytes();
+        let zone = self.zone.as_bytes();
         [&[FORMAT][..], times.as_flattened(), &length(cron), cron, &length(zone), zone, &self.body]
             .concat()
     }
@@ -170,10 +171,10 @@ async fn follow(queue: &Queue, context: &Context<'_>) -> Result<Infallible, Erro
         let mut wait = SLEEP_MAX;
         if !mirror.rows.is_empty() {
             let now_ms = clock::read(client, &definitions).await?.ms();
-            for key in mirror.rows.keys() {
+            for key in Vec::from_iter(mirror.rows.keys().cloned()) {
                 let Some(name) = key.strip_prefix(&definitions[..]) else { continue };
                 let name = String::from_utf8_lossy(name);
-                let ticked = tick(queue, &mirror.rows, &name, now_ms).await;
+                let ticked = tick(queue, &mut mirror.rows, &name, now_ms).await;
                 wait = wait.min(ticked.unwrap_or_else(|error| {
                     tracing::warn!(queue = reporter.queue, %name, %error, "a schedule is late");
                     PAUSE
@@ -190,8 +191,9 @@ async fn follow(queue: &Queue, context: &Context<'_>) -> Result<Infallible, Erro
 }
 
 /// Pushes a schedule's job if it is due. Returns the time until the next look, unless the rows
-/// change.
-async fn tick(queue: &Queue, rows: &Rows, name: &str, now_ms: u64) -> Result<Duration, Error> {
+/// change. A row that is known to be outdated is dropped, so that it is not tried again while the
+/// watch catches up.
+async fn tick(queue: &Queue, rows: &mut Rows, name: &str, now_ms: u64) -> Result<Duration, Error> {
     let keys = queue.keys()?;
     let (key, timer) = keys_of(&keys, name);
     let Some((value, version)) = rows.get(&key) else { return Ok(SLEEP_MAX) };
@@ -210,9 +212,14 @@ async fn tick(queue: &Queue, rows: &Rows, name: &str, now_ms: u64) -> Result<Dur
     if relies_on_timer {
         batch = batch.if_absent(timer);
     }
-    match queue.client.write(batch.and(new.replacing(&keys, name, *version))).await {
+    let batch = batch.and(new.replacing(&keys, name, *version));
+    match queue.client.write(batch).await {
         Err(error) if error.kind() != ErrorKind::ConditionFailed => Err(error),
-        _ => Ok(PAUSE),
+        Err(_) if relies_on_timer => Ok(PAUSE),
+        _ => {
+            rows.remove(&key);
+            Ok(PAUSE)
+        }
     }
 }
 

@@ -93,8 +93,8 @@ impl Queue {
             let Definition { cron, zone, body, last_ms, next_ms, .. } =
                 Definition::read(&row.key, &row.value)?;
             let name = String::from_utf8_lossy(&row.key[prefix.len()..]).into_owned();
-            let (last, next) = ((last_ms > 0).then(|| time(last_ms)), time(next_ms));
-            schedules.push(ListedSchedule { name, cron, zone, body, last, next });
+            let last = (last_ms > 0).then(|| time(last_ms));
+            schedules.push(ListedSchedule { name, cron, zone, body, last, next: time(next_ms) });
         }
         Ok(schedules)
     }

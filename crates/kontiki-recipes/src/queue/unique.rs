@@ -30,8 +30,10 @@ impl Queue {
         order_key: impl AsRef<[u8]>,
         body: impl AsRef<[u8]>,
     ) -> Result<Option<u128>, Error> {
-        let [order_key, body] = [order_key.as_ref(), body.as_ref()].map(Bytes::copy_from_slice);
-        let (queue, shard) = (self.clone(), shard_of(&order_key));
+        let order_key = Bytes::copy_from_slice(order_key.as_ref());
+        let body = Bytes::copy_from_slice(body.as_ref());
+        let queue = self.clone();
+        let shard = shard_of(&order_key);
         let push = self.client.transact_with(async move |tx| {
             queue.push_unless_waiting(tx, &order_key, &body).boxed().await
         });
@@ -56,7 +58,8 @@ impl Queue {
         order_key: &[u8],
         body: &[u8],
     ) -> Result<bool, Error> {
-        let (own, other) = (self.client.namespace_id(), tx.namespace_id());
+        let own = self.client.namespace_id();
+        let other = tx.namespace_id();
         if own != other {
             return Err(Reject::invalid(format!(
                 "the queue is in {own}, but the transaction is in {other}; use the same client \
@@ -65,7 +68,8 @@ impl Queue {
             .into());
         }
 
-        let (keys, inbox) = (self.keys()?, self.inbox(None, order_key)?);
+        let keys = self.keys()?;
+        let inbox = self.inbox(None, order_key)?;
         let value = unique_value(order_key, body)?;
         let entries = keys.by_body(order_key, body);
         let push = WriteBatch::new().append(&inbox, value).append(&entries, "");
