@@ -37,12 +37,13 @@ struct Operator {
     has_jumps: bool,
     has_killer: bool,
     imports: u32,
+    ticks: schedule::Ticks,
 }
 
 pub(super) async fn run(cluster: Cluster) -> Outcome<String> {
     let mut dice = Dice::of(cluster.seed(), "queue");
     let is_calm = cluster.seed().is_multiple_of(3);
-    let has_jumps = !is_calm && dice.chance(1, 3);
+    let has_jumps = cluster.seed() % 3 == 2;
     let world = Shared::new(parking_lot::Mutex::new(World {
         history: History { is_calm, has_jumps, ..History::default() },
         has_no_workers: true,
@@ -72,6 +73,7 @@ pub(super) async fn run(cluster: Cluster) -> Outcome<String> {
         has_jumps,
         has_killer: false,
         imports: 0,
+        ticks: schedule::Ticks::new(),
     };
 
     let workers =
@@ -101,7 +103,8 @@ impl Operator {
 
         self.end_schedule().await?;
         self.drain().await?;
-        schedule::check_ticks(&self.client, self.has_jumps, self.cluster.now()).await?;
+        schedule::check_ticks(&self.client, &self.ticks, self.has_jumps, self.cluster.now())
+            .await?;
         let done = self.check_results().await?;
         self.world.lock().history.check(&done)?;
         self.world.lock().unique.check_drained()?;
@@ -233,7 +236,7 @@ impl Operator {
             4 => self.merge().await?,
             5..8 => {
                 self.world.lock().to_deploy.push(node);
-                schedule::declare(&self.queue, self.dice.below(3)).await?;
+                self.declare().await?;
             }
             8 => {
                 let mut world = self.world.lock();
@@ -243,6 +246,7 @@ impl Operator {
                 self.world.lock().has_no_workers = true;
                 self.wait(SECOND).await?;
                 self.push_one().await?;
+                self.declare().await?;
                 self.world.lock().has_no_workers = false;
             }
             10 => self.import().await?,
@@ -273,13 +277,28 @@ impl Operator {
             2 => self.cluster.freeze(node, duration).await?,
             // A job that blocks its thread has the same effect.
             3 => self.cluster.pause(node, duration).await?,
-            _ => {
-                // Afterwards, the versions stand still for the rest of the run.
-                self.cluster.jump_clock(node, 3_600_000).await?;
-                self.push_one().await?;
-                self.cluster.jump_clock(node, -3_600_000).await?;
-            }
+            _ => self.jump(&[node]).await?,
         }
+        Ok(())
+    }
+
+    /// Sets clocks ahead for a moment. The versions that they give stand still for the rest of the
+    /// run.
+    async fn jump(&mut self, nodes: &[NodeId]) -> Outcome {
+        for node in nodes {
+            self.cluster.jump_clock(*node, 3_600_000).await?;
+        }
+        self.push_one().await?;
+        self.declare().await?;
+        for node in nodes {
+            self.cluster.jump_clock(*node, -3_600_000).await?;
+        }
+        Ok(())
+    }
+
+    async fn declare(&mut self) -> Outcome {
+        let listed = schedule::declare(&self.client, &self.queue, self.dice.below(3)).await?;
+        self.ticks.extend(listed);
         Ok(())
     }
 
@@ -380,19 +399,23 @@ impl Operator {
 
     /// Starts the workers on a queue that has jobs of both formats.
     async fn begin(&mut self) -> Outcome {
-        schedule::declare(&self.queue, 0).await?;
+        self.declare().await?;
         self.push_as_before().await?;
         for _ in 0..5 {
             self.push_one().await?;
         }
         self.split().await?;
         sleep(Duration::from_millis(self.dice.between(4000, 5000))).await;
+        self.declare().await?;
         self.world.lock().has_no_workers = false;
         Ok(())
     }
 
-    /// Checks that the schedule still ticks, and removes it.
-    async fn end_schedule(&self) -> Outcome {
+    /// Checks that the schedule still ticks, even while its versions stand still, and removes it.
+    async fn end_schedule(&mut self) -> Outcome {
+        if self.has_jumps {
+            self.jump(&self.cluster.nodes()).await?;
+        }
         let began = self.cluster.now();
         let mut ticks = BTreeSet::new();
         while ticks.len() < 4 {
@@ -402,6 +425,7 @@ impl Operator {
             ticks.extend(self.queue.schedules().await?.into_iter().map(|listed| listed.last));
             self.wait(schedule::PERIOD / 2).await?;
         }
+        self.ticks.extend(ticks.into_iter().flatten());
         Ok(self.queue.unschedule(schedule::NAME).await?)
     }
 
