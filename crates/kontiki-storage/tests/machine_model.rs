@@ -53,9 +53,30 @@ fn scan(
         assert!(rows.len() <= rows_max as usize);
         all.extend(rows);
         match resume {
-            None => return all,
+            None => break,
             Some(resume) if reverse => range.end = resume,
             Some(resume) => range.start = resume,
+        }
+    }
+
+    let range = reader.descriptor().range.clone();
+    let whole = Scan { range, reverse, keys_only, rows_max, bytes_max: 400 };
+    assert_eq!(count(reader, at, whole), all.len() as u64);
+    all
+}
+
+/// Counts a whole range in pages.
+fn count(reader: &MachineReader, at: Version, mut scan: Scan) -> u64 {
+    let mut count = 0;
+    loop {
+        let reply = reader.read(&Read::Count(scan.clone()), Some(at)).expect("reads");
+        let ReadData::Count { rows, resume } = reply.data else { panic!("a count gives a number") };
+        assert!(rows <= scan.rows_max.into());
+        count += rows;
+        match resume {
+            None => return count,
+            Some(resume) if scan.reverse => scan.range.end = resume,
+            Some(resume) => scan.range.start = resume,
         }
     }
 }

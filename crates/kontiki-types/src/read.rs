@@ -49,6 +49,8 @@ pub enum Read {
     Clock,
     /// One page of the changes since a version, in key order. Used for incremental backups.
     Changes(Changes),
+    /// The number of rows on one page of a range. A node of 0.1.13 answers with the page itself.
+    Count(Scan),
 }
 
 /// One page of the changes to a range since a version.
@@ -171,6 +173,13 @@ pub enum ReadData {
         /// The changes, in key order.
         changes: Vec<Change>,
         /// The first unread key, if this page ended early. A page may end early with no changes.
+        resume: Option<Bytes>,
+    },
+    /// The size of one page.
+    Count {
+        /// The number of its rows.
+        rows: u64,
+        /// Where the next page starts, as for [`ReadData::Page`].
         resume: Option<Bytes>,
     },
 }

@@ -14,7 +14,8 @@ with_every_client!(
     nothing,
     resume,
     after_a_key,
-    one_version
+    one_version,
+    counts
 );
 
 /// Writes `each` rows in each of the three partitions, with a tag in their names. Returns the names
@@ -275,4 +276,34 @@ async fn one_version(case: &Case) {
     writer.await.expect("the writer ends");
     assert!(sums.windows(2).all(|pair| pair[0] <= pair[1]), "a later scan sees no less: {sums:?}");
     assert!(sums.first() < sums.last(), "the writer wrote meanwhile: {sums:?}");
+}
+
+/// A count equals its scan, however it is paged, limited or directed, also in the past.
+async fn counts(case: &Case) {
+    fill(case, "counts", 40).await;
+    let mut first = case.client.scan(whole(case, "counts"));
+    first.try_next().await.expect("a scan");
+    let before = ReadLevel::Snapshot(first.version().expect("a version"));
+    let gone = case.client.delete_range(case.key("k/counts/0010"), case.key("k/counts/0030"));
+    gone.await.expect("delete range");
+
+    let all = || whole(case, "counts");
+    for options in [
+        all(),
+        all().page(7, 1),
+        all().page(7, 1).reverse(),
+        all().limit(0),
+        all().limit(5),
+        all().limit(55).page(10, 1 << 20),
+        all().after(case.key("k/counts/0035")).reverse(),
+        all().level(before),
+        case.starting("k/counts/"),
+        case.starting("k/counts/001"),
+    ] {
+        let rows = case.rows(options.clone().page(1000, 1 << 20)).await.len() as u64;
+        assert_eq!(case.client.count(options.clone()).await.expect("counts"), rows, "{options:?}");
+    }
+
+    let reversed = ScanOptions::range(case.key("q"), case.key("a"));
+    refused(case.client.count(reversed).await, ErrorKind::Invalid, "*the range is reversed*");
 }

@@ -164,8 +164,39 @@ impl Shared {
                 )
             }
             Read::Scan(scan) => self.page(route, &level, scan, timeout).await,
+            Read::Count(scan) => self.count(route, &level, scan, timeout).await,
             Read::Changes(changes) => self.changes(route, &level, changes, timeout).await,
         }
+    }
+
+    /// Counts through an unrouted stream. A count that reaches the page's limit does not say where
+    /// it has stopped, so that page is scanned.
+    async fn count(
+        &self,
+        route: Route,
+        level: &ReadLevel,
+        scan: Scan,
+        timeout: Duration,
+    ) -> Result<ReadReply, CallError> {
+        let failed = |status: tonic::Status| from_status(&status, false);
+        let request =
+            v1::ScanRequest { route: None, ..convert::count_request(route, level, &scan)? };
+        let mut kv = self.kv(route.partition);
+        let mut pages = kv.scan(timed(request, timeout)).await.map_err(failed)?.into_inner();
+        let mut rows = 0;
+        let mut clock = Version::ZERO;
+        let mut age_ms = 0;
+        while let Some(page) = pages.message().await.map_err(failed)? {
+            assert!(page.rows.is_empty(), "a count sends no keys");
+            rows += page.count.expect("a count is asked for");
+            let one = convert::reply_of_scan(page)?;
+            clock = clock.max(one.clock);
+            age_ms = age_ms.max(one.age_ms);
+        }
+        if rows == u64::from(scan.rows_max) {
+            return self.page(route, level, scan, timeout).await;
+        }
+        Ok(ReadReply { clock, age_ms, data: ReadData::Count { rows, resume: None } })
     }
 
     /// Reads changes through an unrouted stream, and returns all of them as one page.

@@ -477,7 +477,7 @@ fn task(command: Command, namespace: Option<&str>, encoding: Encoding) -> Result
             span: span(&args.range, encoding)?,
             limit: (args.limit > 0).then_some(args.limit),
             reverse: args.reverse,
-            keys_only: args.keys_only || args.count,
+            keys_only: args.keys_only,
             count: args.count,
             level: args.level.level,
         }),

@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::StreamExt as _;
 use kontiki::{
     AddRefusal, CallError, Error, Increment, OpResult, ReadLevel, Reject, Row, Ttl, limits,
 };
@@ -266,14 +266,14 @@ pub async fn scan(client: &Client, output: Output, scan: Scan) -> Result<(), Sto
         options = options.limit(limit).not_resumable();
     }
 
-    let mut rows = client.scan(options);
     if scan.count {
-        let count = rows.try_fold(0_u64, |count, _| async move { Ok(count + 1) }).await?;
+        let count = client.count(options).await?;
         return output.print(|| count.to_string(), || json!({ "count": count }));
     }
 
     let header: &[&str] =
         if scan.keys_only { &["KEY", "VERSION"] } else { &["KEY", "VERSION", "VALUE"] };
+    let mut rows = client.scan(options);
     let mut listing = Listing::new(output, header);
     while let Some(row) = listing.checked(rows.next().await)? {
         let cells = || {

@@ -219,6 +219,12 @@ impl Endpoint for Remote {
                         Box::pin(this.scan_page(route.partition, message, timeout)).await?,
                     );
                 }
+                Read::Count(scan) => {
+                    let message = convert::count_request(route, &level, &scan)?;
+                    return convert::reply_of_scan(
+                        Box::pin(this.scan_page(route.partition, message, timeout)).await?,
+                    );
+                }
                 Read::Changes(changes) => {
                     let ReadLevel::Snapshot(at) = level else {
                         return Err(
@@ -284,7 +290,7 @@ impl Endpoint for Remote {
                     let held = if page.has_turn { vec![0] } else { Vec::new() };
                     Ok((convert::reply_of_scan(page)?, held))
                 }
-                Read::Clock | Read::Changes(_) => {
+                Read::Clock | Read::Changes(_) | Read::Count(_) => {
                     Ok((this.read(route, level, read, timeout).await?, Vec::new()))
                 }
             }

@@ -108,6 +108,17 @@ impl Router {
         &self,
         scan: &Scan,
         level: &ReadLevel,
+        call: Call,
+    ) -> Result<(Served, KeyRange), Failure> {
+        self.page_as(Read::Scan, scan, level, call).await
+    }
+
+    /// Like [`Router::page`], where `kind` says whether the rows are returned or counted.
+    pub(crate) async fn page_as(
+        &self,
+        kind: fn(Scan) -> Read,
+        scan: &Scan,
+        level: &ReadLevel,
         mut call: Call,
     ) -> Result<(Served, KeyRange), Failure> {
         let subrange = parking_lot::Mutex::new(KeyRange::default());
@@ -116,7 +127,7 @@ impl Router {
                 let Some(at) = near_end(map, scan) else { return Location::Nowhere };
                 let range = scan.range.intersect(&map.partitions[at].range);
                 *subrange.lock() = range.clone();
-                Location::At(at, Read::Scan(Scan { range, ..scan.clone() }))
+                Location::At(at, kind(Scan { range, ..scan.clone() }))
             })
             .await?;
         Ok((served, subrange.into_inner()))

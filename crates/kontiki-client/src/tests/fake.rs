@@ -541,7 +541,8 @@ impl State {
                 );
                 ReadData::Values(keys.iter().map(|key| partition.get(key, at)).collect())
             }
-            Read::Scan(scan) => {
+            // It answers a count with the keys, like a node of 0.1.13.
+            Read::Scan(scan) | Read::Count(scan) => {
                 assert!(
                     partition.descriptor.range.contains_range(&scan.range),
                     "the router cuts ranges"

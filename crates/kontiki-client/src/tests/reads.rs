@@ -166,6 +166,7 @@ async fn scans_cross_partitions_in_both_directions() {
     for page in 1..5 {
         let paged = ScanOptions::all().page(page, u32::MAX);
         assert_eq!(keys(&client, paged.clone()).await, KEYS, "pages of {page}");
+        assert_eq!(client.count(paged.clone()).await.expect("counts"), 9, "pages of {page}");
         assert_eq!(keys(&client, paged.reverse()).await, backwards, "pages of {page}");
     }
     assert_eq!(keys(&client, ScanOptions::range("b", "g").limit(3)).await, ["b", "c", "d"]);

@@ -35,9 +35,10 @@ pub use map::{
 };
 pub use read::{
     batch_get_request, batch_get_response, changes_request, changes_response, clock_request,
-    clock_response, get_request, get_response, read_level, read_of_batch_get, read_of_changes,
-    read_of_clock, read_of_get, read_of_scan, reply_of_batch_get, reply_of_changes, reply_of_clock,
-    reply_of_get, reply_of_scan, row, scan_request, scan_response, user_change, user_row,
+    clock_response, count_request, get_request, get_response, read_level, read_of_batch_get,
+    read_of_changes, read_of_clock, read_of_get, read_of_scan, reply_of_batch_get,
+    reply_of_changes, reply_of_clock, reply_of_get, reply_of_scan, row, scan_request,
+    scan_response, user_change, user_row,
 };
 pub use report::{attach_explanation, explanation};
 pub use space::Space;

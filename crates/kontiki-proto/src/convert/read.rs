@@ -103,7 +103,8 @@ pub fn read_of_scan(request: v1::ScanRequest) -> Result<Asked<(ReadLevel, Read)>
     let range = space.range(&start, &end);
     let scan =
         Scan { range, reverse: request.reverse, keys_only: request.keys_only, rows_max, bytes_max };
-    checked(request.route, request.level, Read::Scan(scan))
+    let read = if request.count_only { Read::Count(scan) } else { Read::Scan(scan) };
+    checked(request.route, request.level, read)
 }
 
 /// Converts a `Clock` request that does not advance the clock.
@@ -159,11 +160,21 @@ pub fn scan_request(
         page_bytes_max: scan.bytes_max,
         level: read_level_to(level),
         not_resumable: false,
+        count_only: false,
         turn: None,
         route: Some(route_to(route)),
         namespace: String::new(),
         namespace_id: space.field(),
     })
+}
+
+/// Builds the `Scan` request for the number of rows on one page.
+pub fn count_request(
+    route: Route,
+    level: &ReadLevel,
+    scan: &Scan,
+) -> Result<v1::ScanRequest, Reject> {
+    Ok(v1::ScanRequest { count_only: true, ..scan_request(route, level, scan)? })
 }
 
 /// Converts and validates a `Changes` request. A request routed to one partition asks for one page.
@@ -236,6 +247,7 @@ fn header_of(from: Answerer, reply: &ReadReply) -> Option<v1::ResponseHeader> {
         ReadData::Changes { changes, resume } => {
             Space::of_first(changes.iter().map(|change| &change.key).chain(resume))
         }
+        ReadData::Count { resume, .. } => Space::of_first(resume),
         ReadData::Clock => Space::DEFAULT,
     };
     Some(v1::ResponseHeader {
@@ -272,10 +284,14 @@ pub fn batch_get_response(
 /// Builds the response to a `Scan` that the client routed to one partition.
 pub fn scan_response(from: Answerer, reply: ReadReply) -> Result<v1::ScanResponse, Reject> {
     let header = header_of(from, &reply);
-    let ReadData::Page { rows, resume } = reply.data else { return Err(wrong_kind()) };
+    let (rows, count, resume) = match reply.data {
+        ReadData::Page { rows, resume } => (rows, None, resume),
+        ReadData::Count { rows, resume } => (Vec::new(), Some(rows), resume),
+        _ => return Err(wrong_kind()),
+    };
     let rows = rows.into_iter().map(row_to).collect::<Result<_, _>>()?;
     let resume = resume.as_ref().map(user_key).transpose()?;
-    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0, has_turn: false })
+    Ok(v1::ScanResponse { header, rows, resume, snapshot_version: 0, has_turn: false, count })
 }
 
 /// Builds the response to a `Changes` request that the client routed to one partition.
@@ -320,8 +336,11 @@ pub fn reply_of_batch_get(response: v1::BatchGetResponse) -> Result<ReadReply, C
 /// Extracts the reply from the single response to a routed `Scan`.
 pub fn reply_of_scan(response: v1::ScanResponse) -> Result<ReadReply, CallError> {
     let space = space_of(response.header.as_ref());
-    let rows = response.rows.into_iter().map(|row| row_in(space, row)).collect();
     let resume = response.resume.map(|key| space.key(&key));
+    if let Some(rows) = response.count {
+        return reply(response.header, ReadData::Count { rows, resume });
+    }
+    let rows = response.rows.into_iter().map(|row| row_in(space, row)).collect();
     reply(response.header, ReadData::Page { rows, resume })
 }
 

@@ -160,7 +160,11 @@ proptest! {
         let page = read_of_scan(over_the_wire(
             &scan_request(route, &level, &scan).expect("default namespace"),
         ));
-        prop_assert_eq!(page.expect("fine").body, (level.clone(), Read::Scan(scan)));
+        prop_assert_eq!(page.expect("fine").body, (level.clone(), Read::Scan(scan.clone())));
+        let count = read_of_scan(over_the_wire(
+            &count_request(route, &level, &scan).expect("default namespace"),
+        ));
+        prop_assert_eq!(count.expect("fine").body, (level.clone(), Read::Count(scan)));
         let clock = read_of_clock(&over_the_wire(&clock_request(route, &level, Version::ZERO)));
         prop_assert_eq!(clock.expect("fine").body, (level, Read::Clock));
     }
@@ -181,6 +185,9 @@ proptest! {
         let wire =
             over_the_wire(&batch_get_response(FROM, many.clone()).expect("default namespace"));
         prop_assert_eq!(reply_of_batch_get(wire).expect("complete"), many);
+        let count = reply(ReadData::Count { rows: rows.len() as u64, resume: resume.clone() });
+        let wire = over_the_wire(&scan_response(FROM, count.clone()).expect("default namespace"));
+        prop_assert_eq!(reply_of_scan(wire).expect("complete"), count);
         let page = reply(ReadData::Page { rows, resume });
         let wire = over_the_wire(&scan_response(FROM, page.clone()).expect("default namespace"));
         prop_assert_eq!(reply_of_scan(wire).expect("complete"), page);

@@ -393,6 +393,9 @@ pub struct ScanRequest {
     /// As in `BatchGet`. The one key of a scan's turn is `start`.
     #[prost(message, optional, tag = "10")]
     pub turn: ::core::option::Option<Turn>,
+    /// Asks for each page's `count` in place of its rows. Nodes of 0.1.13 ignore it, so also set `keys_only`, and add up both.
+    #[prost(bool, tag = "11")]
+    pub count_only: bool,
     /// For smart clients only. If set, the stream contains exactly one page, from this partition.
     #[prost(message, optional, tag = "15")]
     pub route: ::core::option::Option<Route>,
@@ -423,6 +426,9 @@ pub struct ScanResponse {
     /// Whether the caller holds the turn on `start`, if the request had a `turn`.
     #[prost(bool, tag = "5")]
     pub has_turn: bool,
+    /// The number of rows on this page, if the request had `count_only`.
+    #[prost(uint64, optional, tag = "6")]
+    pub count: ::core::option::Option<u64>,
 }
 /// Reads what was written since a version.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

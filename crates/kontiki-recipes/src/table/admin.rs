@@ -97,9 +97,8 @@ impl TableView {
             return Ok(Some(UpgradeProgress { is_sweeping: true, rows_done }));
         }
 
-        let done = ScanOptions::range(&table.rows, &position.next).keys_only().limit(rows_max);
-        let keys = table.client.scan(done.not_resumable());
-        let rows_done = keys.try_fold(0, |count, _| async move { Ok(count + 1) }).await?;
+        let done = ScanOptions::range(&table.rows, &position.next).limit(rows_max);
+        let rows_done = table.client.count(done).await?;
         Ok(Some(UpgradeProgress { is_sweeping: false, rows_done }))
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, ready};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use kontiki_client::{Client, ScanOptions, Transaction};
@@ -51,8 +51,7 @@ impl Source<'_> {
             Self::Snapshot(client, at) => (*client, options.level(ReadLevel::Snapshot(*at))),
             Self::Transaction(tx) => return Ok(tx.scan(options.keys_only()).await?.len() as u64),
         };
-        let pages = client.scan_pages(options.keys_only());
-        pages.try_fold(0, |count, page| ready(Ok(count + page.rows.len() as u64))).await
+        client.count(options).await
     }
 
     /// Counts the rows that the entries of an exact index point to.

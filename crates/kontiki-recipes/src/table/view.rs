@@ -160,11 +160,7 @@ impl TableView {
 
     /// Counts the rows, and stops at `limit`.
     pub async fn count(&self, limit: u64) -> Result<u64, Error> {
-        let keys = self
-            .0
-            .client
-            .scan(ScanOptions::under(&self.0.rows).keys_only().limit(limit).not_resumable());
-        keys.try_fold(0, |count, _| async move { Ok(count + 1) }).await
+        self.0.client.count(ScanOptions::under(&self.0.rows).limit(limit)).await
     }
 
     /// Returns the key under which a row is stored, given its key as an encoded tuple.

@@ -145,8 +145,11 @@ impl Endpoint for Local {
         read: Read,
         timeout: Duration,
     ) -> Answer<ReadReply> {
-        let is_page = matches!(read, Read::Scan(_) | Read::Changes(_));
-        let is_small_page = matches!(&read, Read::Scan(scan) if scan.rows_max <= SMALL_ROWS_MAX);
+        let is_page = matches!(read, Read::Scan(_) | Read::Count(_) | Read::Changes(_));
+        let is_small_page = matches!(
+            &read,
+            Read::Scan(scan) | Read::Count(scan) if scan.rows_max <= SMALL_ROWS_MAX
+        );
         let operation = if is_page { "scan" } else { "read" };
         let is_counted =
             !is_page && self.origin.link.is_none() && self.this.admission.inline_reads.has_room();

@@ -29,7 +29,8 @@ impl Local {
         level: &ReadLevel,
         read: &Read,
     ) -> Option<Version> {
-        if !matches!((level, read), (ReadLevel::Linearizable, Read::Scan(_) | Read::Clock)) {
+        let picks_version = matches!(read, Read::Scan(_) | Read::Count(_) | Read::Clock);
+        if !picks_version || *level != ReadLevel::Linearizable {
             return None;
         }
         let clock = group.reader().clock();

@@ -19,7 +19,7 @@ use crate::state::tenants::{Demand, Ticket};
 pub(super) fn namespace_of(read: &Read) -> Option<NamespaceId> {
     let key = match read {
         Read::Get { keys } => keys.first()?,
-        Read::Scan(scan) => &scan.range.start,
+        Read::Scan(scan) | Read::Count(scan) => &scan.range.start,
         Read::Changes(changes) => &changes.range.start,
         Read::Clock => return None,
     };

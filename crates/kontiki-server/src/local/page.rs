@@ -37,6 +37,7 @@ impl Local {
             // A loop of scans never waits, so it must be made to yield to the host's other tasks.
             let rows = match &reply {
                 Ok(ReadReply { data: ReadData::Page { rows, .. }, .. }) => rows.len(),
+                Ok(ReadReply { data: ReadData::Count { rows, .. }, .. }) => *rows as usize,
                 _ => 0,
             };
             for _ in 0..=rows / ROWS_PER_OPERATION {

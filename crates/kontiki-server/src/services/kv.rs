@@ -224,6 +224,7 @@ impl KvService {
         request: v1::ScanRequest,
         time: Duration,
     ) -> Result<Scanned, Status> {
+        let count_only = request.count_only;
         let options = ScanOptions::from_request(request).map_err(failed)?;
         let (client, place) = self.forward(space, time)?;
         let node = self.local.this().node;
@@ -235,6 +236,7 @@ impl KvService {
                 resume: page.resume,
                 snapshot_version: page.version.0,
                 has_turn: false,
+                count: count_only.then_some(page.count),
             })
         });
         Ok(self.until_stopped(pages::paced(self.local.this().clone(), (space.id(), place), pages)))

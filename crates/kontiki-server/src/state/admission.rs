@@ -84,7 +84,9 @@ impl Admission {
     /// by one read for each thread.
     pub(crate) fn room_for(&self, read: &Read) -> Result<Room<'_>, Retry> {
         match read {
-            Read::Scan(Scan { rows_max, .. }) | Read::Changes(Changes { rows_max, .. }) => {
+            Read::Scan(Scan { rows_max, .. })
+            | Read::Count(Scan { rows_max, .. })
+            | Read::Changes(Changes { rows_max, .. }) => {
                 let count = if *rows_max <= SMALL_ROWS_MAX { 1 } else { SMALL_PAGES };
                 self.scans
                     .room(count)

@@ -258,6 +258,10 @@ impl Costs {
                     ends.chain(rows.is_empty().then_some(range.start.as_ref())),
                 );
             }
+            (Read::Count(Scan { range, .. }), ReadData::Count { rows, resume }) => {
+                let ends = std::iter::once(&range.start).chain(resume).map(AsRef::as_ref);
+                self.count(price::scan_ns(*rows as usize), ends);
+            }
             // A read of changes scans its whole range, however little has changed.
             (Read::Changes(Changes { range, .. }), ReadData::Changes { changes, .. }) => {
                 let end = if range.end.is_empty() { &[0xff][..] } else { range.end.as_ref() };

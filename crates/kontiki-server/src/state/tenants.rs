@@ -116,7 +116,7 @@ impl Demand {
         let (kind, price_ns) = match read {
             Read::Get { keys } => (Kind::Read, price::read_ns(keys.len())),
             Read::Clock => (Kind::Read, price::read_ns(0)),
-            Read::Scan(scan) => page(scan.rows_max),
+            Read::Scan(scan) | Read::Count(scan) => page(scan.rows_max),
             Read::Changes(changes) => page(changes.rows_max),
         };
         Self { kind, price_ns, bytes: 0, only_removes: false }
@@ -403,6 +403,7 @@ impl Ticket<'_> {
                 });
                 (sizes.sum(), Some(changes.len()))
             }
+            ReadData::Count { rows, .. } => (0, Some(*rows as usize)),
             ReadData::Clock => (0, None),
         };
         self.returned(bytes, rows);

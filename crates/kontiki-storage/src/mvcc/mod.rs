@@ -41,7 +41,7 @@ pub(crate) use history::{history_with, lifetimes_with, page_of_rows};
 pub(crate) use prefetch::PointReads;
 pub use prefetch::{Prefetch, Prefetcher};
 pub(crate) use recent::recent_events;
-pub(crate) use scan::{Forward, page_with};
+pub(crate) use scan::{Forward, count, page_with};
 pub use scan::{Page, page};
 
 /// Returns the value of an internal key as of version `at`, with the version that wrote it. Returns

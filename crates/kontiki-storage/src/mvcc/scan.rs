@@ -316,6 +316,51 @@ pub(crate) fn page_with(
     }
 }
 
+/// Returns the number of rows on one page of a scan, and where the next page starts. The page has
+/// no limit on bytes, because nothing is copied.
+pub(crate) fn count(
+    engine: &dyn Engine,
+    hints: &Hints,
+    scan: &Scan,
+    at: Version,
+) -> Result<(u64, Option<Bytes>), Fault> {
+    if scan.range.is_empty() {
+        return Ok((0, None));
+    }
+    if scan.reverse {
+        let mut walk = Reverse::open(engine, Some(hints), &scan.range, at)?;
+        let (rows, full) = count_rows(scan, |take| walk.pass(take))?;
+        Ok((rows, if full { walk.resume()? } else { None }))
+    } else {
+        let mut walk = Forward::skipping(engine, Some(hints), &scan.range, at, at)?;
+        let (rows, full) = count_rows(scan, |take| walk.pass(take))?;
+        Ok((rows, if full { walk.resume()? } else { None }))
+    }
+}
+
+/// Like [`fill`], but only counts the rows.
+fn count_rows(
+    scan: &Scan,
+    mut pass: impl FnMut(&mut Take<'_>) -> Result<bool, Fault>,
+) -> Result<(u64, bool), Fault> {
+    let mut rows = 0;
+    for _ in 0..SCAN_KEYS_LOOKED_AT_MAX {
+        let mut is_row = false;
+        let has_key = pass(&mut |cursor, part, _| {
+            is_row = kind(part, cursor.value())? != Kind::Delete;
+            Ok(())
+        })?;
+        if !has_key {
+            return Ok((rows, false));
+        }
+        rows += u64::from(is_row);
+        if rows == u64::from(scan.rows_max) {
+            break;
+        }
+    }
+    Ok((rows, true))
+}
+
 /// A callback that receives a record of the key being visited.
 type Take<'a> = dyn FnMut(&dyn Cursor, &[u8], Version) -> Result<(), Fault> + 'a;
 

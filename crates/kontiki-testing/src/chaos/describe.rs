@@ -49,6 +49,10 @@ impl Request for Read {
                 Some(get(keys, rows, reply.clock, &staleness))
             }
             (Self::Scan(asked), ReadData::Page { rows, .. }) => Some(scan(asked, rows, &staleness)),
+            (Self::Count(asked), ReadData::Count { rows, .. }) => {
+                let text = format!("count {} → {rows}{staleness}", range(&asked.range));
+                Some(Event { ranges: vec![asked.range.clone()], ..Event::new(Kind::Read, &text) })
+            }
             _ => None,
         }
     }

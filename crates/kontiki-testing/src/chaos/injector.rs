@@ -115,7 +115,9 @@ impl Injector {
     pub(super) fn begin_read(&self, read: &Read) -> Option<Call> {
         let keys = match read {
             Read::Get { keys } => keys.clone(),
-            Read::Scan(scan) => vec![scan.range.start.clone(), scan.range.end.clone()],
+            Read::Scan(scan) | Read::Count(scan) => {
+                vec![scan.range.start.clone(), scan.range.end.clone()]
+            }
             Read::Clock | Read::Changes(_) => return None,
         };
         self.observers.traps.lock().note_read(read);

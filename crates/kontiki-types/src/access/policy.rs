@@ -424,7 +424,9 @@ impl Rights {
                 Read::Get { keys } => {
                     keys.iter().try_for_each(|key| on_key(&self.read, Right::Read, key))
                 }
-                Read::Scan(scan) => on_range(&self.read, Right::Read, &scan.range),
+                Read::Scan(scan) | Read::Count(scan) => {
+                    on_range(&self.read, Right::Read, &scan.range)
+                }
                 Read::Changes(changes) => on_range(&self.read, Right::Read, &changes.range),
                 Read::Clock => self.check(Need::Partition(partition)),
             },

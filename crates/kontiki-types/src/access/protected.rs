@@ -48,7 +48,7 @@ impl Protected {
                 partition == PartitionId::SYSTEM
             }
             Need::Read(_, Read::Get { keys }) => keys.iter().any(|key| self.has(key)),
-            Need::Read(_, Read::Scan(scan)) => self.touches(&scan.range),
+            Need::Read(_, Read::Scan(scan) | Read::Count(scan)) => self.touches(&scan.range),
             Need::Read(_, Read::Changes(changes)) => self.touches(&changes.range),
             Need::Write(write) => {
                 write.ops.iter().any(|op| {

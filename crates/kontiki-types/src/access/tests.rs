@@ -133,7 +133,7 @@ proptest! {
         };
         let changes =
             Changes { range: range.clone(), after: Version(1), rows_max: 1, bytes_max: 1 };
-        for read in [Read::Scan(scan), Read::Changes(changes)] {
+        for read in [Read::Count(scan.clone()), Read::Scan(scan), Read::Changes(changes)] {
             prop_assert_eq!(allows(&grants, Need::Read(PartitionId(2), &read)), all(Right::Read));
         }
         let delete = write_of(vec![], vec![Op::DeleteRange { start: range.start, end: range.end }]);

@@ -197,11 +197,9 @@ pub fn check_read(read: &Read) -> Result<(), Reject> {
             at_most("keys of one batch get", keys.len(), BATCH_GET_KEYS_MAX)?;
             keys.iter().try_for_each(|key| check_key(key))
         }
-        Read::Scan(Scan { range, rows_max, bytes_max, .. }) => {
-            check_range(range)?;
-            check_page(*rows_max, *bytes_max)
-        }
-        Read::Changes(Changes { range, rows_max, bytes_max, .. }) => {
+        Read::Scan(Scan { range, rows_max, bytes_max, .. })
+        | Read::Count(Scan { range, rows_max, bytes_max, .. })
+        | Read::Changes(Changes { range, rows_max, bytes_max, .. }) => {
             check_range(range)?;
             check_page(*rows_max, *bytes_max)
         }

@@ -33,6 +33,6 @@ pub fn turn_keys(read: &Read) -> &[Bytes] {
     match read {
         Read::Get { keys } => keys,
         Read::Scan(scan) => std::slice::from_ref(&scan.range.start),
-        Read::Clock | Read::Changes(_) => &[],
+        Read::Clock | Read::Changes(_) | Read::Count(_) => &[],
     }
 }

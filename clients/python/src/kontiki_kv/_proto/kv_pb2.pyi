@@ -266,7 +266,7 @@ class DeletePrefixResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., deleted: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
-    __slots__ = ("start", "end", "prefix", "reverse", "keys_only", "limit", "page_bytes_max", "level", "not_resumable", "turn", "route", "namespace", "namespace_id")
+    __slots__ = ("start", "end", "prefix", "reverse", "keys_only", "limit", "page_bytes_max", "level", "not_resumable", "turn", "count_only", "route", "namespace", "namespace_id")
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
     PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -277,6 +277,7 @@ class ScanRequest(_message.Message):
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     NOT_RESUMABLE_FIELD_NUMBER: _ClassVar[int]
     TURN_FIELD_NUMBER: _ClassVar[int]
+    COUNT_ONLY_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -290,24 +291,27 @@ class ScanRequest(_message.Message):
     level: ReadLevel
     not_resumable: bool
     turn: Turn
+    count_only: bool
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., page_bytes_max: _Optional[int] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., not_resumable: bool = ..., turn: _Optional[_Union[Turn, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., prefix: _Optional[bytes] = ..., reverse: bool = ..., keys_only: bool = ..., limit: _Optional[int] = ..., page_bytes_max: _Optional[int] = ..., level: _Optional[_Union[ReadLevel, _Mapping]] = ..., not_resumable: bool = ..., turn: _Optional[_Union[Turn, _Mapping]] = ..., count_only: bool = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
 
 class ScanResponse(_message.Message):
-    __slots__ = ("header", "rows", "resume", "snapshot_version", "has_turn")
+    __slots__ = ("header", "rows", "resume", "snapshot_version", "has_turn", "count")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     RESUME_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_VERSION_FIELD_NUMBER: _ClassVar[int]
     HAS_TURN_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     rows: _containers.RepeatedCompositeFieldContainer[Row]
     resume: bytes
     snapshot_version: int
     has_turn: bool
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., rows: _Optional[_Iterable[_Union[Row, _Mapping]]] = ..., resume: _Optional[bytes] = ..., snapshot_version: _Optional[int] = ..., has_turn: bool = ...) -> None: ...
+    count: int
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., rows: _Optional[_Iterable[_Union[Row, _Mapping]]] = ..., resume: _Optional[bytes] = ..., snapshot_version: _Optional[int] = ..., has_turn: bool = ..., count: _Optional[int] = ...) -> None: ...
 
 class ChangesRequest(_message.Message):
     __slots__ = ("start", "end", "after_version", "snapshot_version", "page_rows_max", "page_bytes_max", "route", "namespace", "namespace_id")
