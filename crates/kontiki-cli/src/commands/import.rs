@@ -209,7 +209,6 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
         return Err(failure.with_advice(advice).into());
     }
 
-    guard.finish().await?;
     if let Some(Err(failure)) = import.state.as_deref().map(Checkpoint::remove) {
         say(&format!(
             "kontiki: {failure}; remove it, or the next import of this file begins at its end"
@@ -271,11 +270,16 @@ fn putter(
         Box::pin(async move {
             let until = Instant::now() + retry_timeout;
             loop {
-                let written = match guard.admits(&row.key, &row.value).await {
-                    Ok(true) => client.write(row.clone().put(batch.clone())).await.map(drop),
-                    skipped => skipped.map(drop),
+                let written = async {
+                    while let Some(record) = guard.admits(&row.key, &row.value).await? {
+                        match client.write(record.add_to(row.clone().put(batch.clone()))).await {
+                            Err(error) if guard.renew(&record, &error).await? => {}
+                            written => return written.map(drop),
+                        }
+                    }
+                    Ok(())
                 };
-                let Err(error) = written else { return Ok(()) };
+                let Err(error) = written.await else { return Ok(()) };
                 if if_absent && error.kind() == ErrorKind::ConditionFailed {
                     kept.fetch_add(1, Ordering::Relaxed);
                     return Ok(());

@@ -3,9 +3,11 @@
 use std::process::Stdio;
 
 use kontiki::Client;
+use kontiki_launcher::{ASK_EVERY, ensure, until};
 use kontiki_recipes::{Queue, SchemaError, Table};
+use tokio::io::AsyncWriteExt as _;
 
-use crate::Server;
+use crate::{DEADLINE, Server};
 
 #[tokio::test]
 async fn raw_writes_leave_no_index_silently_wrong() {
@@ -101,6 +103,43 @@ async fn an_import_brings_no_rows_that_no_upgrade_would_convert() {
     prices().plain().put(&2, &7).await.expect("written");
     ok(&format!("import {new}")).await;
     assert!(ok("table show prices").await.contains("the table is plain"));
+}
+
+#[tokio::test]
+async fn an_upgrade_stops_an_import_that_it_overtakes() {
+    let server = Server::start(&[], &[], Stdio::null()).await;
+    let client = Client::connect([server.addr.clone()]).await.expect("connects");
+
+    for (name, has_record) in [("emptied", true), ("dropped", false)] {
+        let prices = || Table::<u64, u64>::new(&client, name).expect("a table");
+        let euros = prices().version(1);
+        for id in [1, 2] {
+            euros.put(&id, &5).await.expect("written");
+        }
+        let export = server.ok(&["export", "--prefix", &format!("{name}/.")]).await;
+        euros.range(..).delete().await.expect("deleted");
+        if !has_record {
+            server.ok(&["table", "drop", name]).await;
+        }
+
+        let mut import = server.command(&["import"]).stdin(Stdio::piped()).spawn().expect("starts");
+        let mut input = import.stdin.take().expect("piped");
+        let first_row = export.find("/.rows/").expect("a row");
+        let first_end = first_row + export[first_row..].find('\n').expect("a line");
+        let (first, rest) = export.split_at(first_end + 1);
+        input.write_all(first.as_bytes()).await.expect("it reads");
+        let has_row = async || ensure(euros.get(&1).await.expect("read").is_some(), "it has a row");
+        until(DEADLINE, ASK_EVERY, has_row).await.unwrap_or_else(|why| panic!("{why}"));
+
+        let cents = prices().version(2);
+        cents.upgrade(|_, euros| Ok(euros * 100)).await.expect("upgraded");
+        input.write_all(rest.as_bytes()).await.expect("it reads");
+        drop(input);
+        let ended = import.wait_with_output().await.expect("it ends");
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert!(!ended.status.success() && said.contains("has version 2"), "{name}: {said}");
+        assert_eq!(cents.range(..).fetch().await.expect("read"), [(1, 500)], "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

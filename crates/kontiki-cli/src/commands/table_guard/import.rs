@@ -3,6 +3,9 @@
 //! A table that has no record when the import meets it is being copied, and takes the record of the
 //! input. Any other keeps its own, so the imported rows must be of its version already. The input's
 //! record follows its rows, so the guard reads the file ahead to find it.
+//!
+//! **Invariant:** each write is conditional on the record by which its row was checked. An upgrade
+//! that begins during the import has therefore converted a row, or the row is checked again.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -10,8 +13,8 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use kontiki::{Error, ErrorKind, key};
-use kontiki_client::{Client, ScanOptions};
+use kontiki::{Error, ErrorKind, Reject, key};
+use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_recipes::inspect::{TableKey, TablePart, TableView};
 use tokio::sync::{Mutex, OnceCell};
 
@@ -22,14 +25,40 @@ use crate::encoding::Encoding;
 use crate::failure::Failure;
 use crate::log::say;
 
-/// A table as an import has first seen it.
-enum Seen {
+/// What the record of a row's table must be when the row is written.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Precondition {
+    /// The key of the record, unless the row belongs to no table.
+    key: Option<Bytes>,
+    value: Option<Bytes>,
+}
+
+impl Precondition {
+    /// Makes a write depend on it.
+    pub fn add_to(&self, batch: WriteBatch) -> WriteBatch {
+        match (&self.key, &self.value) {
+            (None, _) => batch,
+            (Some(key), None) => batch.if_absent(key),
+            (Some(key), Some(value)) => batch.if_value(key, value.clone()),
+        }
+    }
+}
+
+/// A table as the import has last seen it.
+struct Seen {
+    state: State,
+    record: Precondition,
+    /// The record of the input, once the table is to take it.
+    imported: Option<Bytes>,
+}
+
+enum State {
     /// It was empty, or all its rows are taken to be those of the interrupted import.
     Copied,
     /// It had rows, but no record. These are the hashes of the row keys in the input so far.
     Plain(HashSet<u64>),
     /// It had a record. `is_checked` is set once the import has been allowed to change it.
-    Versioned { table: Box<Table>, is_checked: bool, is_forced: bool },
+    Versioned { table: Box<Table>, is_checked: bool },
 }
 
 /// Checks the rows of an import.
@@ -67,61 +96,92 @@ impl ImportGuard {
         }
     }
 
-    /// Returns whether a row must be written.
-    pub async fn admits(&self, key: &Bytes, value: &Bytes) -> Result<bool, Error> {
+    /// Returns the condition for the write of a row, or `None` if it must not be written.
+    pub async fn admits(&self, key: &Bytes, value: &Bytes) -> Result<Option<Precondition>, Error> {
         let Some(TableKey { table: name, part, .. }) = TableKey::parse(key) else {
-            return Ok(true);
+            return Ok(Some(Precondition::default()));
         };
         if part == TablePart::Witness {
-            return Ok(false);
+            return Ok(None);
         }
 
         let mut tables = self.tables.lock().await;
         if !tables.contains_key(name) {
-            let seen = self.first_sight(name, self.is_resumed && tables.is_empty()).await?;
+            let seen = self.look(name, self.is_resumed && tables.is_empty()).await?;
             tables.insert(name.to_owned(), seen);
         }
-        match (tables.get_mut(name), part) {
-            (None | Some(Seen::Copied), _) => Ok(true),
-            (Some(Seen::Plain(imported)), TablePart::Record) => self.has_only(name, imported).await,
-            (Some(Seen::Plain(imported)), _) => {
+        let seen = tables.get_mut(name).expect("it was inserted");
+        let is_admitted = match (&mut seen.state, part) {
+            (State::Copied, _) => true,
+            (State::Plain(imported), TablePart::Record) => self.has_only(name, imported).await?,
+            (State::Plain(imported), _) => {
                 imported.extend((part == TablePart::Row).then(|| hash(key)));
-                Ok(true)
+                true
             }
             // An imported record could call an index finished that lacks the rows which were here
             // before.
-            (Some(Seen::Versioned { .. }), TablePart::Record) => Ok(false),
-            (Some(Seen::Versioned { table, is_checked, is_forced }), _) => {
-                let harms = !*is_forced && table.schema.is_harmed_by(key, &key::successor(key));
-                if *is_checked && !harms {
-                    return Ok(true);
+            (State::Versioned { .. }, TablePart::Record) => false,
+            (State::Versioned { table, is_checked }, _) => {
+                let harms = table.schema.is_harmed_by(key, &key::successor(key));
+                if !*is_checked || harms {
+                    // A repeated or resumed import meets its own rows.
+                    if self.client.get(key.clone()).await?.is_some_and(|row| row.value == value) {
+                        return Ok(None);
+                    }
+                    self.check_version(name).await?;
+                    *is_checked = true;
                 }
-                // A repeated or resumed import meets its own rows.
-                if self.client.get(key.clone()).await?.is_some_and(|row| row.value == value) {
-                    return Ok(false);
-                }
-
-                self.check_version(name).await?;
-                *is_checked = true;
                 if harms {
-                    self.client.write(table.unfinish(self.force)?).await?;
-                    *is_forced = true;
+                    match self.client.write(table.unfinish(self.force)?).await {
+                        Err(error) if error.kind() != ErrorKind::ConditionFailed => {
+                            return Err(error);
+                        }
+                        // The row is checked again, by the record as it is now.
+                        _ => *seen = self.look(name, false).await?,
+                    }
+                    drop(tables);
+                    return Box::pin(self.admits(key, value)).await;
                 }
-                Ok(true)
+                true
             }
+        };
+
+        if is_admitted && seen.record.key.as_ref() == Some(key) {
+            seen.imported = Some(value.clone());
         }
+        Ok(is_admitted.then(|| seen.record.clone()))
     }
 
-    async fn first_sight(&self, name: &str, was_interrupted: bool) -> Result<Seen, Error> {
-        if let Some(table) = Table::read(&self.client, name).await? {
-            return Ok(Seen::Versioned {
-                table: table.into(),
-                is_checked: false,
-                is_forced: false,
-            });
+    /// Returns whether a write has failed because of its precondition. Its rows must then be
+    /// admitted again.
+    pub async fn renew(&self, failed: &Precondition, error: &Error) -> Result<bool, Error> {
+        let Some(Reject::ConditionFailed { key, .. }) = error.reject() else { return Ok(false) };
+        let name = TableKey::table_of(key).filter(|_| failed.key.as_ref() == Some(key));
+        let Some(name) = name else { return Ok(false) };
+
+        let mut tables = self.tables.lock().await;
+        let Some(seen) = tables.get_mut(name) else { return Ok(false) };
+        if seen.record == *failed {
+            let now = self.look(name, false).await?;
+            if now.record.value.is_some() && now.record.value == seen.imported {
+                seen.record = now.record;
+            } else if now.record != *failed {
+                *seen = now;
+            }
         }
-        let is_copied = was_interrupted || TableView::new(&self.client, name)?.count(1).await? == 0;
-        Ok(if is_copied { Seen::Copied } else { Seen::Plain(HashSet::new()) })
+        Ok(seen.record != *failed)
+    }
+
+    async fn look(&self, name: &str, was_interrupted: bool) -> Result<Seen, Error> {
+        let view = TableView::new(&self.client, name)?;
+        let value = self.client.get(view.schema_key()).await?.map(|row| row.value);
+        let state = match Table::read(&self.client, name).await? {
+            Some(table) => State::Versioned { table: table.into(), is_checked: false },
+            None if was_interrupted || view.count(1).await? == 0 => State::Copied,
+            None => State::Plain(HashSet::new()),
+        };
+        let record = Precondition { key: Some(view.schema_key()), value };
+        Ok(Seen { state, record, imported: None })
     }
 
     /// Returns whether the table has no other rows than those of the input, whose record would not
@@ -187,27 +247,5 @@ impl ImportGuard {
             }
         }
         Ok(records)
-    }
-
-    /// Deals with an upgrade that has run during the import, and so has not seen the later rows.
-    pub async fn finish(&self) -> Result<(), Error> {
-        let mut upgraded = None;
-        for (name, seen) in self.tables.lock().await.iter() {
-            let Seen::Versioned { table, is_checked: true, is_forced } = seen else { continue };
-            let view = TableView::new(&self.client, name)?;
-            if *is_forced {
-                view.close_indexes().await?;
-            }
-            if view.version_for_import().await? > Some(table.schema.version) {
-                upgraded = Some(key::escape(name.as_bytes()));
-            }
-        }
-
-        let Some(name) = upgraded else { return Ok(()) };
-        let why = format!(
-            "the table `{name}` was upgraded during the import, so some imported rows may be \
-             unconverted; upgrade the file's rows in another namespace, and import those"
-        );
-        Err(Error::new(ErrorKind::Invalid, why).partly_applied("all rows were put"))
     }
 }
