@@ -81,7 +81,7 @@ drill: ## Run all that `make test-all` leaves out, for hours, and say what was s
 
 upgrade: build ## Upgrade a cluster from released programs under load, and roll it back (RELEASES=COMMIT for another)
 	for commit in $(RELEASES); do \
-	    released=$$(KEEP_BUILD=1 scripts/build-release "$$commit" tests/compat/programs/queue-worker.rs); \
+	    released=$$(KEEP_BUILD=1 scripts/build-release "$$commit" tests/compat/programs/*.rs); \
 	    sync; \
 	    KONTIKI_RELEASED=$$released $(OPTIMISED) test --locked --workspace --test integration -- --ignored --nocapture compat::upgrade compat::closing; \
 	done

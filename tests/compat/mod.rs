@@ -7,6 +7,7 @@
 //!   recipes     the tables and queues in `data`                                                 `make test-all`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
 //!   upgrade_queue  workers with the released library hand their queue to current ones           `make upgrade`
+//!   upgrade_table  programs with the released library share tables with current ones            both
 //!   closing     enabling TLS and authentication under load, and back; also from a release       both
 //!   floor       clusters of older releases, stopped as a whole or refused node by node          `make drill NAME=floor`
 //!   keep        writes a new folder in `data`                                                   by hand
@@ -32,6 +33,7 @@ mod sample;
 mod tokens;
 mod upgrade;
 mod upgrade_queue;
+mod upgrade_table;
 
 use std::path::PathBuf;
 
