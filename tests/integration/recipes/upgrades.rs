@@ -254,6 +254,24 @@ fn a_revert_undoes_swaps_chains_and_cycles_of_unique_values() {
 }
 
 #[test]
+fn a_revert_undoes_a_cycle_that_no_transaction_can_hold() {
+    const ROWS: u64 = 2100;
+    on_one_node(|client| async move {
+        let table = numbers(&client, 1)?;
+        let by_n = table.unique_index("n", |n| *n)?;
+        load(&client, &table, ROWS, |id| id).await?;
+        let good = client.put("good", "").await?;
+        table.range(..).delete().await?;
+        load(&client, &table, ROWS, |id| (id + 1) % ROWS).await?;
+
+        assert_eq!(table.range(..).revert_to(good).await?, ROWS);
+        assert_eq!(table.range(..).fetch().await?, Vec::from_iter((0..ROWS).map(|id| (id, id))));
+        assert_eq!((by_n.range(..).count().await?, by_n.check().await?), (ROWS, vec![]));
+        Ok(())
+    });
+}
+
+#[test]
 fn a_revert_restores_lifetimes() {
     on_one_node(|client| async move {
         let table = numbers(&client, 1)?;

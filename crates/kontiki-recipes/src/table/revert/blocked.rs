@@ -20,8 +20,7 @@ use kontiki_types::{Error, limits};
 use super::{Reversion, Wanted, is_of_row};
 use crate::table::expiry::Expiry;
 use crate::table::layout::RawIndex;
-use crate::table::read::is_too_large;
-use crate::table::read::{Fetcher, Source};
+use crate::table::read::{Fetcher, Source, is_too_large};
 use crate::table::write::Unknown;
 
 /// The maximum number of moves in a transaction, and in one that keeps a cycle whole.
@@ -183,7 +182,9 @@ fn order(needs: &[Vec<usize>], is_stuck: &[bool]) -> (Vec<Move>, Vec<usize>) {
 
     let initial = |is_stuck: &bool| if *is_stuck { State::Done } else { State::Unseen };
     let mut states: Vec<_> = is_stuck.iter().map(initial).collect();
-    let (mut moves, mut cuts, mut vacant) = (Vec::new(), Vec::new(), 0_usize);
+    let mut moves = Vec::new();
+    let mut cuts = Vec::new();
+    let mut vacant = 0_usize;
     for root in 0..needs.len() {
         if states[root] != State::Unseen {
             continue;
@@ -232,7 +233,8 @@ mod tests {
             needs in vec(vec(0..12_usize, 0..3), 12),
         ) {
             let (moves, cuts) = order(&needs, &[false; 12]);
-            let (mut vacant, mut written) = (BTreeSet::new(), BTreeSet::new());
+            let mut vacant = BTreeSet::new();
+            let mut written = BTreeSet::new();
             for (count, each) in (1..).zip(moves) {
                 match each {
                     Move::Vacate(row) => prop_assert!(vacant.insert(row)),
