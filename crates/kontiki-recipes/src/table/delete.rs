@@ -270,7 +270,8 @@ impl Deletion<'_> {
         let table = self.table;
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
-        let mut leaves_entries = table.admit(tx, version).await?.is_changed;
+        let admitted = table.admit(tx, version).await?;
+        let mut leaves_entries = admitted.is_changed;
 
         let mut doomed = BTreeSet::new();
         let mut kept = Vec::new();
@@ -303,8 +304,8 @@ impl Deletion<'_> {
         for edit in table.prepare(tx, edits).await? {
             if table.is_needed(tx, &edit).await? {
                 // An entry that points to its row stays as long as that row is unchanged, so it
-                // needs no condition.
-                if edit.index.is_unique {
+                // needs no condition, unless it can expire and pass to another row.
+                if edit.index.is_unique && !admitted.schema.expiring {
                     tx.forget_read(&edit.entry_key);
                 }
                 table.apply(tx, edit);
