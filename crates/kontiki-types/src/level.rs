@@ -61,6 +61,9 @@ impl Level {
     pub const LEARNERS: Self = Self(19);
     /// `EndStep::Standstill`, and the wall time in the record of the lease clock.
     pub const STANDSTILLS: Self = Self(19);
+    /// The mark of a table whose indexes have no stale entries. Every node removes it before an
+    /// older client writes to that table.
+    pub const TABLE_MARKS: Self = Self(19);
 
     /// Says why a cluster at this level, which is below the floor, does not serve.
     #[doc(hidden)]

@@ -1,7 +1,13 @@
 //! Index entries: their TTLs, their number, and the counts that rely on them.
 
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
 use kontiki::testing::{Cluster, Outcome};
-use kontiki::{Client, ErrorKind, Key, Ttl, WriteBatch};
+use kontiki::{Client, Error, ErrorKind, Key, Ttl, WriteBatch};
 use kontiki_recipes::{SchemaError, Table};
 use tokio::time::sleep;
 
@@ -161,6 +167,70 @@ fn a_count_skips_the_entries_that_a_delete_has_left() {
                 false => assert!(narrow.delete(&2).await?),
             }
             assert_eq!(by_n.range(..).count().await?, 1);
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_count_reads_no_rows_in_a_new_table_of_any_version_or_after_an_upgrade() {
+    on_one_node(|client| async move {
+        let calls = Arc::new(AtomicU32::new(0));
+        let open = |name, version| {
+            let table = Table::<u64, u64>::new(&client, name)?.version(version);
+            let calls = Arc::clone(&calls);
+            let by_n = table.index("n", move |n| {
+                calls.fetch_add(1, Relaxed);
+                *n
+            })?;
+            Ok::<_, Error>((table, by_n))
+        };
+        let (new, by_new) = open("new", 3)?;
+        new.put(&1, &1).await?;
+
+        Table::<u64, u64>::new(&client, "old")?.version(1).put(&1, &1).await?;
+        let (upgraded, by_upgraded) = open("old", 2)?;
+        upgraded.upgrade(|_, n| Ok(n)).await?;
+
+        calls.store(0, Relaxed);
+        assert_eq!([by_new.find(&1).count().await?, by_upgraded.find(&1).count().await?], [1, 1]);
+        assert_eq!(calls.load(Relaxed), 0);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_count_skips_the_entry_that_a_delete_has_left_at_any_moment_of_an_upgrade() {
+    on_one_node(|client| async move {
+        for delay_ms in 0.. {
+            let name = format!("t{delay_ms}");
+            let open = |version| Table::<u64, u64>::new(&client, &name).map(|t| t.version(version));
+            let first = open(1)?;
+            first.index("n", |n| *n)?;
+            for id in 0..3 {
+                first.put(&id, &id).await?;
+            }
+            let without_index = open(3)?;
+            without_index.delete(&0).await?;
+
+            let second = open(2)?;
+            let by_n = second.index("n", |n| *n)?;
+            // The second index prolongs the time after the first has been swept.
+            second.index("other", |n| *n)?;
+            first.put(&0, &0).await?;
+            let is_done = Cell::new(false);
+            let upgrade =
+                async { second.upgrade(|_, n| Ok(n)).await.inspect(|_| is_done.set(true)) };
+            let delete = async {
+                sleep(Duration::from_millis(delay_ms)).await;
+                let is_late = is_done.get();
+                without_index.delete(&1).await.map(|_| is_late)
+            };
+            let (_, is_late) = futures::try_join!(upgrade, delete)?;
+            assert_eq!(by_n.range(..).count().await?, 2, "after {delay_ms} ms");
+            if is_late {
+                break;
+            }
         }
         Ok(())
     });

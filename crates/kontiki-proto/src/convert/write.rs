@@ -266,6 +266,7 @@ fn request_in(
         else_branch: None,
         after_version: 0,
         participant_ids: Vec::new(),
+        client_level: kontiki_types::Level::NEWEST.into(),
         namespace: String::new(),
         namespace_id: space.field(),
     })

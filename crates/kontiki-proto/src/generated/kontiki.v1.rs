@@ -515,6 +515,10 @@ pub struct WriteRequest {
     /// token names the partitions that have the write. If empty, nothing is checked.
     #[prost(uint64, repeated, tag = "5")]
     pub participant_ids: ::prost::alloc::vec::Vec<u64>,
+    /// For smart clients only, with a route: the newest cluster level that the client knows. Below 19, a write to a table's rows
+    /// first ends the table's claim that its indexes have no stale entries.
+    #[prost(uint32, tag = "6")]
+    pub client_level: u32,
     /// An optional id that makes the write safe to retry. The partition of the anchor key stores the response. The anchor key is the
     /// smallest key of the operations, or of the conditions if there are no operations.
     #[prost(message, optional, tag = "14")]

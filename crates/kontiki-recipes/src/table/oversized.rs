@@ -24,17 +24,17 @@ fn size(edit: &Edit) -> usize {
     edit.entry_key.len() * (1 + usize::from(edit.index.is_unique))
 }
 
-/// Returns the number and the size of the entries whose action is not `other`.
-fn measure(edits: &[Edit], other: Action) -> (usize, usize) {
-    let entries = edits.iter().filter(|edit| edit.action != other);
-    (entries.clone().count(), entries.map(size).sum())
+/// Returns the number and the size of some entries.
+fn measure<'e>(edits: impl Iterator<Item = &'e Edit>) -> (usize, usize) {
+    edits.fold((0, 0), |(count, bytes), edit| (count + 1, bytes + size(edit)))
 }
 
 impl RawTable {
     /// Refuses edits that take a row beyond a limit. A row that is beyond it already may shrink.
     pub(super) fn check_entries(&self, key: &[u8], edits: &[Edit]) -> Result<(), Error> {
-        let (count, bytes) = measure(edits, Action::Remove);
-        let (old_count, old_bytes) = measure(edits, Action::Add);
+        let without = |action| measure(edits.iter().filter(|edit| edit.action != action));
+        let (count, bytes) = without(Action::Remove);
+        let (old_count, old_bytes) = without(Action::Add);
         let excess = if count > ENTRIES_MAX.max(old_count) {
             format!("{count} index entries, and the limit is {ENTRIES_MAX}")
         } else if bytes > ENTRIES_BYTES_MAX.max(old_bytes) {
@@ -51,8 +51,7 @@ impl RawTable {
         key: &[u8],
         edits: impl Iterator<Item = &'e Edit>,
     ) -> Result<(), Error> {
-        let (count, bytes) =
-            edits.fold((0, 0), |(count, bytes), edit| (count + 1, bytes + size(edit)));
+        let (count, bytes) = measure(edits);
         if count <= ENTRIES_MAX && bytes <= ENTRIES_BYTES_MAX {
             return Ok(());
         }
@@ -92,9 +91,7 @@ impl RawTable {
         let keys: Vec<_> = edits.iter().map(|edit| edit.entry_key.clone()).collect();
         tx.batch_get(keys).await?;
         for edit in edits {
-            if self.owner_in(tx, &edit.index, &edit.entry_key).await?.is_none() {
-                tx.delete(edit.entry_key.clone());
-            }
+            self.delete_if_stale(tx, &edit.index, &edit.entry_key).await?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use kontiki_client::{Client, ScanOptions, Transaction};
 use kontiki_types::{Error, ErrorKind, ReadLevel, Reject, Row, Version, key};
 
 use super::layout::{RawIndex, RawTable, Span};
-use super::schema::is_exact;
+use super::schema::Mark;
 
 /// The maximum number of keys that an index lookup or an index check reads at a time.
 pub(super) const PAGE_KEYS_MAX: usize = 1024;
@@ -355,7 +355,7 @@ impl RawTable {
         if !is_finished {
             return Err(self.unfinished(index));
         }
-        Ok(record.as_ref().is_some_and(is_exact))
+        Ok(record.is_some_and(|record| Mark::of(&record) == Mark::Exact))
     }
 
     /// Like [`RawTable::owner_in`], but for the application, which must not see an unfinished

@@ -137,23 +137,16 @@ impl<'a> Comparison<'a> {
 
     async fn of_entries(
         &self,
-        mut source: Source<'_>,
+        source: Source<'_>,
         entries: Vec<Row>,
     ) -> Result<Vec<RawMismatch>, Error> {
-        let mut rows = Fetcher::new(
-            entries.into_iter().map(|entry| (self.table.target(&entry), entry)).collect(),
-        );
-        let mut found = Vec::new();
-        while let Some((entry, row)) = rows.next(&mut source).await? {
-            if !row.is_some_and(|row| self.table.confirms(self.index, &row, &entry.key)) {
-                found.push(RawMismatch {
-                    kind: MismatchKind::Stale,
-                    row_key: self.table.target(&entry),
-                    entry_key: entry.key,
-                });
-            }
-        }
-        Ok(found)
+        let stale = self.table.stale_entries(source, self.index, entries).await?;
+        let mismatch = |entry: Row| RawMismatch {
+            kind: MismatchKind::Stale,
+            row_key: self.table.target(&entry),
+            entry_key: entry.key,
+        };
+        Ok(stale.into_iter().map(mismatch).collect())
     }
 
     async fn of_rows(
@@ -198,6 +191,39 @@ impl<'a> Comparison<'a> {
 }
 
 impl RawTable {
+    /// Returns those entries whose rows are absent, or have other values.
+    pub(super) async fn stale_entries(
+        &self,
+        mut source: Source<'_>,
+        index: &RawIndex,
+        entries: Vec<Row>,
+    ) -> Result<Vec<Row>, Error> {
+        let mut rows =
+            Fetcher::new(entries.into_iter().map(|entry| (self.target(&entry), entry)).collect());
+        let mut stale = Vec::new();
+        while let Some((entry, row)) = rows.next(&mut source).await? {
+            if !row.is_some_and(|row| self.confirms(index, &row, &entry.key)) {
+                stale.push(entry);
+            }
+        }
+        Ok(stale)
+    }
+
+    /// Returns whether an entry exists and is stale, in which case it deletes it.
+    pub(super) async fn delete_if_stale(
+        &self,
+        tx: &mut Transaction,
+        index: &RawIndex,
+        entry_key: &Bytes,
+    ) -> Result<bool, Error> {
+        let is_stale = tx.get(entry_key).await?.is_some()
+            && self.owner_in(tx, index, entry_key).await?.is_none();
+        if is_stale {
+            tx.delete(entry_key);
+        }
+        Ok(is_stale)
+    }
+
     pub(super) fn check<'a>(
         &'a self,
         index: &'a RawIndex,
@@ -290,12 +316,7 @@ impl RawTable {
 
         let RawMismatch { kind, row_key, entry_key } = mismatch;
         if *kind == MismatchKind::Stale {
-            let is_stale = tx.get(entry_key.clone()).await?.is_some()
-                && self.owner_in(tx, index, entry_key).await?.is_none();
-            if is_stale {
-                tx.delete(entry_key.clone());
-            }
-            return Ok(is_stale);
+            return self.delete_if_stale(tx, index, entry_key).await;
         }
 
         let Some(row) = tx.get(row_key.clone()).await? else { return Ok(false) };

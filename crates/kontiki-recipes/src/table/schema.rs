@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use kontiki_client::{ScanOptions, Transaction};
-use kontiki_types::{Error, ErrorKind, Reject, Row, Version, key, limits};
+use kontiki_types::{Error, ErrorKind, Level, Reject, Row, Version, key, limits};
 use serde::{Deserialize, Serialize};
 
 use super::hints::{Record, check_not_guessing};
@@ -23,9 +23,38 @@ use crate::schema_error::SchemaError;
 /// quotes the field in its error.
 pub(super) const RESTORING: &str = r#"{"a restore of this table has not finished":true}"#;
 
-/// Follows the JSON of a record whose finished indexes have no stale entries. Kontiki 0.1.13 takes
-/// it for white space, and drops it when it changes the record.
-const EXACT: &[u8] = b"\t";
+/// What is known about stale index entries. It is stored as white space after the record's JSON,
+/// which Kontiki 0.1.13 ignores.
+///
+/// **Invariant:** a write that may leave a stale entry removes the mark. For a client of 0.1.13,
+/// the node that receives its write does that.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Mark {
+    #[default]
+    None,
+    /// No write has left a stale entry since an upgrade began, which deletes all older ones.
+    Watched,
+    /// The finished indexes have no stale entries, so a count needs no rows.
+    Exact,
+}
+
+impl Mark {
+    pub(super) fn of(record: &Row) -> Self {
+        match record.value.last() {
+            Some(b' ') => Self::Watched,
+            Some(b'\t') => Self::Exact,
+            _ => Self::None,
+        }
+    }
+
+    fn suffix(self) -> &'static [u8] {
+        match self {
+            Self::None => b"",
+            Self::Watched => b" ",
+            Self::Exact => b"\t",
+        }
+    }
+}
 
 /// The content of `NAME/.schema`. A field that a later release adds may restrict writers, so it
 /// must not be ignored.
@@ -45,9 +74,8 @@ pub(super) struct Schema {
     /// Whether index entries may have TTLs. It is never cleared.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) expiring: bool,
-    /// Whether the finished indexes have no stale entries, so that a count needs no rows.
     #[serde(skip)]
-    pub(super) is_exact: bool,
+    pub(super) mark: Mark,
 }
 
 /// An index that all writers maintain.
@@ -66,11 +94,6 @@ impl Schema {
     pub(super) fn is_finished(&self, index: &RawIndex) -> bool {
         self.listed(index).is_some_and(|listed| listed.finished)
     }
-}
-
-/// Returns [`Schema::is_exact`] of a stored record, without parsing it.
-pub(super) fn is_exact(record: &Row) -> bool {
-    record.value.ends_with(EXACT)
 }
 
 /// The record as it must be after a put by this handle.
@@ -134,7 +157,7 @@ impl RawTable {
             );
             Reject::invalid(why)
         })?;
-        Ok(Schema { is_exact: is_exact(row), ..schema })
+        Ok(Schema { mark: Mark::of(row), ..schema })
     }
 
     pub(super) async fn stored_schema(
@@ -146,16 +169,23 @@ impl RawTable {
 
     pub(super) fn put_schema(&self, tx: &mut Transaction, schema: &Schema) {
         let mut value = serde_json::to_vec(schema).expect("JSON can hold every schema");
-        if schema.is_exact && !schema.expiring && !schema.indexes.is_empty() {
-            value.extend(EXACT);
+        if !schema.expiring && !schema.indexes.is_empty() {
+            value.extend(schema.mark.suffix());
         }
         tx.put(self.schema_key.clone(), value);
     }
 
+    /// Returns whether there are indexes to mark, and every node keeps the rule of marks.
+    pub(super) fn may_be_marked(&self) -> bool {
+        !self.seal().is_empty() && self.client.map().level >= Level::TABLE_MARKS
+    }
+
     /// Records that the transaction may leave stale entries.
     pub(super) async fn allow_stale_entries(&self, tx: &mut Transaction) -> Result<(), Error> {
-        if let Some(schema) = self.stored_schema(tx).await?.filter(|schema| schema.is_exact) {
-            self.put_schema(tx, &Schema { is_exact: false, ..schema });
+        if let Some(schema) =
+            self.stored_schema(tx).await?.filter(|schema| schema.mark != Mark::None)
+        {
+            self.put_schema(tx, &Schema { mark: Mark::None, ..schema });
         }
         Ok(())
     }
@@ -241,19 +271,16 @@ impl RawTable {
     async fn first_schema(&self, tx: &mut Transaction, version: u32) -> Result<Schema, Error> {
         check_not_guessing(tx)?;
         let is_empty = self.is_empty_in(tx).await?;
-        // A lower version may still write, and under Kontiki 0.1.13 leave stale entries unnoticed.
-        let entries = format!("{}/.index/", self.name);
-        let is_exact = is_empty
-            && version == 1
-            && !self.seal().is_empty()
-            && tx.is_vacant(ScanOptions::prefix(entries)).await?;
+        let entries = ScanOptions::prefix(format!("{}/.index/", self.name));
+        let is_exact = is_empty && self.may_be_marked() && tx.is_vacant(entries).await?;
+        let mark = if is_exact { Mark::Exact } else { Mark::None };
 
         let finished = self.seal().iter().filter(|_| is_empty);
         let indexes = finished
             .map(|index| (index.name.clone(), Listed { unique: index.is_unique, finished: true }))
             .collect();
         let version = if is_empty { version } else { 0 };
-        Ok(Schema { version, indexes, is_exact, ..Schema::default() })
+        Ok(Schema { version, indexes, mark, ..Schema::default() })
     }
 
     /// Returns whether a table without a record has no rows. The first put of a versioned handle

@@ -33,8 +33,8 @@ use self::rehearsal::Verdicts;
 pub(super) use self::stage::Stage;
 use super::entries::{Action, Edit};
 use super::layout::{RawIndex, RawTable, Span};
-use super::read::{Fetcher, Source};
-use super::schema::{Admitted, Listed, Schema};
+use super::read::Source;
+use super::schema::{Admitted, Listed, Mark, Schema};
 use super::witness::is_position;
 use crate::calls::RETRY_AFTER;
 
@@ -323,6 +323,9 @@ impl Upgrade<'_> {
 
         schema.min_version = self.version;
         schema.version = self.version;
+        if schema.mark == Mark::None && table.may_be_marked() {
+            schema.mark = Mark::Watched;
+        }
         for index in table.seal() {
             let finished =
                 schema.is_finished(index) && !self.verdicts.incomplete.contains(&index.name);
@@ -348,15 +351,18 @@ impl Upgrade<'_> {
         let paused = schema.contended.take();
         let in_rows = position.next.starts_with(table.rows.as_ref());
         let left = table.seal().iter().filter(|index| position.next < index.entries.range().1);
-        let left = left
-            .filter(|index| !self.is_exact(schema, index) || self.has_found_missing.load(Relaxed));
+        // Without a mark, a write could have left a stale entry unnoticed since the rehearsal.
+        let sweeps_all = schema.mark == Mark::Watched || self.has_found_missing.load(Relaxed);
+        let left = left.filter(|index| sweeps_all || !self.is_exact(schema, index));
         let index = left.min_by_key(|index| index.entries.clone());
         let (start, end) = match index {
             _ if in_rows => table.rows.range(),
             Some(index) => index.entries.range(),
             None => {
                 schema.indexes.values_mut().for_each(|listed| listed.finished = true);
-                schema.is_exact = true;
+                if schema.mark == Mark::Watched {
+                    schema.mark = Mark::Exact;
+                }
                 return Ok(Step::Finished);
             }
         };
@@ -376,7 +382,12 @@ impl Upgrade<'_> {
         }
 
         if let Some(index) = index {
-            self.sweep(tx, index, page).await?;
+            let stale = table.stale_entries(Source::Latest(&table.client), index, page).await?;
+            let keys = stale.iter().flat_map(|entry| [table.target(entry), entry.key.clone()]);
+            tx.batch_get(keys.collect::<Vec<_>>()).await?;
+            for entry in stale {
+                table.delete_if_stale(tx, index, &entry.key).await?;
+            }
             return Ok(Step::Advanced(Position { next, ..position }, 0));
         }
 
@@ -465,29 +476,5 @@ impl Upgrade<'_> {
             }
         }
         Ok(rewritten)
-    }
-
-    async fn sweep(
-        &self,
-        tx: &mut Transaction,
-        index: &RawIndex,
-        page: Vec<Row>,
-    ) -> Result<(), Error> {
-        let table = self.table;
-        let mut suspects = Vec::new();
-        let mut rows =
-            Fetcher::new(page.into_iter().map(|entry| (table.target(&entry), entry)).collect());
-        while let Some((entry, row)) = rows.next(&mut Source::Latest(&table.client)).await? {
-            if !row.is_some_and(|row| table.confirms(index, &row, &entry.key)) {
-                suspects.push([table.target(&entry), entry.key]);
-            }
-        }
-        tx.batch_get(suspects.concat()).await?;
-        for [_, entry_key] in suspects {
-            if table.owner_in(tx, index, &entry_key).await?.is_none() {
-                tx.delete(entry_key);
-            }
-        }
-        Ok(())
     }
 }

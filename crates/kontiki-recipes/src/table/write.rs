@@ -21,7 +21,7 @@ use super::expiry::Expiry;
 use super::hints::check_not_guessing;
 use super::layout::RawTable;
 use super::read::is_too_large;
-use super::schema::{Admitted, Permit, Schema};
+use super::schema::{Admitted, Mark, Permit, Schema};
 use crate::schema_error::SchemaError;
 use crate::unknown_fields;
 
@@ -258,13 +258,15 @@ impl RawTable {
         let stores_schema = is_changed && value.is_some();
         let lacks_index = is_changed && value.is_none() && old.is_some();
         let leaves_entries = may_outlive_row || !is_complete || lacks_index;
-        let ends_exactness = schema.is_exact && leaves_entries;
+        let ends_exactness = schema.mark != Mark::None && leaves_entries;
         if (starts_expiry || ends_exactness) && !stores_schema {
             // A witness may have stood for the record.
             schema = self.stored_schema(tx).await?.unwrap_or(schema);
         }
         schema.expiring |= starts_expiry;
-        schema.is_exact &= !leaves_entries;
+        if leaves_entries {
+            schema.mark = Mark::None;
+        }
 
         // Add the writes to the transaction only after all checks have passed, because the caller
         // may handle an error and still commit.

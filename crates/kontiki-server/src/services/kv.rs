@@ -14,6 +14,7 @@
 mod answers;
 mod calls;
 mod pages;
+mod table_marks;
 
 use std::future::Future;
 use std::pin::Pin;

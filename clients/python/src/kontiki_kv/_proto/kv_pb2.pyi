@@ -358,12 +358,13 @@ class Change(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ...) -> None: ...
 
 class WriteRequest(_message.Message):
-    __slots__ = ("conditions", "ops", "else_branch", "after_version", "participant_ids", "request_id", "route", "namespace", "namespace_id")
+    __slots__ = ("conditions", "ops", "else_branch", "after_version", "participant_ids", "client_level", "request_id", "route", "namespace", "namespace_id")
     CONDITIONS_FIELD_NUMBER: _ClassVar[int]
     OPS_FIELD_NUMBER: _ClassVar[int]
     ELSE_BRANCH_FIELD_NUMBER: _ClassVar[int]
     AFTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     PARTICIPANT_IDS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_LEVEL_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     ROUTE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
@@ -373,11 +374,12 @@ class WriteRequest(_message.Message):
     else_branch: ElseBranch
     after_version: int
     participant_ids: _containers.RepeatedScalarFieldContainer[int]
+    client_level: int
     request_id: RequestId
     route: Route
     namespace: str
     namespace_id: int
-    def __init__(self, conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., ops: _Optional[_Iterable[_Union[Op, _Mapping]]] = ..., else_branch: _Optional[_Union[ElseBranch, _Mapping]] = ..., after_version: _Optional[int] = ..., participant_ids: _Optional[_Iterable[int]] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
+    def __init__(self, conditions: _Optional[_Iterable[_Union[Condition, _Mapping]]] = ..., ops: _Optional[_Iterable[_Union[Op, _Mapping]]] = ..., else_branch: _Optional[_Union[ElseBranch, _Mapping]] = ..., after_version: _Optional[int] = ..., participant_ids: _Optional[_Iterable[int]] = ..., client_level: _Optional[int] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., route: _Optional[_Union[Route, _Mapping]] = ..., namespace: _Optional[str] = ..., namespace_id: _Optional[int] = ...) -> None: ...
 
 class ElseBranch(_message.Message):
     __slots__ = ("ops",)

@@ -38,7 +38,8 @@ impl Plan<'_> {
             value = merged.map_or(value, Bytes::from);
         }
 
-        let (size, limit) = (value.len(), limits::VALUE_BYTES_MAX);
+        let size = value.len();
+        let limit = limits::VALUE_BYTES_MAX;
         if size > limit {
             let why = format!("would have {size} bytes, and the limit is {limit}; store less");
             return Err(self.table.invalid(&row.key, &why));

@@ -151,10 +151,14 @@ impl<'a> Pass<'a> {
         let mut advanced = Instant::now();
         while !unread.is_empty() {
             match self.read_page(&unread, index).await {
-                Ok(next) => (unread.start, advanced) = (next, Instant::now()),
+                Ok(next) => {
+                    unread.start = next;
+                    advanced = Instant::now();
+                }
                 Err(error) if advanced.elapsed() >= STALL_MAX => return Err(error),
                 Err(error) if error.kind() == ErrorKind::Version => {
-                    (self.snapshot, self.has_moved) = (None, true);
+                    self.snapshot = None;
+                    self.has_moved = true;
                 }
                 Err(error) if error.is_transient() => sleep(RETRY_AFTER).await,
                 Err(error) => return Err(error),

@@ -15,8 +15,8 @@ use kontiki_types::access::Need;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Branch, Txn};
 use kontiki_types::{
-    Bytes, Error, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token, Version,
-    encoding, key,
+    Bytes, Error, Level, NamespaceId, Op, OpResult, PartitionMap, ReadLevel, Reject, Token,
+    Version, encoding, key,
 };
 use tonic::Status;
 
@@ -285,9 +285,13 @@ impl KvService {
             let others =
                 std::mem::take(&mut request.participant_ids).into_iter().map(Into::into).collect();
             let is_paged = convert::is_paged(&request).map_err(failed)?;
+            let keeps_marks = Level::from(request.client_level) >= Level::TABLE_MARKS;
             let asked = convert::txn_of(request).map_err(failed)?;
             let adds = Adds::of(&asked.body);
             if let Some(route) = asked.route {
+                if !keeps_marks {
+                    Box::pin(self.remove_table_marks(&asked.body, time)).await?;
+                }
                 let (branch, reply) = self
                     .local
                     .commit_among(route, asked.body, others, time)
