@@ -149,12 +149,9 @@ impl<'a> Pass<'a> {
     async fn read(&mut self, prefix: &Key, index: Option<&RawIndex>) -> Result<(), Error> {
         let mut unread = Span::prefix(prefix);
         let mut advanced = Instant::now();
-        while !unread.is_empty() {
-            match self.read_page(&unread, index).await {
-                Ok(next) => {
-                    unread.start = next;
-                    advanced = Instant::now();
-                }
+        loop {
+            match self.read_on(&mut unread, &mut advanced, index).await {
+                Ok(()) => return Ok(()),
                 Err(error) if advanced.elapsed() >= STALL_MAX => return Err(error),
                 Err(error) if error.kind() == ErrorKind::Version => {
                     self.snapshot = None;
@@ -164,11 +161,15 @@ impl<'a> Pass<'a> {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
     }
 
-    /// Returns the start of the next page. After an error, it has recorded nothing.
-    async fn read_page(&mut self, unread: &Span, index: Option<&RawIndex>) -> Result<Bytes, Error> {
+    /// Reads until the end or an error. The next page is read while one is being tried.
+    async fn read_on(
+        &mut self,
+        unread: &mut Span,
+        advanced: &mut Instant,
+        index: Option<&RawIndex>,
+    ) -> Result<(), Error> {
         let table = self.plan.table;
         let first_entry = Bytes::from(format!("{}/.index/", table.name));
         let version = match self.snapshot {
@@ -177,23 +178,24 @@ impl<'a> Pass<'a> {
         };
         let options = unread.options().level(ReadLevel::Snapshot(version));
         let options = options.page(PAGE_KEYS_MAX, limits::SCAN_PAGE_BYTES_MAX);
-        let Some(page) = table.client.scan_pages(options).try_next().await? else {
-            return Ok(unread.end.clone());
-        };
-
-        match index.and_then(|index| self.sums.get_mut(&index.name)) {
-            Some(sum) => {
-                for entry in &page.rows {
-                    *sum = sum.wrapping_sub(hash(&[&entry.key, &entry.value]));
+        let mut pages = table.client.scan_pages(options);
+        while let Some(page) = pages.try_next().await? {
+            match index.and_then(|index| self.sums.get_mut(&index.name)) {
+                Some(sum) => {
+                    for entry in &page.rows {
+                        *sum = sum.wrapping_sub(hash(&[&entry.key, &entry.value]));
+                    }
+                }
+                None => {
+                    let mut tried: Vec<_> = page.rows.iter().map(|row| self.try_row(row)).collect();
+                    self.find_blocked(&page.rows, &mut tried, version).await?;
+                    page.rows.iter().zip(tried).for_each(|(row, tried)| self.record(row, tried));
                 }
             }
-            None => {
-                let mut tried: Vec<_> = page.rows.iter().map(|row| self.try_row(row)).collect();
-                self.find_blocked(&page.rows, &mut tried, version).await?;
-                page.rows.iter().zip(tried).for_each(|(row, tried)| self.record(row, tried));
-            }
+            unread.start = page.resume.unwrap_or_else(|| unread.end.clone());
+            *advanced = Instant::now();
         }
-        Ok(page.resume.unwrap_or_else(|| unread.end.clone()))
+        Ok(())
     }
 
     fn try_row(&self, row: &Row) -> Tried {
