@@ -307,6 +307,45 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         Index::declare(&self.0, name, true, true, values).map(UniqueIndex)
     }
 
+    /// Like [`Table::index`], but `value` also receives the row's key. A many-to-many relation is a
+    /// table whose key is a pair, with such an index on the second element.
+    pub fn index_with_key<I: EncodeKey>(
+        &self,
+        name: &str,
+        value: impl Fn(&K, &V) -> I + Send + Sync + 'static,
+    ) -> Result<Index<I, K, V>, Error> {
+        Index::declare_with_key(&self.0, name, false, false, move |key, row| [value(key, row)])
+    }
+
+    /// Like [`Table::unique_index`], but `value` also receives the row's key. A name can then be
+    /// unique within each tenant, for example.
+    pub fn unique_index_with_key<I: EncodeKey>(
+        &self,
+        name: &str,
+        value: impl Fn(&K, &V) -> I + Send + Sync + 'static,
+    ) -> Result<UniqueIndex<I, K, V>, Error> {
+        Index::declare_with_key(&self.0, name, true, false, move |key, row| [value(key, row)])
+            .map(UniqueIndex)
+    }
+
+    /// Like [`Table::multi_index`], but `values` also receives the row's key.
+    pub fn multi_index_with_key<I: EncodeKey, Values: IntoIterator<Item = I>>(
+        &self,
+        name: &str,
+        values: impl Fn(&K, &V) -> Values + Send + Sync + 'static,
+    ) -> Result<Index<I, K, V>, Error> {
+        Index::declare_with_key(&self.0, name, false, true, values)
+    }
+
+    /// Like [`Table::unique_multi_index`], but `values` also receives the row's key.
+    pub fn unique_multi_index_with_key<I: EncodeKey, Values: IntoIterator<Item = I>>(
+        &self,
+        name: &str,
+        values: impl Fn(&K, &V) -> Values + Send + Sync + 'static,
+    ) -> Result<UniqueIndex<I, K, V>, Error> {
+        Index::declare_with_key(&self.0, name, true, true, values).map(UniqueIndex)
+    }
+
     /// Returns the key under which a row is stored, for conditions and for `Client::split_at`. A
     /// direct write to this key bypasses the indexes.
     pub fn stored_key<Q: KeyLike<K> + ?Sized>(&self, key: &Q) -> Key {

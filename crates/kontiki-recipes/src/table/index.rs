@@ -53,15 +53,40 @@ impl<I: EncodeKey, K: 'static, V: 'static> Index<I, K, V> {
         is_multi: bool,
         values: impl Fn(&V) -> Values + Send + Sync + 'static,
     ) -> Result<Self, Error> {
+        Self::new(table, name, is_unique, is_multi, move |_, value| Ok(values(value)))
+    }
+
+    /// Like [`Index::declare`], for a function that also takes the row's key.
+    pub(super) fn declare_with_key<Values: IntoIterator<Item = I>>(
+        table: &Arc<Typed<K, V>>,
+        name: &str,
+        is_unique: bool,
+        is_multi: bool,
+        values: impl Fn(&K, &V) -> Values + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        let rows = table.raw.rows.clone();
+        let decode_key = table.decode_key;
+        Self::new(table, name, is_unique, is_multi, move |key, value| {
+            Ok(values(&decode_key(&rows, key)?, value))
+        })
+    }
+
+    fn new<Values: IntoIterator<Item = I>>(
+        table: &Arc<Typed<K, V>>,
+        name: &str,
+        is_unique: bool,
+        is_multi: bool,
+        values: impl Fn(&[u8], &V) -> Result<Values, Error> + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
         let codec = Arc::clone(&table.codec);
         let decode = move |stored: &[u8]| match codec.decode(stored) {
             Ok(value) => Ok(Box::new(value) as Box<dyn Any>),
             Err(why) => Err(why.to_string()),
         };
-        let extract = move |value: &dyn Any| {
+        let extract = move |key: &[u8], value: &dyn Any| {
             let value =
                 value.downcast_ref::<V>().expect("a table and its indexes have one type of value");
-            values(value).into_iter().map(Key::tuple).collect()
+            values(key, value).map(|values| values.into_iter().map(Key::tuple).collect())
         };
 
         let raw = table.raw.declare(name, is_unique, Box::new(decode), Box::new(extract))?;

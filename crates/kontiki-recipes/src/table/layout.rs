@@ -35,8 +35,9 @@ type FormatKey = fn(&Key, &[u8]) -> Result<String, Error>;
 /// Returns a stored value in the table's type, or the reason why it does not decode. One result
 /// serves all indexes.
 type Decode = Box<dyn Fn(&[u8]) -> Result<Box<dyn Any>, String> + Send + Sync>;
-/// Returns the encoded index values of a value of the table's type.
-type Extract = Box<dyn Fn(&dyn Any) -> Vec<Key> + Send + Sync>;
+/// Returns the encoded index values of a row, given its stored key and its value in the table's
+/// type. It fails if the index needs the key, and that does not decode.
+type Extract = Box<dyn Fn(&[u8], &dyn Any) -> Result<Vec<Key>, Error> + Send + Sync>;
 
 /// The cause of an `ErrorKind::Undecodable` that a table has raised.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -276,7 +277,8 @@ impl RawTable {
                 ),
             )
         };
-        panics::catch(|| (index.extract)(value)).map_err(panicked)
+        let values = panics::catch(|| (index.extract)(key, value)).map_err(panicked)?;
+        values.map_err(|why| self.undecodable(key, &why))
     }
 
     /// Returns what follows the indexed value in the keys of a row's index entries.
