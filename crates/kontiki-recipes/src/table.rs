@@ -11,6 +11,7 @@
 //!   query    typed ranges, and their streams
 //!   cursor   the position after a page
 //!   watch    typed watch updates
+//!   counter  adds to rows that are numbers
 //!   codec    converts typed rows to bytes and back
 //!   delete   deletes the rows of a query, page by page
 //!   revert   puts back the rows of an earlier version
@@ -40,6 +41,7 @@ pub(crate) mod admin;
 mod announcement;
 mod bulk;
 mod codec;
+mod counter;
 mod cursor;
 mod delete;
 mod entries;
@@ -73,6 +75,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use kontiki_client::{Client, DecodeKey, EncodeKey, Key, Transaction, WatchOptions};
+use kontiki_types::counter::Increment;
 use kontiki_types::{Error, Row, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -620,5 +623,34 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
     /// Loads the whole table into memory, and keeps that copy up to date.
     pub async fn mirror(&self) -> Result<TableMirror<K, V>, Error> {
         TableMirror::load(&self.0).await
+    }
+}
+
+/// Counters.
+impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static> Table<K, i64> {
+    /// Adds to a row atomically, and returns its new value. An absent row counts as 0. The bounds,
+    /// the TTL and the errors are those of [`Client::add`].
+    ///
+    /// Concurrent adds do not conflict, unless the table has an index or a custom codec. They then
+    /// take turns, as calls of [`Table::update`] do.
+    #[doc(alias = "increment")]
+    pub async fn add<Q: KeyLike<K> + ?Sized>(
+        &self,
+        key: &Q,
+        increment: impl Into<Increment>,
+    ) -> Result<i64, Error> {
+        self.0.add(self.stored_key(key), increment.into()).await
+    }
+
+    /// Like [`Table::add`], but inside a transaction. An add that is refused fails either this call
+    /// or the whole transaction. [`Table::get_in`] returns the new value, but makes the transaction
+    /// conflict with other adds.
+    pub async fn add_in<Q: KeyLike<K> + ?Sized>(
+        &self,
+        tx: &mut Transaction,
+        key: &Q,
+        increment: impl Into<Increment>,
+    ) -> Result<(), Error> {
+        self.0.add_in(tx, self.stored_key(key), increment.into()).await
     }
 }

@@ -61,6 +61,10 @@ impl Witness {
         let is_small = row.value.len() <= SMALL_BYTES_MAX;
         Self { key: Bytes::copy_from_slice(&row.key), version: row.version, is_small }
     }
+
+    pub(super) fn if_unchanged(&self) -> WriteBatch {
+        WriteBatch::new().if_version(&self.key, self.version)
+    }
 }
 
 struct Lease {
@@ -186,7 +190,7 @@ impl Witnesses {
     }
 
     /// Gives up a witness whose row has changed.
-    fn forget(&self, witness: &Witness) {
+    pub(super) fn forget(&self, witness: &Witness) {
         for partition in self.partitions.lock().values_mut() {
             partition.give_up_if(|own| own.key == witness.key && own.version == witness.version);
         }

@@ -178,10 +178,7 @@ impl RawTable {
             return self.replace_in(tx, key, Some(row.value), expiry, Unknown::Discard).await;
         }
 
-        let (admitted, _) = self.admit_write(tx, key, false).await?;
-        if admitted.is_changed {
-            self.put_schema(tx, &admitted.schema);
-        }
+        self.admit_blind_write(tx, key).await?;
         tx.also(WriteBatch::new().if_exists(key.clone()).touch(key.clone(), ttl));
         Ok(true)
     }
@@ -327,6 +324,20 @@ impl RawTable {
             }
         }
         Ok(needed)
+    }
+
+    /// Checks that this handle may write a row that it does not read, and updates the record.
+    /// Returns the record, and the row version with which it was read.
+    pub(super) async fn admit_blind_write(
+        &self,
+        tx: &mut Transaction,
+        key: &Bytes,
+    ) -> Result<(Schema, Version), Error> {
+        let (admitted, record) = self.admit_write(tx, key, false).await?;
+        if admitted.is_changed {
+            self.put_schema(tx, &admitted.schema);
+        }
+        Ok((admitted.schema, record))
     }
 
     /// Checks that this handle may write a row. Also returns the row version of the record.
