@@ -21,6 +21,7 @@
 //!   write    changes a row together with its index entries
 //!   oversized  limits the entries of a row, so that it can be deleted
 //!   entries  the changes of index entries, and uniqueness
+//!   keys     the keys of a query, and the rows that it skips
 //!   read     reads ranges of rows, directly or through an index
 //!   sample   notices that an index has another function
 //!   schema   which versions may write, and which indexes are finished
@@ -49,6 +50,7 @@ mod expiry;
 mod hints;
 mod index;
 mod key_like;
+mod keys;
 mod layout;
 mod lifetimes;
 mod mirror;

@@ -55,7 +55,8 @@ impl Cursor {
             return Err(Reject::invalid(why).into());
         }
 
-        let mut rest = Span { limit: query.limit.saturating_sub(self.rows), ..query.clone() };
+        let limit = query.limit.saturating_sub(self.rows);
+        let mut rest = Span { limit, skip: 0, ..query.clone() };
         rest.skip_through(&last);
         Ok(rest)
     }

@@ -14,7 +14,7 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
@@ -447,6 +447,11 @@ pub(super) struct Span {
     pub(super) end: Bytes,
     pub(super) reverse: bool,
     pub(super) limit: u64,
+    /// The number of rows to leave out before `limit` counts. `RawTable::skip_in` turns it into a
+    /// position.
+    pub(super) skip: u64,
+    /// The keys before that position. A row that has an index entry there is not selected.
+    pub(super) skipped: Range<Bytes>,
     /// Whether the keys are index entries of which a row may have several.
     pub(super) may_repeat_rows: bool,
 }
@@ -479,6 +484,8 @@ impl Span {
             start,
             reverse: false,
             limit: u64::MAX,
+            skip: 0,
+            skipped: Range::default(),
             may_repeat_rows: false,
         }
     }
@@ -487,8 +494,12 @@ impl Span {
         (&self.start..&self.end).contains(&key)
     }
 
-    /// Returns the first of some keys that a scan of the span meets.
+    /// Returns the first of a row's keys that a scan of the span meets, unless the row is skipped.
     fn first_of(&self, keys: BTreeSet<Bytes>) -> Option<Bytes> {
+        if keys.iter().any(|key| self.skipped.contains(key)) {
+            return None;
+        }
+
         let mut selected = keys.into_iter().filter(|key| self.contains(key));
         if self.reverse { selected.next_back() } else { selected.next() }
     }

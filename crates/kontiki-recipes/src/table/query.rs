@@ -23,7 +23,7 @@ use super::layout::{RawIndex, Span};
 #[derive(Debug)]
 pub enum ByKey {}
 
-/// Marks a [`Query`] of an index.
+/// Marks a [`Query`] of an index, or one of a table that has been converted with `into`.
 #[derive(Debug)]
 pub enum ByIndex {}
 
@@ -48,6 +48,9 @@ pub struct Page<K, V> {
 
 /// A selection of rows from a table or an index. All its methods select the same rows, each of them
 /// once. The result is a linearizable snapshot. A range whose start is after its end is empty.
+///
+/// `into` gives a query of a table the type of a query of an index, so that a `match` can choose
+/// between them.
 #[must_use = "a query does nothing until a method such as `fetch`, `count` or `delete` is called"]
 pub struct Query<K, V, Order = ByKey> {
     table: Arc<Typed<K, V>>,
@@ -57,6 +60,24 @@ pub struct Query<K, V, Order = ByKey> {
     /// its effect depends on the direction.
     after: Option<Key>,
     order: PhantomData<Order>,
+}
+
+impl<K, V, Order> Clone for Query<K, V, Order> {
+    fn clone(&self) -> Self {
+        Self {
+            table: Arc::clone(&self.table),
+            index: self.index.clone(),
+            span: self.span.clone(),
+            after: self.after.clone(),
+            order: PhantomData,
+        }
+    }
+}
+
+impl<K, V> From<Query<K, V, ByKey>> for Query<K, V, ByIndex> {
+    fn from(Query { table, index, span, after, .. }: Query<K, V, ByKey>) -> Self {
+        Self { table, index, span, after, order: PhantomData }
+    }
 }
 
 impl<K, V, Order> fmt::Debug for Query<K, V, Order> {
@@ -85,6 +106,15 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// Returns at most this many rows.
     pub fn limit(mut self, rows: u64) -> Self {
         self.span.limit = rows;
+        self
+    }
+
+    /// Leaves out the first rows. [`Query::limit`] counts those that follow, whichever is called
+    /// first. The query still passes over the keys that it skips, so [`Query::page`] is faster for
+    /// a long list.
+    #[doc(alias = "offset")]
+    pub fn skip(mut self, rows: u64) -> Self {
+        self.span.skip = rows;
         self
     }
 
@@ -149,6 +179,18 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
         self.collect(Some(tx)).await
     }
 
+    /// Like [`Query::fetch`], but returns only the keys of the rows. It reads their values only
+    /// where [`Query::count`] does, and in a range of a multi-index.
+    pub async fn keys(self) -> Result<Vec<K>, Error> {
+        self.collect_keys(None).await
+    }
+
+    /// Like [`Query::keys`], but inside a transaction, with the conflicts and limits of
+    /// [`Query::fetch_in`].
+    pub async fn keys_in(self, tx: &mut Transaction) -> Result<Vec<K>, Error> {
+        self.collect_keys(Some(tx)).await
+    }
+
     /// Streams the selected rows, reading one page at a time. A row that does not decode yields an
     /// error, and the stream continues. After any other error, the stream ends.
     pub fn stream(self) -> TableStream<(K, V)> {
@@ -164,13 +206,13 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     /// entries, unless entries may be stale: in a table whose rows expire, or that awaits an
     /// upgrade. A range of a multi-index keeps the keys of its rows in memory.
     pub async fn count(self) -> Result<u64, Error> {
-        Arc::clone(&self.table.reader).count(None, self.index.clone(), self.selection()).await
+        self.count_rows(None).await
     }
 
     /// Like [`Query::count`], but inside a transaction, with the conflicts and limits of
     /// [`Query::fetch_in`].
     pub async fn count_in(self, tx: &mut Transaction) -> Result<u64, Error> {
-        Arc::clone(&self.table.reader).count(Some(tx), self.index.clone(), self.selection()).await
+        self.count_rows(Some(tx)).await
     }
 
     /// Deletes the selected rows and their index entries, and returns the number of rows. It works
@@ -191,6 +233,7 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     pub async fn delete(self) -> Result<u64, Error> {
         let mut selection = self.selection();
         self.table.raw.spare_none(self.index.as_deref(), &mut selection).await?;
+        let selection = self.table.raw.skip(self.index.as_ref(), selection).await?;
         self.table.raw.delete_all(self.index.as_deref(), selection).await
     }
 
@@ -218,6 +261,19 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
 
     fn selection(&self) -> Span {
         self.after.iter().fold(self.span.clone(), Span::after)
+    }
+
+    async fn count_rows(self, tx: Option<&mut Transaction>) -> Result<u64, Error> {
+        let mut selection = self.selection();
+        let skip = std::mem::take(&mut selection.skip);
+        selection.limit = selection.limit.saturating_add(skip);
+        let count = Arc::clone(&self.table.reader).count(tx, self.index, selection).await?;
+        Ok(count.saturating_sub(skip))
+    }
+
+    async fn collect_keys(self, tx: Option<&mut Transaction>) -> Result<Vec<K>, Error> {
+        let keys = self.table.reader.keys(tx, self.index.as_ref(), self.selection()).await?;
+        keys.iter().map(|key| self.table.key(key)).collect()
     }
 
     /// Decodes a row once, both to verify its entry and for the caller.

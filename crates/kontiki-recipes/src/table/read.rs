@@ -35,7 +35,7 @@ pub(super) enum Source<'a> {
 }
 
 impl Source<'_> {
-    async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
+    pub(super) async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
         match self {
             Self::Latest(client) => client.scan(options).fetch().await,
             Self::Snapshot(client, version) => {
@@ -150,7 +150,7 @@ impl ShortLookup {
 }
 
 /// Follows a range of index entries to their rows.
-struct Lookup {
+pub(super) struct Lookup {
     table: Arc<RawTable>,
     index: Arc<RawIndex>,
     /// The entries of the whole query, of which a page reads only a part.
@@ -172,7 +172,7 @@ struct Lookup {
 }
 
 impl Lookup {
-    fn new(table: Arc<RawTable>, index: Arc<RawIndex>, selection: Span) -> Self {
+    pub(super) fn new(table: Arc<RawTable>, index: Arc<RawIndex>, selection: Span) -> Self {
         Self {
             table,
             index,
@@ -229,7 +229,7 @@ impl Lookup {
         is_found.unwrap_or_else(|_| self.undecodable.insert(row.key.to_vec()))
     }
 
-    async fn collect<T>(
+    pub(super) async fn collect<T>(
         mut self,
         source: &mut Source<'_>,
         item: fn(Bytes, Row) -> T,
@@ -340,7 +340,7 @@ impl RawTable {
 
     /// Fails if the index may lack rows in the state that `source` reads. Returns whether it also
     /// has no stale entries there.
-    async fn check_finished(
+    pub(super) async fn check_finished(
         &self,
         source: &mut Source<'_>,
         index: &RawIndex,
@@ -406,6 +406,9 @@ impl RawTable {
         index: &'a RawIndex,
         span: &'a Span,
     ) -> BoxFuture<'a, Result<Option<ShortLookup>, Error>> {
+        if span.skip > 0 {
+            return Box::pin(async { Ok(None) });
+        }
         Box::pin(self.read_once(async move |tx| self.short_lookup_in(tx, index, span).await))
     }
 
@@ -482,6 +485,12 @@ impl RawTable {
         Ok(version)
     }
 
+    /// Returns a version at which the rows or the index entries in `span` can be read.
+    async fn query_version(&self, has_index: bool, span: &Span) -> Result<Version, Error> {
+        self.snapshot_version(if has_index { span.start.clone() } else { self.rows.range().0 })
+            .await
+    }
+
     /// Streams the rows in `span` at one version, which is the latest unless `at` is given. With an
     /// index, `span` selects index entries, and the rows that they point to are streamed.
     pub(super) fn stream(
@@ -490,6 +499,19 @@ impl RawTable {
         span: Span,
         at: Option<Version>,
     ) -> BoxStream<'static, Result<Row, Error>> {
+        if span.skip > 0 {
+            let start = async move {
+                let version = match at {
+                    Some(at) => at,
+                    None => self.query_version(index.is_some(), &span).await?,
+                };
+                let mut source = Source::Snapshot(&self.client, version);
+                let rest = self.skip_in(&mut source, index.as_ref(), span).await?;
+                Ok::<_, Error>(self.stream(index, rest, Some(version)))
+            };
+            return start.try_flatten_stream().boxed();
+        }
+
         let Some(index) = index else {
             let options = match at {
                 Some(at) => span.options().level(ReadLevel::Snapshot(at)),
@@ -523,6 +545,7 @@ impl RawTable {
     ) -> BoxFuture<'_, Result<Vec<Row>, Error>> {
         Box::pin(async move {
             let mut source = self.source(tx, index.as_deref(), &span).await?;
+            let span = self.skip_in(&mut source, index.as_ref(), span).await?;
             match index {
                 None => source.scan(span.options()).await,
                 Some(index) => {
@@ -550,6 +573,7 @@ impl RawTable {
             }
 
             let mut source = self.source(None, index.as_deref(), &span).await?;
+            let span = self.skip_in(&mut source, index.as_ref(), span).await?;
             let Some(index) = index else {
                 return Ok(source
                     .scan(span.options())
@@ -648,16 +672,25 @@ impl RawTable {
         index: Option<&RawIndex>,
         span: &Span,
     ) -> Result<Source<'a>, Error> {
-        let Some(tx) = tx else {
-            let Some(index) = index else { return Ok(Source::Latest(&self.client)) };
-            return Ok(Source::Snapshot(&self.client, self.index_version(index, span).await?));
-        };
-
-        self.check_namespace(tx)?;
-        let mut source = Source::Transaction(tx);
+        let mut source = self.unchecked_source(tx, index.is_some(), span).await?;
         if let Some(index) = index {
             self.check_finished(&mut source, index).await?;
         }
         Ok(source)
+    }
+
+    /// Like [`RawTable::source`], for a caller that checks the index itself.
+    pub(super) async fn unchecked_source<'a>(
+        &'a self,
+        tx: Option<&'a mut Transaction>,
+        has_index: bool,
+        span: &Span,
+    ) -> Result<Source<'a>, Error> {
+        match tx {
+            Some(tx) => self.check_namespace(tx).map(|()| Source::Transaction(tx)),
+            // A single scan reads one version by itself.
+            None if !has_index && span.skip == 0 => Ok(Source::Latest(&self.client)),
+            None => Ok(Source::Snapshot(&self.client, self.query_version(has_index, span).await?)),
+        }
     }
 }
