@@ -14,6 +14,7 @@
 //!   counter  adds to rows that are numbers
 //!   codec    converts typed rows to bytes and back
 //!   delete   deletes the rows of a query, page by page
+//!   cascade  deletes them inside a transaction
 //!   revert   puts back the rows of an earlier version
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it
@@ -41,6 +42,7 @@
 pub(crate) mod admin;
 mod announcement;
 mod bulk;
+mod cascade;
 mod codec;
 mod counter;
 mod cursor;

@@ -222,7 +222,7 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     ///
     /// **The call is not atomic.** An error after the first deleted row is `ErrorKind::Ambiguous`,
     /// and `Error::cause_kind` tells why. The call can be repeated. For an atomic delete, use
-    /// [`Query::fetch_in`] and [`Table::delete_in`](crate::Table::delete_in).
+    /// [`Query::delete_in`].
     ///
     /// A query of an index cannot check a row that does not decode. It keeps that row, deletes all
     /// others, and then fails with the cause `ErrorKind::Undecodable`.
@@ -232,9 +232,20 @@ impl<K: 'static, V: 'static, Order> Query<K, V, Order> {
     #[doc(alias = "sweep", alias = "purge", alias = "delete_where")]
     pub async fn delete(self) -> Result<u64, Error> {
         let mut selection = self.selection();
-        self.table.raw.spare_none(self.index.as_deref(), &mut selection).await?;
+        self.table.raw.spare_none(None, self.index.as_deref(), &mut selection).await?;
         let selection = self.table.raw.skip(self.index.as_ref(), selection).await?;
         self.table.raw.delete_all(self.index.as_deref(), selection).await
+    }
+
+    /// Like [`Query::delete`], but atomic, as a part of a transaction. A concurrent insert into the
+    /// range is a conflict. After an error, the transaction's writes are unchanged.
+    ///
+    /// A transaction writes at most 8,192 keys, and each row and each index entry is one. For a
+    /// cascade that may be larger, set a [`limit`](Query::limit), and push a job for the rest if
+    /// the result reaches it.
+    #[doc(alias = "cascade")]
+    pub async fn delete_in(self, tx: &mut Transaction) -> Result<u64, Error> {
+        self.table.raw.delete_all_in(tx, self.index.as_ref(), self.selection()).await
     }
 
     /// Undoes changes and deletions: puts back the rows that the query selected at an earlier

@@ -637,6 +637,7 @@ impl RawTable {
     /// that it selects no later one either.
     pub(super) fn spare_none<'a>(
         &'a self,
+        tx: Option<&'a mut Transaction>,
         index: Option<&'a RawIndex>,
         span: &'a mut Span,
     ) -> BoxFuture<'a, Result<(), Error>> {
@@ -648,7 +649,8 @@ impl RawTable {
                 return Ok(());
             }
 
-            if Source::Latest(&self.client).is_vacant(nones.options()).await? {
+            let mut source = tx.map_or(Source::Latest(&self.client), Source::Transaction);
+            if source.is_vacant(nones.options()).await? {
                 span.start = nones.end;
                 return Ok(());
             }
