@@ -13,6 +13,7 @@
 //!   watch    typed watch updates
 //!   counter  adds to rows that are numbers
 //!   codec    converts typed rows to bytes and back
+//!   insert   inserts many rows, batch by batch
 //!   delete   deletes the rows of a query, page by page
 //!   cascade  deletes them inside a transaction
 //!   revert   puts back the rows of an earlier version
@@ -51,6 +52,7 @@ mod entries;
 mod expiry;
 mod hints;
 mod index;
+mod insert;
 mod key_like;
 mod keys;
 mod layout;
@@ -70,6 +72,7 @@ mod watch;
 mod witness;
 mod write;
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -473,6 +476,24 @@ impl<K: EncodeKey + DecodeKey + fmt::Debug + 'static, V: 'static> Table<K, V> {
         value: &V,
     ) -> Result<(), Error> {
         self.0.raw.put_if_in(tx, Version::ZERO, self.0.encode(self.stored_key(key), value)?).await
+    }
+
+    /// Inserts any number of rows in constant memory, and returns how many were new. A row that
+    /// already exists with the same value stays as it is, so the call can be repeated after any
+    /// error. Otherwise the errors are those of [`Table::insert`].
+    ///
+    /// **The call is not atomic.** It writes the rows in order, each together with its index
+    /// entries, and stops at the first that it cannot insert. An error after the first inserted row
+    /// is `ErrorKind::Ambiguous`, and `Error::cause_kind` tells why. The client's timeout applies
+    /// to each batch. For an atomic insert, call [`Table::insert_in`] for each row.
+    #[doc(alias = "bulk_insert", alias = "load", alias = "copy")]
+    pub fn insert_many<'a, Q: KeyLike<K> + 'a, Value: Borrow<V> + 'a>(
+        &'a self,
+        rows: impl IntoIterator<Item = (Q, Value), IntoIter: Send + 'a>,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        let encode =
+            |(key, value): (Q, Value)| self.0.encode(self.stored_key(&key), value.borrow());
+        self.0.raw.insert_many(Box::new(rows.into_iter().map(encode).fuse()))
     }
 
     /// Like [`Table::put`], but fails with `ErrorKind::ConditionFailed` unless the row still has
