@@ -111,6 +111,11 @@ fn nodes(node: Node, other: Node, client: &Client) {
     spawn(Restore::new("folder").into_directory("data").run());
 }
 
+fn counters(client: &Client, table: &Table<u64, i64>) {
+    spawn(table.add(&1, 1));
+    spawn(client.transact(async |tx| table.add_in(tx, &1, 1).await));
+}
+
 fn tables(table: &Table<u64, u64>, index: &UniqueIndex<u64, u64, u64>, tx: &mut Transaction) {
     spawn(table.get(&1));
     spawn(table.put(&1, &1));
@@ -126,6 +131,10 @@ fn tables(table: &Table<u64, u64>, index: &UniqueIndex<u64, u64, u64>, tx: &mut 
     spawn(table.upgrade(|_, value| Ok(value)));
     spawn(table.mirror());
     spawn(table.insert(&1, &1));
+    spawn(table.insert_many([(1, 1)]));
+    spawn(async { table.insert_many([1].iter().map(|id| (id, id))).await });
+    spawn(table.range(..).keys());
+    spawn(table.range(..).delete_in(tx));
     spawn(table.update(&1, |value| *value += 1));
     spawn(table.put_if(&1, kontiki::Version::ZERO, &1));
     spawn(table.touch(&1, SECOND));

@@ -1,6 +1,7 @@
 //! The recipes on a simulated cluster, as an application uses them.
 
 mod callbacks;
+mod counters;
 mod election;
 mod entries;
 mod examples;
@@ -8,6 +9,7 @@ mod histories;
 mod index;
 mod index_faults;
 mod large_upgrade;
+mod loads;
 mod lock;
 mod queries;
 mod queue;
@@ -18,8 +20,10 @@ mod queue_schedules;
 mod queue_unique;
 mod queue_waits;
 mod registry;
+mod relations;
 mod rollout;
 mod row_calls;
+mod selections;
 mod table;
 mod upgrades;
 mod vectors;

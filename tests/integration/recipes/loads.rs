@@ -1,0 +1,123 @@
+//! Inserts of many rows.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use kontiki::testing::{Cluster, Outcome};
+use kontiki::{ErrorKind, Key, limits};
+use kontiki_recipes::{SchemaError, Table, UniqueViolation};
+
+use super::index::{Schema, User, schema, user};
+use super::table::Plain;
+use super::versions::{cause, numbers, on_one_node};
+use super::{TTL, assert_fails, assert_invalid};
+
+fn users_of(ids: Range<u64>) -> impl Iterator<Item = (u64, User)> {
+    ids.map(|id| (id, user(&id.to_string(), id as u8)))
+}
+
+#[test]
+fn a_load_stops_at_a_duplicate_and_can_be_repeated() {
+    on_one_node(|client| async move {
+        let Schema { users, by_mail, by_age } = schema(&client)?;
+        assert_eq!(users.insert_many(users_of(0..0)).await?, 0);
+
+        // The row 2000 is amid the second batch. Its twin is in the first, or just before it.
+        for (bad, says) in [
+            ((2000, user("7", 0)), "as the row 7 of"),
+            ((2000, user("1999", 0)), "as the row 1999 of"),
+            ((7, user("new", 0)), "the row 7 of the table `users` already exists"),
+            ((1999, user("new", 0)), "the row 1999 of the table `users` already exists"),
+        ] {
+            users.range(1990..).delete().await?;
+            let input = users_of(0..2000).chain([bad]).chain(users_of(2001..3000));
+            let error = users.insert_many(input).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Ambiguous);
+            assert_eq!(UniqueViolation::of(&error).is_some(), says.starts_with("as"));
+            assert!(error.message().ends_with("0 rows were inserted"), "{error}");
+            assert_fails(Err::<(), _>(error), ErrorKind::ConditionFailed, says);
+            assert_eq!(users.range(..).keys().await?, Vec::from_iter(0..2000));
+        }
+
+        assert_eq!(users.insert_many(users_of(0..3000)).await?, 1000);
+        assert_eq!((by_mail.check().await?, by_age.check().await?), (vec![], vec![]));
+
+        // The guess of a later batch must notice a duplicate within it, and a stale entry is none.
+        users.put_for(TTL, &5000, &user("3000", 0)).await?;
+        client.delete(users.stored_key(&5000)).await?;
+        assert_eq!(users.insert_many(users_of(3000..3002)).await?, 2);
+        let twins = [(6000_u64, user("twin", 0)), (6001, user("twin", 0))];
+        assert_fails(users.insert_many(twins).await, ErrorKind::ConditionFailed, "the row 6001");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_load_stores_the_rows_before_a_bad_one() {
+    on_one_node(|client| async move {
+        let floats = Table::<u64, f64>::new(&client, "floats")?.version(1);
+        let input = (0_u64..).zip([0.5, 1.5, f64::NAN, 3.5]);
+        assert_invalid(floats.insert_many(input).await, "the row 2 of");
+        assert_eq!(floats.range(..).keys().await?, [0, 1]);
+
+        let blobs = Table::<u64, Vec<u8>>::with_codec(&client, "blobs", Plain)?.plain();
+        let largest = limits::VALUE_BYTES_MAX;
+        let sizes = [1, largest, largest, largest, largest, largest + 1, 1];
+        let input = (0_u64..).zip(sizes.map(|size| vec![7_u8; size]));
+        assert_invalid(blobs.insert_many(input).await, "the row 5 of");
+        assert_eq!(blobs.range(..).keys().await?, [0, 1, 2, 3, 4]);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_batch_shrinks_to_the_partitions_that_a_transaction_allows() {
+    let partitions = limits::TXN_PARTITIONS_MAX as u64 + 2;
+    let boundaries: Vec<_> = (1..partitions).map(|id| Key::new("t/.rows/").with(id)).collect();
+    Cluster::builder().nodes(1).boundaries(boundaries).run(move |cluster| async move {
+        let table = numbers(&cluster.client().await?, 1)?;
+        assert_eq!(table.insert_many((0..partitions).map(|id| (id, id))).await?, partitions);
+        assert_eq!(table.range(..).count().await?, partitions);
+        Ok(())
+    });
+}
+
+#[test]
+fn an_endless_load_reads_little_ahead_and_survives_faults_until_an_upgrade() {
+    Cluster::builder().run(|cluster| async move {
+        let client = cluster.client().await?;
+        let table = numbers(&client, 1)?;
+        let taken = AtomicU64::new(0);
+        let endless = std::iter::repeat_with(|| taken.fetch_add(1, Relaxed)).map(|id| (id, id));
+
+        let disturb = async {
+            while table.get(&0).await?.is_none() {}
+            client.split_at(table.stored_key(&10_000)).await?;
+            cluster.crash(cluster.leader_of(table.stored_key(&0)).await?).await?;
+            while table.get(&12_000).await?.is_none() {}
+            numbers(&client, 2)?.upgrade(|_, value| Ok(value)).await?;
+            Outcome::Ok(())
+        };
+        let (loaded, disturbed) = tokio::join!(table.insert_many(endless), disturb);
+        disturbed?;
+
+        let stored = table.range(..).count().await?;
+        let error = loaded.unwrap_err();
+        assert!(error.message().ends_with(&format!(" {stored} rows were inserted")), "{error}");
+        assert_eq!(cause(Err::<(), _>(error)), Some(SchemaError::Outdated));
+        assert_eq!(table.range(stored..).count().await?, 0);
+        assert!(taken.load(Relaxed) < stored + 10_000);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_load_of_another_version_announces_its_objects() {
+    on_one_node(|client| async move {
+        numbers(&client, 1)?.put(&0, &0).await?;
+        let newer = Table::<u64, Option<User>>::new(&client, "t")?.version(2);
+        newer.insert_many([(1_u64, None), (2, Some(user("a", 1)))]).await?;
+        assert!(client.get("t/.schema-mixed").await?.is_some());
+        Ok(())
+    });
+}
