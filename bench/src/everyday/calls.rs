@@ -19,6 +19,7 @@ pub(super) enum Call {
     Delete,
     Insert,
     PutNew,
+    InsertMany,
     PutKey,
     PutTtl,
     UpdateKey,
@@ -41,6 +42,7 @@ impl Call {
             Self::Delete => "delete through an index",
             Self::Insert => "insert with two indexes",
             Self::PutNew => "put of a new row with two indexes",
+            Self::InsertMany => "insert many rows with two indexes",
             Self::PutKey => "put of a key",
             Self::PutTtl => "put of a key with a TTL",
             Self::UpdateKey => "read, change and write a key",
@@ -51,9 +53,12 @@ impl Call {
         }
     }
 
-    /// Returns whether one call processes all rows.
+    /// Returns whether one call processes as many rows as were loaded.
     pub(super) fn is_whole_table(self) -> bool {
-        matches!(self, Self::Count | Self::CountIndex | Self::Upgrade | Self::Delete)
+        matches!(
+            self,
+            Self::Count | Self::CountIndex | Self::Upgrade | Self::Delete | Self::InsertMany
+        )
     }
 
     /// Returns the rate to reach, as a multiple of PostgreSQL's.

@@ -88,6 +88,10 @@ impl Instance {
                 let id = self.new_id(dice);
                 table.put(&id, &user(id)).await?;
             }
+            Call::InsertMany => {
+                let ids = (0..self.rows).map(|number| self.new_id(number));
+                expect(table.insert_many(ids.map(|id| (id, user(id)))).await?, self.rows)?
+            }
             Call::PutKey => client.put(key("key"), value()).await.map(drop)?,
             Call::PutTtl => client
                 .write(WriteBatch::new().put_for(TTL, key("session"), value()))
@@ -195,8 +199,10 @@ impl<'a> Service<'a> {
     }
 
     async fn load_users(&self) -> Outcome<()> {
-        let Instance { client, users, .. } = &self.instances[0];
-        users.load(&client.with_timeout(LOAD_TIMEOUT), self.plan.rows).await
+        let users =
+            Users::open(&self.instances[0].client.with_timeout(LOAD_TIMEOUT), self.version)?;
+        let rows = (0..self.plan.rows).map(|number| number << GAP_BITS).map(|id| (id, user(id)));
+        expect(users.table.insert_many(rows).await?, self.plan.rows)
     }
 
     /// Returns the calls per second, or the rows per second of a call on the whole table.

@@ -115,7 +115,7 @@ impl<'a> Sql<'a> {
                  commit;"
                     .to_owned()
             }
-            Call::CountIndex | Call::PutTtl | Call::Lock => return None,
+            Call::CountIndex | Call::InsertMany | Call::PutTtl | Call::Lock => return None,
         })
     }
 }
