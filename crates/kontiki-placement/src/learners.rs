@@ -24,11 +24,7 @@ pub(crate) fn adjust(view: &View) -> Option<Step> {
         return removal;
     }
 
-    let is_filling = |descriptor: &Descriptor| {
-        let caught_up = view.caught_up.get(&descriptor.id);
-        descriptor.learner().is_some_and(|new| caught_up.is_none_or(|all| !all.contains(&new.node)))
-    };
-    if settled.iter().filter(|descriptor| is_filling(descriptor)).count() >= CHANGES_MAX {
+    if settled.iter().filter(|one| view.is_learner_behind(one)).count() >= CHANGES_MAX {
         return None;
     }
     settled.iter().find_map(|one| Some(step(one, &[missing_on(view, one)?], &[])))

@@ -257,6 +257,12 @@ impl View {
             .any(|replica| replica.role == Role::Joining && self.alive.contains(&replica.node))
     }
 
+    /// Returns whether the partition has a learner that has not caught up.
+    pub fn is_learner_behind(&self, descriptor: &Descriptor) -> bool {
+        let caught_up = self.caught_up.get(&descriptor.id);
+        descriptor.learner().is_some_and(|new| caught_up.is_none_or(|all| !all.contains(&new.node)))
+    }
+
     /// Returns a node's machine, identified by the host in its address.
     pub(crate) fn host(&self, node: NodeId) -> Option<&str> {
         self.map

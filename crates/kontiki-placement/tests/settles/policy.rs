@@ -7,7 +7,7 @@ use kontiki_placement::load::Periods;
 use kontiki_placement::{Classifier, LeaderPolicy, Step, View, plan_round};
 use kontiki_types::partition::{even_boundaries, initial_partitions};
 use kontiki_types::partitioning::{Capacity, Figures};
-use kontiki_types::{NodeId, NodeInfo, NodeState, PartitionId, PartitionMap};
+use kontiki_types::{Level, NodeId, NodeInfo, NodeState, PartitionId, PartitionMap};
 use proptest::prelude::*;
 
 use super::{STEPS_MAX, a_start, fill_caught_up, finish_changes};
@@ -122,6 +122,26 @@ fn a_lasting_load_spreads_leaders_until_it_has_been_low_for_ten_minutes() {
     );
     assert_eq!(world.run(20, 490), 6);
     assert_eq!(world.leads(), [9, 0, 0]);
+}
+
+#[test]
+fn a_second_node_gets_learners_of_all_partitions_a_few_at_a_time() {
+    for (always_spreads, zone) in [(false, ""), (true, ""), (false, "z1"), (false, "z2")] {
+        let mut world = World::new(1, 9);
+        let second = World::new(2, 1).view.map.nodes.remove(1);
+        world.view.alive.insert(second.id);
+        world.view.map.nodes.push(second);
+        world.view.map.level = Level::LEARNERS;
+        world.view.factor = 3;
+        world.policy = policy(always_spreads, zone);
+
+        for learners in [4, 8, 10, 10] {
+            world.run(20, 0);
+            let partitions = world.view.map.partitions.iter();
+            assert_eq!(partitions.filter_map(|one| one.learner()).count(), learners, "{zone}");
+            fill_caught_up(&mut world.view);
+        }
+    }
 }
 
 #[test]

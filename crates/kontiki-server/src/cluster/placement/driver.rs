@@ -19,7 +19,7 @@ use kontiki_raft::Group;
 use kontiki_types::command::Route;
 use kontiki_types::partitioning::{Figures, ReplicaReport};
 use kontiki_types::{
-    Bytes, CallError, Descriptor, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
+    Bytes, CallError, Error, Level, NodeId, NodeInfo, PartitionId, PartitionMap, Reject,
 };
 use tokio::time::Instant;
 
@@ -605,15 +605,11 @@ impl Driver {
 fn is_calm(view: &View, reports: &[ReplicaReport]) -> bool {
     let mut members = view.map.nodes.iter().filter(|info| info.state.is_member());
     let mut of_users = reports.iter().filter(|report| report.descriptor.id != PartitionId::SYSTEM);
-    let is_filling = |descriptor: &Descriptor| {
-        let caught_up = view.caught_up.get(&descriptor.id);
-        descriptor.learner().is_some_and(|new| caught_up.is_none_or(|all| !all.contains(&new.node)))
-    };
 
     members.all(|info| view.alive.contains(&info.id))
         && view.leaders.len() == view.map.partitions.len()
         && view.unsettled.is_empty()
-        && !view.map.partitions.iter().any(|one| one.is_changing() || is_filling(one))
+        && !view.map.partitions.iter().any(|one| one.is_changing() || view.is_learner_behind(one))
         && of_users.all(|report| {
             report.figures.as_ref().is_none_or(|figures| figures.calls_us < CALM_LOAD_US_MAX)
         })
