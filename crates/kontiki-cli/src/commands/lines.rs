@@ -91,14 +91,18 @@ impl Lines {
                                  add \"value\":\"\" to one key if all values are empty";
         const PARTIAL: &str = "etcd has more keys; run etcdctl without --limit and --count-only";
 
-        let (mut has_rows, mut has_values) = (false, false);
+        let mut has_rows = false;
+        let mut has_values = false;
         let why = loop {
             match self.next_object().await? {
                 Some(Parsed::Row(_) | Parsed::Leased { has_value: true }) => has_values = true,
                 Some(Parsed::Valueless(_)) => has_rows = true,
                 Some(Parsed::Listing { is_partial: true }) => break PARTIAL,
                 Some(Parsed::Listing { .. }) | None if has_rows && !has_values => break NO_VALUES,
-                Some(Parsed::Listing { .. }) => (has_rows, has_values) = (false, false),
+                Some(Parsed::Listing { .. }) => {
+                    has_rows = false;
+                    has_values = false;
+                }
                 Some(_) => {}
                 None => return Ok(()),
             }
