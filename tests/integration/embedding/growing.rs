@@ -130,6 +130,26 @@ async fn an_empty_listen_address_is_a_mistake() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_name_or_list_creates_no_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = || Node::builder(folder.path()).listen("127.0.0.1:0");
+    let none = Vec::<String>::new;
+    for (builder, named) in [
+        (node().cluster_name(""), "cluster_name is empty"),
+        (node().join(none()), "join or members is empty"),
+        (node().member_addresses(none()), "join or members is empty"),
+        (node().members(Vec::<(u64, String)>::new()), "join or members is empty"),
+    ] {
+        let error = builder.start().await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Config && error.message().contains(named), "{error}");
+    }
+
+    // A member knows its cluster without the list.
+    run(node()).await;
+    run(node().join(none())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_held_level_stays() -> Result<(), Error> {
     let folder = tempfile::tempdir().unwrap();
     let held = || Node::builder(folder.path()).level_max(Level::OLDEST);

@@ -6,6 +6,8 @@
 //! refused if no other source gives it, and its absence means more reach, less protection, or a
 //! step that cannot be undone.
 
+use kontiki_backup::Location;
+
 use super::effect::obeys;
 use super::high::{HighArgs, Task};
 use crate::failure::Failure;
@@ -43,7 +45,10 @@ pub fn refuse_empty(args: HighArgs) -> Result<HighArgs, Failure> {
 
 fn variable(name: &str, value: &str) -> Option<Mention> {
     Some(Mention {
-        name: name.strip_prefix("KONTIKI_")?.to_lowercase(),
+        name: name
+            .strip_prefix("KONTIKI_")
+            .or(name.starts_with("AWS_").then_some(name))?
+            .to_lowercase(),
         source: format!("the variable {name}"),
         is_empty: is_blank(value),
     })
@@ -85,6 +90,16 @@ fn check(args: &HighArgs, variables: Vec<Mention>) -> Result<(), Failure> {
 /// The settings that give a node or a client TLS, apart from a token.
 const CREDENTIALS: &[&str] = &["secret", "secret_file", "tls_cert", "tls_key", "tls_ca"];
 
+/// The variables that have S3 encrypt a backup.
+const ENCRYPTION: &[&str] =
+    &["aws_server_side_encryption", "aws_sse_kms_key_id", "aws_sse_customer_key_base64"];
+
+/// Returns the rule for a command that writes backups to `to`.
+fn of_backups(to: Option<&Location>) -> Rule {
+    let is_s3 = to.is_some_and(|to| to.to_string().starts_with("s3://"));
+    (ENCRYPTION, is_s3, "backups would have only the bucket's default encryption")
+}
+
 fn of_client(args: &HighArgs, has: &dyn Fn(&[&str]) -> bool) -> Vec<Rule> {
     let task = &args.task;
     // A health check changes nothing, and runs with the variables of its server.
@@ -124,6 +139,7 @@ fn of_client(args: &HighArgs, has: &dyn Fn(&[&str]) -> bool) -> Vec<Rule> {
             matches!(task, Task::Local(_)),
             "the command would apply to the cluster in ./kontiki-local",
         ),
+        of_backups(if let Task::Backup(backup) = task { Some(&backup.to) } else { None }),
     ]
 }
 
@@ -142,6 +158,7 @@ fn of_server(settings: &ServerSettings, has: &dyn Fn(&[&str]) -> bool) -> Vec<Ru
         (&["leave_timeout"], true, "the node would stop without handing its replicas over"),
         (&["backup_to"], true, "no backups would be taken"),
         (&["backup_keep"], has(&["backup_to"]), "backups would be removed after seven days"),
+        of_backups(settings.backups.to.as_ref()),
         (&["etcd_namespace"], has_etcd, "etcd clients would reach the namespace `etcd`"),
         (&["etcd_cert_file"], has_etcd, "the etcd port would have no certificate of its own"),
         (&["etcd_trusted_ca_file"], has_etcd, "etcd clients would need no certificate"),

@@ -40,9 +40,7 @@ fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
 
     let mut node = budgeted(settings)
         .version(env!("PROGRAM_VERSION"))
-        .cluster_name(&settings.cluster_name)
         .listen(&settings.listen)
-        .join(&settings.join)
         .zone(&settings.zone)
         .leader_zone(&settings.leader_zone)
         .spread_leaders(settings.spread_leaders)
@@ -53,10 +51,16 @@ fn node_builder(settings: &ServerSettings) -> Result<NodeBuilder, Stop> {
         .etcd_options(etcd)
         .etcd_snapshots(kontiki_backup::etcd_snapshot);
 
-    node = if settings.is_list_plain {
-        node.member_addresses(settings.members.iter().map(|(_, address)| address))
-    } else {
-        node.members(settings.members.clone())
+    if !settings.cluster_name.is_empty() {
+        node = node.cluster_name(&settings.cluster_name);
+    }
+    if !settings.join.is_empty() {
+        node = node.join(&settings.join);
+    }
+    node = match &settings.members[..] {
+        [] => node,
+        all if settings.is_list_plain => node.member_addresses(all.iter().map(|(_, addr)| addr)),
+        all => node.members(all.to_vec()),
     };
     node = match &settings.partitioning {
         None => node,

@@ -28,7 +28,7 @@ enum Keep {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backups {
     /// Where the backups are written. `None` disables scheduled backups.
-    to: Option<Location>,
+    pub to: Option<Location>,
     every: Option<Duration>,
     full_every: Option<Duration>,
     keep: Option<Keep>,

@@ -51,6 +51,8 @@ pub struct NodeOptions {
     pub http_listen: Option<String>,
     pub members: Vec<(NodeId, String)>,
     pub join: Vec<String>,
+    /// Whether `members` or `join` was given, even as an empty list.
+    pub(crate) expects_others: bool,
     pub zone: String,
     pub leader_zone: String,
     pub spreads_leaders: Option<bool>,
@@ -185,6 +187,7 @@ impl Default for NodeOptions {
             http_listen: None,
             members: Vec::new(),
             join: Vec::new(),
+            expects_others: false,
             zone: String::new(),
             leader_zone: String::new(),
             spreads_leaders: None,

@@ -34,7 +34,7 @@ impl Node {
     /// single-node cluster, serves this process, and listens on no port.
     pub fn builder(data_dir: impl Into<PathBuf>) -> NodeBuilder {
         let options = NodeOptions { data_dir: data_dir.into(), ..NodeOptions::default() };
-        NodeBuilder { options, is_listen_empty: false }
+        NodeBuilder { options, is_listen_empty: false, is_name_empty: false }
     }
 }
 
@@ -46,6 +46,8 @@ pub struct NodeBuilder {
     /// An empty address is refused at the start, because an unset variable would otherwise silently
     /// close the port.
     is_listen_empty: bool,
+    /// An empty cluster name is refused too, because the node would otherwise accept any cluster.
+    is_name_empty: bool,
 }
 
 impl NodeBuilder {
@@ -62,6 +64,7 @@ impl NodeBuilder {
     /// new cluster is called `kontiki`.
     pub fn cluster_name(mut self, name: impl Into<String>) -> Self {
         self.options.cluster_name = name.into();
+        self.is_name_empty = self.options.cluster_name.is_empty();
         self
     }
 
@@ -137,6 +140,7 @@ impl NodeBuilder {
         self.options.members =
             members.into_iter().map(|(id, addr)| (id.into(), addr.into())).collect();
         self.options.naming.is_list_plain = false;
+        self.options.expects_others = true;
         self
     }
 
@@ -150,8 +154,12 @@ impl NodeBuilder {
 
     /// Nodes of an existing cluster (`host:port`), which a node with a new directory joins. On
     /// later starts, they help to find members that have moved.
+    ///
+    /// An empty list, here or in [`NodeBuilder::members`], fails the start on a new directory,
+    /// because a failed lookup must not create a second cluster.
     pub fn join(mut self, addrs: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.join = addrs.into_iter().map(Into::into).collect();
+        self.options.expects_others = true;
         self
     }
 
@@ -466,6 +474,12 @@ impl NodeBuilder {
             return Err(Error::new(
                 ErrorKind::Config,
                 "listen is empty; give host:port, such as 127.0.0.1:7601",
+            ));
+        }
+        if self.is_name_empty {
+            return Err(Error::new(
+                ErrorKind::Config,
+                "cluster_name is empty; give a name, or leave the call out to accept any cluster",
             ));
         }
         Ok(self.options)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kontiki_client::Dial;
 use kontiki_types::access::Policy;
-use kontiki_types::{ClusterLevel, Error, Lineage, NodeId, StoreId};
+use kontiki_types::{ClusterLevel, Error, ErrorKind, Lineage, NodeId, StoreId};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -308,6 +308,15 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
         {
             Readmitted::of(&former, members).keep(dir.as_ref())?;
             readmitted = Readmitted::resume(dir.as_ref())?;
+        }
+
+        let has_list = finds_itself || !options.members.is_empty() || !options.join.is_empty();
+        if options.expects_others && !has_list && known.is_none() && readmitted.is_none() {
+            return Err(Error::new(
+                ErrorKind::Config,
+                "join or members is empty, so this new node would create a cluster of its own; \
+                 give an address, or leave the call out if that is meant",
+            ));
         }
 
         let store = known

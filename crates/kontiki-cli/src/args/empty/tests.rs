@@ -88,3 +88,22 @@ fn the_settings_file_and_the_data_directory_count() {
     std::fs::write(folder.path().join("IDENTITY"), "").expect("written");
     assert_eq!(with("MEMBERS=", "join = []"), None, "a member knows its cluster");
 }
+
+#[test]
+fn an_empty_key_of_encryption_stops_only_a_backup_to_s3() {
+    let bucket = kontiki_backup::S3::new().keys("id", "secret").location("s3://bucket/a");
+    let refusal = |to: Location, variables: &[(&str, &str)]| {
+        let low = LowArgs::parse_typed(["kontiki", "backup", "--to", "b"]).expect("parsed");
+        let mut args = HighArgs::from_low(low).expect("valid");
+        let Task::Backup(backup) = &mut args.task else { panic!("it is a backup") };
+        backup.to = to;
+        check(&args, variables.iter().filter_map(|(name, value)| variable(name, value)).collect())
+            .err()
+    };
+
+    let bucket = bucket.expect("a location");
+    let key = ("AWS_SSE_CUSTOMER_KEY_BASE64", "");
+    assert!(refusal(bucket.clone(), &[key]).expect("refused").message.contains(key.0));
+    assert!(refusal(bucket, &[key, ("AWS_SSE_KMS_KEY_ID", "k")]).is_none());
+    assert!(refusal(std::path::PathBuf::from("b").into(), &[key]).is_none());
+}
