@@ -21,6 +21,8 @@ pub(crate) const CLOSED_FILE: &str = "CLOSED";
 pub(crate) const MEMBERS_FILE: &str = "MEMBERS";
 /// The last known data directory and incarnation of each other member.
 pub(crate) const PEERS_FILE: &str = "PEERS";
+/// The members of a larger cluster that has claimed the address of this lone founder.
+pub(crate) const RIVALS_FILE: &str = "RIVALS";
 /// An empty file that marks a directory built by `restore` or `recover`.
 pub(crate) const RESTORED_FILE: &str = "RESTORED";
 /// Lists the earlier starts (ancestors) that led to the node's incarnation.

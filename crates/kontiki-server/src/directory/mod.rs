@@ -9,4 +9,5 @@ pub(crate) mod members;
 pub mod offline;
 pub(crate) mod peers;
 pub(crate) mod readmitted;
+pub(crate) mod rivals;
 pub(crate) mod rules;

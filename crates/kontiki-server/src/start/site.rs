@@ -15,6 +15,7 @@ use crate::base::memory::Memory;
 use crate::base::options::{NodeOptions, TlsOnly};
 use crate::base::volume;
 use crate::cluster::access::exposure::Exposure;
+use crate::cluster::identity::rivals;
 use crate::cluster::members::level;
 use crate::cluster::replicas::checks;
 use crate::directory::departure::Departure;
@@ -135,6 +136,7 @@ impl Member {
             opened = open_dir(env, options, finds_itself).await?;
         }
 
+        let rivals = std::mem::take(&mut opened.rivals);
         let Opened { dir, mut known, store, rules, last_members, readmitted, rejoins, .. } = opened;
         if let Some(list) = &mut list {
             probes.note("it looks for its own address among the members");
@@ -183,6 +185,9 @@ impl Member {
             }
         };
         let addr = advertised(options, Some(&identity), &sockets.addr);
+        if last_members.is_empty() {
+            rivals::check_remembered(&env.dial, &rivals, &addr).await?;
+        }
         probes.note("it opens its data, and reads its log");
 
         let counting = dir.clone();
@@ -233,6 +238,8 @@ fn http_acceptor(
 /// A locked data directory.
 struct Opened {
     last_members: Vec<(NodeId, String)>,
+    /// The addresses of a larger cluster that has claimed this node's.
+    rivals: Vec<String>,
     dir: Arc<dyn DataDir>,
     /// The directory's identity, or `None` if it is new.
     known: Option<Identity>,
@@ -326,6 +333,7 @@ async fn open_dir(env: &Env, options: &NodeOptions, finds_itself: bool) -> Resul
         let last_members = directory::members::read(dir.as_ref());
         Ok(Opened {
             last_members,
+            rivals: directory::rivals::read(dir.as_ref()),
             dir,
             known,
             store,

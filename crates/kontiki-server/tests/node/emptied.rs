@@ -91,14 +91,23 @@ async fn it_stops_serving_once_the_cluster_that_was_down_at_its_start_returns() 
     let addr = others[0].addr().to_owned();
     stop(others).await;
 
-    let node = first.start().await.expect("it starts");
+    let node = first.clone().start().await.expect("it starts");
     node.ready(PATIENCE).await.expect("it cannot know of the cluster");
     let returned =
         Node::builder(root.path().join(&addr)).listen(addr).start().await.expect("it starts");
     let has_stopped = async || node.status().fault.is_some_and(|why| why.contains("two clusters"));
     eventually("it stops serving", has_stopped).await;
     node.client().with_timeout(PATIENCE / 60).put("owner", "bo").await.expect_err("no write");
-    stop([node, returned]).await;
+    node.stop().await;
+
+    let refused = first.clone().start().await.expect_err("it remembers the larger cluster");
+    assert!(refused.to_string().contains("two clusters"), "{refused}");
+
+    // The operator keeps this node's data instead.
+    returned.stop().await;
+    let node = first.start().await.expect("it starts");
+    node.client().with_timeout(PATIENCE).put("owner", "bo").await.expect("put");
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

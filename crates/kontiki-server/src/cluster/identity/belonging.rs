@@ -191,9 +191,8 @@ fn as_member<'a>(own: &Answer, others: &'a [Answer]) -> Decision<'a> {
 
     // A restore is deliberate, and the members of the former cluster may still run.
     let is_lone_founder = own.members.len() == 1 && own.former.is_empty() && !own.is_restored;
-    let had_member_here =
-        |rival: &&Answer| rival.members.len() > 1 && rival.members.get(&own.addr) == Some(&true);
-    if let Some(larger) = rivals.iter().copied().find(had_member_here).filter(|_| is_lone_founder) {
+    let larger = rivals.iter().copied().find(|rival| rival.is_larger_with(&own.addr));
+    if let Some(larger) = larger.filter(|_| is_lone_founder) {
         return Decision::StopAsMistaken(larger);
     }
     Decision::Serve { rivals, strangers }

@@ -8,11 +8,17 @@
 mod reverted;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki_client::Dial;
+use kontiki_types::address::canonical;
 use kontiki_types::problem::{Problem, Severity, code};
+use kontiki_types::{Error, ErrorKind};
+use tokio::time::timeout;
 
 use crate::cluster::identity::belonging::{Answer, Decision, Holding, Stage, ask_all, decide};
+use crate::directory;
 use crate::state::Cause;
 use crate::state::status;
 use crate::state::this_node::ThisNode;
@@ -75,16 +81,10 @@ async fn look(this: &ThisNode, configured: &[String]) {
         Decision::Serve { rivals, strangers } => {
             this.problems.note("rivals", problems(&own, &rivals, &strangers))
         }
-        // The process stays up, because it would take writes again after each restart.
-        Decision::StopAsMistaken(Answer { addr, cluster, .. }) => {
-            let why = format!(
-                "there are two clusters: this node has created one alone, but the larger cluster \
-                 {cluster} of {addr} has a member at its address, so it has stopped serving; start \
-                 it with that member's volume, or with an empty directory if that is lost; to keep \
-                 this node's data instead, stop the other cluster and restart this node, or start \
-                 it on another port"
-            );
-            this.standing.exclude(Cause::Rejected, why);
+        // The process stays up, because the other cluster may be silent at its next start.
+        Decision::StopAsMistaken(larger) => {
+            remember(this, larger, &own.addr).await;
+            this.standing.exclude(Cause::Rejected, why_mistaken(larger));
         }
         stop => {
             if let Some(why) = stop.why_stop() {
@@ -93,6 +93,39 @@ async fn look(this: &ThisNode, configured: &[String]) {
             }
         }
     }
+}
+
+/// Stores the addresses of a larger cluster for [`check_remembered`].
+async fn remember(this: &ThisNode, larger: &Answer, own_addr: &str) {
+    let Some(dir) = this.disk.dir() else { return };
+    let addrs: Vec<_> = larger.members.keys().filter(|addr| *addr != own_addr).cloned().collect();
+    let kept = this.disk.blocking(move || directory::rivals::keep(dir.as_ref(), &addrs));
+    if !matches!(timeout(REQUEST_TIMEOUT, kept).await, Ok(Ok(Ok(())))) {
+        tracing::warn!("the other cluster is not recorded, so a restart would serve for a moment");
+    }
+}
+
+/// Fails if a larger cluster that has stopped this lone founder before still has a member at its
+/// address. Otherwise each restart would take writes until that cluster's next ping.
+pub(crate) async fn check_remembered(
+    dial: &Arc<dyn Dial>,
+    remembered: &[String],
+    own_addr: &str,
+) -> Result<(), Error> {
+    let answers = ask_all(dial, remembered, REQUEST_TIMEOUT).await;
+    match answers.iter().find(|other| other.is_larger_with(&canonical(own_addr))) {
+        Some(larger) => Err(Error::new(ErrorKind::Storage, why_mistaken(larger))),
+        None => Ok(()),
+    }
+}
+
+fn why_mistaken(Answer { addr, cluster, .. }: &Answer) -> String {
+    format!(
+        "there are two clusters: this node has created one alone, but the larger cluster \
+         {cluster} of {addr} has a member at its address, so it does not serve; start it with \
+         that member's volume, or with an empty directory if that is lost; to keep this node's \
+         data instead, stop the other cluster and restart this node, or start it on another port"
+    )
 }
 
 fn problems(own: &Answer, rivals: &[&Answer], strangers: &[&Answer]) -> Vec<Problem> {

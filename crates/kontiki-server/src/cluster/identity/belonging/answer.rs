@@ -101,6 +101,11 @@ impl Answer {
         self.members.get(addr) == Some(&false)
     }
 
+    /// Whether the cluster has several members, of which one has run at `addr`.
+    pub(crate) fn is_larger_with(&self, addr: &str) -> bool {
+        self.members.len() > 1 && self.members.get(addr) == Some(&true)
+    }
+
     /// Whether the cluster has this name, and no member beyond a list that leads to this node.
     pub(crate) fn is_within(&self, cluster_name: &str, list: &[(NodeId, String)]) -> bool {
         let is_listed = |member: &String| list.iter().any(|(_, addr)| canonical(addr) == *member);
