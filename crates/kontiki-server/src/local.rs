@@ -15,6 +15,7 @@
 mod access;
 mod check;
 mod endpoint;
+mod expired;
 mod follower;
 mod idle;
 mod leader;
@@ -190,6 +191,10 @@ impl Local {
         } else {
             Box::pin(self.group_in_reach("read", route)).await
         }?;
+        if !group.is_caught_up() {
+            Box::pin(self.catch_up(&group, expired::keys_of_read(read))).await?;
+        }
+
         // A read that waits for a later write is not counted as in flight. Otherwise the load meter
         // would see the calls of a single sequential writer as concurrent.
         let waits = matches!(

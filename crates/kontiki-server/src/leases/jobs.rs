@@ -22,6 +22,9 @@ const PRELOAD_AHEAD_MS: u64 = 70_000;
 /// A write that was being applied when `preload` started is expected to be in the engine after this
 /// long. If it takes longer, its keys wait for the next `preload`.
 const APPLIED_WITHIN: Duration = Duration::from_millis(100);
+/// A stop finishes the search for expired keys whenever the lease clock has passed a multiple of
+/// this time, in ms.
+const SEARCH_EVERY_MS: u64 = 10_000;
 /// The pause before a follower compares its lease clock with the leader's again.
 const COMPARE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -213,10 +216,14 @@ pub(super) async fn finish(metrics: &Metrics, group: &Group) -> Result<(), CallE
     let Some(now_ms) = group.turn_led_time() else { return Ok(()) };
     let expiry = group.reader().ends();
     let recorded_ms = expiry.lock().led_ms();
-    if !expiry.lock().has_deadlines() || now_ms <= recorded_ms {
-        return Ok(());
+    if expiry.lock().has_deadlines() && now_ms > recorded_ms {
+        record(group).await?;
     }
-    record(group).await?;
+
+    // The search reads all deadlines, so a series of short runs shares one, unless all have passed.
+    if now_ms / SEARCH_EVERY_MS > recorded_ms / SEARCH_EVERY_MS || !expiry.lock().has_deadlines() {
+        group.catch_up(|keys| metrics.leases.expired(0, keys, None)).await?;
+    }
     expire(metrics, group).await
 }
 

@@ -17,8 +17,6 @@ use crate::cluster::access::succession;
 /// How long a call waits for a split to create the new partition, for a replica to reach the
 /// caller's epoch, or for a merge to finish.
 const WAITS: Duration = Duration::from_millis(400);
-/// How long a call waits for a replica that has just been opened to delete its expired keys.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 /// The maximum number of neighbouring partitions per side that a `StaleEpoch` rejection lists. The
 /// limit keeps the rejection small. A caller that needs more fetches the map.
 const SUCCESSORS_MAX: usize = 4;
@@ -31,24 +29,10 @@ impl Local {
             Some(group) if serves(&group, route) => group,
             found => waiting(Stage::Routing, Box::pin(self.await_group(route, found))).await?,
         };
-        if !group.is_caught_up() {
-            Box::pin(self.catch_up(&group)).await?;
-        }
         if let Some(version) = succession::due(&self.this, &group) {
             Box::pin(succession::raise(&group, version)).await;
         }
         Ok(group)
-    }
-
-    /// Keeps a call from seeing the keys that have expired while a sole voter was down.
-    async fn catch_up(&self, group: &Group) -> Result<(), CallError> {
-        let caught_up = group.catch_up(|keys| self.this.metrics.leases.expired(0, keys, None));
-        waiting(Stage::Routing, timeout(CATCH_UP_WAIT, caught_up)).await.unwrap_or_else(|_| {
-            Err(CallError::unavailable(format!(
-                "{} is starting, and first deletes the keys that have expired; try again",
-                group.partition()
-            )))
-        })
     }
 
     async fn await_group(

@@ -14,6 +14,7 @@ use kontiki_types::{
 };
 
 use super::Local;
+use super::expired::keys_of_write;
 use crate::cluster::namespaces::full;
 use crate::cluster::replicas::disk_space;
 use crate::txn::coordinator;
@@ -52,9 +53,14 @@ impl Local {
             )?;
         }
 
+        let group = self.group(route).await?;
+        if !group.is_caught_up() {
+            let keys = keys_of_write(txn.write.conditions.iter(), txn.ops());
+            Box::pin(self.catch_up(&group, keys)).await?;
+        }
+
         // A write that must follow a later version advances the partition's clock, which needs its
         // own authorization.
-        let group = self.group(route).await?;
         if txn.after > group.reader().clock()
             && (!self.this.authorizer.is_exempt(&self.origin) || txn.after > group.version_max())
         {
@@ -258,6 +264,10 @@ impl Local {
         if !reads.iter().all(|read| own.range.contains_range(&read.range)) {
             return Err(self.stale(&group, route));
         }
+        if !group.is_caught_up() {
+            let keys = reads.iter().map(|read| read.range.clone()).collect();
+            Box::pin(self.catch_up(&group, keys)).await?;
+        }
 
         if let Some(rules_version) = follower_rules {
             Box::pin(group.confirm_as_follower(rules_version, wait)).await?;
@@ -307,6 +317,10 @@ impl Local {
             Duration::ZERO
         };
         let group = self.group(route).await?;
+        if let Some(part) = step.part().filter(|_| !group.is_caught_up()) {
+            let keys = keys_of_write(part.conditions(), part.ops());
+            Box::pin(self.catch_up(&group, keys)).await?;
+        }
 
         // A participant whose clock is far ahead has voted for a version that this partition must
         // follow.

@@ -6,7 +6,7 @@ use futures::{StreamExt as _, stream};
 use kontiki_client::{Answers, Delivery};
 use kontiki_types::access::Need;
 use kontiki_types::command::Route;
-use kontiki_types::txn::ReadRange;
+use kontiki_types::txn::{ReadRange, Spans};
 use kontiki_types::watch::Subscription;
 use kontiki_types::{CallError, PartitionMap, Version, limits};
 
@@ -45,6 +45,9 @@ impl Local {
         let group = self.group(route).await?;
         if !group.descriptor().range.contains_range(&asked.range) {
             return Err(self.stale(&group, route));
+        }
+        if !group.is_caught_up() {
+            Box::pin(self.catch_up(&group, Spans::from_iter([asked.range.clone()]))).await?;
         }
 
         if !group.reader().has_state() {

@@ -4,9 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki_client::{Client, WriteBatch};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_server::env::Env;
 use kontiki_server::{HistoryOptions, LogOptions, Node, NodeBuilder};
+use kontiki_types::limits::LEASE_KEYS_MAX;
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::{PartitionId, ReadLevel};
 
@@ -193,4 +195,39 @@ async fn a_key_expires_between_runs() {
         assert_eq!(row.is_some(), is_kept, "after {hours} hours");
         node.stop().await;
     }
+}
+
+/// The calls overtake the search, which has pages of other keys to delete first.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_kind_of_call_sees_an_expired_key_that_the_search_has_yet_to_reach() {
+    let root = tempfile::tempdir().expect("a folder");
+    let options = Node::builder(root.path().join("node")).boundaries(["y"]);
+    let node = start_later(&options, 0).await;
+    let put = |batch: WriteBatch, key: String| batch.put_for(Duration::from_mins(30), key, "old");
+    for round in 0..16 {
+        let keys = (0..LEASE_KEYS_MAX / 2).map(|number| format!("a/{round}/{number}"));
+        client(&node).write(keys.fold(WriteBatch::new(), put)).await.expect("written");
+    }
+    let keys = ["get", "scan", "watch", "write", "x"].map(str::to_owned);
+    client(&node).write(keys.into_iter().fold(WriteBatch::new(), put)).await.expect("written");
+    node.stop().await;
+
+    let node = start_later(&options, 1).await;
+    let client = client(&node);
+    let mut watch = client.watch(WatchOptions::prefix("watch").rows_first());
+    let across = WriteBatch::new().put("z", "new").if_absent("x").put("x", "new");
+    let (got, scanned, watched, written, written_across) = tokio::join!(
+        client.get("get"),
+        client.scan(ScanOptions::prefix("scan")).try_collect::<Vec<_>>(),
+        watch.next(),
+        client.write(WriteBatch::new().if_absent("write").put("write", "new")),
+        client.write(across),
+    );
+    assert_eq!(got.expect("read"), None);
+    assert_eq!(scanned.expect("read"), []);
+    assert_eq!(watched.expect("an update").expect("read").events.len(), 0);
+    written.expect("the key is absent");
+    written_across.expect("the key is absent");
+    drop(watch);
+    node.stop().await;
 }

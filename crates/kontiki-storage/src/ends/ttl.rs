@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use kontiki_types::limits::{ENTRY_BYTES_MAX, LEASE_KEYS_MAX, SCAN_ROWS_MAX};
+use kontiki_types::txn::Spans;
 use kontiki_types::{Fault, KeyRange, Version, encoding};
 use serde::{Deserialize, Serialize};
 
@@ -179,27 +180,29 @@ impl Ends {
         Ok(keys)
     }
 
-    /// Reads one page of deadline records, starting at `from`. Returns the keys that are past their
+    /// Reads one page of the deadline records of `keys`. Returns the keys that are past their
     /// deadlines, which fit in one log entry, and the start of the next page.
     pub(crate) fn overdue_keys(
         &self,
         engine: &dyn Engine,
-        from: &Bytes,
+        keys: &Spans,
     ) -> Result<(Vec<Bytes>, Option<Bytes>), Fault> {
-        let range = self.lock().range.intersect(&KeyRange::new(from.clone(), ""));
+        let own = self.lock().range.clone();
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut resume = None;
-        walk(engine, schema::timed(&range), |key, on_disk, record| {
-            let Key::Timed { key } = key else { return Ok(true) };
-            if records.len() == LEASE_KEYS_MAX || bytes >= ENTRY_BYTES_MAX / 2 {
-                resume = Some(key);
-                return Ok(false);
-            }
-            bytes += key.len();
-            records.push((key, decode(on_disk, record)?));
-            Ok(true)
-        })?;
+        for range in keys.ranges().iter().filter(|range| range.overlaps(&own)) {
+            walk(engine, schema::timed(&range.intersect(&own)), |key, on_disk, record| {
+                let Key::Timed { key } = key else { return Ok(true) };
+                if records.len() == LEASE_KEYS_MAX || bytes >= ENTRY_BYTES_MAX / 2 {
+                    resume.get_or_insert(key);
+                    return Ok(false);
+                }
+                bytes += key.len();
+                records.push((key, decode(on_disk, record)?));
+                Ok(true)
+            })?;
+        }
 
         let table = self.lock();
         records.retain(|(key, record)| table.deadline_of(key, *record) <= table.led_ms());

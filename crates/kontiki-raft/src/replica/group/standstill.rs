@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use kontiki_storage::machine::Weight;
 use kontiki_types::lease::EndStep;
-use kontiki_types::txn::{Step, StepReply};
-use kontiki_types::{CallError, Level, PartitionId, Retry, Version};
+use kontiki_types::txn::{Spans, Step, StepReply};
+use kontiki_types::{CallError, KeyRange, Level, PartitionId, Retry, Version};
 use tokio::sync::Mutex;
 use tokio::time::{Duration, timeout};
 
@@ -76,42 +76,58 @@ impl Group {
         Ok(())
     }
 
+    /// Like [`Group::catch_up`], but returns as soon as `keys` hold no expired key, if one page of
+    /// deadline records covers them. A call thus waits for its own keys, and not for all.
+    pub async fn catch_up_on(&self, keys: Spans, expired: impl Fn(u64)) -> Result<(), CallError> {
+        if self.counts_standstills()
+            && self.confirm(STEP_WITHIN).await.is_ok()
+            && matches!(self.delete_overdue_page(keys, &expired).await, Ok(None))
+        {
+            return Ok(());
+        }
+        self.catch_up(expired).await
+    }
+
     async fn delete_overdue(
         &self,
         next: &mut Bytes,
         expired: impl Fn(u64),
     ) -> Result<(), CallError> {
-        if !self.reader().ends().lock().has_had_ttls() {
-            return Ok(());
-        }
         let late = |_| self.shared().late("expired keys were not deleted", STEP_WITHIN);
-        if self.reader().ends().lock().has_deadlines() {
-            timeout(STEP_WITHIN, self.timestamp(None)).await.map_err(late)??;
-        }
-
         loop {
-            let page = self.delete_overdue_page(next.clone());
-            let (count, resume) = timeout(STEP_WITHIN, page).await.map_err(late)??;
-            expired(count);
-            let Some(resume) = resume else { return Ok(()) };
+            let rest = Spans::from_iter([KeyRange::new(next.clone(), "")]);
+            let page = timeout(STEP_WITHIN, self.delete_overdue_page(rest, &expired));
+            let Some(resume) = page.await.map_err(late)?? else { return Ok(()) };
             *next = resume;
         }
     }
 
-    /// Returns the number of deleted keys, and where the next page starts.
-    async fn delete_overdue_page(&self, from: Bytes) -> Result<(u64, Option<Bytes>), CallError> {
+    /// Records the standstill, and then works through the first page of the deadline records of
+    /// `keys`. Returns where the next page starts.
+    async fn delete_overdue_page(
+        &self,
+        keys: Spans,
+        expired: &impl Fn(u64),
+    ) -> Result<Option<Bytes>, CallError> {
+        if !self.reader().ends().lock().has_had_ttls() {
+            return Ok(None);
+        }
+        if self.reader().ends().lock().has_deadlines() {
+            self.timestamp(None).await?;
+        }
+
         let reader = self.reader().clone();
         let (keys, resume) =
-            self.shared().disk.read(ReadKind::Other, move || reader.overdue_keys(&from)).await??;
+            self.shared().disk.read(ReadKind::Other, move || reader.overdue_keys(&keys)).await??;
         if keys.is_empty() {
-            return Ok((0, resume));
+            return Ok(resume);
         }
 
         let step = EndStep::Expire { leases: Vec::new(), keys };
-        match self.end_step(self.descriptor().epoch, step).await? {
-            StepReply::Ended { keys, .. } => Ok((keys, resume)),
-            _ => Ok((0, resume)),
+        if let StepReply::Ended { keys, .. } = self.end_step(self.descriptor().epoch, step).await? {
+            expired(keys);
         }
+        Ok(resume)
     }
 
     /// Returns whether the next timestamp may shorten the TTLs of keys by a standstill.
@@ -178,8 +194,7 @@ impl Group {
     /// Returns whether this replica is the only voter of a partition whose keys may have TTLs.
     fn counts_standstills(&self) -> bool {
         let descriptor = self.descriptor();
-        let voters = descriptor.replicas.iter().filter(|replica| replica.votes());
-        voters.map(|voter| voter.id).eq([self.replica()])
+        descriptor.voters().map(|voter| voter.id).eq([self.replica()])
             && !descriptor.is_pinned()
             && self.partition() != PartitionId::SYSTEM
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kontiki_types::lease::{Lifetime, Lifetimes, Ttl};
 use kontiki_types::limits::{SCAN_KEYS_LOOKED_AT_MAX, UPDATE_BYTES_MAX};
 use kontiki_types::read::Changes;
+use kontiki_types::txn::Spans;
 use kontiki_types::watch::Event;
 use kontiki_types::{CallError, Fault, KeyRange, Read, Reject, Version};
 
@@ -260,11 +261,11 @@ impl MachineReader {
         Ok(self.ends().walk_timed(gate.as_ref(), from)?)
     }
 
-    /// Returns the keys that are past their deadlines in one page of deadline records, and where
-    /// the next page starts. Blocks.
-    pub fn overdue_keys(&self, from: &Bytes) -> Result<(Vec<Bytes>, Option<Bytes>), CallError> {
+    /// Returns the keys that are past their deadlines in one page of the deadline records of
+    /// `keys`, and where the next page starts. Blocks.
+    pub fn overdue_keys(&self, keys: &Spans) -> Result<(Vec<Bytes>, Option<Bytes>), CallError> {
         let gate = self.open()?;
-        Ok(self.ends().overdue_keys(gate.as_ref(), from)?)
+        Ok(self.ends().overdue_keys(gate.as_ref(), keys)?)
     }
 
     /// The first keys of a range that have a deadline recorded, whether or not they still exist.
