@@ -299,3 +299,27 @@ fn a_second_node_keeps_a_copy_through_splits_and_merges_and_no_write_waits_for_i
         Ok(())
     });
 }
+
+#[test]
+fn a_first_node_stops_only_once_the_second_has_all_its_writes() {
+    Cluster::builder().nodes(1).with_spares(1).run(async |cluster| {
+        let client = cluster.client().await?;
+        start_with_join(&cluster, 2).await?;
+        ready(&cluster, 2).await?;
+        let last_index = |node: u64| {
+            let held = cluster.status(node)?.ok_or("it runs")?.partitions;
+            Outcome::Ok(held.last().ok_or("it has a replica")?.last_index)
+        };
+
+        cluster.partition([1], [2]).await?;
+        client.put("a", "1").await?;
+        let written = last_index(1)?;
+        assert!(last_index(2)? < written);
+
+        cluster.heal().await;
+        cluster.on(1, async |node| node.stop().await).await?;
+        sleep(SECOND).await;
+        assert!(last_index(2)? >= written);
+        Ok(())
+    });
+}

@@ -36,6 +36,10 @@ use crate::transport::Peers;
 /// The time limit for transferring leaderships. A transfer saves the other nodes an election
 /// timeout, but a stop must be quick.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
+/// How long a sole voter waits for a learner that lacks entries, and how long if that node is
+/// silent.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(10);
+const SILENT_LEARNER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long calls in flight may continue when the node stops.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(200);
 /// The time limit for the final flush. It only saves the next start a replay, because acknowledged
@@ -325,6 +329,8 @@ impl Running {
         let stopping = runtime.spawn(async move {
             let _until_it_has_ended = leaving;
             let _ = timeout(self.this.network.allow(HAND_OVER_TIMEOUT, 6), self.hand_over()).await;
+            self.this.admission.close();
+            let _ = timeout(LEARNER_TIMEOUT, self.fill_learners()).await;
             refuse_new_work(&self.this);
             let _ = timeout(self.this.network.allow(FINISH_TIMEOUT, 2), self.idle()).await;
             // Do not flush if the data directory was deleted, moved or replaced. Another directory
@@ -356,6 +362,24 @@ impl Running {
         let led = self.this.replicas.all().into_iter().filter(Group::is_leader);
         let transfers = led.zip(0..).map(|(group, turn)| hand_over(self.this.node, group, turn));
         join_all(transfers).await;
+    }
+
+    /// Waits until the learners have every entry. No write has waited for them, and they hold the
+    /// only copy if this node's disk does not return.
+    async fn fill_learners(&self) {
+        let began = Instant::now();
+        let is_awaited = |group: &Group| {
+            let Some(node) = group.descriptor().learner().map(|learner| learner.node) else {
+                return false;
+            };
+            let answers = self.this.peers.answered().get(&node) == Some(&true);
+            group.is_leader()
+                && !group.status().caught_up.contains(&node)
+                && (answers || began.elapsed() < SILENT_LEARNER_TIMEOUT)
+        };
+        while self.this.replicas.all().iter().any(is_awaited) {
+            sleep(POLL_EVERY).await;
+        }
     }
 
     /// Waits until all admitted calls have finished, and all loops and services have stopped.
