@@ -182,6 +182,7 @@ impl Client {
         }
 
         let label: Bytes = dial.process_label().into();
+        let resolver = Arc::clone(&dial);
         let dial = secured(dial, &options)?;
         for addr in &seeds {
             // An invalid address fails immediately instead of after the timeout.
@@ -194,7 +195,9 @@ impl Client {
         let client = connect(None);
         client.refresh_map().await?;
 
-        let other = seeds::other_cluster(&client, &dial, &seeds, &options, began.elapsed()).await?;
+        let took = began.elapsed();
+        let other =
+            seeds::other_cluster(&client, &*resolver, &dial, &seeds, &options, took).await?;
         if other.is_none() {
             return Ok(client);
         }

@@ -3,12 +3,16 @@
 //!
 //! A cluster whose map lists all the addresses, for present or former members, is the one that is
 //! meant, whatever runs at some of them now. So only the addresses that it lacks are asked.
+//! A single name is resolved only if it leads to a lone node, whose siblings may be alone too.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kontiki_types::address::{of_https, without_url};
 use kontiki_types::{ClusterId, Error, ErrorKind, PartitionMap};
+use tokio::time::timeout;
 
 use super::Client;
 use crate::dial::Dial;
@@ -24,6 +28,7 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// within `took`. Fails if they lead to several clusters, of which none lists them all.
 pub(super) async fn other_cluster(
     client: &Client,
+    resolver: &dyn Dial,
     dial: &Arc<dyn Dial>,
     seeds: &[String],
     options: &ClientOptions,
@@ -31,12 +36,16 @@ pub(super) async fn other_cluster(
 ) -> Result<Option<ClusterId>, Error> {
     let Some(own) = client.cluster() else { return Ok(None) };
     let map = client.map();
-    let mut unlisted = client.router().peers.untried_seeds();
+    let wait = (2 * took).clamp(WAIT_MIN, WAIT_MAX);
+    let mut unlisted = match seeds {
+        [name] if map.nodes.len() == 1 => several_addresses(resolver, name, wait).await,
+        _ => client.router().peers.untried_seeds(),
+    };
     unlisted.retain(|addr| map.node_at(addr).is_none());
 
     let ask = move |addr: String| async move {
         let node = Remote::over(&addr, Arc::clone(dial), options).ok()?;
-        let map = node.map((2 * took).clamp(WAIT_MIN, WAIT_MAX)).await.ok()?;
+        let map = node.map(wait).await.ok()?;
         let cluster = node.cluster().filter(|id| *id != own && !map.partitions.is_empty())?;
         Some((addr, cluster, map))
     };
@@ -57,4 +66,16 @@ pub(super) async fn other_cluster(
             seeds.join(", ")
         ),
     ))
+}
+
+/// Returns the addresses of a name, if it has several.
+async fn several_addresses(resolver: &dyn Dial, seed: &str, wait: Duration) -> Vec<String> {
+    let name = of_https(seed).unwrap_or_else(|| without_url(seed));
+    if name.parse::<SocketAddr>().is_ok() {
+        return Vec::new();
+    }
+    match timeout(wait, resolver.addresses_of_name(name.to_owned())).await {
+        Ok(Ok(found)) if found.len() > 1 => found.iter().map(SocketAddr::to_string).collect(),
+        _ => Vec::new(),
+    }
 }
