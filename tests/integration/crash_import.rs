@@ -113,6 +113,13 @@ async fn an_interrupted_import_goes_on() {
     let checkpoint = PathBuf::from(format!("{}.kontiki-import", file.display()));
     write_lines(&file, LINES);
 
+    // The quota makes the import last several seconds, however fast the machine is.
+    let limit_writes = async |kib_per_second| {
+        let set = ["namespace", "set", "default", "--writes", kib_per_second];
+        program::run_at(&cluster.addrs(), &set).await.expect_ok();
+    };
+    limit_writes("300").await;
+
     // Kill the import with SIGKILL partway through.
     let mut import = start(&addrs, &file);
     let first = noted_above(&mut import, &checkpoint, 0).await;
@@ -148,6 +155,7 @@ async fn an_interrupted_import_goes_on() {
     fs::write(&file, &good).expect("writable");
 
     // Run to completion. Only the rows after the checkpoint are sent.
+    limit_writes("unlimited").await;
     let (code, out, said) = ended(start(&addrs, &file)).await;
     assert_eq!(code, Some(0), "{said}");
     let done: serde_json::Value =

@@ -267,7 +267,7 @@ pub struct Import {
     pub if_absent: bool,
     /// Whether to write even to part of an indexed table.
     pub force: bool,
-    /// The maximum number of puts in flight.
+    /// The maximum number of writes in flight.
     pub concurrency: usize,
     /// How long to keep retrying one row.
     pub retry_timeout: Duration,

@@ -460,7 +460,7 @@ pub struct ImportArgs {
     /// application upgrades it
     #[arg(long)]
     pub force: bool,
-    /// Number of concurrent puts
+    /// Number of concurrent writes, each a batch of rows
     #[arg(long, default_value_t = 64, value_parser = amounts::within::<1, 4096>, value_name = "N")]
     pub concurrency: u32,
     /// How long to retry a row while the cluster does not answer

@@ -1,34 +1,37 @@
-//! `import`: writes rows with a bounded number of concurrent puts, and saves a checkpoint from
-//! which an interrupted import can resume.
+//! `import`: writes rows in batches, and saves a checkpoint from which an interrupted import can
+//! resume.
 //!
 //! ```text
-//!   lines ──► window of puts (at most `concurrency`, one for each key) ──► acknowledged, in input order ──► checkpoint
+//!   lines ──► guard of tables ──► window of chunks ──► acknowledged, in input order ──► checkpoint
 //! ```
 //!
 //! Repeating a put is harmless, so the checkpoint may lag. It is never ahead, because it advances
 //! past a row only once that row and all earlier ones are acknowledged. Two rows with the same key
-//! are never written concurrently, so the later one wins.
+//! are never in flight together, so the later one wins. A table's record waits for all earlier
+//! rows, because it declares the table's indexes finished.
+
+mod window;
+mod writer;
 
 use std::collections::HashSet;
-use std::future::Future;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::stream::FuturesOrdered;
+use futures::stream::{self, FuturesOrdered};
+use futures::{Stream, StreamExt as _};
 use indicatif::{ProgressBar, ProgressStyle};
-use kontiki::{Error, ErrorKind, WriteBatch};
-use kontiki_backup::shared::SavedRow;
+use kontiki::Error;
 use kontiki_client::Client;
+use kontiki_recipes::inspect::{TableKey, TablePart};
 use serde_json::json;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use self::window::{Admitted, Chunk, Window};
+use self::writer::{Destination, Failed, Namespace, Writer, retrying};
 use super::lines::{InputRow, Lines};
-use super::table_guard::ImportGuard;
+use super::table_guard::{ImportGuard, Precondition};
 use crate::args::Import;
 use crate::args::low::Foreign;
 use crate::checkpoint::Checkpoint;
@@ -41,44 +44,12 @@ use crate::values::show_rows;
 
 /// How often the checkpoint is written.
 const SAVE_EVERY: Duration = Duration::from_millis(500);
-/// The pause between two attempts to put a row, in addition to the client's own backoff.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The initial and minimum limit on bytes in flight: about what a slow link carries in one second.
-const WINDOW_BYTES_MIN: usize = 64 * 1024;
-/// A put that takes longer than this lowers the limit on bytes in flight, and a faster put raises
-/// it.
-const PUT_TIME_TARGET: Duration = Duration::from_secs(1);
-
-/// A put in flight. It yields the input line, the result and the time taken.
-type PendingPut = JoinHandle<(InputRow, Result<(), Error>, Duration)>;
-
-/// Limits the bytes in flight to what the network carries in about a second. Otherwise many large
-/// rows could compete for a slow link until all of them time out.
-struct ByteWindow {
-    in_flight: usize,
-    limit: usize,
-}
-
-impl ByteWindow {
-    fn size_of(line: &InputRow) -> usize {
-        line.key.len() + line.value.len()
-    }
-
-    /// Returns whether a row fits into the limit. One row is always admitted, whatever its size.
-    fn admits(&self, line: &InputRow) -> bool {
-        self.in_flight == 0 || self.in_flight + Self::size_of(line) <= self.limit
-    }
-
-    fn acknowledge(&mut self, line: &InputRow, took: Duration) {
-        let size = Self::size_of(line);
-        if took > PUT_TIME_TARGET {
-            self.limit = self.limit.saturating_sub(size).max(WINDOW_BYTES_MIN);
-        } else if self.in_flight * 2 >= self.limit {
-            self.limit += size;
-        }
-        self.in_flight -= size;
-    }
+/// A row of the input, once the guard of tables has seen it.
+enum Checked {
+    Write(Admitted),
+    /// The row need not be written. This is the checkpoint after it.
+    Skip(Checkpoint),
 }
 
 /// The state of a running import.
@@ -94,6 +65,18 @@ struct Progress {
 impl Progress {
     fn new(acknowledged: Checkpoint, state: Option<PathBuf>, bar: ProgressBar) -> Self {
         Self { acknowledged, state, complained: false, saved: Instant::now(), bar }
+    }
+
+    /// Acknowledges the rows of a chunk up to the first that has failed.
+    fn note(&mut self, chunk: &Chunk, written: Result<(), Failed>) -> Result<(), Failure> {
+        let after = match &written {
+            Ok(()) => chunk.end,
+            Err((at, _)) => chunk.rows[..*at].last().map(|row| row.input.after),
+        };
+        if let Some(after) = after {
+            self.acknowledge(after);
+        }
+        written.map_err(|(at, error)| failure_at(&chunk.rows[at].input, error))
     }
 
     fn acknowledge(&mut self, after: Checkpoint) {
@@ -178,14 +161,17 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     let started = Instant::now();
     let bar = bar(lines.size_bytes);
     let mut progress = Progress::new(start, import.state.clone(), bar);
-    let guard = Arc::new(ImportGuard::new(client, &import, output.encoding, start.rows > 0));
-    let kept = Arc::<AtomicU64>::default();
-    let put = putter(client.clone(), Arc::clone(&guard), &import, Arc::clone(&kept));
+    let guard = ImportGuard::new(client, &import, output.encoding, start.rows > 0);
+    let admits = async |row: &InputRow| {
+        retrying(import.retry_timeout, || guard.admits(&row.key, &row.value)).await
+    };
+    let rows = check_rows(&mut lines, &admits);
+    let namespace = Namespace::new(client, &guard, import.retry_timeout, import.if_absent);
 
-    // After the first signal, the import waits for the puts in flight. A second signal stops it at
-    // once.
+    // After the first signal, the import waits for the writes in flight. A second signal stops it
+    // at once.
     let ended = tokio::select! {
-        ended = put_rows(&mut lines, &put, import.concurrency, &mut progress, interrupted(1)) => {
+        ended = put_rows(rows, &namespace, import.concurrency, &mut progress, interrupted(1)) => {
             ended
         }
         () = interrupted(2) => Err(Failure::interrupted("interrupted twice")),
@@ -222,7 +208,7 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     if lines.flagged > 0 {
         say(&format!("kontiki: dropped Consul's flags of {}", show_rows(lines.flagged)));
     }
-    let kept = kept.load(Ordering::Relaxed);
+    let kept = namespace.kept();
     if kept > 0 {
         say(&format!("kontiki: left out {} whose keys exist", show_rows(kept)));
     }
@@ -251,125 +237,109 @@ fn interrupted(times: usize) -> impl Future<Output = ()> {
     }
 }
 
-/// Returns a function that puts one row, retrying transient errors for up to `retry_timeout`. A
-/// blind put is idempotent, so it is retried even after an ambiguous result. `kept` counts the rows
-/// that `--if-absent` leaves out.
-fn putter(
-    client: Client,
-    guard: Arc<ImportGuard>,
-    import: &Import,
-    kept: Arc<AtomicU64>,
-) -> impl Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>> + use<> {
-    let Import { retry_timeout, if_absent, .. } = *import;
-    move |row| {
-        let kept = Arc::clone(&kept);
-        let batch = WriteBatch::new();
-        let batch = if if_absent { batch.if_absent(row.key.clone()) } else { batch };
-        let client = client.clone();
-        let guard = Arc::clone(&guard);
-        Box::pin(async move {
-            let until = Instant::now() + retry_timeout;
-            loop {
-                let written = async {
-                    while let Some(record) = guard.admits(&row.key, &row.value).await? {
-                        match client.write(record.add_to(row.clone().put(batch.clone()))).await {
-                            Err(error) if guard.renew(&record, &error).await? => {}
-                            written => return written.map(drop),
-                        }
-                    }
-                    Ok(())
-                };
-                let Err(error) = written.await else { return Ok(()) };
-                if if_absent && error.kind() == ErrorKind::ConditionFailed {
-                    kept.fetch_add(1, Ordering::Relaxed);
-                    return Ok(());
-                }
-
-                // This is narrower than `Error::is_transient`, so that a storage fault is reported
-                // immediately.
-                let is_transient = matches!(
-                    error.kind(),
-                    ErrorKind::Unavailable
-                        | ErrorKind::Overloaded
-                        | ErrorKind::Ambiguous
-                        | ErrorKind::Session
-                );
-                if !is_transient || Instant::now() >= until {
-                    return Err(error);
-                }
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        })
-    }
+/// Returns the rows of the input. `admits` sees them in order, and says which must be written.
+fn check_rows<'a>(
+    lines: &'a mut Lines,
+    admits: &'a impl AsyncFn(&InputRow) -> Result<Option<Precondition>, Error>,
+) -> impl Stream<Item = Result<Checked, Failure>> {
+    stream::try_unfold(lines, move |lines| async move {
+        let Some(row) = lines.next().await? else { return Ok(None) };
+        let checked = match admits(&row).await.map_err(|error| failure_at(&row, error))? {
+            Some(precondition) => Checked::Write(Admitted { input: row, precondition }),
+            None => Checked::Skip(row.after),
+        };
+        Ok(Some((checked, lines)))
+    })
 }
 
-/// Puts the input rows concurrently until the input ends, a row fails, or `stop` completes. After
-/// an interruption it waits for the puts in flight, so that they need not be repeated.
-async fn put_rows<F>(
-    lines: &mut Lines,
-    put: &F,
-    window: usize,
+fn failure_at(row: &InputRow, error: Error) -> Failure {
+    let key = Encoding::Text.show_key(&row.key);
+    let message = format!("line {} (key `{key}`): {error}", row.after.lines);
+    Failure { message, ..Failure::from(error) }
+}
+
+fn is_table_record(row: &InputRow) -> bool {
+    TableKey::parse(&row.key).is_some_and(|key| key.part == TablePart::Record)
+}
+
+/// Writes the rows until they end, one fails, or `stop` completes. After an interruption it waits
+/// for the chunks in flight, so that they need not be repeated.
+async fn put_rows(
+    rows: impl Stream<Item = Result<Checked, Failure>>,
+    destination: &impl Destination,
+    concurrency: usize,
     progress: &mut Progress,
     stop: impl Future<Output = ()>,
-) -> Result<(), Failure>
-where
-    F: Fn(SavedRow) -> futures::future::BoxFuture<'static, Result<(), Error>>,
-{
-    let mut stop = std::pin::pin!(stop);
-    let mut pending_puts: FuturesOrdered<PendingPut> = FuturesOrdered::new();
-    let mut keys = HashSet::new();
-    let mut bytes = ByteWindow { in_flight: 0, limit: WINDOW_BYTES_MIN };
-    let mut held: Option<InputRow> = None;
-    let mut reading = true;
-    let mut stopped = false;
+) -> Result<(), Failure> {
+    let mut rows = pin!(rows);
+    let mut stop = pin!(stop);
+    let writer = Writer::new(destination, concurrency);
+    let write = async |chunk: Chunk| {
+        let since = Instant::now();
+        let written = writer.write_chunk(&chunk.rows).await;
+        (chunk, written, since.elapsed())
+    };
 
-    // An invalid line is reported only after the rows before it are acknowledged.
-    let mut bad_line = None;
-    while reading || held.is_some() || !pending_puts.is_empty() {
-        if let Some(line) = held.take_if(|line| {
-            pending_puts.len() < window && bytes.admits(line) && !keys.contains(&line.key)
+    let mut window = Window::new(concurrency);
+    let mut in_flight = FuturesOrdered::new();
+    let mut open = Chunk::default();
+    // These are the keys of the open chunk, and of those in flight.
+    let mut keys = HashSet::new();
+    // This row has been read, but cannot join the open chunk yet.
+    let mut held: Option<Admitted> = None;
+    let mut is_starved = false;
+    // This says why the reading has ended. It is reported once the earlier rows are acknowledged.
+    let mut ended = None;
+    let mut is_stopped = false;
+
+    loop {
+        if let Some(row) = held.take_if(|row| {
+            let must_wait =
+                keys.contains(&row.input.key) || (!keys.is_empty() && is_table_record(&row.input));
+            !must_wait && window.fits(&open, row)
         }) {
-            keys.insert(line.key.clone());
-            let putting = put(SavedRow::new(line.key.clone(), line.value.clone(), line.ttl_ms));
-            bytes.in_flight += ByteWindow::size_of(&line);
-            let since = Instant::now();
-            pending_puts
-                .push_back(tokio::spawn(async move { (line, putting.await, since.elapsed()) }));
+            keys.insert(row.input.key.clone());
+            open.push(row);
+        }
+
+        let is_due = std::mem::take(&mut is_starved) || held.is_some() || ended.is_some();
+        if is_due && open.end.is_some() && window.admits(&open) {
+            window.send(&open);
+            in_flight.push_back(write(std::mem::take(&mut open)));
             continue;
+        }
+        if let Some(ended) = ended.take_if(|_| in_flight.is_empty()) {
+            return ended;
         }
 
         tokio::select! {
-            () = &mut stop, if !stopped => {
-                stopped = true;
-                reading = false;
+            biased;
+            () = &mut stop, if !is_stopped => {
+                is_stopped = true;
+                ended = Some(Err(Failure::interrupted("interrupted")));
                 held = None;
+                open = Chunk::default();
             }
-            Some(flown) = pending_puts.next(), if !pending_puts.is_empty() => {
-                let (line, result, took) = flown.map_err(|error| {
-                    Failure::internal(format!("a put did not complete: {error}"))
-                })?;
-                let key = || Encoding::Text.show_key(&line.key);
-                result.map_err(|error| Failure {
-                    message: format!("line {} (key `{}`): {error}", line.after.lines, key()),
-                    ..Failure::from(error)
-                })?;
-                keys.remove(&line.key);
-                bytes.acknowledge(&line, took);
-                progress.acknowledge(line.after);
-            }
-            line = lines.next(), if reading && held.is_none() => match line {
-                Ok(Some(line)) => held = Some(line),
-                Ok(None) => reading = false,
-                Err(failure) => {
-                    bad_line = Some(failure);
-                    reading = false;
+            Some((chunk, written, took)) = in_flight.next() => {
+                progress.note(&chunk, written)?;
+                window.acknowledge(&chunk, took);
+                for row in &chunk.rows {
+                    keys.remove(&row.input.key);
                 }
+            }
+            row = rows.next(), if ended.is_none() && held.is_none() => match row {
+                Some(Ok(Checked::Write(row))) => held = Some(row),
+                Some(Ok(Checked::Skip(after))) => open.end = Some(after),
+                Some(Err(failure)) => ended = Some(Err(failure)),
+                None => ended = Some(Ok(())),
             },
+            // The rows of a slow pipe do not wait for their chunk to fill.
+            () = std::future::ready(()), if open.end.is_some() && window.is_empty() => {
+                is_starved = true;
+            }
         }
     }
-    if stopped { Err(Failure::interrupted("interrupted")) } else { bad_line.map_or(Ok(()), Err) }
 }
 
 #[cfg(test)]
-#[path = "import_tests.rs"]
 mod tests;

@@ -13,7 +13,7 @@ use kontiki_recipes::inspect::{
     TableKey, TablePart, TableSchema, TableView, close_indexes_in, queue_exists,
 };
 
-pub use self::import::ImportGuard;
+pub use self::import::{ImportGuard, Precondition};
 use crate::args::KeySpan;
 use crate::log::say;
 
