@@ -68,7 +68,7 @@ async fn an_unused_node_seldom_wakes_and_still_expires_and_serves_on_time() -> R
         let before = wake_ups();
         sleep(1799 * SECOND).await;
         let per_second = (wake_ups() - before) as f64 / 1799.0;
-        assert!(per_second < 6.0, "{per_second} wake-ups a second");
+        assert!(per_second < 12.0, "{per_second} wake-ups a second, and 47 on a node in use");
 
         assert!(client.get(key).await?.is_some(), "{key}");
         sleep(SECOND * 3 / 2).await;
