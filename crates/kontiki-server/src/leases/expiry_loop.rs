@@ -99,12 +99,12 @@ pub(crate) async fn run(owners: Expiry, replicas: Arc<Replicas>, stopping: Cance
                 }
                 owners.metrics.leases.leases.set(counts.values().sum::<usize>() as i64);
 
-                let was_slow = is_slow;
-                is_slow = owners.dormancy.is_dormant()
-                    && busy.is_empty()
-                    && replicas.all().iter().all(can_wait);
+                let mut gap = Duration::ZERO;
+                if owners.dormancy.is_dormant() && busy.is_empty() {
+                    gap = replicas.all().iter().map(slack).min().unwrap_or_default();
+                }
+                let was_slow = std::mem::replace(&mut is_slow, !gap.is_zero());
                 if is_slow || was_slow {
-                    let gap = if is_slow { DORMANT_TICK_EVERY } else { Duration::ZERO };
                     replicas.all().iter().for_each(|group| group.expect_led_time_gap(gap));
                     ticks.reset_after(gap.max(TICK_EVERY));
                 }
@@ -123,16 +123,24 @@ async fn next_tick(ticks: &mut Interval, is_slow: bool, dormancy: &Dormancy) {
     }
 }
 
-/// Returns whether nothing in a partition expires within the next minute. The deadline of a remote
-/// lease is not known here.
-fn can_wait(group: &Group) -> bool {
+/// Returns how long a partition of a dormant node can do without a tick. That is no time if
+/// something expires within a minute, or may do so with a remote lease.
+fn slack(group: &Group) -> Duration {
     if !group.reader().has_ends() {
-        return true;
+        return DORMANT_TICK_EVERY;
     }
-    let Some(now_ms) = group.turn_led_time() else { return false };
+    let Some(now_ms) = group.turn_led_time() else { return Duration::ZERO };
     let expiry = group.reader().ends();
     let table = expiry.lock();
-    !has_expired_at(&table, now_ms + RECORD_EVERY_MS) && table.guests().next().is_none()
+    if has_expired_at(&table, now_ms + RECORD_EVERY_MS) || table.guests().next().is_some() {
+        return Duration::ZERO;
+    }
+    if !table.has_deadlines() {
+        return DORMANT_TICK_EVERY;
+    }
+
+    let until_record_ms = (table.led_ms() + RECORD_EVERY_MS).saturating_sub(now_ms);
+    DORMANT_TICK_EVERY.min(Duration::from_millis(until_record_ms))
 }
 
 fn has_expired_at(table: &Table, ms: u64) -> bool {
