@@ -205,6 +205,13 @@ impl Operator {
         Ok(())
     }
 
+    /// Cancels a job while it runs, if it starts soon.
+    async fn cancel_running(&mut self) -> Outcome {
+        let id = self.push(&self.queue.clone(), "alone", Kind::Slow, Duration::ZERO).await?;
+        self.wait(SECOND / 2).await?;
+        self.cancel(id).await
+    }
+
     /// Cancels the dead letters that can never complete, and retries the others. Returns their
     /// number.
     async fn clear_dead_letters(&self) -> Outcome<usize> {
@@ -252,7 +259,8 @@ impl Operator {
             10 => self.import().await?,
             11 if self.dice.chance(1, 2) => self.restore().await?,
             12 => self.clear_dead_letters().await.map(drop)?,
-            13 | 14 => {
+            13 => self.cancel_running().await?,
+            14 => {
                 let jobs = self.world.lock().history.jobs.len() as u64;
                 let id = jobs - 1 - self.dice.below(jobs.min(12));
                 self.cancel(id as usize).await?;
