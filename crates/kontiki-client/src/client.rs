@@ -44,6 +44,7 @@ mod public_error;
 mod quorum;
 mod seeds;
 pub(crate) mod tuple;
+mod two_phase;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

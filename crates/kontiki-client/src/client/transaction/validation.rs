@@ -74,7 +74,8 @@ impl Transaction {
         // An idle partition never reaches the versions of a busy one. It would be validated again
         // for each row of the busy one, unless all those rows are known to have committed before.
         let Some(last) = self.fresh.iter().max_by_key(|new| new.newest) else { return Ok(()) };
-        let (newest, since) = (last.newest, last.read.since);
+        let newest = last.newest;
+        let since = last.read.since;
         let router = self.client.router();
         let settled = router.settled_range(&last.read.range.start, since, self.call.part()).await;
 

@@ -1,0 +1,343 @@
+//! The gets and scans of one run. Each adds to the read set, and shows the run's own writes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, try_join};
+use kontiki_types::read::{ReadData, Scan};
+use kontiki_types::txn::ReadRange;
+use kontiki_types::{
+    Error, ErrorKind, KeyRange, ReadLevel, Reject, Row, Token, Version, counter, limits,
+};
+
+use super::validation::Fresh;
+use super::{Mode, Transaction};
+use crate::client::keys::internal;
+use crate::client::scan::ScanOptions;
+use crate::router::Call;
+
+/// The maximum number of rows in one page of a transaction's scan. One range condition can cover
+/// such a page at the commit, and a node's admission control allows many pages of this size
+/// concurrently.
+const PAGE_ROWS_MAX: usize = 1024;
+
+impl Transaction {
+    /// Reads a key. Returns `None` if the key does not exist.
+    pub async fn get(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Row>, Error> {
+        let key = internal(self.client.namespace, key.as_ref())?;
+        Ok(self.get_internal(vec![key]).await?.pop().flatten())
+    }
+
+    /// Reads several keys, and returns their rows in the order of `keys`. Their partitions are
+    /// queried concurrently.
+    pub fn batch_get<K: AsRef<[u8]>>(
+        &mut self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> BoxFuture<'_, Result<Vec<Option<Row>>, Error>> {
+        let keys = self.client.internal_keys(keys);
+        Box::pin(async move { self.get_internal(keys?).await })
+    }
+
+    async fn get_internal(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Row>>, Error> {
+        let read = Arc::clone(&self.outside).ignore(self.read_keys(keys).boxed()).await;
+        self.end_read(read)
+    }
+
+    /// Counts one of the closure's reads, and prepares its error.
+    fn end_read<T>(&mut self, read: Result<T, Error>) -> Result<T, Error> {
+        match &read {
+            Ok(_) => self.retries.reads += 1,
+            Err(error) if error.is_transient() => self.outage = Some(error.clone()),
+            Err(_) => {}
+        }
+        read.map_err(|error| self.explain_timeout(error))
+    }
+
+    async fn read_keys(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Row>>, Error> {
+        limits::at_most("keys of one batch get", keys.len(), limits::BATCH_GET_KEYS_MAX)?;
+
+        if !keys.is_empty() {
+            self.begin_read().await;
+        }
+        if self.snapshot.is_some() {
+            self.check_snapshot(keys.iter().map(|key| KeyRange::of_key(key)).collect()).await;
+        }
+
+        for key in &keys {
+            if let Some((row, since)) = self.scans.get(key) {
+                self.keys
+                    .entry(key.clone())
+                    .or_insert_with(|| (row, ReadRange { range: KeyRange::of_key(key), since }));
+            }
+        }
+        let mut unknown: Vec<_> = keys
+            .iter()
+            .filter(|key| !self.writes.hides(key) && !self.keys.contains_key(*key))
+            .cloned()
+            .collect();
+
+        // If the row will make a validation necessary, that can share a round trip with the read,
+        // or be part of it.
+        let is_busy = self.expects_turn(&unknown);
+        let expected = if is_busy { None } else { self.peek(&unknown).await };
+        let count = unknown.len();
+        if is_busy {
+            let repeated = self.reads_to_repeat(&unknown);
+            unknown.extend(repeated);
+        }
+
+        self.turns.begin_batch(unknown.len());
+        let client = self.in_time();
+        let level = self.level();
+        let reading = client.get_each(&unknown, &level, self.read_calls());
+        let (mut found, mut clocks) = match expected {
+            Some(version) => Box::pin(try_join(reading, self.reflect(version))).await?.0,
+            None => reading.await.map_err(|error| self.read_failed(error))?,
+        };
+
+        self.compare_repeated(
+            &unknown.split_off(count),
+            found.value.split_off(count),
+            clocks.split_off(count),
+        );
+
+        for ((key, row), since) in unknown.into_iter().zip(found.value).zip(clocks) {
+            let read = ReadRange { range: KeyRange::of_key(&key), since };
+            let (newest_row, newest) = match &row {
+                Some(row) if Some(row.version) == expected => (Version::ZERO, Version::ZERO),
+                Some(row) => (row.version, row.version),
+                None => (Version::ZERO, since),
+            };
+            self.note_read(Fresh { read: read.clone(), newest_row, newest });
+            self.keys.insert(key, (row, read));
+        }
+        self.validate_fresh().await?;
+        let row =
+            |key| self.writes.row(key, self.keys.get(key).and_then(|(row, _)| row.clone()), false);
+        keys.iter().map(row).collect::<Result<_, _>>().map_err(refused_add)
+    }
+
+    /// Reads the rows of a range. The read level must be `Linearizable`, and the page size is
+    /// ignored.
+    ///
+    /// The whole range, up to where the limit stopped the scan, becomes part of the transaction's
+    /// read set. This includes absent keys, so a concurrent insert is a conflict. A later `get` in
+    /// that range adds no condition to the commit, and usually needs no round trip.
+    pub async fn scan(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
+        let read = Arc::clone(&self.outside).ignore(self.read_range(options).boxed()).await;
+        self.end_read(read)
+    }
+
+    async fn read_range(&mut self, options: ScanOptions) -> Result<Vec<Row>, Error> {
+        let ScanOptions { reverse, keys_only, limit, .. } = options;
+        if options.level != ReadLevel::Linearizable {
+            return Err(Reject::invalid(
+                "a scan in a transaction reads the newest state; leave its level out",
+            )
+            .into());
+        }
+
+        let mut left = options.range_in(self.client.namespace);
+        limits::check_range(&left)?;
+
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+        let mut rows = Vec::new();
+        while rows.len() < limit && !left.is_empty() {
+            let deleted = self.writes.deleted_in(&left);
+            let rows_max = (limit - rows.len()).saturating_add(deleted).min(PAGE_ROWS_MAX) as u32;
+            let scan = Scan {
+                range: left.clone(),
+                reverse,
+                keys_only,
+                rows_max,
+                bytes_max: limits::SCAN_PAGE_BYTES_MAX,
+            };
+            let (page, read) = self.page(&scan).await?;
+            rows.extend(page);
+            match reverse {
+                _ if read == left => break,
+                true => left.end = read.start,
+                false => left.start = read.end,
+            }
+        }
+
+        self.validate_fresh().await?;
+        rows.truncate(limit);
+        Ok(rows)
+    }
+
+    /// Returns whether a range has no rows. A range without stored rows stays out of the read set,
+    /// so the caller must notice an insert in another way. Used by tables.
+    #[doc(hidden)]
+    pub async fn is_vacant(&mut self, options: ScanOptions) -> Result<bool, Error> {
+        let read = Arc::clone(&self.outside).ignore(self.probe(options).boxed()).await;
+        self.end_read(read)
+    }
+
+    async fn probe(&mut self, options: ScanOptions) -> Result<bool, Error> {
+        let mut left = options.range_in(self.client.namespace);
+        limits::check_range(&left)?;
+
+        while !left.is_empty() {
+            let bytes_max = limits::SCAN_PAGE_BYTES_MAX;
+            let scan = Scan {
+                range: left.clone(),
+                reverse: false,
+                keys_only: true,
+                rows_max: 1,
+                bytes_max,
+            };
+            let (stored, read) = self.stored_page(&scan).await?;
+            if !stored.is_empty()
+                || !self.writes.rows(&read.range, stored, true).map_err(refused_add)?.is_empty()
+            {
+                return Ok(self.read_range(options.keys_only().limit(1)).await?.is_empty());
+            }
+            if read.range == left {
+                break;
+            }
+            left.start = read.range.end;
+        }
+        Ok(true)
+    }
+
+    /// Takes the snapshot at the first read, if one is due. If the closure has called the client
+    /// since the previous read, it may know of newer writes than a confirmed replica, a scanned
+    /// page or the snapshot shows.
+    async fn begin_read(&mut self) {
+        let has_called_client = self.outside.take_call();
+        if !self.has_read {
+            if self.retries.barriers.is_due() {
+                let client = self.client.with_timeout(self.call.left() / 4);
+                self.snapshot = self.retries.barriers.snapshot(client).boxed().await;
+            }
+            if self.snapshot.is_some() {
+                self.mode = Mode::Snapshot;
+            } else if self.mode == Mode::Stale {
+                self.stale = self.client.stale();
+            }
+            self.has_read = true;
+        } else if has_called_client {
+            self.confirmed.forget_below(Version::MAX);
+            self.scans.forget_rows();
+            self.has_called_client = true;
+        }
+    }
+
+    /// Goes back to the latest state if the snapshot would hide a write to these ranges. It may
+    /// hide only writes to the keys of its barrier, and only until the closure calls the client.
+    async fn check_snapshot(&mut self, ranges: Vec<KeyRange>) {
+        let Some(snapshot) = &self.snapshot else { return };
+        let doubtful =
+            ranges.into_iter().filter(|range| self.has_called_client || !snapshot.covers(range));
+        let doubtful: Vec<_> =
+            doubtful.map(|range| ReadRange { range, since: snapshot.version }).collect();
+
+        // Reading the latest state is always correct, so a failed validation counts as a change.
+        if !self.in_time().validate(doubtful).boxed().await.unwrap_or(false) {
+            self.snapshot = None;
+        }
+    }
+
+    fn level(&self) -> ReadLevel {
+        match &self.snapshot {
+            Some(snapshot) => ReadLevel::Snapshot(snapshot.version),
+            None if self.is_guessing() => ReadLevel::AtLeast(Token::default()),
+            None => ReadLevel::Linearizable,
+        }
+    }
+
+    /// Records a conflict if a read has failed because the snapshot is no longer retained.
+    fn read_failed(&mut self, error: Error) -> Error {
+        if self.snapshot.is_none() || error.kind() != ErrorKind::Version {
+            return error;
+        }
+        self.conflict = Some(Vec::new());
+        Error::new(
+            ErrorKind::Conflict,
+            "the transaction's snapshot can no longer be read; it runs again",
+        )
+    }
+
+    /// Returns a function that starts the calls of the next read.
+    fn read_calls(&self) -> impl Fn() -> Call + use<> {
+        let client = self.in_time();
+        let confirmed = Arc::clone(&self.confirmed);
+        let stale = self.stale.clone();
+        let turns = self.snapshot.is_none().then(|| Arc::clone(&self.turns));
+        move || {
+            client
+                .call()
+                .trusting(Arc::clone(&confirmed))
+                .allowing(stale.clone())
+                .skipping_lagging()
+                .taking(turns.clone())
+        }
+    }
+
+    /// Reads the stored rows of one page, and returns them with the range that the page covers.
+    async fn stored_page(&mut self, scan: &Scan) -> Result<(Vec<Row>, ReadRange), Error> {
+        self.begin_read().await;
+        self.turns.begin_batch(1);
+        let level = self.level();
+        let page = self.client.router().page(scan, &level, self.read_calls()()).await;
+        let (served, subrange) =
+            page.map_err(|failure| self.read_failed(self.client.failed(failure.into_call())))?;
+        let since = served.seen(&level);
+        let ReadData::Page { rows, resume } = served.reply.data else {
+            return Err(Error::new(
+                ErrorKind::Internal,
+                "the node answered with something other than a page",
+            ));
+        };
+
+        // Only the page shows where its limit has stopped it.
+        let range = covered(subrange, resume, scan.reverse);
+        self.check_snapshot(vec![range.clone()]).await;
+        if self.level() != level {
+            return Box::pin(self.stored_page(scan)).await;
+        }
+
+        self.client.observe(served.partition, since);
+        self.oldest = self.oldest.min(since);
+        Ok((rows, ReadRange { range, since }))
+    }
+
+    /// Reads one page, adds it to the read set, and overlays the transaction's own writes. Also
+    /// returns the range that the page covers.
+    async fn page(&mut self, scan: &Scan) -> Result<(Vec<Row>, KeyRange), Error> {
+        let (rows, read) = self.stored_page(scan).await?;
+        self.scans.add(&read, &rows, !scan.keys_only);
+        let newest_row = rows.iter().map(|row| row.version).max().unwrap_or_default();
+        self.note_read(Fresh { read: read.clone(), newest_row, newest: read.since });
+
+        let rows = self.writes.rows(&read.range, rows, scan.keys_only);
+        if rows.is_err() {
+            // A buffered counter increment may have failed only because an earlier read is
+            // outdated, so check for a conflict first.
+            self.validate_fresh().await?;
+        }
+
+        let mut rows = rows.map_err(refused_add)?;
+        if scan.reverse {
+            rows.reverse();
+        }
+        Ok((rows, read.range))
+    }
+}
+
+/// Returns the part of the requested range that a page covers, if the next one starts at `resume`.
+fn covered(range: KeyRange, resume: Option<Bytes>, reverse: bool) -> KeyRange {
+    match resume {
+        Some(resume) if reverse => KeyRange::new(resume, range.end),
+        Some(resume) => KeyRange::new(range.start, resume),
+        None => range,
+    }
+}
+
+/// Converts the rejection of a buffered counter increment to the error that the commit would
+/// return.
+fn refused_add(reject: Reject) -> Error {
+    counter::refused(&reject).map_or_else(|| reject.into(), Error::from)
+}
