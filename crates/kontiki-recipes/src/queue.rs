@@ -118,7 +118,7 @@ impl Queue {
     /// handle and its clones share writes.
     pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
         Self {
-            client: client.linearizable(),
+            client: client.allow_stale(Duration::ZERO),
             name: Bytes::copy_from_slice(name.as_ref()),
             policy: Policy::default(),
             pushes: Arc::default(),

@@ -73,7 +73,7 @@ impl Registry {
     /// be 1 to 1024 bytes long and must not contain `/`.
     pub fn new(client: &Client) -> Self {
         Self {
-            client: client.linearizable(),
+            client: client.allow_stale(Duration::ZERO),
             ttl: Duration::from_secs(5),
             zone: None,
             dial: Arc::new(TcpDial),

@@ -201,7 +201,7 @@ impl<K: DecodeKey + fmt::Debug, V> TableNeedsVersion<K, V> {
     fn build(self, version: Option<u32>) -> Table<K, V> {
         let reader = Arc::new(self.raw.with_version(version));
         Table(Arc::new(Typed {
-            raw: reader.through(reader.client.linearizable()),
+            raw: reader.through(reader.client.allow_stale(Duration::ZERO)),
             reader,
             codec: self.codec,
             decode_key: |rows, key| rows.decode_suffix(key),

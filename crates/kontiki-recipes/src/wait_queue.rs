@@ -51,7 +51,7 @@ pub(crate) struct WaitQueue {
 impl WaitQueue {
     pub(crate) fn new(client: &Client, name: &[u8]) -> Self {
         Self {
-            client: client.linearizable(),
+            client: client.allow_stale(Duration::ZERO),
             name: Bytes::copy_from_slice(name),
             ttl: TTL,
             delay: Duration::ZERO,

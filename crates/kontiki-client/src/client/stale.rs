@@ -1,11 +1,9 @@
 //! Clients whose reads may be stale, and come from the embedded node's own replica
 //! (`router/unconfirmed.rs`).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::Client;
-use crate::router::Stale;
 
 /// Stale reads.
 impl Client {
@@ -18,7 +16,7 @@ impl Client {
     /// promise that, the read is linearizable instead. A client without a replica reads from the
     /// leader, which then asks no quorum.
     ///
-    /// Writes, locks and queues are not affected.
+    /// Writes, locks and queues are not affected. A bound of zero makes reads linearizable again.
     ///
     /// ```
     /// # use kontiki_client::*;
@@ -34,17 +32,5 @@ impl Client {
     pub fn allow_stale(&self, age_max: Duration) -> Self {
         let age_ms_max = u64::try_from(age_max.as_millis()).unwrap_or(u64::MAX);
         Self { age_ms_max: Some(age_ms_max).filter(|ms| *ms > 0), ..self.clone() }
-    }
-
-    /// Returns a clone whose reads are linearizable again. Used by recipes.
-    #[doc(hidden)]
-    pub fn linearizable(&self) -> Self {
-        self.allow_stale(Duration::ZERO)
-    }
-
-    /// Returns what a read that begins now must show, if it may be stale.
-    pub(super) fn stale(&self) -> Option<Arc<Stale>> {
-        let age_ms_max = self.age_ms_max?;
-        Some(Arc::new(Stale { age_ms_max, token: self.shared.token.lock().clone() }))
     }
 }

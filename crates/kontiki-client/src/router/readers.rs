@@ -17,8 +17,9 @@ const STREAK: u8 = 3;
 pub(crate) struct Readers(Mutex<BTreeMap<TypeId, u8>>);
 
 impl Readers {
-    pub(crate) fn contains(&self, closure: TypeId) -> bool {
-        self.0.lock().get(&closure) == Some(&STREAK)
+    /// Returns whether a closure counts as a reader. `at_first` decides that for a new one.
+    pub(crate) fn contains(&self, closure: TypeId, at_first: bool) -> bool {
+        *self.0.lock().entry(closure).or_insert(if at_first { STREAK } else { 0 }) == STREAK
     }
 
     /// Records a transaction that has ended.

@@ -88,7 +88,7 @@ impl Search {
     /// Searches `[start, end)`, all of which the caller must be allowed to read.
     pub(super) fn between(client: &Client, start: &[u8], end: &[u8]) -> Self {
         Self {
-            client: client.linearizable(),
+            client: client.allow_stale(Duration::ZERO),
             prefix: Bytes::new(),
             pending: by_partition(client, start, end).into(),
             cuts: 0,

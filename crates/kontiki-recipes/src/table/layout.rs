@@ -17,6 +17,7 @@ use std::fmt;
 use std::ops::{Bound, Range};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kontiki_client::{Client, Key, ScanOptions, Transaction, WatchOptions};
@@ -118,7 +119,7 @@ impl RawTable {
         let position_key = Bytes::from(format!("{name}/.upgrade"));
         let list = Key::new(format!("{name}/.schema-witness/"));
         let witnesses = Witnesses::new(
-            &client.linearizable(),
+            &client.allow_stale(Duration::ZERO),
             rows.clone(),
             schema_key.clone(),
             position_key.clone(),

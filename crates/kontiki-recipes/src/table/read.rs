@@ -381,9 +381,8 @@ impl RawTable {
         entry_key: &'a Bytes,
     ) -> BoxFuture<'a, Result<Option<Row>, Error>> {
         Box::pin(async move {
-            self.client
-                .transact_reading(async |tx| self.look_up_in(tx, index, entry_key).await)
-                .await
+            let look_up = async |tx: &mut Transaction| self.look_up_in(tx, index, entry_key).await;
+            Ok(self.client.transact_guessing(look_up).await?.0)
         })
     }
 
@@ -394,10 +393,10 @@ impl RawTable {
         query: impl AsyncFnOnce(&mut Transaction) -> Result<Option<T>, Error> + Clone,
     ) -> Result<Option<T>, Error> {
         let has_run = &AtomicBool::new(false);
-        let result = self.client.transact_reading(async move |tx| {
+        let result = self.client.transact_guessing(async move |tx| {
             if has_run.swap(true, Relaxed) { Ok(None) } else { query(tx).await }
         });
-        result.await
+        Ok(result.await?.0)
     }
 
     /// Reads a few entries and their rows. Returns `None` if the query needs a snapshot.

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::barrier::Barriers;
 use super::outside::Outside;
-use super::{Mode, Purpose, Transaction};
+use super::{Mode, Transaction};
 use crate::client::Client;
 use crate::router::{Taking, Turns};
 
@@ -40,17 +40,13 @@ pub(super) struct Retries {
 impl Transaction {
     pub(super) async fn begin(
         client: &Client,
-        purpose: Purpose,
+        mode: Mode,
         is_known_reader: bool,
     ) -> Result<Self, Error> {
         let mut call = client.call();
         client.router().await_floor(&mut call).await.map_err(|error| client.failed(error))?;
 
-        let mode = match purpose {
-            Purpose::Any | Purpose::Lookup if client.age_ms_max.is_some() => Mode::Stale,
-            Purpose::Any => Mode::Confirmed,
-            Purpose::Lookup | Purpose::Write => Mode::Guess,
-        };
+        let mode = if client.age_ms_max.is_some() { Mode::Stale } else { mode };
         let takes_turns = !is_known_reader && mode != Mode::Stale;
         let taking = if takes_turns { Taking::Always } else { Taking::Never };
         let turns = Turns::new(client.router().contender(call.left()), 0, taking);
