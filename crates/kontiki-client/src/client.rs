@@ -56,7 +56,6 @@ use kontiki_types::{
     CallError, ClusterId, Error, ErrorKind, NamespaceId, NodeId, PartitionId, PartitionMap, Token,
     Version,
 };
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::lease::renewer::Renewer;
@@ -93,9 +92,7 @@ impl<T> Seen<T> {
 
 struct Shared {
     router: Router,
-    /// The highest version that this client has read or written in each partition.
-    token: Mutex<Token>,
-    /// Lower bounds of the versions in `token`.
+    /// Lower bounds of the versions in the router's token.
     recent_versions: Recent,
     /// The highest version in any token passed to `merge_token`.
     merged: AtomicU64,
@@ -111,7 +108,6 @@ impl Shared {
         Self {
             process_label,
             router: Router::new(peers, options),
-            token: Mutex::default(),
             recent_versions: Recent::default(),
             merged: AtomicU64::new(0),
             renewer: Renewer::default(),
@@ -325,9 +321,9 @@ impl Client {
 
     fn observe(&self, partition: PartitionId, version: Version) {
         self.note_outside_call();
-        let Shared { token, recent_versions, .. } = self.shared.as_ref();
+        let Shared { router, recent_versions, .. } = self.shared.as_ref();
         if recent_versions.get(partition).is_none_or(|seen| seen < version.0) {
-            let mut token = token.lock();
+            let mut token = router.token.lock();
             token.observe(partition, version);
             recent_versions.set(partition, version.0);
         }

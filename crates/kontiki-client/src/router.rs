@@ -54,12 +54,12 @@ use std::time::Duration;
 
 use kontiki_types::command::Route;
 use kontiki_types::{
-    CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Retry, SessionId, Version,
+    CallError, Level, NodeId, PartitionId, PartitionMap, Reject, Retry, SessionId, Token, Version,
 };
 use tokio::time::Instant;
 use tracing::debug;
 
-pub(crate) use call::{Call, Stale};
+pub(crate) use call::Call;
 pub(crate) use confirmed::Confirmed;
 pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
@@ -115,6 +115,8 @@ pub(crate) struct Router {
     elections: Elections,
     pace: Pace,
     attempt_timeout: Duration,
+    /// The highest version that the client has read or written in each partition.
+    pub(crate) token: parking_lot::Mutex<Token>,
     /// The highest version in any reply. A snapshot at this version or a lower one is known to
     /// exist.
     newest: AtomicU64,
@@ -217,6 +219,7 @@ impl Router {
                 options.seed_or_random(),
             ),
             attempt_timeout: options.attempt_timeout,
+            token: parking_lot::Mutex::default(),
             newest: AtomicU64::new(0),
             replaced: Replaced::new(),
             refreshed_for_token: parking_lot::Mutex::default(),

@@ -23,7 +23,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn token(&self) -> Token {
-        Token { cluster: self.cluster(), ..self.shared.token.lock().clone() }
+        Token { cluster: self.cluster(), ..self.router().token.lock().clone() }
     }
 
     /// Merges another client's read token into this client's. Afterwards, reads at
@@ -33,7 +33,7 @@ impl Client {
     ///
     /// Fails with `ErrorKind::HistoryChanged` if the token is from another cluster.
     pub fn merge_token(&self, other: &Token) -> Result<(), Error> {
-        let mut token = self.shared.token.lock();
+        let mut token = self.router().token.lock();
         token.cluster = self.cluster();
         token.merge(other)?;
         self.shared

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_types::access::OnBehalf;
-use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry, Token};
+use kontiki_types::{CallError, NodeId, PartitionId, Reject, Retry};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -26,14 +26,6 @@ impl Drop for CallSpan {
 /// The maximum timeout of a call. gRPC's timeout header and `Instant` arithmetic both have a
 /// limited range.
 const TIMEOUT_MAX: Duration = Duration::from_hours(24);
-
-/// What a stale read must show.
-pub(crate) struct Stale {
-    /// Every write that is older than this.
-    pub(crate) age_ms_max: u64,
-    /// Everything that the client had read or written when the read began.
-    pub(crate) token: Token,
-}
 
 /// The deadline, settings and retry state of one call.
 pub(crate) struct Call {
@@ -57,7 +49,7 @@ pub(crate) struct Call {
     /// Set for the reads of a transaction.
     pub(super) confirmed: Option<Arc<Confirmed>>,
     /// Set if a stale read may replace a linearizable one.
-    pub(super) stale: Option<Arc<Stale>>,
+    pub(super) age_ms_max: Option<u64>,
     /// Set for the reads of a transaction that may take turns on busy keys.
     pub(super) turns: Option<Arc<Turns>>,
     /// Whether a snapshot or at-least read goes to the leader at once, unless a local replica has
@@ -93,9 +85,13 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn new(timeout: Duration) -> Self {
         let timeout = timeout.min(TIMEOUT_MAX);
+        Self::until(Instant::now() + timeout, timeout)
+    }
+
+    fn until(deadline: Instant, timeout: Duration) -> Self {
         Self {
             timeout,
-            deadline: Instant::now() + timeout,
+            deadline,
             attempt_max: timeout,
             is_patient: false,
             allowance: Duration::ZERO,
@@ -103,7 +99,7 @@ impl Call {
             timed_out: None,
             on_behalf: None,
             confirmed: None,
-            stale: None,
+            age_ms_max: None,
             turns: None,
             skips_lagging: false,
             works_below_floor: false,
@@ -127,20 +123,15 @@ impl Call {
         Self { on_behalf, ..self }
     }
 
-    /// Makes the call a read of a transaction, which needs no quorum in the partitions that it has
-    /// confirmed.
-    pub(crate) fn trusting(self, confirmed: Arc<Confirmed>) -> Self {
-        Self { confirmed: Some(confirmed), ..self }
+    /// Makes the call a read of a transaction. It needs no quorum in the partitions that are
+    /// confirmed, and takes the turns on its busy keys.
+    pub(crate) fn in_run(self, confirmed: Arc<Confirmed>, turns: Option<Arc<Turns>>) -> Self {
+        Self { confirmed: Some(confirmed), turns, skips_lagging: true, ..self }
     }
 
     /// Lets a stale read replace a linearizable one.
-    pub(crate) fn allowing(self, stale: Option<Arc<Stale>>) -> Self {
-        Self { stale, ..self }
-    }
-
-    /// Makes a read take the turns on its busy keys.
-    pub(crate) fn taking(self, turns: Option<Arc<Turns>>) -> Self {
-        Self { turns, ..self }
+    pub(crate) fn allowing(self, age_ms_max: Option<u64>) -> Self {
+        Self { age_ms_max, ..self }
     }
 
     /// Keeps a snapshot or at-least read from waiting for a follower.
@@ -234,8 +225,20 @@ impl Call {
     /// Creates a sub-call that inherits this call's deadline and `on_behalf`, with its own retry
     /// state.
     pub(crate) fn part(&self) -> Self {
-        let part = Self::new(self.left()).on_behalf(self.on_behalf.clone());
-        Self { is_admitted: self.is_admitted, ..part }
+        let on_behalf = self.on_behalf.clone();
+        Self { on_behalf, is_admitted: self.is_admitted, ..Self::until(self.deadline, self.left()) }
+    }
+
+    /// Like [`Call::part`], but keeps all settings of a read.
+    pub(crate) fn part_of_read(&self) -> Self {
+        Self {
+            attempt_max: self.attempt_max,
+            confirmed: self.confirmed.clone(),
+            age_ms_max: self.age_ms_max,
+            turns: self.turns.clone(),
+            skips_lagging: self.skips_lagging,
+            ..self.part()
+        }
     }
 
     /// The time that is left.

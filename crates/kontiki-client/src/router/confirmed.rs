@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 
 use kontiki_types::command::Route;
-use kontiki_types::{PartitionId, ReadLevel, Token, Version};
+use kontiki_types::{PartitionId, ReadLevel, Version};
 use parking_lot::Mutex;
+
+use super::token::level_of;
 
 /// The confirmed partitions of one run.
 #[derive(Default)]
@@ -27,12 +29,14 @@ impl Confirmed {
         self.0.lock().replies.insert(route.partition, (route, clock));
     }
 
+    pub(crate) fn holds(&self, route: Route) -> bool {
+        self.0.lock().replies.get(&route.partition).is_some_and(|(known, _)| *known == route)
+    }
+
     /// Returns the level that replaces `Linearizable`, if the partition is confirmed.
     pub(super) fn level(&self, route: Route) -> Option<ReadLevel> {
         let (confirmed, clock) = *self.0.lock().replies.get(&route.partition)?;
-        let mut token = Token::default();
-        token.observe(route.partition, clock);
-        (confirmed == route).then_some(ReadLevel::AtLeast(token))
+        (confirmed == route).then(|| level_of(route.partition, clock))
     }
 
     /// Like [`Confirmed::level`], but removes the confirmation, so that the next attempt asks a

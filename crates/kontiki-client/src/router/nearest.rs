@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kontiki_types::command::Route;
-use kontiki_types::{CallError, Descriptor, NodeId, PartitionId, Read, ReadLevel, Retry};
+use kontiki_types::{CallError, Descriptor, NodeId, PartitionId, Read, ReadLevel, Reject, Retry};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::debug;
@@ -149,40 +149,19 @@ impl Router {
         &self,
         call: &Call,
         target: &Target,
-        way: Way,
-        send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
-    ) -> Option<T> {
-        self.ask_once(call, target, way, false, send).await
-    }
-
-    /// Like [`Router::ask_follower`], for a request that needs no quorum. A redirect then shows
-    /// only that the replica lacks the latest entries, and is no reason to avoid it.
-    pub(super) async fn ask_if_ready<T: 'static>(
-        &self,
-        call: &Call,
-        target: &Target,
-        way: Way,
-        send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
-    ) -> Option<T> {
-        self.ask_once(call, target, way, true, send).await
-    }
-
-    async fn ask_once<T: 'static>(
-        &self,
-        call: &Call,
-        target: &Target,
         (node, endpoint): Way,
-        may_lag: bool,
         send: impl FnOnce(&dyn Endpoint, Duration) -> Answer<T>,
     ) -> Option<T> {
         let since = Instant::now();
-        let time = self.attempt_time(call).ok()?.min(call.left() / 2);
+        let time = self.attempt_time_at(call, since).ok()?.min((call.deadline - since) / 2);
         let answer = call.traced(self, target.partition, node, send(endpoint.as_ref(), time));
         let error = match limited(call, endpoint.as_ref(), time, answer, false).await {
             Ok(answer) => {
                 self.succeeded(call, target, Aim::Any);
                 return Some(answer);
             }
+            // The replica only lacks the latest entries, which is no reason to avoid it.
+            Err(CallError::Reject(Reject::VersionInFuture { .. })) => return None,
             Err(error) => error,
         };
         debug!(partition = %target.partition, %node, %error, "a follower did not serve a read");
@@ -193,10 +172,6 @@ impl Router {
             && (leader == node || self.map.leader(target.partition).is_none())
         {
             self.map.set_leader(target.partition, leader);
-        }
-
-        if may_lag && matches!(error, CallError::Retry(Retry::NotLeader { .. })) {
-            return None;
         }
 
         let until = Instant::now() + (since.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);

@@ -72,9 +72,9 @@ impl Router {
         &self,
         keys: &[Bytes],
         level: &ReadLevel,
-        mut call: Call,
+        call: &mut Call,
     ) -> Result<Served, Failure> {
-        self.read(level, &mut call, |map| {
+        self.read(level, call, |map| {
             let Some((first, rest)) = keys.split_first() else { return Location::Nowhere };
             let Some(at) = map.index_of(first) else { return Location::Nowhere };
             let home = &map.partitions[at];
@@ -89,17 +89,6 @@ impl Router {
             }
         })
         .await
-    }
-
-    async fn ask_own_replica(
-        &self,
-        call: &Call,
-        target: &Target,
-        level: ReadLevel,
-        read: Read,
-    ) -> Option<ReadReply> {
-        let send = |endpoint: &dyn Endpoint, time| endpoint.read(target.route, level, read, time);
-        self.ask_follower(call, target, self.ready_replica(call, target)?, send).await
     }
 
     /// Reads the next page of `scan.range` in scan direction, from the partition that currently
@@ -203,9 +192,10 @@ impl Router {
                 continue;
             }
 
-            let part = || call.part().allowing(call.stale.clone());
             let clocks = try_join_all(
-                touched.iter().map(|(partition, _)| self.clock(*partition, level, part())),
+                touched
+                    .iter()
+                    .map(|(partition, _)| self.clock(*partition, level, call.part_of_read())),
             )
             .await;
             let clocks = match clocks {
@@ -318,7 +308,7 @@ impl Router {
         let mut aim = aim_of(level, call);
         let mut clock_moves = 0;
         let mut has_tried_follower = false;
-        let mut needs_quorum = call.confirmed.is_none() && call.stale.is_none();
+        let mut needs_quorum = call.confirmed.is_none() && call.age_ms_max.is_none();
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
             if !std::mem::replace(&mut call.is_admitted, true) && target.is_crowded() {
@@ -363,8 +353,7 @@ impl Router {
 
             if aim == Aim::Near && call.skips_lagging && self.is_own_follower(&target) {
                 aim = Aim::LeaderFirst;
-                let Some(reply) =
-                    Box::pin(self.ask_own_replica(call, &target, level.clone(), read)).await
+                let Some(reply) = Box::pin(self.read_own(call, &target, level.clone(), read)).await
                 else {
                     continue;
                 };

@@ -163,7 +163,7 @@ impl Router {
             if at_least.is_some() {
                 // A stale reader must not depend on a quorum, whose failures pause the replica.
                 let way = self.own_replica(call, target)?;
-                answer = self.ask_if_ready(call, target, way, send(at_least)).await;
+                answer = self.ask_follower(call, target, way, send(at_least)).await;
             }
             if answer.is_none() {
                 let way = self.follower_for(call, target, None)?;

@@ -1,8 +1,8 @@
 //! Serves a read without a quorum, in the place of a linearizable one. That is allowed in a
 //! partition that the call's transaction has confirmed, and for a client that allows stale reads.
 //!
-//! **Invariant:** each of these reads makes one attempt, and waits neither for a version nor for a
-//! write intent at the embedded node. If it fails, the caller asks a quorum.
+//! **Invariant:** at the embedded node, none of these reads waits for a write intent, or for an
+//! entry that the replica does not know to be committed. If it fails, the caller asks a quorum.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kontiki_types::read::ReadData;
 use kontiki_types::{KeyRange, Read, ReadLevel, ReadReply, Token, Version};
 
-use super::token::suffices;
+use super::token::{level_of, suffices};
 use super::write::locate_key;
 use super::{Aim, Call, Router, Target};
 use crate::endpoint::Endpoint;
@@ -23,40 +23,44 @@ impl Router {
         target: &Target,
         read: &Read,
     ) -> Option<ReadReply> {
-        let confirmed = call.confirmed.as_ref().and_then(|known| known.level(target.route));
-        let (way, level, at_least) = match (confirmed, &call.stale) {
-            (Some(level), None) => {
-                (self.follower_for(call, target, Some(read))?, level, Version::ZERO)
-            }
-            (Some(level), Some(_)) => (self.own_replica(call, target)?, level, Version::ZERO),
-            (None, Some(stale)) if suffices(&stale.token, &target.view, target.partition) => {
-                let leader = || (target.node, Arc::clone(&target.endpoint));
-                let newest = call.confirmed.as_ref().map(|known| known.newest());
-                (
-                    self.own_replica(call, target).unwrap_or_else(leader),
-                    ReadLevel::BoundedStale { age_ms_max: stale.age_ms_max },
-                    stale.token.at(target.partition).max(newest.unwrap_or_default()),
-                )
-            }
-            (None, _) => return None,
+        let ask = |way, level| {
+            let send = |to: &dyn Endpoint, time| to.read(target.route, level, read.clone(), time);
+            self.ask_follower(call, target, way, send)
         };
+        if let Some(level) = call.confirmed.as_ref().and_then(|known| known.level(target.route)) {
+            let way = match call.age_ms_max {
+                None => self.follower_for(call, target, Some(read))?,
+                Some(_) => self.own_replica(call, target)?,
+            };
+            return ask(way, level).await;
+        }
 
-        let send = |to: &dyn Endpoint, time| to.read(target.route, level, read.clone(), time);
-        let reply = self.ask_if_ready(call, target, way, send).await?;
-        (reply.clock >= at_least).then_some(reply)
+        let level = ReadLevel::BoundedStale { age_ms_max: call.age_ms_max? };
+        let seen = self.seen_in(target)?;
+        let at_least = call.confirmed.as_ref().map_or(seen, |known| known.newest().max(seen));
+        let leader = || (target.node, Arc::clone(&target.endpoint));
+        let reply = ask(self.own_replica(call, target).unwrap_or_else(leader), level).await?;
+        if reply.clock >= at_least {
+            return Some(reply);
+        }
+
+        // The replica can apply this node's own writes at once. Its later state is no staler.
+        let later = self.read_own(call, target, level_of(target.partition, at_least), read.clone());
+        Some(ReadReply { age_ms: reply.age_ms, ..Box::pin(later).await? })
+    }
+
+    /// Returns the version at which the target's partition has all that the client has seen.
+    fn seen_in(&self, target: &Target) -> Option<Version> {
+        let token = self.token.lock();
+        suffices(&token, &target.view, target.partition).then(|| token.at(target.partition))
     }
 
     /// Returns the version of a row in the embedded node's replica, however stale that is. Returns
-    /// `None` if the replica cannot tell at once, or if the call's transaction can read the row
-    /// itself without a quorum.
+    /// `None` if the replica cannot tell at once.
     pub(crate) async fn peek(&self, key: &Bytes, mut call: Call) -> Option<Version> {
         let target = self.target_of(key, &mut call).await?;
-        if call.confirmed.as_ref()?.level(target.route).is_some() {
-            return None;
-        }
-
         let get = Read::Get { keys: vec![key.clone()] };
-        match self.read_own(&call, &target, Version::ZERO, get).await?.data {
+        match self.read_own(&call, &target, ReadLevel::AtLeast(Token::default()), get).await?.data {
             ReadData::Values(mut rows) => Some(rows.pop()??.version),
             _ => None,
         }
@@ -71,7 +75,7 @@ impl Router {
         mut call: Call,
     ) -> Option<KeyRange> {
         let target = self.target_of(key, &mut call).await?;
-        self.read_own(&call, &target, version, Read::Clock).await?;
+        self.read_own(&call, &target, level_of(target.partition, version), Read::Clock).await?;
         Some(target.view.map.partitions[target.at].range.clone())
     }
 
@@ -80,18 +84,16 @@ impl Router {
         Some(self.target(call, Aim::Leader, |map| locate_key(map, key)).await.ok()?.0)
     }
 
-    async fn read_own(
+    /// Returns `None` unless the embedded node's replica serves the read at once.
+    pub(super) async fn read_own(
         &self,
         call: &Call,
         target: &Target,
-        at_least: Version,
+        level: ReadLevel,
         read: Read,
     ) -> Option<ReadReply> {
-        let mut token = Token::default();
-        token.observe(target.partition, at_least);
-        let level = ReadLevel::AtLeast(token);
         let send = |to: &dyn Endpoint, time| to.read(target.route, level, read, time);
-        self.ask_if_ready(call, target, self.ready_replica(call, target)?, send).await
+        self.ask_follower(call, target, self.ready_replica(call, target)?, send).await
     }
 
     /// Returns whether the embedded node has a replica of a key's partition.

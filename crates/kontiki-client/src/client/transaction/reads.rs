@@ -71,51 +71,57 @@ impl Transaction {
                     .or_insert_with(|| (row, ReadRange { range: KeyRange::of_key(key), since }));
             }
         }
-        let mut unknown: Vec<_> = keys
-            .iter()
-            .filter(|key| !self.writes.hides(key) && !self.keys.contains_key(*key))
-            .cloned()
-            .collect();
-
-        // If the row will make a validation necessary, that can share a round trip with the read,
-        // or be part of it.
-        let is_busy = self.expects_turn(&unknown);
-        let expected = if is_busy { None } else { self.peek(&unknown).await };
-        let count = unknown.len();
-        if is_busy {
-            let repeated = self.reads_to_repeat(&unknown);
-            unknown.extend(repeated);
+        let is_unknown = |key: &&Bytes| !self.writes.hides(key) && !self.keys.contains_key(*key);
+        let unknown: Vec<_> = keys.iter().filter(is_unknown).cloned().collect();
+        if !unknown.is_empty() {
+            self.read_stored(unknown).await?;
         }
 
-        self.turns.begin_batch(unknown.len());
-        let client = self.in_time();
-        let level = self.level();
-        let reading = client.get_each(&unknown, &level, self.read_calls());
-        let (mut found, mut clocks) = match expected {
-            Some(version) => Box::pin(try_join(reading, self.reflect(version))).await?.0,
-            None => reading.await.map_err(|error| self.read_failed(error))?,
-        };
-
-        self.compare_repeated(
-            &unknown.split_off(count),
-            found.value.split_off(count),
-            clocks.split_off(count),
-        );
-
-        for ((key, row), since) in unknown.into_iter().zip(found.value).zip(clocks) {
-            let read = ReadRange { range: KeyRange::of_key(&key), since };
-            let (newest_row, newest) = match &row {
-                Some(row) if Some(row.version) == expected => (Version::ZERO, Version::ZERO),
-                Some(row) => (row.version, row.version),
-                None => (Version::ZERO, since),
-            };
-            self.note_read(Fresh { read: read.clone(), newest_row, newest });
-            self.keys.insert(key, (row, read));
-        }
         self.validate_fresh().await?;
         let row =
             |key| self.writes.row(key, self.keys.get(key).and_then(|(row, _)| row.clone()), false);
         keys.iter().map(row).collect::<Result<_, _>>().map_err(refused_add)
+    }
+
+    /// Reads the stored rows of keys, and adds them to the read set.
+    async fn read_stored(&mut self, mut keys: Vec<Bytes>) -> Result<(), Error> {
+        // If the row will make a validation necessary, that can share a round trip with the read,
+        // or be part of it.
+        let is_busy = self.expects_turn(&keys);
+        let expected = if is_busy { None } else { self.peek(&keys).await };
+        let count = keys.len();
+        if is_busy {
+            let repeated = self.reads_to_repeat(&keys);
+            keys.extend(repeated);
+        }
+
+        self.turns.begin_batch(keys.len());
+        let client = self.client.clone();
+        let level = self.level();
+        let call = self.read_call();
+        let mut found = match expected {
+            Some(version) => {
+                let reading = client.get_each(&keys, &level, call);
+                Box::pin(try_join(reading, self.reflect(version))).await?.0
+            }
+            None => {
+                let found = client.get_each(&keys, &level, call).await;
+                found.map_err(|error| self.read_failed(error))?
+            }
+        };
+        self.compare_repeated(&keys[count..], found.split_off(count));
+
+        for (key, found) in keys.into_iter().zip(found) {
+            let read = ReadRange { range: KeyRange::of_key(&key), since: found.clock };
+            let version = found.row.as_ref().map(|row| row.version);
+            let (newest_row, newest) = match version {
+                Some(_) if version == expected => (Version::ZERO, Version::ZERO),
+                _ => (version.unwrap_or_default(), found.newest_write()),
+            };
+            self.note_read(Fresh { read: read.clone(), newest_row, newest });
+            self.keys.insert(key, (found.row, read));
+        }
+        Ok(())
     }
 
     /// Reads the rows of a range. The read level must be `Linearizable`, and the page size is
@@ -214,8 +220,6 @@ impl Transaction {
             }
             if self.snapshot.is_some() {
                 self.mode = Mode::Snapshot;
-            } else if self.mode == Mode::Stale {
-                self.stale = self.client.stale();
             }
             self.has_read = true;
         } else if has_called_client {
@@ -260,20 +264,12 @@ impl Transaction {
         )
     }
 
-    /// Returns a function that starts the calls of the next read.
-    fn read_calls(&self) -> impl Fn() -> Call + use<> {
-        let client = self.in_time();
-        let confirmed = Arc::clone(&self.confirmed);
-        let stale = self.stale.clone();
+    /// Starts the call of the next read.
+    pub(super) fn read_call(&self) -> Call {
+        let call = self.call.part().with_attempts_of(self.client.attempt_max);
+        let age_ms_max = self.client.age_ms_max.filter(|_| self.mode == Mode::Stale);
         let turns = self.snapshot.is_none().then(|| Arc::clone(&self.turns));
-        move || {
-            client
-                .call()
-                .trusting(Arc::clone(&confirmed))
-                .allowing(stale.clone())
-                .skipping_lagging()
-                .taking(turns.clone())
-        }
+        call.in_run(Arc::clone(&self.confirmed), turns).allowing(age_ms_max)
     }
 
     /// Reads the stored rows of one page, and returns them with the range that the page covers.
@@ -281,7 +277,7 @@ impl Transaction {
         self.begin_read().await;
         self.turns.begin_batch(1);
         let level = self.level();
-        let page = self.client.router().page(scan, &level, self.read_calls()()).await;
+        let page = self.client.router().page(scan, &level, self.read_call()).await;
         let (served, subrange) =
             page.map_err(|failure| self.read_failed(self.client.failed(failure.into_call())))?;
         let since = served.seen(&level);

@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kontiki_types::{Row, Version};
+use kontiki_types::Row;
 
 use super::Transaction;
+use crate::client::reads::Found;
 
 /// A get of a busy key repeats at most this many earlier reads, each of a value of at most this
 /// size.
@@ -41,13 +42,8 @@ impl Transaction {
     }
 
     /// Compares repeated reads with their first results.
-    pub(super) fn compare_repeated(
-        &mut self,
-        keys: &[Bytes],
-        rows: Vec<Option<Row>>,
-        clocks: Vec<Version>,
-    ) {
-        for ((key, again), clock) in keys.iter().zip(rows).zip(clocks) {
+    pub(super) fn compare_repeated(&mut self, keys: &[Bytes], found: Vec<Found>) {
+        for (key, Found { row: again, clock, .. }) in keys.iter().zip(found) {
             let Some((Some(row), read)) = self.keys.get_mut(key) else { continue };
             if again.is_some_and(|again| again.version == row.version) {
                 read.since = read.since.max(clock);

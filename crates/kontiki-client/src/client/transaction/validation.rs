@@ -36,10 +36,16 @@ impl Transaction {
     /// starts now will notice all its parts and causes.
     pub(super) async fn peek(&self, keys: &[Bytes]) -> Option<Version> {
         let [key] = keys else { return None };
+        let router = self.client.router();
         if self.oldest == Version::MAX || self.mode != Mode::Confirmed || !self.fresh.is_empty() {
             return None;
         }
-        Box::pin(self.client.router().peek(key, self.read_calls()()))
+
+        // In a confirmed partition, the read itself needs no round trip.
+        if self.confirmed.holds(router.view().map.lookup(key)?.route()) {
+            return None;
+        }
+        Box::pin(router.peek(key, self.read_call()))
             .await
             .filter(|version| *version > self.reflected_up_to(&KeyRange::of_key(key)))
     }
