@@ -213,7 +213,7 @@ impl Client {
     ) -> Self {
         let shared = Arc::new_cyclic(|client| {
             let known = KnownCluster::is(cluster);
-            let known = move || known.clone();
+            let known = move |remote: Remote| remote.of(known.clone());
             let (dial, kept) = (dial.clone(), options.clone());
             let connect = with_map_updates(
                 client.clone(),
@@ -251,7 +251,8 @@ impl Client {
         // The cluster id is looked up for each new connection. A node of a new cluster learns the
         // id only after it starts, but before its partition map has the addresses of other nodes.
         let own = Arc::clone(&local);
-        let known = move || KnownCluster::is(own.cluster());
+        let known =
+            move |remote: Remote| remote.of(KnownCluster::is(own.cluster())).beside(own.clone());
         let label = dial.process_label().into();
         let peers =
             Peers::new(Some((node, local)), Vec::new(), remotes(dial, options.clone(), known));
@@ -370,10 +371,10 @@ impl Client {
 fn remotes(
     dial: Arc<dyn Dial>,
     options: ClientOptions,
-    known: impl Fn() -> KnownCluster + Send + Sync + 'static,
+    bind: impl Fn(Remote) -> Remote + Send + Sync + 'static,
 ) -> Connect {
     Box::new(move |addr| match Remote::over(addr, Arc::clone(&dial), &options) {
-        Ok(remote) => Arc::new(remote.of(known())),
+        Ok(remote) => Arc::new(bind(remote)),
         Err(error) => Arc::new(Unusable(error)),
     })
 }

@@ -18,7 +18,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, TryFutureExt as _};
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::check::{CheckCall, CheckReply};
-use kontiki_types::command::Route;
+use kontiki_types::command::{Committed, Route};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
@@ -438,6 +438,9 @@ pub trait Endpoint: Send + Sync + 'static {
     /// this after a call that needed retries.
     #[doc(hidden)]
     fn report_retries(&self, _report: CallReport) {}
+
+    /// Tells the node in this process of a committed entry that a leader's response has named.
+    fn note_committed(&self, _partition: PartitionId, _entry: Committed) {}
 
     /// Returns the cluster level that the node has adopted, if it is known without a request.
     #[doc(hidden)]

@@ -67,8 +67,8 @@ use crate::dial::home::Home;
 use crate::dial::http2::Http2;
 use crate::dial::monitor::{KeepAlive, Monitored};
 use crate::dial::{Dial, secured};
-use crate::endpoint::Contact;
 use crate::endpoint::cluster_change::{ClusterChange, Joined};
+use crate::endpoint::{Contact, Endpoint};
 use crate::options::ClientOptions;
 use crate::places::{Place, Places};
 
@@ -124,6 +124,8 @@ pub struct Remote {
     deadline: Option<Instant>,
     /// Whether a follower may serve linearizable gets.
     allows_follower: bool,
+    /// The node in this process, which learns what the responses to writes show to be committed.
+    local: Option<Arc<dyn Endpoint>>,
 }
 
 /// The state that all calls to the node share.
@@ -287,12 +289,17 @@ impl Remote {
         };
         let node = Arc::new(node);
         let known = KnownCluster::default();
-        Ok(Self { node, known, on_behalf: Bytes::new(), deadline: None, allows_follower: false })
+        let on_behalf = Bytes::new();
+        Ok(Self { node, known, on_behalf, deadline: None, allows_follower: false, local: None })
     }
 
     /// Makes this endpoint share the known cluster id with other endpoints.
     pub(crate) fn of(self, known: KnownCluster) -> Self {
         Self { known, ..self }
+    }
+
+    pub(crate) fn beside(self, local: Arc<dyn Endpoint>) -> Self {
+        Self { local: Some(local), ..self }
     }
 
     /// Binds this endpoint to `cluster`. A node of another cluster at the same address then rejects

@@ -10,6 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::check::CheckCommand;
+use crate::id::ReplicaId;
 use crate::level::Level;
 use crate::partition::Descriptor;
 pub use crate::partition::Route;
@@ -18,6 +19,17 @@ use crate::session::SessionId;
 use crate::txn::Step;
 use crate::version::Version;
 pub use crate::write::{Condition, Op, OwnedWrite, Write, append_span};
+
+/// An entry of a partition's log that is known to be committed.
+#[derive(Clone, Copy, Debug)]
+pub struct Committed {
+    /// The term in which it was created.
+    pub term: u64,
+    /// The leader of that term.
+    pub leader: ReplicaId,
+    /// Its position in the log.
+    pub index: u64,
+}
 
 /// The payload of a Raft log entry, other than openraft's own membership and blank entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -65,7 +65,7 @@ const EXPECTED: [(Operation, [u32; 2]); 23] = [
     (Operation::ReadsBesideWriter, [1, 1]),
     (Operation::AlternatingReads, [6, 6]),
     (Operation::PutAndReadWithToken, [1, 2]),
-    (Operation::PutAndStaleGet, [1, 3]),
+    (Operation::PutAndStaleGet, [1, 2]),
     (Operation::StaleReads, [0, 0]),
     (Operation::FailingReads, [1, 1]),
     (Operation::VersionedPut, [1, 2]),

@@ -80,17 +80,15 @@ impl Endpoint for Remote {
                 participant_ids,
                 ..convert::txn_request(route, &txn)?
             });
-            match this
-                .ask(question, timeout, true)
-                .await
-                .map_err(|error| with_key(error, &txn.write))?
-            {
-                Answered::Write(response) => Ok((
-                    if response.took_else { Branch::Else } else { Branch::Then },
-                    convert::write_reply(response)?,
-                )),
-                _ => Err(wrong_response_type(true)),
+            let answer = this.ask(question, timeout, true).await;
+            let answer = answer.map_err(|error| with_key(error, &txn.write))?;
+            let Answered::Write(response) = answer else { return Err(wrong_response_type(true)) };
+            if let (Some(local), Some(entry)) = (&this.local, response.committed) {
+                local.note_committed(route.partition, entry.into());
             }
+
+            let branch = if response.took_else { Branch::Else } else { Branch::Then };
+            Ok((branch, convert::write_reply(response)?))
         })
     }
 

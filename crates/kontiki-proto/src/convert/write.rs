@@ -2,13 +2,13 @@
 //! become a `Write<Bytes>`. This module also builds the response to `OpenSession`.
 
 use bytes::Bytes;
-use kontiki_types::command::Route;
+use kontiki_types::command::{Committed, Route};
 use kontiki_types::counter::{self, Increment};
 use kontiki_types::lease::{LeaseId, LeaseRef, append_prefix, append_slot};
 use kontiki_types::txn::Txn;
 use kontiki_types::{
-    CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, SessionId, Version, Write,
-    WriteReply, key, limits,
+    CallError, Condition, Epoch, KeyRange, Op, OpResult, Reject, ReplicaId, SessionId, Version,
+    Write, WriteReply, key, limits,
 };
 
 use super::lease::{lease_ref_from, lease_ref_in, life, life_to};
@@ -402,7 +402,20 @@ pub fn write_response(from: Answerer, reply: &WriteReply) -> Result<v1::WriteRes
         version: reply.version.0,
         results,
         took_else: false,
+        committed: None,
     })
+}
+
+impl From<Committed> for v1::LogId {
+    fn from(Committed { term, leader, index }: Committed) -> Self {
+        Self { term, leader_replica_id: leader.0, index }
+    }
+}
+
+impl From<v1::LogId> for Committed {
+    fn from(entry: v1::LogId) -> Self {
+        Self { term: entry.term, leader: ReplicaId(entry.leader_replica_id), index: entry.index }
+    }
 }
 
 fn op_result_to(result: &OpResult) -> Result<v1::OpResult, Reject> {

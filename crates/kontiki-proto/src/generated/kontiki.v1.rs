@@ -905,6 +905,23 @@ pub struct WriteResponse {
     /// True if a condition failed, so that the results are those of `else_branch`.
     #[prost(bool, tag = "4")]
     pub took_else: bool,
+    /// For the nodes themselves, and set only for a routed request: a committed entry of the partition's log, at or after that of
+    /// this write. The caller's own replica can apply the write without waiting for the leader's next append.
+    #[prost(message, optional, tag = "5")]
+    pub committed: ::core::option::Option<LogId>,
+}
+/// Identifies an entry of a partition's Raft log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogId {
+    /// The term in which the entry was created.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The replica that led in that term.
+    #[prost(uint64, tag = "2")]
+    pub leader_replica_id: u64,
+    /// The position in the log.
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
 }
 /// The outcome of one operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -174,6 +174,7 @@ impl Group {
             bypass: bypass.clone(),
             places: Semaphore::new(limits::READS_QUEUED_MAX),
             relayed_next: AtomicU64::new(0),
+            reported: None.into(),
             voted_alone: false.into(),
             confirmed_alone_at: AtomicU64::new(0),
         });

@@ -6,10 +6,13 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::future::{join, join_all};
+use kontiki_types::command::Committed;
 use kontiki_types::read::ReadData;
 use kontiki_types::reshape::Split;
 use kontiki_types::txn::{self, Branch, Decision, StepReply, TxnId, TxnStep};
-use kontiki_types::{CallError, NodeId, PartitionId, Read, Reject, Retry, SessionId, Version};
+use kontiki_types::{
+    CallError, NodeId, PartitionId, Read, ReadLevel, Reject, Retry, SessionId, Token, Version,
+};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogStorage;
 use tokio::sync::watch;
@@ -274,10 +277,9 @@ async fn reads_on_the_leader_wait_for_the_index_that_it_has_sent_to_a_follower()
     assert_eq!(leader.acknowledged().sent_commit_next(), index.next);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reply_brings_the_commit_index_to_the_follower() {
-    let cluster = Cluster::start_patient().await;
-    let (leader, followers) = settled(&cluster).await;
+/// Writes the value `new`. The follower gets its entry, but no append that commits it.
+async fn write_unannounced(cluster: &Cluster) -> (Group, Group) {
+    let (leader, followers) = settled(cluster).await;
     let hold_replies = |follower: &Group, hold| {
         cluster.wires.hold((follower.node(), leader.node(), Part::Answers), hold)
     };
@@ -287,7 +289,7 @@ async fn the_reply_brings_the_commit_index_to_the_follower() {
     let writing = tokio::spawn(async move { writer.write(put("k", "new", None)).await });
     eventually("the follower has the entry", async || followers[0].status().last_next > last_next)
         .await;
-    hold_appends(&cluster, &leader, &followers[0], true);
+    hold_appends(cluster, &leader, &followers[0], true);
     hold_replies(&followers[1], false);
     writing.await.expect("ends").expect("written");
     assert_eq!(
@@ -295,7 +297,46 @@ async fn the_reply_brings_the_commit_index_to_the_follower() {
         last_next,
         "no append has brought the commit index"
     );
-    serves(&followers[0], "new").await;
+    (leader, followers[0].clone())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_reply_brings_the_commit_index_to_the_follower() {
+    let cluster = Cluster::start_patient().await;
+    let (_, follower) = write_unannounced(&cluster).await;
+    serves(&follower, "new").await;
+}
+
+/// Returns whether the follower reaches the leader's clock without asking another replica.
+async fn catches_up(follower: &Group, leader: &Group) -> bool {
+    let mut token = Token::default();
+    token.observe(leader.partition(), leader.reader().clock());
+    follower.read_if_ready(&ReadLevel::AtLeast(token), &Read::Clock, WAIT).await.is_ok()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_response_to_a_write_brings_the_commit_index_to_the_follower() {
+    let cluster = Cluster::start_patient().await;
+    let (leader, follower) = write_unannounced(&cluster).await;
+    assert!(!catches_up(&follower, &leader).await);
+
+    follower.note_commit(leader.report_commit().expect("it has committed"));
+    eventually("the follower applies the write", async || catches_up(&follower, &leader).await)
+        .await;
+}
+
+/// The leader of a later term may have replaced the entry that the follower has at that index.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_commit_index_of_another_term_commits_nothing() {
+    let cluster = Cluster::start_patient().await;
+    let (leader, follower) = write_unannounced(&cluster).await;
+    let vote = follower.log().vote();
+
+    let committed = leader.report_commit().expect("it has committed");
+    follower.note_commit(Committed { term: committed.term + 1, ..committed });
+    assert!(!catches_up(&follower, &leader).await);
+    assert_eq!(follower.status().committed_next, committed.index);
+    assert_eq!(follower.log().vote(), vote);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

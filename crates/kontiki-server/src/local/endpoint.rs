@@ -12,7 +12,7 @@ use kontiki_client::{
     NodeStatus,
 };
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, Need, OnBehalf, Refusals, Users};
-use kontiki_types::command::Route;
+use kontiki_types::command::{Committed, Route};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
@@ -397,6 +397,12 @@ impl Endpoint for Local {
 
     fn on_behalf(&self, callers: &Arc<OnBehalf>) -> Option<Arc<dyn Endpoint>> {
         Some(Arc::new(self.called_from(self.origin.naming(callers.clone()))))
+    }
+
+    fn note_committed(&self, partition: PartitionId, entry: Committed) {
+        if let Some(group) = self.this.replicas.get(partition) {
+            group.note_commit(entry);
+        }
     }
 
     fn as_follower(&self) -> Option<Arc<dyn Endpoint>> {

@@ -15,7 +15,7 @@ use kontiki_client::{
     NodeStatus,
 };
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
-use kontiki_types::command::Route;
+use kontiki_types::command::{Committed, Route};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
@@ -136,6 +136,7 @@ impl Endpoint for Handoff {
         fn transactions(timeout: Duration) -> Answer<Vec<TxnStatus>>;
         fn refusals(timeout: Duration) -> Answer<Refusals>;
         fn check_write(range: KeyRange, timeout: Duration) -> Answer<()>;
+        fn note_committed(partition: PartitionId, entry: Committed);
         fn as_follower() -> Option<Arc<dyn Endpoint>>;
         fn report_retries(report: CallReport);
         fn cluster() -> Option<ClusterId>;

@@ -12,7 +12,7 @@ use kontiki_client::{
 };
 use kontiki_types::access::{AccessChange, AuditRow, Fingerprint, OnBehalf, Refusals, Users};
 use kontiki_types::check::{CheckCall, CheckReply};
-use kontiki_types::command::Route;
+use kontiki_types::command::{Committed, Route};
 use kontiki_types::lease::{LeaseRef, LeaseStatus, Lifetimes, Listing, Ttl};
 use kontiki_types::namespace::{NamespaceChange, NamespaceList, Selection, UsageQuery, Usages};
 use kontiki_types::partitioning::{PartitionSettings, ReplicaReport, SettingsChange};
@@ -273,6 +273,7 @@ impl Endpoint for Faulty {
         fn recent_slow_calls(timeout: Duration) -> Answer<(NodeId, Vec<CallReport>)>;
         fn check(call: CheckCall, timeout: Duration) -> Answer<CheckReply>;
         fn report_retries(report: CallReport);
+        fn note_committed(partition: PartitionId, entry: Committed);
         fn cluster_level() -> Option<Level>;
         fn contact() -> Contact;
         fn last_transfer() -> Option<Instant>;

@@ -628,16 +628,28 @@ class DeletePrefixOp(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ...) -> None: ...
 
 class WriteResponse(_message.Message):
-    __slots__ = ("header", "version", "results", "took_else")
+    __slots__ = ("header", "version", "results", "took_else", "committed")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     TOOK_ELSE_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
     header: ResponseHeader
     version: int
     results: _containers.RepeatedCompositeFieldContainer[OpResult]
     took_else: bool
-    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[int] = ..., results: _Optional[_Iterable[_Union[OpResult, _Mapping]]] = ..., took_else: bool = ...) -> None: ...
+    committed: LogId
+    def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., version: _Optional[int] = ..., results: _Optional[_Iterable[_Union[OpResult, _Mapping]]] = ..., took_else: bool = ..., committed: _Optional[_Union[LogId, _Mapping]] = ...) -> None: ...
+
+class LogId(_message.Message):
+    __slots__ = ("term", "leader_replica_id", "index")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    LEADER_REPLICA_ID_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    leader_replica_id: int
+    index: int
+    def __init__(self, term: _Optional[int] = ..., leader_replica_id: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class OpResult(_message.Message):
     __slots__ = ("put", "delete", "delete_range", "add")

@@ -300,7 +300,10 @@ impl KvService {
                 let mut response =
                     convert::write_response(self.answerer(route), &reply).map_err(failed)?;
                 adds.fill(branch, &reply.results, &mut response.results);
-                return Ok(v1::WriteResponse { took_else: branch == Branch::Else, ..response });
+                response.took_else = branch == Branch::Else;
+                let group = self.local.this().replicas.get(route.partition);
+                response.committed = group.and_then(|group| group.report_commit()).map(Into::into);
+                return Ok(response);
             }
             let ((branch, reply), header) =
                 Box::pin(self.write_anywhere(asked.body, is_paged, time)).await?;
@@ -311,6 +314,7 @@ impl KvService {
                 version: reply.version.0,
                 results,
                 took_else: branch == Branch::Else,
+                committed: None,
             })
         })
         .await
