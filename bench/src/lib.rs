@@ -8,6 +8,7 @@
 //!   txn          transactions against etcd
 //!   ledger       pgbench's transfer on three embedded nodes, against PostgreSQL
 //!   everyday     calls on keys, tables, locks and queues, against PostgreSQL
+//!   page         one request at a time, such as a page of 81 small reads, against PostgreSQL
 //!   watch        watchers, leases and locks against etcd
 //!     │
 //!     ├── load                           callers in closed and open loops: latency, throughput
@@ -52,6 +53,7 @@ pub mod ledger;
 pub mod load;
 pub mod machine;
 pub mod operation;
+pub mod page;
 pub mod postgres;
 pub mod processes;
 pub mod size;

@@ -16,7 +16,8 @@ use kontiki_bench::etcd::{self, Etcd};
 use kontiki_bench::machine::Machine;
 use kontiki_bench::postgres::Postgres;
 use kontiki_bench::{
-    Failure, everyday, figure, floor, in_process, ledger, processes, size, slow_sync, txn, watch,
+    Failure, everyday, figure, floor, in_process, ledger, page, processes, size, slow_sync, txn,
+    watch,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -83,6 +84,16 @@ enum Command {
         /// [default: the build directory of this program]
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
+    },
+    /// Compare the time of a request that is alone with PostgreSQL's. About a minute
+    Page {
+        #[command(flatten)]
+        plan: page::Plan,
+        /// The folder of PostgreSQL's programs [default: the newest in /usr/lib/postgresql]
+        #[arg(long, value_name = "DIR")]
+        postgres: Option<PathBuf>,
+        #[command(flatten)]
+        common: Common,
     },
     /// Measure millions of keys against etcd, and gigabytes of data under a small memory budget.
     /// About a quarter of an hour, 10 GB
@@ -213,6 +224,9 @@ fn main() -> ExitCode {
             Command::Everyday { plan, postgres, dir } => {
                 bounded(3600, run_everyday(plan, postgres.clone(), dir.clone())).await
             }
+            Command::Page { plan, postgres, common } => {
+                bounded(3600, run_page(plan, postgres.clone(), common)).await
+            }
             Command::Size { plan, etcd, common, give_up_after } => {
                 bounded(*give_up_after, run_size(plan, etcd.clone(), common)).await
             }
@@ -313,6 +327,22 @@ async fn run_everyday(
 
     let figures =
         everyday::run(plan, postgres.as_ref(), &directory, &|line| eprintln!("{line}")).await?;
+    println!("{}", figure::table(&figures));
+    Ok(())
+}
+
+async fn run_page(
+    plan: &page::Plan,
+    programs: Option<PathBuf>,
+    common: &Common,
+) -> Result<(), Failure> {
+    let server = processes::server_binary(common.server.clone())?;
+    let directory = common.dir.clone().map_or_else(beside_this_program, Ok)?;
+    let postgres = Postgres::find(programs)?;
+    eprint!("{}", Machine::look(&directory, &server)?.text());
+
+    let say = |line: &str| eprintln!("{line}");
+    let figures = page::run(plan, postgres.as_ref(), &server, &directory, &say).await?;
     println!("{}", figure::table(&figures));
     Ok(())
 }
