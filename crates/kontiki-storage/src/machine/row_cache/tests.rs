@@ -137,13 +137,29 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
 }
 
 #[test]
+fn the_last_rows_of_a_range_are_not_looked_for_again() {
+    let engine = Arc::new(Counting::default());
+    let mut machine = machine(&engine);
+    overwrite(&mut machine, 0..10);
+    let last = Scan { reverse: true, ..scan(descriptor(2).range, 3) };
+    read(&machine, &last);
+
+    apply(&mut machine, &[write(vec![], vec![put(name(10), "new")])]);
+    let before = engine.reads.load(Ordering::Relaxed);
+    let keys: Vec<_> = read(&machine, &last).0.into_iter().map(|row| row.key).collect();
+    assert_eq!(keys, [10, 9, 8].map(|number| user(name(number))));
+    assert_eq!(engine.reads.load(Ordering::Relaxed), before);
+}
+
+#[test]
 fn what_is_written_while_a_page_is_read_is_looked_for_again() {
-    for written in [vec![], vec![7], vec![1, 7], vec![0]] {
+    let writes = [vec![], vec![7], vec![1, 7], vec![0], vec![9], vec![1, 8]];
+    for (written, reverse) in writes.iter().flat_map(|keys| [(keys, false), (keys, true)]) {
         let engine = Arc::new(Counting::default());
         let mut machine = machine(&engine);
         overwrite(&mut machine, 0..10);
         let cache = Arc::clone(&machine.published.cache);
-        let first = scan(descriptor(2).range, 3);
+        let first = Scan { reverse, ..scan(descriptor(2).range, 3) };
         let watch = cache.watch(&first, machine.reader().clock()).expect("no other reader");
         let page = mvcc::page_with(&*engine, None, &first, Version::MAX).expect("reads");
         apply(
@@ -151,8 +167,8 @@ fn what_is_written_while_a_page_is_read_is_looked_for_again() {
             &[write(vec![], written.iter().map(|number| put(name(*number), "new")).collect())],
         );
         cache.keep(watch, Some(&page));
-        let (answered, stored) = both(&machine, &*engine, &scan(descriptor(2).range, 100));
-        assert_eq!(answered, stored, "after {written:?}");
+        let (answered, stored) = both(&machine, &*engine, &Scan { rows_max: 100, ..first });
+        assert_eq!(answered, stored, "after {written:?}, reverse: {reverse}");
     }
 }
 
@@ -304,7 +320,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         8 => (
             end(),
             end(),
-            prop::bool::weighted(0.1),
+            prop::bool::weighted(0.4),
             prop::bool::weighted(0.1),
             1..9u32,
             prop::sample::select(vec![1, 20, 1000])
