@@ -350,6 +350,18 @@ def test_transaction_passes_on_an_exception_and_writes_nothing(db):
     assert db.get("a") is None
 
 
+def test_timeout_of_a_transaction_counts_its_reads(db):
+    done = []
+
+    def body(tx):
+        while True:
+            done.append(tx.get(f"row/{len(done)}"))
+
+    with pytest.raises(kv.UnavailableError) as raised:
+        db.with_timeout(0.3).transact(body)
+    assert f"has used up its timeout of 0.3 s (reads: {len(done)}, runs: 1)" in str(raised.value)
+
+
 def test_exception_of_a_transaction_stands_during_an_outage():
     def body(tx):
         tx.batch_get(["a", "b"])

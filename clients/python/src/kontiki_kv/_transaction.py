@@ -8,6 +8,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
 from math import inf
@@ -46,12 +47,21 @@ _PAGE_ROWS_MAX = 1024
 _ERROR_CHECK_MAX = 1.0
 
 
+@dataclass
+class _Progress:
+    """What a transaction has done in all its runs."""
+
+    reads: int = 0
+    runs: int = 0
+
+
 class Transaction:
     """One run of the function passed to `transact`. Reads see the transaction's own writes, as rows with version 0."""
 
-    def __init__(self, scope: Scope, deadline: float, outside: Outside, barriers: Barriers) -> None:
+    def __init__(self, scope: Scope, deadline: float, outside: Outside, barriers: Barriers, progress: _Progress) -> None:
         self._scope, self._deadline, self._is_over = scope, deadline, False
         self._outside = outside
+        self._progress = progress
         self._reader = Reader(scope, deadline, outside, barriers)
         self._keys: dict[bytes, kv_pb2.Lookup] = {}
         self._scans = Scans(outside)
@@ -78,6 +88,7 @@ class Transaction:
         for key, lookup in zip(unknown, await self._reader.look_up(asked, unknown), strict=True):
             self._keys.setdefault(key, lookup)
             self._newest = max(self._newest, lookup.row.version or lookup.clock)
+        self._progress.reads += 1
         return [self._writes[key][0] if key in self._writes else row_of(self._keys[key].row) for key in asked]
 
     async def scan(
@@ -120,6 +131,7 @@ class Transaction:
 
             merged = stored | self._own_rows(low, high)
             rows += sorted(filter(None, merged.values()), reverse=reverse)
+        self._progress.reads += 1
         return rows[:wanted]
 
     def put(
@@ -258,12 +270,27 @@ def _is_from_signal_handler(error: Exception) -> bool:
 
 async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) -> T:
     deadline = scope.deadline()
-    runs = 0
+    progress = _Progress()
+    try:
+        return await _run(scope, body, deadline, progress)
+    except (AmbiguousError, UnavailableError) as error:
+        # The last call's error would blame a node for not answering within the little time that was left.
+        if deadline - monotonic() <= scope.timeout / 10:
+            error.args = (
+                f"the transaction has used up its timeout of {scope.timeout} s (reads: {progress.reads}, runs: {progress.runs}); "
+                "if the cluster is healthy, read keys together, split the work, or allow more time; "
+                f"its last call ended with: {error}",
+            )
+        raise
+
+
+async def _run(scope: Scope, body: Callable[[Transaction], Awaitable[T]], deadline: float, progress: _Progress) -> T:
     outside = Outside(scope.connection)
     barriers = Barriers(scope)
     while True:
         started = monotonic()
-        tx = Transaction(scope, deadline, outside, barriers)
+        progress.runs += 1
+        tx = Transaction(scope, deadline, outside, barriers, progress)
         is_reader = True
         try:
             try:
@@ -282,7 +309,7 @@ async def transact(scope: Scope, body: Callable[[Transaction], Awaitable[T]]) ->
             if await tx._commit():
                 return result
         outside.check()
-        runs += 1
+        runs = progress.runs
         # Start another run only if it is likely to finish, because a timeout during the commit is ambiguous.
         delay, now = backoff(runs - 1), monotonic()
         spare = deadline - now - (now - started) - scope.timeout / 10
