@@ -218,7 +218,7 @@ impl Local {
             Some(rules_version) => {
                 Box::pin(group.read_as_follower(read, rules_version, wait)).await
             }
-            None if self.on_follower => Box::pin(group.read_if_ready(level, read, wait)).await,
+            None if self.on_follower => group.read_if_ready(level, read, wait).await,
             None => group.read(level, read, wait).await,
         };
         let reply = if *read == Read::Clock {

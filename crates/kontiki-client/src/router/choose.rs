@@ -31,16 +31,21 @@ impl Router {
     ) -> Option<Way> {
         let replicas = &descriptor.replicas;
         let leader = self.map.leader(descriptor.id);
-        // Fast path: nearly every call goes to a known leader that is responsive.
-        if let Some(leader) = leader.filter(|_| aim == Aim::Leader && call.turn == 0)
+        let local = self.peers.local().filter(|local| descriptor.replica_on(*local).is_some());
+        let first = match aim {
+            Aim::Leader | Aim::LeaderFirst => leader,
+            Aim::Near => local.or(leader),
+            Aim::Any => local,
+        };
+        // Fast path: nearly every call goes to its first choice, which is responsive.
+        if let Some(node) = first.filter(|_| call.turn == 0)
             && let Some(direct) =
-                self.peers.node(map, leader).filter(|direct| self.peers.is_open(direct.as_ref()))
+                self.peers.node(map, node).filter(|direct| self.peers.is_open(direct.as_ref()))
         {
-            return Some((leader, direct, false));
+            return Some((node, direct, false));
         }
 
         let mut nodes: Vec<NodeId> = Vec::with_capacity(replicas.len() + 1);
-        let local = self.peers.local().filter(|local| descriptor.replica_on(*local).is_some());
         let aim = match aim {
             Aim::LeaderFirst => Aim::Leader,
             Aim::Near if call.turn > 0 || local.is_none() => Aim::Leader,

@@ -305,10 +305,11 @@ impl Router {
     ) -> Result<Served, Failure> {
         call.name("read");
 
-        let mut aim = aim_of(level, call);
+        let mut tries_unconfirmed = *level == ReadLevel::Linearizable
+            && (call.confirmed.is_some() || call.age_ms_max.is_some());
+        let mut aim = if tries_unconfirmed { Aim::Near } else { aim_of(level, call) };
         let mut clock_moves = 0;
         let mut has_tried_follower = false;
-        let mut needs_quorum = call.confirmed.is_none() && call.age_ms_max.is_none();
         loop {
             let (target, read) = self.target(call, aim, &place).await?;
             if !std::mem::replace(&mut call.is_admitted, true) && target.is_crowded() {
@@ -321,17 +322,20 @@ impl Router {
             let needs_turn = call.turns.as_ref().is_some_and(|turns| turns.needs_leader(&read));
             if needs_turn {
                 has_tried_follower = true;
+                tries_unconfirmed = false;
                 if std::mem::replace(&mut aim, Aim::Leader) != Aim::Leader {
                     continue;
                 }
             }
 
-            if *level == ReadLevel::Linearizable
-                && !needs_turn
-                && !std::mem::replace(&mut needs_quorum, true)
-                && let Some(reply) = Box::pin(self.read_unconfirmed(call, &target, &read)).await
-            {
-                return Ok(self.confirmed(call, &target, reply));
+            if std::mem::take(&mut tries_unconfirmed) {
+                if let Some(reply) = self.read_unconfirmed(call, &target, &read).await {
+                    return Ok(self.confirmed(call, &target, reply));
+                }
+                aim = Aim::Leader;
+                if self.map.leader(target.partition) != Some(target.node) {
+                    continue;
+                }
             }
 
             // A nearby follower gets one chance to serve a linearizable read. If it fails, the
@@ -409,7 +413,7 @@ impl Router {
         }
     }
 
-    fn is_own_follower(&self, target: &Target) -> bool {
+    pub(super) fn is_own_follower(&self, target: &Target) -> bool {
         self.peers.local() == Some(target.node)
             && self.map.leader(target.partition).is_some_and(|leader| leader != target.node)
     }

@@ -16,7 +16,8 @@ use super::{Aim, Call, Router, Target};
 use crate::endpoint::Endpoint;
 
 impl Router {
-    /// Returns `None` if the read needs a quorum, or is best sent to `target`, the presumed leader.
+    /// Returns `None` if the read needs a quorum, or is best sent to the leader. `target` is the
+    /// embedded node if that has a replica, and otherwise the presumed leader.
     pub(super) async fn read_unconfirmed(
         &self,
         call: &Call,
@@ -29,6 +30,7 @@ impl Router {
         };
         if let Some(level) = call.confirmed.as_ref().and_then(|known| known.level(target.route)) {
             let way = match call.age_ms_max {
+                None if self.is_own_follower(target) => self.ready_replica(call, target)?,
                 None => self.follower_for(call, target, Some(read))?,
                 Some(_) => self.own_replica(call, target)?,
             };
@@ -81,7 +83,7 @@ impl Router {
 
     async fn target_of(&self, key: &[u8], call: &mut Call) -> Option<Target> {
         self.peers.local()?;
-        Some(self.target(call, Aim::Leader, |map| locate_key(map, key)).await.ok()?.0)
+        Some(self.target(call, Aim::Near, |map| locate_key(map, key)).await.ok()?.0)
     }
 
     /// Returns `None` unless the embedded node's replica serves the read at once.

@@ -38,7 +38,8 @@ impl Staleness {
     /// Returns the staleness in ms, after refreshing it if it exceeds `age_ms_max`. Fails if it
     /// still exceeds that bound.
     pub(super) async fn within(&self, age_ms_max: u64, wait: Duration) -> Result<u64, CallError> {
-        if self.age_ms().is_none_or(|age_ms| age_ms > age_ms_max) {
+        let mut age_ms = self.age_ms();
+        if age_ms.is_none_or(|age_ms| age_ms > age_ms_max) {
             match self.shared.followed() {
                 // A probe's reply has only an index, which a replica of another history may have
                 // passed. An append would show that.
@@ -54,8 +55,9 @@ impl Staleness {
                 }
                 None => {}
             }
+            age_ms = self.age_ms();
         }
-        let age_ms = self.age_ms().ok_or_else(|| CallError::unavailable(self.unheard()))?;
+        let age_ms = age_ms.ok_or_else(|| CallError::unavailable(self.unheard()))?;
         if age_ms > age_ms_max {
             let why = format!(
                 "this replica of {} is {age_ms} ms stale, the bound is {age_ms_max} ms",
