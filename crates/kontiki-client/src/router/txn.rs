@@ -48,9 +48,7 @@ impl Router {
     ) -> Result<bool, CallError> {
         loop {
             let view = self.map.view();
-            let Some(subranges) =
-                reads.iter().map(|read| view.map.cut(&read.range)).collect::<Option<Vec<_>>>()
-            else {
+            let Some(groups) = by_partition(&view.map, reads) else {
                 self.refresh_and_pause(
                     &mut call,
                     view.generation,
@@ -59,16 +57,6 @@ impl Router {
                 .await?;
                 continue;
             };
-
-            let mut groups = BTreeMap::<usize, Vec<ReadRange>>::new();
-            for (read, pieces) in reads.iter().zip(&subranges) {
-                for (at, range) in pieces {
-                    groups
-                        .entry(*at)
-                        .or_default()
-                        .push(ReadRange { range: range.clone(), since: read.since });
-                }
-            }
 
             let at_least = match recency {
                 Recency::AtLeast(version) => Some(version),
@@ -86,10 +74,14 @@ impl Router {
                     else {
                         return Ok(false);
                     };
-                    for (read, pieces) in reads.iter_mut().zip(subranges) {
-                        read.since = read
-                            .since
-                            .max(pieces.iter().map(|(at, _)| clocks[at]).min().unwrap_or_default());
+                    for read in reads {
+                        let first = view.map.index_of(&read.range.start).unwrap_or_default();
+                        let touched = clocks.range(first..).take_while(|(at, _)| {
+                            **at == first
+                                || read.range.contains(&view.map.partitions[**at].range.start)
+                        });
+                        let until = touched.map(|(_, clock)| *clock).min().unwrap_or_default();
+                        read.since = read.since.max(until);
                     }
                     return Ok(true);
                 }
@@ -219,6 +211,20 @@ impl Router {
         self.ask_node(map, node, &call, |endpoint, time| endpoint.transactions(time), |_| node)
             .await
     }
+}
+
+/// Divides reads by the positions of their partitions. Returns `None` if the map has a gap there.
+fn by_partition(
+    map: &PartitionMap,
+    reads: &[&mut ReadRange],
+) -> Option<BTreeMap<usize, Vec<ReadRange>>> {
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for read in reads {
+        for (at, range) in map.cut(&read.range)? {
+            groups.entry(at).or_default().push(ReadRange { range, since: read.since });
+        }
+    }
+    Some(groups)
 }
 
 fn locate_route(map: &PartitionMap, route: Route) -> Location<()> {

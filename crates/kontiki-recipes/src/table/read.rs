@@ -424,16 +424,15 @@ impl RawTable {
             return Ok(None);
         }
 
-        let targets: Vec<_> = entries.iter().map(|entry| self.target(entry)).collect();
-        let mut keys = BTreeSet::from_iter(targets.clone());
-        keys.insert(self.schema_key.clone());
-        match tx.batch_get(keys).await {
+        let targets = entries.iter().map(|entry| self.target(entry));
+        let keys: Vec<_> = targets.chain([self.schema_key.clone()]).collect();
+        let rows = match tx.batch_get(keys).await {
             Err(error) if is_too_large(&error) => return Ok(None),
-            read => drop(read?),
-        }
+            rows => rows?,
+        };
         self.check_finished(&mut Source::Transaction(tx), index).await?;
 
-        let found = entries.into_iter().zip(tx.batch_get(targets).await?);
+        let found = entries.into_iter().zip(rows);
         let rows = found.filter_map(|(entry, row)| Some((entry.key, row?))).collect();
         Ok(Some(ShortLookup { rows, is_complete, limit: span.limit }))
     }

@@ -14,6 +14,7 @@ use kontiki_types::{
 use super::validation::Fresh;
 use super::{Mode, Transaction};
 use crate::client::keys::internal;
+use crate::client::reads::Found;
 use crate::client::scan::ScanOptions;
 use crate::router::Call;
 
@@ -64,23 +65,29 @@ impl Transaction {
             self.check_snapshot(keys.iter().map(|key| KeyRange::of_key(key)).collect()).await;
         }
 
+        let mut unknown = Vec::with_capacity(keys.len());
         for key in &keys {
+            if self.keys.contains_key(key) {
+                continue;
+            }
             if let Some((row, since)) = self.scans.get(key) {
-                self.keys
-                    .entry(key.clone())
-                    .or_insert_with(|| (row, ReadRange { range: KeyRange::of_key(key), since }));
+                let read = ReadRange { range: KeyRange::of_key(key), since };
+                self.keys.insert(key.clone(), (row, read));
+            } else if !self.writes.hides(key) {
+                unknown.push(key.clone());
             }
         }
-        let is_unknown = |key: &&Bytes| !self.writes.hides(key) && !self.keys.contains_key(*key);
-        let unknown: Vec<_> = keys.iter().filter(is_unknown).cloned().collect();
         if !unknown.is_empty() {
             self.read_stored(unknown).await?;
         }
-
         self.validate_fresh().await?;
-        let row =
-            |key| self.writes.row(key, self.keys.get(key).and_then(|(row, _)| row.clone()), false);
-        keys.iter().map(row).collect::<Result<_, _>>().map_err(refused_add)
+
+        let mut rows = Vec::with_capacity(keys.len());
+        for key in &keys {
+            let stored = self.keys.get(key).and_then(|(row, _)| row.clone());
+            rows.push(self.writes.row(key, stored, false).map_err(refused_add)?);
+        }
+        Ok(rows)
     }
 
     /// Reads the stored rows of keys, and adds them to the read set.
@@ -111,14 +118,16 @@ impl Transaction {
         };
         self.compare_repeated(&keys[count..], found.split_off(count));
 
+        self.confirmed.note_write(found.iter().map(Found::newest_write).max().unwrap_or_default());
+        self.oldest = found.iter().map(|found| found.clock).fold(self.oldest, Version::min);
+
         for (key, found) in keys.into_iter().zip(found) {
             let read = ReadRange { range: KeyRange::of_key(&key), since: found.clock };
-            let version = found.row.as_ref().map(|row| row.version);
-            let (newest_row, newest) = match version {
-                Some(_) if version == expected => (Version::ZERO, Version::ZERO),
-                _ => (version.unwrap_or_default(), found.newest_write()),
-            };
-            self.note_read(Fresh { read: read.clone(), newest_row, newest });
+            let newest = found.newest_write();
+            let newest_row = found.row.as_ref().map_or(Version::ZERO, |row| row.version);
+            if newest > self.oldest && Some(newest_row) != expected {
+                self.fresh.push(Fresh { read: read.clone(), newest_row, newest });
+            }
             self.keys.insert(key, (found.row, read));
         }
         Ok(())
@@ -306,7 +315,8 @@ impl Transaction {
         let (rows, read) = self.stored_page(scan).await?;
         self.scans.add(&read, &rows, !scan.keys_only);
         let newest_row = rows.iter().map(|row| row.version).max().unwrap_or_default();
-        self.note_read(Fresh { read: read.clone(), newest_row, newest: read.since });
+        self.confirmed.note_write(read.since);
+        self.fresh.push(Fresh { read: read.clone(), newest_row, newest: read.since });
 
         let rows = self.writes.rows(&read.range, rows, scan.keys_only);
         if rows.is_err() {

@@ -25,12 +25,6 @@ pub(super) struct Fresh {
 }
 
 impl Transaction {
-    pub(super) fn note_read(&mut self, fresh: Fresh) {
-        self.oldest = self.oldest.min(fresh.read.since);
-        self.confirmed.note_write(fresh.newest);
-        self.fresh.push(fresh);
-    }
-
     /// Returns the version of the one row that is about to be read, if the local replica shows it
     /// to be newer than an earlier read. That write has committed already, so a validation that
     /// starts now will notice all its parts and causes.
