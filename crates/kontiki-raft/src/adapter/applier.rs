@@ -158,9 +158,13 @@ impl Applier {
         let disk = self.disk.clone();
         let places = self.places.clone();
         tokio::spawn(async move {
-            let _place = places.acquire().await;
+            let place = places.acquire_owned().await;
             let watched = disk.clone();
-            disk.blocking_apply(Box::new(move || work(&watched))).await;
+            let work = move || {
+                work(&watched);
+                drop(place);
+            };
+            disk.blocking_apply(Box::new(work)).await;
         });
     }
 }

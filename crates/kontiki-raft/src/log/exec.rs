@@ -25,6 +25,7 @@ pub trait Exec: Send + Sync + 'static {
     }
 
     /// Like [`Exec::blocking`], for applying entries to the engine. The future is always polled.
+    /// It may complete early, because the work sends its own result.
     fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         self.blocking(work)
     }

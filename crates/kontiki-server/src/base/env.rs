@@ -254,6 +254,12 @@ impl Exec for ThreadExec {
         }
         .boxed()
     }
+
+    /// Waiting for the thread would wake the runtime a second time for each apply.
+    fn blocking_apply(&self, work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+        drop(tokio::task::spawn_blocking(work));
+        std::future::ready(()).boxed()
+    }
 }
 
 /// The file whose lock keeps a second process out. Only the lock matters: the file remains after it
