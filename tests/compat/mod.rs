@@ -4,6 +4,7 @@
 //! ```text
 //!   open        the data directories, logs and backups in `data`, with the current program      `make test-all`
 //!   logged      the logs in `data` have every command among their unapplied entries             `make test-all`
+//!   pair        a sole voter with a learner                                                      `make test-all`
 //!   recipes     the tables and queues in `data`                                                 `make test-all`
 //!   upgrade     three nodes of the released program, under load, to the current one, and back   `make upgrade`
 //!   upgrade_queue  workers with the released library hand their queue to current ones           `make upgrade`
@@ -27,6 +28,7 @@ mod keep;
 mod left;
 mod logged;
 mod open;
+mod pair;
 mod pinned;
 mod recipes;
 mod sample;

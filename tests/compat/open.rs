@@ -26,7 +26,7 @@ const ASK_EVERY: Duration = Duration::from_millis(20);
 
 /// Maps the members' original addresses to ports that are free now.
 #[derive(Clone, Default)]
-struct Moved(HashMap<String, String>);
+pub(super) struct Moved(pub(super) HashMap<String, String>);
 
 impl Dial for Moved {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Io>>> {
@@ -35,7 +35,13 @@ impl Dial for Moved {
 }
 
 /// Starts a node with its wall clock set to the time at which its data was made.
-async fn start(data: PathBuf, node: u64, listen: String, moved: &Moved, made_ms: u64) -> Node {
+pub(super) async fn start(
+    data: PathBuf,
+    node: u64,
+    listen: String,
+    moved: &Moved,
+    made_ms: u64,
+) -> Node {
     let env = Env {
         dial: Arc::new(moved.clone()),
         wall_ms: Arc::new(move || made_ms),
