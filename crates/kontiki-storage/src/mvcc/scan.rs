@@ -115,7 +115,8 @@ impl<'a> Forward<'a> {
         let mut steps = 0;
         let mut found = false;
         let mut tombstone = None;
-        while let Some(version) = version_here(&*self.cursor, &self.part)? {
+        let mut here = Some(newest);
+        while let Some(version) = here {
             if version > self.at {
                 self.newer = (self.newer.0 + 1, version);
             } else if !found {
@@ -132,12 +133,13 @@ impl<'a> Forward<'a> {
             self.steps += 1;
             if steps <= STEPS_MAX {
                 self.cursor.next()?;
-                continue;
+            } else {
+                let target = if found { past(&self.part) } else { at(&self.part, self.at) };
+                self.cursor.seek(&target)?;
+                self.steps += STEPS_MAX;
+                steps = 0;
             }
-            let target = if found { past(&self.part) } else { at(&self.part, self.at) };
-            self.cursor.seek(&target)?;
-            self.steps += STEPS_MAX;
-            steps = 0;
+            here = version_here(&*self.cursor, &self.part)?;
         }
         self.tally.passed(&self.part, tombstone);
         Ok(true)
