@@ -165,7 +165,7 @@ fn an_upgrade_stops_at_a_row_that_goes_bad_after_the_rehearsal_and_resumes_there
         assert_invalid(Err::<(), _>(error), "the row 5 of the table `t` cannot be upgraded: bad");
 
         let golden: [&[u8]; 2] = [
-            br#"{"min_version":2,"version":2,"indexes":{"n":{"unique":true,"finished":false}}}"#,
+            br#"{"min_version":2,"version":2,"indexes":{"n":{"unique":true,"finished":false}}} "#,
             b"\x01t/.rows/\x15\x05\x00\x01t/.rows/\x15\x05\x00",
         ];
         let stored = client.get_many(["t/.schema", "t/.upgrade"]).await?;

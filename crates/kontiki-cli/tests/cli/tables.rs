@@ -122,7 +122,8 @@ async fn an_upgrade_stops_an_import_that_it_overtakes() {
             server.ok(&["table", "drop", name]).await;
         }
 
-        let mut import = server.command(&["import"]).stdin(Stdio::piped()).spawn().expect("starts");
+        let import = server.command(&["import", "-"]).stdin(Stdio::piped()).spawn();
+        let mut import = import.expect("it starts");
         let mut input = import.stdin.take().expect("piped");
         let first_row = export.find("/.rows/").expect("a row");
         let first_end = first_row + export[first_row..].find('\n').expect("a line");
