@@ -15,7 +15,7 @@
 //!   codec    converts typed rows to bytes and back
 //!   insert   inserts many rows, batch by batch
 //!   delete   deletes the rows of a query, page by page
-//!   cascade  deletes them inside a transaction
+//!   cascade  deletes several rows inside one transaction
 //!   revert   puts back the rows of an earlier version
 //!   upgrade  rewrites and indexes all rows for a new version
 //!   repair   compares an index with the rows, and corrects it

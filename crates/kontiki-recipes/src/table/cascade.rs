@@ -1,17 +1,20 @@
-//! Deletes the rows of a query inside the application's transaction.
+//! Deletes several rows inside one transaction.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use kontiki_client::Transaction;
-use kontiki_types::{Error, Reject, limits};
+use kontiki_types::{Error, ErrorKind, Reject, limits};
 
 use super::layout::{RawIndex, RawTable, Span};
+use super::schema::Admitted;
 
 const KEYS_MAX: usize = limits::WRITE_RAISED_OPS_MAX;
 
 impl RawTable {
-    /// Returns the number of rows. After an error, the transaction's writes are unchanged.
+    /// Deletes the rows of a query, and returns their number.
     pub(super) fn delete_all_in<'a>(
         self: &'a Arc<Self>,
         tx: &'a mut Transaction,
@@ -23,55 +26,81 @@ impl RawTable {
             self.spare_none(Some(tx), index.map(Arc::as_ref), &mut selection).await?;
             selection.limit = selection.limit.min(KEYS_MAX as u64 + 1);
 
-            let mut edits = Vec::new();
-            let mut leaves_entries = false;
-            let mut keys = Vec::new();
-            if self.seal().is_empty() {
-                keys = self.keys(Some(tx), None, selection).await?;
-            } else {
-                let rows = Arc::clone(self).fetch(Some(tx), index.cloned(), selection.clone());
-                for row in rows.await? {
-                    // A lookup also returns the rows that it cannot check.
-                    if let Some(index) = index {
-                        self.found_at(index, &selection, &row)?;
-                    }
-                    let (own, is_complete) = self.known_edits(&row.key, Some(&row.value), None)?;
-                    edits.extend(own);
-                    leaves_entries |= !is_complete;
-                    keys.push(row.key);
-                }
+            let rows = self.rows_to_delete(tx, index, selection).await?;
+            if !rows.is_empty() {
+                let admitted = self.admit(tx, self.writer_version()?).await?;
+                self.delete_rows_in(tx, &admitted, &rows).await?;
             }
-            if keys.is_empty() {
-                return Ok(0);
-            }
-            if keys.len() + edits.len() > KEYS_MAX {
-                return Err(self.too_many_keys());
-            }
-
-            leaves_entries |= self.admit(tx, self.writer_version()?).await?.is_changed;
-            let mut needed = Vec::new();
-            for edit in self.prepare(tx, edits).await? {
-                if self.is_needed(tx, &edit).await? {
-                    needed.push(edit);
-                }
-            }
-
-            if leaves_entries {
-                self.allow_stale_entries(tx).await?;
-            }
-            needed.into_iter().for_each(|edit| self.apply(tx, edit));
-            keys.iter().for_each(|key| tx.delete(key));
-            Ok(keys.len() as u64)
+            Ok(rows.len() as u64)
         })
     }
 
-    fn too_many_keys(&self) -> Error {
-        let why = format!(
-            "the query selects more rows and index entries of the table `{}` than the {KEYS_MAX} \
-             keys that a transaction can write; give it a `limit`, or call `delete` outside of the \
+    /// Returns the keys of the selected rows, and their values if the table has indexes.
+    async fn rows_to_delete(
+        self: &Arc<Self>,
+        tx: &mut Transaction,
+        index: Option<&Arc<RawIndex>>,
+        selection: Span,
+    ) -> Result<BTreeMap<Bytes, Bytes>, Error> {
+        if self.seal().is_empty() {
+            let keys = self.keys(Some(tx), None, selection).await?;
+            return Ok(keys.into_iter().map(|key| (key, Bytes::new())).collect());
+        }
+
+        let rows = Arc::clone(self).fetch(Some(tx), index.cloned(), selection.clone()).await?;
+        if let Some(index) = index {
+            // A lookup also returns the rows that it cannot check.
+            rows.iter().try_for_each(|row| self.found_at(index, &selection, row).map(drop))?;
+        }
+        Ok(rows.into_iter().map(|row| (row.key, row.value)).collect())
+    }
+
+    /// Deletes rows that the transaction has read, with their entries. Returns the keys of the
+    /// unique ones. After an error, the transaction's writes are unchanged.
+    pub(super) async fn delete_rows_in(
+        &self,
+        tx: &mut Transaction,
+        admitted: &Admitted,
+        rows: &BTreeMap<Bytes, Bytes>,
+    ) -> Result<Vec<Bytes>, Error> {
+        let mut edits = Vec::new();
+        let mut leaves_entries = false;
+        for (key, value) in rows {
+            let (own, is_complete) = self.known_edits(key, Some(value), None)?;
+            edits.extend(own);
+            leaves_entries |= admitted.is_changed || !is_complete;
+        }
+        if rows.len() + edits.len() > KEYS_MAX {
+            return Err(self.too_many_keys(rows.len() + edits.len()));
+        }
+
+        let mut needed = Vec::new();
+        for edit in self.prepare(tx, edits).await? {
+            if self.is_needed(tx, &edit).await? {
+                needed.push(edit);
+            }
+        }
+        if leaves_entries {
+            self.allow_stale_entries(tx).await?;
+        }
+
+        let unique = needed.iter().filter(|edit| edit.index.is_unique);
+        let unique = unique.map(|edit| edit.entry_key.clone()).collect();
+        needed.into_iter().for_each(|edit| self.apply(tx, edit));
+        rows.keys().for_each(|key| tx.delete(key));
+        Ok(unique)
+    }
+
+    fn too_many_keys(&self, keys: usize) -> Error {
+        let what = "the number of rows and index entries that one transaction deletes";
+        let message = format!(
+            "the query selects at least {keys} rows and index entries of the table `{}`, and a \
+             transaction can delete {KEYS_MAX}; give it a `limit`, or call `delete` outside of the \
              transaction",
             self.name
         );
-        Reject::invalid(why).into()
+        let cause =
+            Reject::TooLarge { what: what.into(), actual: keys as u64, limit: KEYS_MAX as u64 };
+        Error::with_source(ErrorKind::Invalid, message, cause)
     }
 }

@@ -6,7 +6,7 @@
 //! **Invariant:** a row is deleted only by a commit that is conditional on a value which the query
 //! selects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::Bytes;
@@ -271,20 +271,13 @@ impl Deletion<'_> {
         let keys: Vec<_> = found.iter().map(|found| found.row_key.clone()).collect();
         let rows = tx.batch_get(keys.iter().chain([&table.schema_key])).await?;
         let admitted = table.admit(tx, version).await?;
-        let mut leaves_entries = admitted.is_changed;
 
-        let mut doomed = BTreeSet::new();
+        let mut doomed = BTreeMap::new();
         let mut kept = Vec::new();
-        let mut edits = Vec::new();
         for (found, row) in found.iter().zip(rows) {
-            let Some(row) = row.filter(|row| !doomed.contains(&row.key)) else { continue };
+            let Some(row) = row.filter(|row| !doomed.contains_key(&row.key)) else { continue };
             match self.is_selected(&row, found) {
-                Ok(true) => {
-                    let (own, is_complete) = table.known_edits(&row.key, Some(&row.value), None)?;
-                    edits.extend(own);
-                    leaves_entries |= !is_complete;
-                    doomed.insert(row.key);
-                }
+                Ok(true) => drop(doomed.insert(row.key, row.value)),
                 Ok(false) => {}
                 Err(error) => {
                     self.undecodable.lock().get_or_insert(error);
@@ -292,24 +285,14 @@ impl Deletion<'_> {
                 }
             }
         }
-
-        if leaves_entries && !doomed.is_empty() {
-            table.allow_stale_entries(tx).await?;
-        }
+        let unique = table.delete_rows_in(tx, &admitted, &doomed).await?;
 
         // The rows that stay are likely to be those that writers are busy with.
-        for key in &keys {
-            if doomed.contains(key) { tx.delete(key.clone()) } else { tx.forget_read(key) }
-        }
-        for edit in table.prepare(tx, edits).await? {
-            if table.is_needed(tx, &edit).await? {
-                // An entry that points to its row stays as long as that row is unchanged, so it
-                // needs no condition, unless it can expire and pass to another row.
-                if edit.index.is_unique && !admitted.schema.expiring {
-                    tx.forget_read(&edit.entry_key);
-                }
-                table.apply(tx, edit);
-            }
+        keys.iter().filter(|key| !doomed.contains_key(*key)).for_each(|key| tx.forget_read(key));
+        // An entry that points to its row stays as long as that row is unchanged, so it needs no
+        // condition, unless it can expire and pass to another row.
+        if !admitted.schema.expiring {
+            unique.iter().for_each(|key| tx.forget_read(key));
         }
         Ok((doomed.len() as u64, kept))
     }
