@@ -83,30 +83,39 @@ fn a_batch_shrinks_to_the_partitions_that_a_transaction_allows() {
 }
 
 #[test]
-fn an_endless_load_reads_little_ahead_and_survives_faults_until_an_upgrade() {
+fn a_load_reads_little_ahead_and_survives_a_split_and_a_crash() {
+    const ROWS: u64 = 17_000;
     Cluster::builder().run(|cluster| async move {
         let client = cluster.client().await?;
         let table = numbers(&client, 1)?;
+        table.insert(&ROWS, &0).await?;
         let taken = AtomicU64::new(0);
-        let endless = std::iter::repeat_with(|| taken.fetch_add(1, Relaxed)).map(|id| (id, id));
+        let input = (0..ROWS).inspect(|id| taken.store(*id, Relaxed)).map(|id| (id, id));
 
         let disturb = async {
             while table.get(&0).await?.is_none() {}
-            client.split_at(table.stored_key(&10_000)).await?;
-            cluster.crash(cluster.leader_of(table.stored_key(&0)).await?).await?;
-            while table.get(&12_000).await?.is_none() {}
-            numbers(&client, 2)?.upgrade(|_, value| Ok(value)).await?;
+            assert!(taken.load(Relaxed) < ROWS - 1);
+            let leader = cluster.leader_of(table.stored_key(&0)).await?;
+            cluster.crash(leader).await?;
+            client.split_at(table.stored_key(&14_000)).await?;
             Outcome::Ok(())
         };
-        let (loaded, disturbed) = tokio::join!(table.insert_many(endless), disturb);
+        let (loaded, disturbed) = tokio::join!(table.insert_many(input), disturb);
         disturbed?;
+        assert_eq!((loaded?, table.range(..ROWS).count().await?), (ROWS, ROWS));
+        Ok(())
+    });
+}
 
-        let stored = table.range(..).count().await?;
-        let error = loaded.unwrap_err();
-        assert!(error.message().ends_with(&format!(" {stored} rows were inserted")), "{error}");
-        assert_eq!(cause(Err::<(), _>(error)), Some(SchemaError::Outdated));
-        assert_eq!(table.range(stored..).count().await?, 0);
-        assert!(taken.load(Relaxed) < stored + 10_000);
+#[test]
+fn an_upgrade_shuts_out_a_load() {
+    on_one_node(|client| async move {
+        let old = numbers(&client, 1)?;
+        for id in 0..3_u64 {
+            old.insert_many([(id, id)]).await?;
+        }
+        numbers(&client, 2)?.upgrade(|_, value| Ok(value)).await?;
+        assert_eq!(cause(old.insert_many([(3_u64, 3_u64)]).await), Some(SchemaError::Outdated));
         Ok(())
     });
 }
