@@ -108,6 +108,25 @@ fn a_load_reads_little_ahead_and_survives_a_split_and_a_crash() {
 }
 
 #[test]
+fn of_two_loads_into_one_gap_neither_replaces_a_row_of_the_other() {
+    on_one_node(|client| async move {
+        let table = numbers(&client, 1)?;
+        table.insert(&0, &0).await?;
+
+        // Only the key 600 is in both.
+        let load = |step: u64| {
+            let ids = (1..=600_u64).map(move |number| number * step);
+            table.insert_many(ids.filter(|id| id % 6 != 0 || *id == 600).map(move |id| (id, step)))
+        };
+        let (twos, threes) = tokio::join!(load(2), load(3));
+        let winner = if twos.is_ok() { 2 } else { 3 };
+        assert_fails(twos.and(threes), ErrorKind::ConditionFailed, "the row 600 of");
+        assert_eq!(table.get(&600).await?, Some(winner));
+        Ok(())
+    });
+}
+
+#[test]
 fn an_upgrade_shuts_out_a_load() {
     on_one_node(|client| async move {
         let old = numbers(&client, 1)?;

@@ -1,16 +1,16 @@
 //! Inserts any number of rows, as a series of transactions. The next batch is encoded while the
 //! previous one commits.
 //!
-//! The first run of each transaction guesses that its rows and unique values are new, and reads
-//! nothing. If the commit finds otherwise, an ordinary run inserts the rows one by one.
+//! The first run of each transaction guesses that its rows and unique values are new. If the commit
+//! finds otherwise, an ordinary run inserts the rows one by one.
 //!
 //! **Invariant:** only one commit is under way, so the stored rows are always the first ones of the
 //! input.
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join};
-use kontiki_client::Transaction;
-use kontiki_types::{Error, ErrorKind, Version, limits};
+use kontiki_client::{ScanOptions, Transaction};
+use kontiki_types::{Error, ErrorKind, Version, key, limits};
 
 use super::bulk::after_rows;
 use super::entries::Edit;
@@ -22,6 +22,8 @@ use super::read::is_too_large;
 /// partition wait while a batch is applied.
 const BATCH_KEYS_MAX: usize = 4096;
 const BATCH_BYTES_MAX: usize = limits::ENTRY_BYTES_MAX;
+/// A smaller batch would gain less from a condition on its range than the scan costs.
+const RANGE_ROWS_MIN: usize = 256;
 /// The task yields after encoding this many rows, so that the previous batch's commit can proceed.
 const YIELD_ROWS: usize = 128;
 
@@ -40,11 +42,19 @@ impl NewRow {
         self.key.len() + self.value.len() + entries.sum::<usize>()
     }
 
-    /// Returns the keys that no other row may have.
-    fn claims(&self) -> impl Iterator<Item = &Bytes> {
-        let unique = self.entries.iter().filter(|edit| edit.index.is_unique);
-        unique.map(|edit| &edit.entry_key).chain([&self.key])
+    fn unique_entries(&self) -> impl Iterator<Item = &Bytes> {
+        self.entries.iter().filter(|edit| edit.index.is_unique).map(|edit| &edit.entry_key)
     }
+}
+
+/// Returns whether the rows are sorted, and fall into a range that is empty. The commit then checks
+/// that range, which saves every replica a lookup for each row.
+async fn fill_a_gap(tx: &mut Transaction, rows: &[NewRow]) -> Result<bool, Error> {
+    if rows.len() < RANGE_ROWS_MIN || !rows.is_sorted_by(|a, b| a.key < b.key) {
+        return Ok(false);
+    }
+    let range = ScanOptions::range(&rows[0].key, key::successor(&rows[rows.len() - 1].key));
+    Ok(tx.scan(range.keys_only().limit(1)).await?.is_empty())
 }
 
 /// Divides the input into batches.
@@ -122,10 +132,12 @@ impl RawTable {
         rows: &[NewRow],
     ) -> Result<Committed, Error> {
         let (schema, record) = self.admit_blind_write(tx, &rows[0].key).await?;
+        let is_gap = fill_a_gap(tx, rows).await?;
         for row in rows {
             // Both an announcement that is due and a duplicate in the batch end the guess.
             self.announcement(tx, (&schema, record), &row.value).await?;
-            if !row.claims().all(|key| tx.assume(key, None)) {
+            let is_new = is_gap || tx.assume(&row.key, None);
+            if !is_new || !row.unique_entries().all(|key| tx.assume(key, None)) {
                 check_not_guessing(tx)?;
             }
 
@@ -142,8 +154,9 @@ impl RawTable {
         tx: &mut Transaction,
         rows: &[NewRow],
     ) -> Result<Committed, Error> {
-        let claims = rows.iter().flat_map(NewRow::claims).cloned().collect();
-        self.get_many(Some(tx), claims).await?;
+        let mut keys: Vec<_> = rows.iter().map(|row| row.key.clone()).collect();
+        keys.extend(rows.iter().flat_map(NewRow::unique_entries).cloned());
+        self.get_many(Some(tx), keys).await?;
 
         let mut inserted = 0;
         for NewRow { key, value, .. } in rows {
