@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WatchOptions, WriteBatch};
 use kontiki_server::env::Env;
 use kontiki_server::{HistoryOptions, LogOptions, Node, NodeBuilder};
