@@ -263,8 +263,8 @@ pub struct Import {
     pub state: Option<PathBuf>,
     /// Whether to ignore the checkpoint and start over.
     pub restart: bool,
-    /// Whether to keep the keys that exist.
-    pub if_absent: bool,
+    /// Whether to keep the keys that exist. By default, each row says so.
+    pub if_absent: Option<bool>,
     /// Whether to write even to part of an indexed table.
     pub force: bool,
     /// The maximum number of writes in flight.
@@ -772,7 +772,7 @@ fn import(args: ImportArgs, namespace: Option<&str>) -> Task {
         from: args.from,
         state,
         restart,
-        if_absent: args.if_absent,
+        if_absent: (args.if_absent || args.overwrite).then_some(args.if_absent),
         force: args.force,
         concurrency,
         retry_timeout,

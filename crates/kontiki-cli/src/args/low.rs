@@ -456,6 +456,9 @@ pub struct ImportArgs {
     /// Write only the keys that do not exist, and keep the others as they are
     #[arg(long)]
     pub if_absent: bool,
+    /// Replace the keys that exist, even with rows that have the field if_absent
+    #[arg(long, conflicts_with = "if_absent")]
+    pub overwrite: bool,
     /// Write even to part of a typed table with indexes, whose lookups then fail until the
     /// application upgrades it
     #[arg(long)]
@@ -481,7 +484,8 @@ pub enum Foreign {
 #[command(after_help = "\
     An interrupted export prints the command that resumes it. The rest then comes from a newer \
     snapshot. Keys attached to a lease are left out; those with a TTL get the field ttl_ms, the \
-    time that they have left. Only its owner may read a new file.")]
+    time that they have left. With --level snapshot:VERSION, rows get the field if_absent, so that \
+    their import keeps later writes. Only its owner may read a new file.")]
 pub struct ExportArgs {
     /// The file to write; standard output if not given, or -
     #[arg(value_parser = paths::parser())]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use kontiki::{ErrorKind, Fault, Lifetime, Row};
+use kontiki::{ErrorKind, Fault, Lifetime, ReadLevel, Row};
 use kontiki_backup::shared::lifetimes;
 use kontiki_client::{Client, ScanOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
@@ -29,6 +29,8 @@ pub struct Sink {
     writer: BufWriter<Box<dyn AsyncWrite + Send + Unpin>>,
     name: String,
     stdout: bool,
+    /// Whether the rows are of a past version, so that their import must keep later writes.
+    is_past: bool,
     /// The number of rows written.
     pub rows: u64,
     bytes: u64,
@@ -69,6 +71,7 @@ impl Sink {
             writer: BufWriter::with_capacity(256 * 1024, writer),
             name: name.to_owned(),
             stdout,
+            is_past: false,
             rows: 0,
             bytes: 0,
             last: None,
@@ -91,6 +94,9 @@ impl Sink {
         let mut object = output.row(&row, true);
         if let Some(ttl_ms) = ttl_ms {
             object["ttl_ms"] = ttl_ms.into();
+        }
+        if self.is_past {
+            object["if_absent"] = true.into();
         }
         self.write_line(&object.to_string()).await?;
         self.last = Some(row.key);
@@ -183,6 +189,7 @@ impl Invocation<'_> {
 /// Exports rows until the end of the range or the first failure.
 pub async fn run(client: &Client, output: Output, export: Export) -> Result<(), Stop> {
     let mut sink = Sink::open(&export.target).await?;
+    sink.is_past = matches!(export.level, ReadLevel::Snapshot(_));
     let mut signals = Signals::listen_with_deadline();
     let pages = client
         .scan_pages(ScanOptions::range(export.span.start, export.span.end).level(export.level));

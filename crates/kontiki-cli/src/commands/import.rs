@@ -210,7 +210,8 @@ pub async fn run(client: &Client, output: Output, opened: Opened) -> Result<(), 
     }
     let kept = namespace.kept();
     if kept > 0 {
-        say(&format!("kontiki: left out {} whose keys exist", show_rows(kept)));
+        let rows = show_rows(kept);
+        say(&format!("kontiki: left out {rows} whose keys exist; --overwrite would replace those"));
     }
 
     let rows = rows - kept;

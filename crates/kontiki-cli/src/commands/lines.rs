@@ -30,6 +30,8 @@ pub struct InputRow {
     pub value: Bytes,
     /// The row's TTL.
     pub ttl_ms: Option<u64>,
+    /// Whether the row asks to keep a key that exists.
+    pub if_absent: bool,
     /// The checkpoint to save once this row and all earlier rows are acknowledged.
     pub after: Checkpoint,
 }
@@ -176,7 +178,12 @@ impl Lines {
         while let Some(parsed) = self.next_object().await? {
             self.leased += u64::from(matches!(parsed, Parsed::Leased { .. }));
             self.flagged += u64::from(matches!(parsed, Parsed::Flagged(_)));
-            let (Parsed::Row(row) | Parsed::Valueless(row) | Parsed::Flagged(row)) = parsed else {
+            let if_absent = matches!(parsed, Parsed::IfAbsent(_));
+            let (Parsed::Row(row)
+            | Parsed::IfAbsent(row)
+            | Parsed::Valueless(row)
+            | Parsed::Flagged(row)) = parsed
+            else {
                 continue;
             };
             let SavedRow { key, value, ttl_ms, .. } = row;
@@ -184,7 +191,7 @@ impl Lines {
             self.place.rows += 1;
             self.place.lines = self.objects.line();
             self.place.fingerprint = self.fingerprint.0;
-            return Ok(Some(InputRow { key, value, ttl_ms, after: self.place }));
+            return Ok(Some(InputRow { key, value, ttl_ms, if_absent, after: self.place }));
         }
         Ok(None)
     }

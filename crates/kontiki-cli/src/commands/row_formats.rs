@@ -17,6 +17,8 @@ type Object = Map<String, Value>;
 /// What an object of the input holds.
 pub enum Parsed {
     Row(SavedRow),
+    /// A row with `if_absent`, which must not replace a key.
+    IfAbsent(SavedRow),
     /// A pair of etcdctl without a value. It omits an empty one, and all with `--keys-only`.
     Valueless(SavedRow),
     /// An entry of Consul with flags, which are dropped.
@@ -47,11 +49,12 @@ pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<P
     })?;
 
     let row = match from {
-        None => Parsed::Row(own(object, encoding)?),
+        None => own(object, encoding)?,
         Some(Foreign::Etcd) => etcd(object)?,
         Some(Foreign::Consul) => consul(object)?,
     };
-    if let Parsed::Row(row) | Parsed::Valueless(row) | Parsed::Flagged(row) = &row
+    if let Parsed::Row(row) | Parsed::IfAbsent(row) | Parsed::Valueless(row) | Parsed::Flagged(row) =
+        &row
         && row.key.is_empty()
     {
         return Err("its key is empty".to_owned());
@@ -65,9 +68,9 @@ pub fn culprit(rest: &[u8]) -> String {
     text::lookalike(&first).map(|found| format!(", which is {found}")).unwrap_or_default()
 }
 
-/// A key, a value and an optional TTL. The only other field allowed is the version that `export`
-/// adds.
-fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
+/// A key, a value, and optionally a TTL and `if_absent`. The only other field allowed is the
+/// version that `export` adds.
+fn own(mut object: Object, encoding: Encoding) -> Result<Parsed, String> {
     if object.contains_key("table") {
         return Err("it has the field `table`, so its key is decoded; copy a table with \
                     `kontiki export --prefix`"
@@ -76,6 +79,8 @@ fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
     let key = take_field(&mut object, "key", encoding)?;
     let value = take_field(&mut object, "value", encoding)?;
     object.remove("version");
+    let if_absent = object.remove("if_absent").map_or(Some(false), |given| given.as_bool());
+    let if_absent = if_absent.ok_or("its `if_absent` is neither true nor false")?;
 
     let ttl_ms = object.remove("ttl_ms").filter(|given| !given.is_null()).map(|given| {
         let ttl_ms = given.as_u64().filter(|ttl_ms| (TTL_MS_MIN..=TTL_MS_MAX).contains(ttl_ms));
@@ -83,10 +88,11 @@ fn own(mut object: Object, encoding: Encoding) -> Result<SavedRow, String> {
             format!("its `ttl_ms` is not a whole number from {TTL_MS_MIN} to {TTL_MS_MAX}")
         })
     });
-    match object.keys().next() {
-        Some(unknown) => Err(format!("`{unknown}` is not a known field")),
-        None => Ok(SavedRow::new(key, value, ttl_ms.transpose()?)),
+    if let Some(unknown) = object.keys().next() {
+        return Err(format!("`{unknown}` is not a known field"));
     }
+    let row = SavedRow::new(key, value, ttl_ms.transpose()?);
+    Ok(if if_absent { Parsed::IfAbsent(row) } else { Parsed::Row(row) })
 }
 
 /// The output of `etcdctl get --write-out json`, its header, or one of its pairs.

@@ -205,15 +205,23 @@ async fn undoing_a_delete_keeps_later_writes() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("old.jsonl").to_string_lossy().into_owned();
     server.ok(&["put", "account/1", "100"]).await;
-    server.ok(&["put", "account/2", "100"]).await;
-    server.ok(&["export", &path]).await;
-    server.ok(&["delete", "account/1"]).await;
+    let put = server.ok(&["put", "account/2", "100"]).await;
+    let level = format!("snapshot:{}", put.split_whitespace().last().expect("a version"));
+    let plain = format!("{path}.plain");
+    server.ok(&["export", &plain]).await;
     server.ok(&["put", "account/2", "30"]).await;
+    server.ok(&["export", &path, "--level", &level]).await;
 
-    let (code, out, err) = server.run(&["import", &path, "--if-absent"]).await;
-    assert!(code == Some(0) && out.starts_with("imported 1 row "), "{out}{err}");
-    assert!(err.contains("left out 1 row"), "{err}");
-    assert_eq!(server.ok(&["get", "account/1"]).await, "100\n");
-    assert_eq!(server.ok(&["get", "account/2"]).await, "30\n");
+    for import in [&["import", &path][..], &["import", &plain, "--if-absent"]] {
+        server.ok(&["delete", "account/1"]).await;
+        let (code, out, err) = server.run(import).await;
+        assert!(code == Some(0) && out.starts_with("imported 1 row "), "{out}{err}");
+        assert!(err.contains("left out 1 row"), "{err}");
+        assert_eq!(server.ok(&["get", "account/1"]).await, "100\n");
+        assert_eq!(server.ok(&["get", "account/2"]).await, "30\n");
+    }
+
+    server.run(&["import", &path, "--overwrite"]).await;
+    assert_eq!(server.ok(&["get", "account/2"]).await, "100\n");
     assert!(server.stop().await.success());
 }

@@ -112,6 +112,7 @@ mod tests {
             key: "k".into(),
             value: vec![0; 512 * 1024].into(),
             ttl_ms: None,
+            if_absent: false,
             after: Checkpoint::start(),
         };
         let large = || Admitted { input: input(), precondition: Precondition::default() };

@@ -80,7 +80,8 @@ pub struct Namespace<'a> {
     client: &'a Client,
     guard: &'a ImportGuard,
     retry_timeout: Duration,
-    if_absent: bool,
+    /// Overrides what the rows say.
+    if_absent: Option<bool>,
     kept: AtomicU64,
 }
 
@@ -89,7 +90,7 @@ impl<'a> Namespace<'a> {
         client: &'a Client,
         guard: &'a ImportGuard,
         retry_timeout: Duration,
-        if_absent: bool,
+        if_absent: Option<bool>,
     ) -> Self {
         Self { client, guard, retry_timeout, if_absent, kept: AtomicU64::default() }
     }
@@ -119,7 +120,8 @@ impl<'a> Namespace<'a> {
 
     fn puts(&self, rows: &[&Admitted]) -> WriteBatch {
         rows.iter().fold(WriteBatch::new(), |batch, Admitted { input, .. }| {
-            let batch = if self.if_absent { batch.if_absent(&input.key) } else { batch };
+            let if_absent = self.if_absent.unwrap_or(input.if_absent);
+            let batch = if if_absent { batch.if_absent(&input.key) } else { batch };
             SavedRow::new(input.key.clone(), input.value.clone(), input.ttl_ms).put(batch)
         })
     }
