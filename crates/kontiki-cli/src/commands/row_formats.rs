@@ -53,13 +53,17 @@ pub fn parse(text: &[u8], from: Option<Foreign>, encoding: Encoding) -> Result<P
         Some(Foreign::Etcd) => etcd(object)?,
         Some(Foreign::Consul) => consul(object)?,
     };
-    if let Parsed::Row(row) | Parsed::IfAbsent(row) | Parsed::Valueless(row) | Parsed::Flagged(row) =
-        &row
-        && row.key.is_empty()
-    {
-        return Err("its key is empty".to_owned());
+    match &row {
+        Parsed::Row(row)
+        | Parsed::IfAbsent(row)
+        | Parsed::Valueless(row)
+        | Parsed::Flagged(row)
+            if row.key.is_empty() =>
+        {
+            Err("its key is empty".to_owned())
+        }
+        _ => Ok(row),
     }
-    Ok(row)
 }
 
 /// Names the character with which the unreadable rest of an input begins, if it only looks right.
