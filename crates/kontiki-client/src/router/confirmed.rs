@@ -7,10 +7,8 @@
 use std::collections::BTreeMap;
 
 use kontiki_types::command::Route;
-use kontiki_types::{PartitionId, ReadLevel, Version};
+use kontiki_types::{PartitionId, ReadLevel, Token, Version};
 use parking_lot::Mutex;
-
-use super::token::level_of;
 
 /// The confirmed partitions of one run.
 #[derive(Default)]
@@ -64,6 +62,13 @@ impl Confirmed {
         self.note_write(version);
         self.0.lock().replies.retain(|_, (_, clock)| *clock >= version);
     }
+}
+
+/// Returns the level at which a replica of the partition must have reached `version`.
+pub(super) fn level_of(partition: PartitionId, version: Version) -> ReadLevel {
+    let mut token = Token::default();
+    token.observe(partition, version);
+    ReadLevel::AtLeast(token)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use kontiki_types::{PartitionId, ReadLevel, Token, Version};
+use kontiki_types::{PartitionId, ReadLevel, Token};
 use tokio::time::Instant;
 
 use super::map_cache::View;
@@ -53,13 +53,6 @@ pub(super) fn level_for(level: &ReadLevel, partition: PartitionId) -> ReadLevel 
         part.observe(partition, *version);
     }
     ReadLevel::AtLeast(part)
-}
-
-/// Returns the level at which a replica of the partition must have reached `version`.
-pub(super) fn level_of(partition: PartitionId, version: Version) -> ReadLevel {
-    let mut token = Token::default();
-    token.observe(partition, version);
-    ReadLevel::AtLeast(token)
 }
 
 impl Router {

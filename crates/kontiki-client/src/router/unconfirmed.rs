@@ -10,7 +10,8 @@ use bytes::Bytes;
 use kontiki_types::read::ReadData;
 use kontiki_types::{KeyRange, Read, ReadLevel, ReadReply, Token, Version};
 
-use super::token::{level_of, suffices};
+use super::confirmed::level_of;
+use super::token::suffices;
 use super::write::locate_key;
 use super::{Aim, Call, Router, Target};
 use crate::endpoint::Endpoint;
