@@ -45,34 +45,9 @@ pub type Answer<T> = BoxFuture<'static, Result<T, CallError>>;
 /// it is complete.
 pub type Answers<T> = BoxStream<'static, Result<T, CallError>>;
 
-fn unsupported<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable(
-        "this node does not support access control",
-    ))))
-}
-
-fn without_transactions<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable(
-        "this node does not support transactions",
-    ))))
-}
-
-fn without_splits<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable(
-        "this node does not support splits and merges",
-    ))))
-}
-
-fn without_namespaces<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable(
-        "this node does not support namespaces",
-    ))))
-}
-
-fn without_leases<T: Send + 'static>() -> Answer<T> {
-    Box::pin(std::future::ready(Err(CallError::unavailable(
-        "this node does not support watches and leases",
-    ))))
+fn without<T: Send + 'static>(feature: &str) -> Answer<T> {
+    let error = CallError::unavailable(format!("this node does not support {feature}"));
+    Box::pin(std::future::ready(Err(error)))
 }
 
 /// Whether an endpoint is reachable, based on its last call.
@@ -109,7 +84,7 @@ pub trait Endpoint: Send + Sync + 'static {
     /// transaction.
     fn commit(&self, route: Route, txn: Txn, timeout: Duration) -> Answer<(Branch, WriteReply)> {
         if txn.otherwise.is_some() {
-            return without_transactions();
+            return without("transactions");
         }
         Box::pin(self.write(route, txn.write, timeout).map_ok(|reply| (Branch::Then, reply)))
     }
@@ -149,12 +124,12 @@ pub trait Endpoint: Send + Sync + 'static {
         _waits: bool,
         _timeout: Duration,
     ) -> Answer<StepReply> {
-        without_transactions()
+        without("transactions")
     }
 
     /// Lists the transactions in progress in the partitions that this node leads.
     fn transactions(&self, _timeout: Duration) -> Answer<Vec<TxnStatus>> {
-        without_transactions()
+        without("transactions")
     }
 
     /// Opens a session in the partition. A retry is harmless, because it only opens another
@@ -220,7 +195,7 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Splits or merges partitions at a key. Does nothing if the boundaries are already as
     /// requested (leader of the system partition only).
     fn reshape(&self, _bound: Bound, _at: Bytes, _timeout: Duration) -> Answer<Reshaped> {
-        without_splits()
+        without("splits and merges")
     }
 
     /// Changes the settings for automatic splits and merges, and returns the resulting settings
@@ -230,7 +205,7 @@ pub trait Endpoint: Send + Sync + 'static {
         _change: SettingsChange,
         _timeout: Duration,
     ) -> Answer<PartitionSettings> {
-        without_splits()
+        without("splits and merges")
     }
 
     /// Returns reports on the node's replicas. The leader of the system partition uses `settings`
@@ -240,7 +215,7 @@ pub trait Endpoint: Send + Sync + 'static {
         _settings: Option<PartitionSettings>,
         _timeout: Duration,
     ) -> Answer<Vec<ReplicaReport>> {
-        without_splits()
+        without("splits and merges")
     }
 
     /// Runs one step of a split or merge, at the request of the system partition's leader.
@@ -250,7 +225,7 @@ pub trait Endpoint: Send + Sync + 'static {
         _step: ReshapeStep,
         _timeout: Duration,
     ) -> Answer<Reply> {
-        without_splits()
+        without("splits and merges")
     }
 
     /// Watches a range on this node's replica. The first batch of events is sent immediately, and
@@ -261,12 +236,12 @@ pub trait Endpoint: Send + Sync + 'static {
         _asked: Subscription,
         _timeout: Duration,
     ) -> Answer<Answers<Delivery>> {
-        without_leases()
+        without("watches and leases")
     }
 
     /// Streams this node's copy of the partition map, immediately and after each change.
     fn maps(&self, _timeout: Duration) -> Answer<Answers<PartitionMap>> {
-        without_leases()
+        without("watches and leases")
     }
 
     /// Renews leases, or with `only_look` just queries them. Returns the TTL of each in ms, or 0 if
@@ -278,7 +253,7 @@ pub trait Endpoint: Send + Sync + 'static {
         _only_look: bool,
         _timeout: Duration,
     ) -> Answer<Vec<u64>> {
-        without_leases()
+        without("watches and leases")
     }
 
     /// Returns one page of the leases known to the partition, with user keys (leader only).
@@ -288,7 +263,7 @@ pub trait Endpoint: Send + Sync + 'static {
         _listing: Listing,
         _timeout: Duration,
     ) -> Answer<Vec<LeaseStatus>> {
-        without_leases()
+        without("watches and leases")
     }
 
     /// Like [`Endpoint::leases`], but for any namespace instead of only `default`.
@@ -302,13 +277,13 @@ pub trait Endpoint: Send + Sync + 'static {
         if namespace == NamespaceId::DEFAULT {
             self.leases(route, listing, timeout)
         } else {
-            without_namespaces()
+            without("namespaces")
         }
     }
 
     /// Returns the current namespaces (leader of the system partition only).
     fn namespaces(&self, _selection: Selection, _timeout: Duration) -> Answer<NamespaceList> {
-        without_namespaces()
+        without("namespaces")
     }
 
     /// Like [`Endpoint::change_access`], but changes a namespace.
@@ -318,12 +293,12 @@ pub trait Endpoint: Send + Sync + 'static {
         _after: u64,
         _timeout: Duration,
     ) -> Answer<u64> {
-        without_namespaces()
+        without("namespaces")
     }
 
     /// Returns the resource usage of namespaces, as measured on this node.
     fn usages(&self, _query: UsageQuery, _timeout: Duration) -> Answer<Usages> {
-        without_namespaces()
+        without("namespaces")
     }
 
     /// Handles a request for the partition of a pinned (etcd-compatible) namespace. Only the
@@ -342,7 +317,7 @@ pub trait Endpoint: Send + Sync + 'static {
     /// Returns when an internal key expires, or `None` if it does not exist. Only the leader serves
     /// this.
     fn key_ttl(&self, _route: Route, _key: Bytes, _timeout: Duration) -> Answer<Option<Ttl>> {
-        without_leases()
+        without("watches and leases")
     }
 
     /// Returns one page of the keys that have a TTL or a lease at a version, as user keys.
@@ -353,7 +328,7 @@ pub trait Endpoint: Send + Sync + 'static {
         _at: Version,
         _timeout: Duration,
     ) -> Answer<Lifetimes> {
-        without_leases()
+        without("watches and leases")
     }
 
     /// Returns an endpoint for the same node whose calls are authorized as the given callers, or
@@ -364,19 +339,19 @@ pub trait Endpoint: Send + Sync + 'static {
 
     /// Returns the current access rules (leader of the system partition only).
     fn users(&self, _with_users: bool, _timeout: Duration) -> Answer<Users> {
-        unsupported()
+        without("access control")
     }
 
     /// Changes the access rules, unless an identical change was made since rules version `after`.
     /// Returns the rules version that contains the change (leader of the system partition only).
     fn change_access(&self, _change: AccessChange, _after: u64, _timeout: Duration) -> Answer<u64> {
-        unsupported()
+        without("access control")
     }
 
     /// Waits until the node enforces the given version of the access rules, and would still do so
     /// after a restart.
     fn await_rules(&self, _version: u64, _timeout: Duration) -> Answer<()> {
-        unsupported()
+        without("access control")
     }
 
     /// Checks that the caller may write every key of a range.
@@ -390,18 +365,18 @@ pub trait Endpoint: Send + Sync + 'static {
 
     /// Returns the certificate keys of removed nodes (leader of the system partition only).
     fn revoked_node_keys(&self, _timeout: Duration) -> Answer<BTreeMap<Fingerprint, NodeId>> {
-        unsupported()
+        without("access control")
     }
 
     /// Returns the requests that the node has denied.
     fn refusals(&self, _timeout: Duration) -> Answer<Refusals> {
-        unsupported()
+        without("access control")
     }
 
     /// Streams the audit log entries numbered above `after`. With `follow`, continues with new
     /// entries (leader of the system partition only).
     fn audit(&self, _after: u64, _follow: bool, _timeout: Duration) -> Answer<Answers<AuditRow>> {
-        unsupported()
+        without("access control")
     }
 
     /// Returns the node's cluster id, if it is known without a request.
