@@ -424,11 +424,8 @@ fn gauge(text: &str, name: &str) -> Option<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_answers_behind_another_name_stays_where_it_is() {
     let root = tempfile::tempdir().expect("a folder");
-    let mut options = three_options(root.path());
-    options.truncate(2);
-    options
-        .iter_mut()
-        .for_each(|options| *options = options.clone().members(Vec::<(NodeId, String)>::new()));
+    let node = |addr: String| Node::builder(root.path().join(&addr)).listen(addr);
+    let mut options: Vec<_> = free_addrs(2).into_iter().map(node).collect();
 
     let behind = options[0].options().listen.clone();
     let before = free_addrs(1).remove(0);
