@@ -137,6 +137,35 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
 }
 
 #[test]
+fn keys_with_the_same_checksum_are_kept_apart() {
+    let [first, second] = ["plumless", "buckeroo"];
+    assert_eq!(crc32fast::hash(&user(first)), crc32fast::hash(&user(second)));
+
+    let engine = Arc::new(Counting::default());
+    let mut machine = machine(&engine);
+    let check = |machine: &Machine, key: &str, expected: Option<&'static str>| {
+        // One of these reads caches the row.
+        for _ in 0..=MISSES_FOR_ROW {
+            let reply = machine.reader().read(&Read::Get { keys: vec![user(key)] }, None);
+            let ReadData::Values(mut rows) = reply.expect("reads").data else { panic!("values") };
+            assert_eq!(rows.remove(0).map(|row| row.value), expected.map(Bytes::from), "{key}");
+        }
+    };
+
+    apply(&mut machine, &[write(vec![], vec![put(first, "first")])]);
+    check(&machine, first, Some("first"));
+    check(&machine, second, None);
+
+    apply(&mut machine, &[write(vec![], vec![put(second, "second")])]);
+    check(&machine, first, Some("first"));
+    check(&machine, second, Some("second"));
+
+    apply(&mut machine, &[write(vec![], vec![Op::Delete { key: user(first) }])]);
+    check(&machine, second, Some("second"));
+    check(&machine, first, None);
+}
+
+#[test]
 fn the_last_rows_of_a_range_are_not_looked_for_again() {
     let engine = Arc::new(Counting::default());
     let mut machine = machine(&engine);
@@ -395,7 +424,8 @@ proptest! {
             apply(&mut machine, &[write(vec![], ops)]);
         }
         let known = machine.published.cache.known.read();
-        let rows = known.rows.iter().map(|(key, row)| key.len() + row.value.len());
+        let singles = known.singles.values().map(|(key, row)| (key, row));
+        let rows = known.rows.iter().chain(singles).map(|(key, row)| key.len() + row.value.len());
         let ranges = known.whole.iter().map(|(start, end)| start.len() + end.len());
         let bytes: usize = rows.chain(ranges).map(|bytes| ENTRY_BYTES + bytes).sum();
         prop_assert_eq!((known.bytes, known.bytes_noted), (bytes, bytes));
