@@ -187,7 +187,7 @@ pub enum Key<B> {
 impl<B: AsRef<[u8]>> Key<B> {
     /// The bytes of the key.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(32);
+        let mut out = Vec::with_capacity(64);
         self.encode_into(&mut out);
         out
     }

@@ -170,13 +170,13 @@ impl KeyRange {
 
     /// Returns the intersection of the two ranges, which may be empty.
     pub fn intersect(&self, other: &Self) -> Self {
-        let start = self.start.clone().max(other.start.clone());
+        let start = Ord::max(&self.start, &other.start);
         let end = match (self.end.is_empty(), other.end.is_empty()) {
-            (true, _) => other.end.clone(),
-            (_, true) => self.end.clone(),
-            _ => self.end.clone().min(other.end.clone()),
+            (true, _) => &other.end,
+            (_, true) => &self.end,
+            _ => Ord::min(&self.end, &other.end),
         };
-        Self { start, end }
+        Self { start: start.clone(), end: end.clone() }
     }
 
     /// Returns whether the two ranges have a key in common.

@@ -55,7 +55,9 @@ impl Key {
     /// Returns this key followed by the encoding of a tuple or a single value.
     #[must_use = "this returns a new key"]
     pub fn with(&self, parts: impl EncodeKey) -> Self {
-        let mut bytes = self.0.to_vec();
+        // The spare room holds two numbers, which saves most keys a reallocation.
+        let mut bytes = Vec::with_capacity(self.0.len() + 18);
+        bytes.extend_from_slice(&self.0);
         parts.encode_key(&mut bytes);
         Self(bytes.into())
     }
