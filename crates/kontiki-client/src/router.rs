@@ -64,7 +64,7 @@ pub(crate) use confirmed::Confirmed;
 pub(crate) use new_watches::EarlyWrites;
 pub(crate) use read::Served;
 pub(crate) use recent::Recent;
-pub(crate) use turns::{Taking, Turns};
+pub(crate) use turns::Turns;
 pub(crate) use txn::Recency;
 pub(crate) use watch::PartitionStream;
 pub(crate) use write::Extent;

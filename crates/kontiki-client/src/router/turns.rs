@@ -77,19 +77,12 @@ impl Contender {
     }
 }
 
-/// Whether the reads of a run take turns.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Taking {
-    Never,
-    /// Those of keys that are known to be busy therefore bypass followers.
-    Always,
-}
-
 /// The turns of one run. Dropping this value ends them.
 pub(crate) struct Turns {
     pub(crate) contender: Contender,
     run: u32,
-    taking: Taking,
+    /// Whether the reads take turns. Those of keys that are known to be busy then bypass followers.
+    takes_turns: bool,
     state: Mutex<State>,
 }
 
@@ -130,21 +123,19 @@ impl Router {
 }
 
 impl Turns {
-    pub(crate) fn new(contender: Contender, run: u32, taking: Taking) -> Arc<Self> {
-        Arc::new(Self { contender, run, taking, state: Mutex::default() })
+    pub(crate) fn new(contender: Contender, run: u32, takes_turns: bool) -> Arc<Self> {
+        Arc::new(Self { contender, run, takes_turns, state: Mutex::default() })
     }
 
     /// Returns whether a read goes to the leader, because it is known to need a turn.
     pub(super) fn needs_leader(&self, read: &Read) -> bool {
-        self.expects(turn_keys(read))
-            || (self.taking == Taking::Always && !self.contended_in(read).is_empty())
+        self.expects(turn_keys(read)) || (self.takes_turns && !self.contended_in(read).is_empty())
     }
 
     /// Returns whether the run will wait for a turn if it reads these keys.
     pub(crate) fn expects(&self, keys: &[Bytes]) -> bool {
         let Contender { contended, busy, .. } = &self.contender;
-        self.taking == Taking::Always
-            && keys.iter().any(|key| contended.contains(key) || busy.contains(key))
+        self.takes_turns && keys.iter().any(|key| contended.contains(key) || busy.contains(key))
     }
 
     /// Returns the positions of those keys of a read on which an earlier run has had a conflict.
@@ -190,10 +181,7 @@ impl Turns {
     ) -> Answer<ReadReply> {
         let since = Instant::now();
         let route = target.route;
-        if self.taking == Taking::Never
-            || since >= self.contender.waits_until
-            || !can_take_turns(&read)
-        {
+        if !self.takes_turns || since >= self.contender.waits_until || !can_take_turns(&read) {
             return target.endpoint.read(route, level, read, time);
         }
 

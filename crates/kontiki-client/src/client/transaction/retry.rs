@@ -13,7 +13,7 @@ use super::barrier::Barriers;
 use super::outside::Outside;
 use super::{Mode, Transaction};
 use crate::client::Client;
-use crate::router::{Taking, Turns};
+use crate::router::Turns;
 
 /// The longest check of a closure's error. The closure may have given up because the cluster does
 /// not answer.
@@ -48,8 +48,7 @@ impl Transaction {
 
         let mode = if client.age_ms_max.is_some() { Mode::Stale } else { mode };
         let takes_turns = !is_known_reader && mode != Mode::Stale;
-        let taking = if takes_turns { Taking::Always } else { Taking::Never };
-        let turns = Turns::new(client.router().contender(call.left()), 0, taking);
+        let turns = Turns::new(client.router().contender(call.left()), 0, takes_turns);
         let retries = Retries { is_known_reader, ..Retries::default() };
         Ok(Self::new(client.clone(), call.part(), Outside::new(client), turns, retries, mode))
     }
@@ -189,8 +188,7 @@ impl Transaction {
         }
 
         // A reader has barriers instead.
-        let taking = if was_reader { Taking::Never } else { Taking::Always };
-        Turns::new(contender, retries.runs, taking)
+        Turns::new(contender, retries.runs, !was_reader)
     }
 
     /// Says so if a call has failed because the transaction has run out of time. The call's own
