@@ -244,9 +244,7 @@ pub(super) fn get() -> Result<Box<dyn Operation>, Failure> {
 pub(super) fn get_kept() -> Result<Box<dyn Operation>, Failure> {
     let filled = Filled::new()?;
     let reads = Filled::gets();
-    // The row cache admits a key on only a fraction of its reads, so many passes are needed until
-    // it holds all keys.
-    for read in reads.iter().cycle().take(64 * reads.len()) {
+    for read in &reads {
         filled.read(read, None)?;
     }
     Ok(in_turn(filled, reads, None))

@@ -110,9 +110,9 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
         "gets know it, too"
     );
 
-    // A row is cached after a few point reads have missed it.
-    let misses: u64 = (0..10).map(|_| got(&machine, 9).1).sum();
-    assert!((1..=MISSES_FOR_ROW).contains(&misses), "{misses}");
+    // While there is room, the first point read caches a row.
+    let misses = |machine: &Machine, number| (0..10).map(|_| got(machine, number).1).sum::<u64>();
+    assert_eq!(misses(&machine, 9), 1);
     apply(&mut machine, &[write(vec![], vec![put(name(9), "newer")])]);
     assert_eq!(got(&machine, 9), (Some("newer".into()), 0));
     apply(&mut machine, &[write(vec![], vec![Op::Delete { key: user(name(9)) }])]);
@@ -129,6 +129,7 @@ fn what_was_found_among_old_versions_is_not_looked_for_again() {
         (looked(&machine, range(12, 20)), looked(&machine, range(12, 20))),
         ((8, 1), (8, 1))
     );
+    assert_eq!((misses(&machine, 12), misses(&machine, 13)), (1, MISSES_FOR_ROW));
     engine.cache_budget().note(HALF_AND_MORE, 0);
     assert_eq!(
         (looked(&machine, range(12, 20)), looked(&machine, range(12, 20))),
@@ -144,8 +145,8 @@ fn keys_with_the_same_checksum_are_kept_apart() {
     let engine = Arc::new(Counting::default());
     let mut machine = machine(&engine);
     let check = |machine: &Machine, key: &str, expected: Option<&'static str>| {
-        // One of these reads caches the row.
-        for _ in 0..=MISSES_FOR_ROW {
+        // The first read caches the row.
+        for _ in 0..2 {
             let reply = machine.reader().read(&Read::Get { keys: vec![user(key)] }, None);
             let ReadData::Values(mut rows) = reply.expect("reads").data else { panic!("values") };
             assert_eq!(rows.remove(0).map(|row| row.value), expected.map(Bytes::from), "{key}");
