@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use futures::future::try_join_all;
 use kontiki_types::command::Route;
 use kontiki_types::txn::{Outcome, ReadRange, StepReply, TxnStatus, TxnStep};
@@ -65,8 +66,8 @@ impl Router {
             };
             let asked = groups.into_iter().map(|(at, group)| {
                 let route = view.map.partitions[at].route();
-                let validated = self.validate_in(route, group, at_least, call.part());
-                async move { Ok(validated.await?.map(|clock| (at, clock))) }
+                self.validate_in(route, group, at_least, call.part())
+                    .map_ok(move |clock| Some((at, clock?)))
             });
             match try_join_all(asked).await {
                 Ok(clocks) => {
@@ -220,6 +221,11 @@ fn by_partition(
 ) -> Option<BTreeMap<usize, Vec<ReadRange>>> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for read in reads {
+        let first = map.index_of(&read.range.start)?;
+        if map.partitions[first].range.contains_range(&read.range) {
+            groups.entry(first).or_default().push(ReadRange::clone(read));
+            continue;
+        }
         for (at, range) in map.cut(&read.range)? {
             groups.entry(at).or_default().push(ReadRange { range, since: read.since });
         }
