@@ -267,6 +267,10 @@ pub struct Usage {
     /// Whether `bytes` may be off by more than 20 %, because a leader has not measured or verified
     /// its part, or did not answer.
     pub is_size_unverified: bool,
+    /// The part of `reads` that the quota has refused.
+    pub refused_reads: u64,
+    /// The part of `writes` that the quota has refused.
+    pub refused_writes: u64,
 }
 
 impl std::ops::AddAssign for Usage {
@@ -277,6 +281,8 @@ impl std::ops::AddAssign for Usage {
         self.load_us = self.load_us.saturating_add(other.load_us);
         self.total_bytes = self.total_bytes.saturating_add(other.total_bytes);
         self.is_size_unverified = self.is_size_unverified || other.is_size_unverified;
+        self.refused_reads = self.refused_reads.saturating_add(other.refused_reads);
+        self.refused_writes = self.refused_writes.saturating_add(other.refused_writes);
     }
 }
 

@@ -105,6 +105,10 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
         Quotas::UNLIMITED => show(used),
         quota => format!("{} of {}", show(used), show(quota)),
     };
+    let rate = |asked: u64, refused: u64, quota: u64| {
+        let accepted = of(asked.saturating_sub(refused), quota, |count| count.to_string());
+        if refused > 0 { format!("{accepted}, {refused} refused") } else { accepted }
+    };
     let total = match one.quotas.total_bytes {
         Quotas::UNLIMITED => String::new(),
         quota => format!(", with history {}", of(usage.total_bytes, quota, show_bytes)),
@@ -114,8 +118,8 @@ fn cells(one: &Namespace, usage: Usage, now_ms: u64) -> Vec<String> {
         one.id.to_string(),
         mark_unverified(of(usage.bytes, one.quotas.bytes, show_bytes), usage.is_size_unverified)
             + &total,
-        of(usage.reads, one.quotas.reads, |count| count.to_string()),
-        of(usage.writes, one.quotas.writes, |count| count.to_string()),
+        rate(usage.reads, usage.refused_reads, one.quotas.reads),
+        rate(usage.writes, usage.refused_writes, one.quotas.writes),
         one.quotas.weight.to_string(),
     ];
     cells.into_iter().chain(remark(one, now_ms)).collect()
@@ -152,6 +156,8 @@ fn described(one: &Namespace, usage: Usage) -> Value {
             "bytes": usage.bytes,
             "reads": usage.reads,
             "writes": usage.writes,
+            "refused_reads": usage.refused_reads,
+            "refused_writes": usage.refused_writes,
             "load_us": usage.load_us,
             "size_unverified": usage.is_size_unverified,
         },

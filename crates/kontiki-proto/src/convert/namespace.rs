@@ -94,8 +94,15 @@ impl From<v1::ListNamespacesRequest> for Selection {
 
 /// Converts namespace usage to protobuf.
 pub fn usages_to(usages: Usages) -> BTreeMap<u32, v1::Usage> {
-    let one = |Usage { bytes, reads, writes, load_us, total_bytes, is_size_unverified, .. }| {
-        v1::Usage { bytes, reads, writes, load_us, total_bytes, is_size_unverified }
+    let one = |usage: Usage| v1::Usage {
+        bytes: usage.bytes,
+        reads: usage.reads,
+        writes: usage.writes,
+        load_us: usage.load_us,
+        total_bytes: usage.total_bytes,
+        is_size_unverified: usage.is_size_unverified,
+        refused_reads: usage.refused_reads,
+        refused_writes: usage.refused_writes,
     };
     usages.into_iter().map(|(id, usage)| (id.0, one(usage))).collect()
 }
@@ -110,6 +117,8 @@ pub fn usages(wire: BTreeMap<u32, v1::Usage>) -> Usages {
         usage.load_us = wire.load_us;
         usage.total_bytes = wire.total_bytes;
         usage.is_size_unverified = wire.is_size_unverified;
+        usage.refused_reads = wire.refused_reads;
+        usage.refused_writes = wire.refused_writes;
         usage
     };
     wire.into_iter().map(|(id, usage)| (NamespaceId(id), one(usage))).collect()

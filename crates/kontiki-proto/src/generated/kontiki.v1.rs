@@ -9693,6 +9693,12 @@ pub struct Usage {
     /// Whether `bytes` may be off by more than 20 %, because a leader has not measured or verified its part, or did not answer.
     #[prost(bool, tag = "6")]
     pub is_size_unverified: bool,
+    /// The part of `reads` that the quota has refused.
+    #[prost(uint64, tag = "7")]
+    pub refused_reads: u64,
+    /// The part of `writes` that the quota has refused.
+    #[prost(uint64, tag = "8")]
+    pub refused_writes: u64,
 }
 /// Lists namespaces.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

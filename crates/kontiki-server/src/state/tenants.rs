@@ -251,11 +251,13 @@ impl Tenants {
         let per_second =
             |count: u64| (count as f64 / elapsed.as_secs_f64().max(0.001)).round() as u64;
         for (id, tenant) in &mut self.state.lock().all {
-            let Usage { reads, writes, load_us, .. } = std::mem::take(&mut tenant.asking);
+            let asking = std::mem::take(&mut tenant.asking);
             let asked = &mut tenant.asked;
-            asked.reads = per_second(reads);
-            asked.writes = per_second(writes);
-            asked.load_us = per_second(load_us);
+            asked.reads = per_second(asking.reads);
+            asked.writes = per_second(asking.writes);
+            asked.refused_reads = per_second(asking.refused_reads);
+            asked.refused_writes = per_second(asking.refused_writes);
+            asked.load_us = per_second(asking.load_us);
             tenant.counts.led_bytes = led.get(id).map_or(0, |usage| usage.bytes);
         }
     }
@@ -343,6 +345,10 @@ impl Tenant {
             if demand.only_removes && debt_s > 0 && self.removals.take(units, now).is_ok() {
                 rate.owe(units);
             } else {
+                match demand.kind {
+                    Kind::Write => self.asking.refused_writes += units,
+                    Kind::Read | Kind::Scan => self.asking.refused_reads += units,
+                }
                 let debt = if demand.kind == Kind::Write && debt_s > 1 {
                     format!(", which needs about {debt_s} s to pay off earlier writes,")
                 } else {

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x1akontiki/v1/namespace.proto\x12\nkontiki.v1\"\xae\x01\n\x06Quotas\x12\x12\n\x05\x62ytes\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x12\n\x05reads\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x13\n\x06writes\x18\x03 \x01(\x04H\x02\x88\x01\x01\x12\x13\n\x06weight\x18\x04 \x01(\rH\x03\x88\x01\x01\x12\x18\n\x0btotal_bytes\x18\x05 \x01(\x04H\x04\x88\x01\x01\x42\x08\n\x06_bytesB\x08\n\x06_readsB\t\n\x07_writesB\t\n\x07_weightB\x0e\n\x0c_total_bytes\"\x94\x01\n\tNamespace\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07\x61liases\x18\x03 \x03(\t\x12\"\n\x06quotas\x18\x04 \x01(\x0b\x32\x12.kontiki.v1.Quotas\x12\x17\n\ngone_at_ms\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x08named_at\x18\x06 \x01(\x04\x42\r\n\x0b_gone_at_ms\"w\n\x05Usage\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x0e\n\x06writes\x18\x03 \x01(\x04\x12\x0f\n\x07load_us\x18\x04 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x05 \x01(\x04\x12\x1a\n\x12is_size_unverified\x18\x06 \x01(\x08\"[\n\x15ListNamespacesRequest\x12\x11\n\x04name\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x12\n\nwith_usage\x18\x02 \x01(\x08\x12\x12\n\nlocal_only\x18\x03 \x01(\x08\x42\x07\n\x05_name\"\xe6\x01\n\x16ListNamespacesResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12)\n\nnamespaces\x18\x02 \x03(\x0b\x32\x15.kontiki.v1.Namespace\x12>\n\x06usages\x18\x03 \x03(\x0b\x32..kontiki.v1.ListNamespacesResponse.UsagesEntry\x12\x0e\n\x06now_ms\x18\x04 \x01(\x04\x1a@\n\x0bUsagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12 \n\x05value\x18\x02 \x01(\x0b\x32\x11.kontiki.v1.Usage:\x02\x38\x01\"\xf5\x04\n\x16\x43hangeNamespaceRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x06\x63reate\x18\x02 \x01(\x0b\x32\x12.kontiki.v1.QuotasH\x00\x12;\n\x06rename\x18\x03 \x01(\x0b\x32).kontiki.v1.ChangeNamespaceRequest.RenameH\x00\x12(\n\nset_quotas\x18\x04 \x01(\x0b\x32\x12.kontiki.v1.QuotasH\x00\x12;\n\x06\x64\x65lete\x18\x05 \x01(\x0b\x32).kontiki.v1.ChangeNamespaceRequest.DeleteH\x00\x12<\n\x08undelete\x18\x06 \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12:\n\x06\x65xpire\x18\x07 \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12\x37\n\x03pin\x18\x08 \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12\x16\n\x0creplace_with\x18\t \x01(\tH\x00\x12<\n\x08pin_once\x18\n \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12\x1a\n\rafter_version\x18\x0f \x01(\x04H\x01\x88\x01\x01\x1a\"\n\x06Rename\x12\n\n\x02to\x18\x01 \x01(\t\x12\x0c\n\x04keep\x18\x02 \x01(\x08\x1a\x15\n\x06\x44\x65lete\x12\x0b\n\x03now\x18\x01 \x01(\x08\x1a\x07\n\x05\x45mptyB\x08\n\x06\x63hangeB\x10\n\x0e_after_version\"H\n\x17\x43hangeNamespaceResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x1c\n\x14unconfirmed_node_ids\x18\x02 \x03(\x04\"A\n\x0cUsageRequest\x12\x14\n\x0conly_limited\x18\x01 \x01(\x08\x12\x1b\n\x13\x66resh_namespace_ids\x18\x02 \x03(\r\"\x88\x01\n\rUsageResponse\x12\x35\n\x06usages\x18\x01 \x03(\x0b\x32%.kontiki.v1.UsageResponse.UsagesEntry\x1a@\n\x0bUsagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12 \n\x05value\x18\x02 \x01(\x0b\x32\x11.kontiki.v1.Usage:\x02\x38\x01\x32\xec\x01\n\nNamespaces\x12M\n\x04List\x12!.kontiki.v1.ListNamespacesRequest\x1a\".kontiki.v1.ListNamespacesResponse\x12Q\n\x06\x43hange\x12\".kontiki.v1.ChangeNamespaceRequest\x1a#.kontiki.v1.ChangeNamespaceResponse\x12<\n\x05Usage\x12\x18.kontiki.v1.UsageRequest\x1a\x19.kontiki.v1.UsageResponseb\x06proto3')
+DESCRIPTOR = _POOL.AddSerializedFile(b'\n\x1akontiki/v1/namespace.proto\x12\nkontiki.v1\"\xae\x01\n\x06Quotas\x12\x12\n\x05\x62ytes\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x12\n\x05reads\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x13\n\x06writes\x18\x03 \x01(\x04H\x02\x88\x01\x01\x12\x13\n\x06weight\x18\x04 \x01(\rH\x03\x88\x01\x01\x12\x18\n\x0btotal_bytes\x18\x05 \x01(\x04H\x04\x88\x01\x01\x42\x08\n\x06_bytesB\x08\n\x06_readsB\t\n\x07_writesB\t\n\x07_weightB\x0e\n\x0c_total_bytes\"\x94\x01\n\tNamespace\x12\n\n\x02id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07\x61liases\x18\x03 \x03(\t\x12\"\n\x06quotas\x18\x04 \x01(\x0b\x32\x12.kontiki.v1.Quotas\x12\x17\n\ngone_at_ms\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x10\n\x08named_at\x18\x06 \x01(\x04\x42\r\n\x0b_gone_at_ms\"\xa6\x01\n\x05Usage\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\r\n\x05reads\x18\x02 \x01(\x04\x12\x0e\n\x06writes\x18\x03 \x01(\x04\x12\x0f\n\x07load_us\x18\x04 \x01(\x04\x12\x13\n\x0btotal_bytes\x18\x05 \x01(\x04\x12\x1a\n\x12is_size_unverified\x18\x06 \x01(\x08\x12\x15\n\rrefused_reads\x18\x07 \x01(\x04\x12\x16\n\x0erefused_writes\x18\x08 \x01(\x04\"[\n\x15ListNamespacesRequest\x12\x11\n\x04name\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x12\n\nwith_usage\x18\x02 \x01(\x08\x12\x12\n\nlocal_only\x18\x03 \x01(\x08\x42\x07\n\x05_name\"\xe6\x01\n\x16ListNamespacesResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12)\n\nnamespaces\x18\x02 \x03(\x0b\x32\x15.kontiki.v1.Namespace\x12>\n\x06usages\x18\x03 \x03(\x0b\x32..kontiki.v1.ListNamespacesResponse.UsagesEntry\x12\x0e\n\x06now_ms\x18\x04 \x01(\x04\x1a@\n\x0bUsagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12 \n\x05value\x18\x02 \x01(\x0b\x32\x11.kontiki.v1.Usage:\x02\x38\x01\"\xf5\x04\n\x16\x43hangeNamespaceRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x06\x63reate\x18\x02 \x01(\x0b\x32\x12.kontiki.v1.QuotasH\x00\x12;\n\x06rename\x18\x03 \x01(\x0b\x32).kontiki.v1.ChangeNamespaceRequest.RenameH\x00\x12(\n\nset_quotas\x18\x04 \x01(\x0b\x32\x12.kontiki.v1.QuotasH\x00\x12;\n\x06\x64\x65lete\x18\x05 \x01(\x0b\x32).kontiki.v1.ChangeNamespaceRequest.DeleteH\x00\x12<\n\x08undelete\x18\x06 \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12:\n\x06\x65xpire\x18\x07 \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12\x37\n\x03pin\x18\x08 \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12\x16\n\x0creplace_with\x18\t \x01(\tH\x00\x12<\n\x08pin_once\x18\n \x01(\x0b\x32(.kontiki.v1.ChangeNamespaceRequest.EmptyH\x00\x12\x1a\n\rafter_version\x18\x0f \x01(\x04H\x01\x88\x01\x01\x1a\"\n\x06Rename\x12\n\n\x02to\x18\x01 \x01(\t\x12\x0c\n\x04keep\x18\x02 \x01(\x08\x1a\x15\n\x06\x44\x65lete\x12\x0b\n\x03now\x18\x01 \x01(\x08\x1a\x07\n\x05\x45mptyB\x08\n\x06\x63hangeB\x10\n\x0e_after_version\"H\n\x17\x43hangeNamespaceResponse\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x1c\n\x14unconfirmed_node_ids\x18\x02 \x03(\x04\"A\n\x0cUsageRequest\x12\x14\n\x0conly_limited\x18\x01 \x01(\x08\x12\x1b\n\x13\x66resh_namespace_ids\x18\x02 \x03(\r\"\x88\x01\n\rUsageResponse\x12\x35\n\x06usages\x18\x01 \x03(\x0b\x32%.kontiki.v1.UsageResponse.UsagesEntry\x1a@\n\x0bUsagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12 \n\x05value\x18\x02 \x01(\x0b\x32\x11.kontiki.v1.Usage:\x02\x38\x01\x32\xec\x01\n\nNamespaces\x12M\n\x04List\x12!.kontiki.v1.ListNamespacesRequest\x1a\".kontiki.v1.ListNamespacesResponse\x12Q\n\x06\x43hange\x12\".kontiki.v1.ChangeNamespaceRequest\x1a#.kontiki.v1.ChangeNamespaceResponse\x12<\n\x05Usage\x12\x18.kontiki.v1.UsageRequest\x1a\x19.kontiki.v1.UsageResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -39,30 +39,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_QUOTAS']._serialized_end=217
   _globals['_NAMESPACE']._serialized_start=220
   _globals['_NAMESPACE']._serialized_end=368
-  _globals['_USAGE']._serialized_start=370
-  _globals['_USAGE']._serialized_end=489
-  _globals['_LISTNAMESPACESREQUEST']._serialized_start=491
-  _globals['_LISTNAMESPACESREQUEST']._serialized_end=582
-  _globals['_LISTNAMESPACESRESPONSE']._serialized_start=585
-  _globals['_LISTNAMESPACESRESPONSE']._serialized_end=815
-  _globals['_LISTNAMESPACESRESPONSE_USAGESENTRY']._serialized_start=751
-  _globals['_LISTNAMESPACESRESPONSE_USAGESENTRY']._serialized_end=815
-  _globals['_CHANGENAMESPACEREQUEST']._serialized_start=818
-  _globals['_CHANGENAMESPACEREQUEST']._serialized_end=1447
-  _globals['_CHANGENAMESPACEREQUEST_RENAME']._serialized_start=1353
-  _globals['_CHANGENAMESPACEREQUEST_RENAME']._serialized_end=1387
-  _globals['_CHANGENAMESPACEREQUEST_DELETE']._serialized_start=1389
-  _globals['_CHANGENAMESPACEREQUEST_DELETE']._serialized_end=1410
-  _globals['_CHANGENAMESPACEREQUEST_EMPTY']._serialized_start=1412
-  _globals['_CHANGENAMESPACEREQUEST_EMPTY']._serialized_end=1419
-  _globals['_CHANGENAMESPACERESPONSE']._serialized_start=1449
-  _globals['_CHANGENAMESPACERESPONSE']._serialized_end=1521
-  _globals['_USAGEREQUEST']._serialized_start=1523
-  _globals['_USAGEREQUEST']._serialized_end=1588
-  _globals['_USAGERESPONSE']._serialized_start=1591
-  _globals['_USAGERESPONSE']._serialized_end=1727
-  _globals['_USAGERESPONSE_USAGESENTRY']._serialized_start=751
-  _globals['_USAGERESPONSE_USAGESENTRY']._serialized_end=815
-  _globals['_NAMESPACES']._serialized_start=1730
-  _globals['_NAMESPACES']._serialized_end=1966
+  _globals['_USAGE']._serialized_start=371
+  _globals['_USAGE']._serialized_end=537
+  _globals['_LISTNAMESPACESREQUEST']._serialized_start=539
+  _globals['_LISTNAMESPACESREQUEST']._serialized_end=630
+  _globals['_LISTNAMESPACESRESPONSE']._serialized_start=633
+  _globals['_LISTNAMESPACESRESPONSE']._serialized_end=863
+  _globals['_LISTNAMESPACESRESPONSE_USAGESENTRY']._serialized_start=799
+  _globals['_LISTNAMESPACESRESPONSE_USAGESENTRY']._serialized_end=863
+  _globals['_CHANGENAMESPACEREQUEST']._serialized_start=866
+  _globals['_CHANGENAMESPACEREQUEST']._serialized_end=1495
+  _globals['_CHANGENAMESPACEREQUEST_RENAME']._serialized_start=1401
+  _globals['_CHANGENAMESPACEREQUEST_RENAME']._serialized_end=1435
+  _globals['_CHANGENAMESPACEREQUEST_DELETE']._serialized_start=1437
+  _globals['_CHANGENAMESPACEREQUEST_DELETE']._serialized_end=1458
+  _globals['_CHANGENAMESPACEREQUEST_EMPTY']._serialized_start=1460
+  _globals['_CHANGENAMESPACEREQUEST_EMPTY']._serialized_end=1467
+  _globals['_CHANGENAMESPACERESPONSE']._serialized_start=1497
+  _globals['_CHANGENAMESPACERESPONSE']._serialized_end=1569
+  _globals['_USAGEREQUEST']._serialized_start=1571
+  _globals['_USAGEREQUEST']._serialized_end=1636
+  _globals['_USAGERESPONSE']._serialized_start=1639
+  _globals['_USAGERESPONSE']._serialized_end=1775
+  _globals['_USAGERESPONSE_USAGESENTRY']._serialized_start=799
+  _globals['_USAGERESPONSE_USAGESENTRY']._serialized_end=863
+  _globals['_NAMESPACES']._serialized_start=1778
+  _globals['_NAMESPACES']._serialized_end=2014
 # @@protoc_insertion_point(module_scope)

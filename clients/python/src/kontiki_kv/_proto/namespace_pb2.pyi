@@ -36,20 +36,24 @@ class Namespace(_message.Message):
     def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., aliases: _Optional[_Iterable[str]] = ..., quotas: _Optional[_Union[Quotas, _Mapping]] = ..., gone_at_ms: _Optional[int] = ..., named_at: _Optional[int] = ...) -> None: ...
 
 class Usage(_message.Message):
-    __slots__ = ("bytes", "reads", "writes", "load_us", "total_bytes", "is_size_unverified")
+    __slots__ = ("bytes", "reads", "writes", "load_us", "total_bytes", "is_size_unverified", "refused_reads", "refused_writes")
     BYTES_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     LOAD_US_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_SIZE_UNVERIFIED_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_READS_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_WRITES_FIELD_NUMBER: _ClassVar[int]
     bytes: int
     reads: int
     writes: int
     load_us: int
     total_bytes: int
     is_size_unverified: bool
-    def __init__(self, bytes: _Optional[int] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., load_us: _Optional[int] = ..., total_bytes: _Optional[int] = ..., is_size_unverified: bool = ...) -> None: ...
+    refused_reads: int
+    refused_writes: int
+    def __init__(self, bytes: _Optional[int] = ..., reads: _Optional[int] = ..., writes: _Optional[int] = ..., load_us: _Optional[int] = ..., total_bytes: _Optional[int] = ..., is_size_unverified: bool = ..., refused_reads: _Optional[int] = ..., refused_writes: _Optional[int] = ...) -> None: ...
 
 class ListNamespacesRequest(_message.Message):
     __slots__ = ("name", "with_usage", "local_only")
