@@ -159,15 +159,20 @@ fn listed(keys: &Keys, row: &Row, now: Version) -> Option<ListedJob> {
         .inspect_err(|error| tracing::warn!(%error, "a row of a queue is not listed"))
         .ok()?;
     let (stored, state) = found.filter(|(stored, _)| stored.pause_ms != NEVER)?;
+    Some(described(stored, state, now))
+}
+
+/// Describes a job. Without a `state`, its time decides whether it is due or delayed.
+fn described(stored: Stored, state: Option<JobState>, now: Version) -> ListedJob {
     let due_ms = stored.due_ms();
-    let state = state.unwrap_or(if due_ms > now.max(row.version).ms() {
+    let state = state.unwrap_or(if due_ms > now.max(stored.version).ms() {
         JobState::Delayed
     } else {
         JobState::Due
     });
     let error = if stored.is_unique() { String::new() } else { stored.error };
     let Stored { key, job, .. } = stored;
-    Some(ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error })
+    ListedJob { key, job, state, at: time_of(Version::from_ms(due_ms)), error }
 }
 
 fn is_deferred_for_later(keys: &Keys, key: &[u8], now: Version) -> bool {
@@ -181,7 +186,8 @@ fn time_of(version: Version) -> SystemTime {
 /// A job that was looked for by its number.
 struct Found {
     stored: Stored,
-    is_dead: bool,
+    /// The job's state, unless it waits.
+    state: Option<JobState>,
     /// Whether it is a dead letter that holds back its successors.
     is_blocking: bool,
 }
@@ -194,10 +200,7 @@ impl Queue {
     pub async fn stats(&self) -> Result<QueueStats, Error> {
         let keys = self.keys()?;
         let now = clock::read(&self.client, &keys.below("jobs/")).boxed().await?;
-        let mut stats = QueueStats {
-            is_paused: self.client.get(keys.paused()).boxed().await?.is_some(),
-            ..Default::default()
-        };
+        let mut stats = QueueStats { is_paused: self.is_paused().await?, ..Default::default() };
 
         let mut rows = 0;
         let mut size_bytes = 0;
@@ -275,6 +278,58 @@ impl Queue {
         Ok(jobs)
     }
 
+    /// Returns a job in any state, or `None` if it has been completed or cancelled.
+    pub async fn job(
+        &self,
+        order_key: impl AsRef<[u8]>,
+        number: u128,
+    ) -> Result<Option<ListedJob>, Error> {
+        let keys = self.keys()?;
+        let now = clock::read(&self.client, &keys.below("jobs/")).boxed().await?;
+        let found = self.find(&keys, order_key.as_ref(), number).boxed().await?;
+        Ok(found.map(|found| described(found.stored, found.state, now)))
+    }
+
+    /// Returns the number and the state of the job that holds back the others of an order key. That
+    /// job is running, waits for its retry, or is dead.
+    pub async fn blocker(
+        &self,
+        order_key: impl AsRef<[u8]>,
+    ) -> Result<Option<(u128, JobState)>, Error> {
+        let keys = self.keys()?;
+        let wanted = order_key.as_ref();
+        let waiting = ScanOptions::prefix(keys.wait_list(wanted));
+        let (first, _) = io::first_rows(&self.client, waiting, 1).boxed().await?;
+        if let Some(stored) = first.first().and_then(|row| Stored::read(&keys, row).ok())
+            && stored.position == Position::started(stored.job.number)
+        {
+            let state = match stored.pause_ms {
+                NEVER => JobState::Dead,
+                0 => JobState::Due,
+                _ => JobState::Delayed,
+            };
+            return Ok(Some((stored.job.number, state)));
+        }
+
+        let running = ScanOptions::prefix(keys.in_shard(shard_of(wanted), RUNNING, &[]));
+        let mut running = self.client.scan(running.keys_only());
+        while let Some(row) = running.try_next().await? {
+            if let Ok(Slot::Running { number, order_key, .. }) = keys.slot(&row.key)
+                && order_key == wanted
+            {
+                return Ok(Some((number, JobState::Running)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the queue has a worker. One that has crashed counts until its lease expires.
+    pub async fn has_worker(&self) -> Result<bool, Error> {
+        let members = ScanOptions::prefix(self.keys()?.member("")).keys_only();
+        let (first, _) = io::first_rows(&self.client, members, 1).boxed().await?;
+        Ok(!first.is_empty())
+    }
+
     /// Returns up to `limit` dead letters, oldest first.
     pub async fn dead_letters(&self, limit: u64) -> Result<Vec<DeadLetter>, Error> {
         let jobs = self.jobs(JobState::Dead, None, limit).await?;
@@ -288,7 +343,8 @@ impl Queue {
     /// waiting jobs of its order key. Returns `false` if the job is neither dead nor waiting for a
     /// retry, or if its dead letter reports a row that is no job.
     pub async fn retry(&self, order_key: impl AsRef<[u8]>, number: u128) -> Result<bool, Error> {
-        let retry = |keys: &Keys, Found { mut stored, is_dead, is_blocking }| {
+        let retry = |keys: &Keys, Found { mut stored, state, is_blocking }| {
+            let is_dead = state == Some(JobState::Dead);
             stored.is_committed |=
                 is_dead && stored.job.failures == 0 && stored.error.starts_with(COMMITTED);
             if is_dead && (stored.job.failures > 0 || stored.is_committed) {
@@ -328,6 +384,11 @@ impl Queue {
     /// pushes are accepted.
     pub async fn pause(&self) -> Result<(), Error> {
         self.client.put(self.keys()?.paused(), "").boxed().await.map(drop)
+    }
+
+    /// Returns whether the queue is paused.
+    pub async fn is_paused(&self) -> Result<bool, Error> {
+        Ok(self.client.get(self.keys()?.paused()).boxed().await?.is_some())
     }
 
     /// Ends a pause.
@@ -412,10 +473,6 @@ impl Queue {
         let found = read(keys, row)?
             .filter(|(stored, _)| stored.job.order_key == order_key && stored.job.number == number);
         let found = found.filter(|(stored, _)| stored.pause_ms != NEVER);
-        Ok(found.map(|(stored, state)| Found {
-            stored,
-            is_dead: state == Some(JobState::Dead),
-            is_blocking,
-        }))
+        Ok(found.map(|(stored, state)| Found { stored, state, is_blocking }))
     }
 }
