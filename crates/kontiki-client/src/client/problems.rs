@@ -105,8 +105,10 @@ impl Health {
                     .map(|one| one.descriptor.id)
                     .collect();
                 if !ids.is_empty() {
+                    let effect =
+                        if severity == Critical { ", so their reads and writes fail" } else { "" };
                     let summary = format!(
-                        "{what}: {} of {} partitions ({})",
+                        "{what}: {} of {} partitions ({}){effect}",
                         ids.len(),
                         self.partitions.len(),
                         named(&ids)
@@ -116,7 +118,7 @@ impl Health {
             };
 
         let remedy = format!(
-            "start the missing nodes with their data; if that is lost, {}",
+            "reconnect the missing nodes, or start them with their data; if that is lost, {}",
             self.way_past_lost_majority()
         );
         add(code::NO_MAJORITY, Critical, "no majority", &remedy, lacks_nodes);
