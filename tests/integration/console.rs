@@ -5,6 +5,9 @@
     reason = "a test that connects to the processes that it has started"
 )]
 
+mod browser;
+mod faults;
+mod in_browser;
 mod recipes;
 
 use std::process::Stdio;
@@ -128,12 +131,14 @@ async fn keys_and_values_stay_text() {
     for link in ["?page=keys", typed, text, "?page=leases", "?page=locks", "?page=partitions"] {
         let shown = page(&console, link, 200).await;
         assert!(
-            shown.contains("&quot;&gt;&lt;script&gt;") && !shown.contains("<script"),
+            shown.contains("&quot;&gt;&lt;script&gt;") && !shown.contains("<script>"),
             "{link}: {shown}"
         );
     }
     let refused = page(&console, "?page=keys&at=%3Cscript%3E", 400).await;
-    assert!(refused.contains("`&lt;script&gt;` is not a version"), "{refused}");
+    for part in ["<code>&lt;script&gt;</code> is not a time", "value=\"&lt;script&gt;\""] {
+        assert!(refused.contains(part), "{part} is missing: {refused}");
+    }
     assert!(
         refused.contains("<title>Keys"),
         "the error is not on the page that was asked for: {refused}"
@@ -263,7 +268,15 @@ async fn an_idle_cluster_can_be_read_as_of_any_past_time() {
     let as_of = |name: &str, ms: u64| format!("?page={name}&key=key&at={}", Version::from_ms(ms));
     assert_eq!(listed(&console, &as_of("keys", later_ms)).await, ["key"]);
     assert!(page(&console, &as_of("value", later_ms), 200).await.contains("kept"));
-    assert!(page(&console, &as_of("value", later_ms + 86_400_000), 404).await.contains("future"));
+    let future = page(&console, "?page=keys&at=2999-01-31+14:05", 404).await;
+    assert!(future.contains("2999-01-31 14:05:00 UTC is in the future"), "{future}");
+
+    // An age becomes a time, so that the links lead to the same state.
+    let past = page(&console, "?page=keys&at=1ms", 200).await;
+    assert!(past.contains("value=\"1ms\"") && past.contains("as of 20"), "{past}");
+    assert!(!past.contains("data-pause-ms"), "the past is read again: {past}");
+    let value = &links(&past, "class=\"file\"")[0];
+    assert!(value.contains("&at=20") && page(&console, value, 200).await.contains("kept"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -478,9 +491,9 @@ async fn the_port_of_a_node_shows_no_keys() {
     let server = &cluster.nodes()[0];
     let shown =
         ["", "overview", "nodes", "partitions", "slow", "namespaces"].map(|name| (name, 200));
-    let absent =
-        "keys value download tables table queues queue locks lock leases lease transactions audit"
-            .split(' ');
+    let absent = "keys value download tables table queues queue job body locks lock leases lease \
+         transactions audit"
+        .split(' ');
     for (name, status) in shown.into_iter().chain(absent.map(|name| (name, 404))) {
         let (code, text) = server.http_get(&format!("/?page={name}&key=hidden/key")).await.unwrap();
         assert!(
@@ -544,9 +557,11 @@ async fn a_hanging_node_and_a_lost_majority_are_named_quickly() {
     comes_to_say("?page=slow", &["The slow calls of n3 are missing"]).await;
     cluster.node(2).kill().await;
     comes_to_say("", &["no majority: 3 of 3", "n2 does not respond", "n3 does not respond"]).await;
-    let refused = comes_to_say("?page=audit", &["cannot serve this page", "no majority"]).await;
+    let refused = comes_to_say("?page=audit", &["cannot read this page", "no majority"]).await;
     let stale = comes_to_say("?page=value&key=key", &["may be out of date", "kept"]).await;
-    assert!([&refused, &stale].iter().all(|response| response.headers().contains_key("refresh")));
+    for response in [&refused, &stale] {
+        assert!(String::from_utf8_lossy(response.body()).contains("data-pause-ms"));
+    }
     assert!(
         !String::from_utf8_lossy(refused.body()).contains("does not respond:"),
         "the page quotes network errors"

@@ -6,18 +6,57 @@ use kontiki_client::health::{Member, PartitionState};
 
 use crate::layout::Tone;
 
-pub(crate) fn of_node(node: &Member) -> (Tone, &'static str) {
+/// Returns whether the console reaches too few nodes to judge the cluster. A node that reaches no
+/// majority cannot tell whether the others are down, or serve without it.
+pub(crate) fn is_cut_off(health: &Health) -> bool {
+    let answers = health.statuses().count();
+    let is_minority = 2 * answers <= health.nodes.len();
+    let has_outage = health.partitions.iter().any(|one| one.state == PartitionState::NoMajority);
+    answers == 0 || (health.local.is_some() && is_minority && has_outage)
+}
+
+/// Returns the number of partitions that a node leads.
+pub(crate) fn leads(health: &Health, node: &Member) -> usize {
+    health.partitions.iter().filter(|partition| partition.leader == Some(node.info.id)).count()
+}
+
+pub(crate) fn of_node(health: &Health, node: &Member) -> (Tone, &'static str) {
+    // The link to an isolated node says nothing about its other end.
+    let is_apart_from = |peer: &Member| are_apart(node, peer) && !is_isolated(health, peer);
     match &node.status {
         Err(_) => (Tone::Critical, "unreachable"),
         Ok(status) if status.fault.is_some() => (Tone::Critical, "fault"),
+        Ok(_) if is_cut_off(health) || is_isolated(health, node) => (Tone::Critical, "cut off"),
         Ok(status) if !status.ready => (Tone::Warning, "not ready"),
+        Ok(_) if health.nodes.iter().any(is_apart_from) => (Tone::Warning, "link broken"),
         Ok(_) if node.info.state == NodeState::Leaving => (Tone::Note, "leaving"),
         Ok(_) => (Tone::Good, "ready"),
     }
 }
 
-pub(crate) fn of_partition(partition: &Partition) -> (Tone, &'static str) {
+fn are_apart(node: &Member, peer: &Member) -> bool {
+    node.link_to(peer).is_broken || peer.link_to(node).is_broken
+}
+
+/// Returns whether a node has no link with any other that answers, and leads nothing by itself.
+fn is_isolated(health: &Health, node: &Member) -> bool {
+    let others = health.nodes.iter().filter(|peer| peer.info.id != node.info.id);
+    let mut peers = others.filter(|peer| peer.status.is_ok()).peekable();
+    peers.peek().is_some() && peers.all(|peer| are_apart(node, peer)) && leads(health, node) == 0
+}
+
+pub(crate) fn of_partition(health: &Health, partition: &Partition) -> (Tone, &'static str) {
+    let is_lost = |(_, state): &(_, ReplicaState)| {
+        matches!(state, ReplicaState::Unreachable | ReplicaState::Stopped | ReplicaState::CutOff)
+    };
     match partition.state {
+        PartitionState::NoMajority | PartitionState::NoLeader if is_cut_off(health) => {
+            (Tone::Warning, "unknown")
+        }
+        // The state counts only the voters.
+        PartitionState::Healthy if partition.replicas.iter().any(is_lost) => {
+            (Tone::Warning, "learner missing")
+        }
         PartitionState::Healthy => (Tone::Good, "healthy"),
         PartitionState::Moving => (Tone::Note, "moving"),
         PartitionState::UnderReplicated => (Tone::Warning, "under-replicated"),

@@ -35,10 +35,26 @@ pub(crate) async fn read_as_of<T, F: Future<Output = Result<T, Error>>>(
         // since.
         Some(at) if is_unreached && text::is_time(at) && at.ms() <= clock::now_ms() => {
             let reached = client.snapshot_version().await?.min(at);
-            Ok((read(ReadLevel::Snapshot(reached)).await?, false))
+            Ok((read(ReadLevel::Snapshot(reached)).await.map_err(in_times)?, false))
         }
-        _ => Err(error),
+        _ => Err(in_times(error)),
     }
+}
+
+/// Restates an error about versions in the times that they stand for.
+fn in_times(error: Error) -> Error {
+    let message = match error.reject() {
+        Some(Reject::VersionTooOld { version, oldest }) => format!(
+            "the retained history begins with {}, which is later than {}",
+            text::moment(*oldest),
+            text::moment(*version)
+        ),
+        Some(Reject::VersionInFuture { version, .. }) => {
+            format!("{} is in the future", text::moment(*version))
+        }
+        _ => return error,
+    };
+    Error::new(error.kind(), message)
 }
 
 fn is_pinned(client: &Client) -> bool {
@@ -50,23 +66,24 @@ fn is_pinned(client: &Client) -> bool {
 
 /// Returns the version that has deleted a key, if that is its last write up to `at`, and is still
 /// retained.
-pub(crate) async fn deletion(client: &Client, key: &[u8], at: Option<Version>) -> Option<Version> {
+pub(crate) async fn deletion(
+    client: &Client,
+    key: &[u8],
+    at: Option<Version>,
+) -> Result<Option<Version>, Error> {
     let mut after = Version::ZERO;
     for _ in 0..SEARCHES_MAX {
         let options = ChangesOptions::after(after).range(key, key::successor(key));
         let options = at.into_iter().fold(options, ChangesOptions::at);
         let error = match client.changes(options).try_next().await {
             Ok(page) => {
-                return page?
-                    .changes
-                    .pop()
-                    .filter(|change| change.value.is_none())
-                    .map(|change| change.version);
+                let last = page.and_then(|mut page| page.changes.pop());
+                return Ok(last.filter(|last| last.value.is_none()).map(|last| last.version));
             }
             Err(error) => error,
         };
-        let Some(Reject::VersionTooOld { oldest, .. }) = error.reject() else { break };
+        let Some(Reject::VersionTooOld { oldest, .. }) = error.reject() else { return Err(error) };
         after = *oldest;
     }
-    None
+    Err(Error::new(ErrorKind::Unavailable, "the retained history keeps advancing"))
 }

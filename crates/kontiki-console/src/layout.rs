@@ -1,5 +1,7 @@
 //! The frame of a page, and the parts that several pages share.
 
+use std::time::Duration;
+
 use maud::{DOCTYPE, Html, html};
 
 use crate::query::{Link, Query};
@@ -41,7 +43,22 @@ impl Tone {
     }
 }
 
-pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Html) -> Html {
+/// When a page was read, and when it is read again.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading {
+    pub(crate) at_ms: u64,
+    /// `None` for a page that does not change.
+    pub(crate) pause: Option<Duration>,
+}
+
+pub(crate) fn frame(
+    query: &Query,
+    section: &str,
+    shows_keys: bool,
+    reading: Reading,
+    content: &Html,
+) -> Html {
+    let read_at = text::time(reading.at_ms);
     let title = SECTIONS
         .iter()
         .find(|(page, ..)| *page == section)
@@ -56,6 +73,7 @@ pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Ht
                 title { (title) " · Kontiki" }
                 link rel="stylesheet" href=(Link::to("style"));
                 link rel="icon" href=(Link::to("icon"));
+                script defer src=(Link::to("script")) {}
             }
             body {
                 header { div {
@@ -69,7 +87,22 @@ pub(crate) fn frame(query: &Query, section: &str, shows_keys: bool, content: &Ht
                         }
                     }
                 } }
-                main { (content) }
+                main.kontiki data-pause-ms=[reading.pause.map(|pause| pause.as_millis())] {
+                    p.reading {
+                        "Read at " time { (read_at) } " UTC"
+                        @if let Some(pause) = reading.pause {
+                            span { ", and again about every " (pause.as_secs()) " s" }
+                        }
+                    }
+                    div.outdated role="alert" {
+                        (notice(
+                            Tone::Critical,
+                            "This page is out of date",
+                            &format!("The console has not answered since {read_at} UTC."),
+                        ))
+                    }
+                    (content)
+                }
                 footer {
                     "Read-only. Times are in UTC."
                     @if !shows_keys {
@@ -103,9 +136,34 @@ pub(crate) fn pill(tone: Tone, word: &str) -> Html {
 pub(crate) fn notice(tone: Tone, title: &str, detail: &str) -> Html {
     html! {
         div class={ "notice " (tone.class()) } {
-            strong { (title) } @if !detail.is_empty() { p { (detail) } }
+            strong { (prose(title)) } @if !detail.is_empty() { p { (prose(detail)) } }
         }
     }
+}
+
+/// Renders a message, with the parts between its backticks as code.
+pub(crate) fn prose(message: &str) -> Html {
+    let is_paired = message.matches('`').count().is_multiple_of(2);
+    html! {
+        @for (index, part) in message.split(|mark| is_paired && mark == '`').enumerate() {
+            @if index % 2 == 1 { code { (part) } } @else { (part) }
+        }
+    }
+}
+
+/// Says what a page lacks, because a read has failed or ended early.
+pub(crate) fn incomplete(detail: &str) -> Html {
+    notice(Tone::Warning, "This page is incomplete", detail)
+}
+
+/// Stands for a figure that could not be read. A dash means that there is none.
+pub(crate) fn unknown() -> Html {
+    html! { span.unknown { "unknown" } }
+}
+
+/// Renders a figure, if it could be read.
+pub(crate) fn known(figure: Option<String>) -> Html {
+    html! { @if let Some(figure) = figure { (figure) } @else { (unknown()) } }
 }
 
 /// Renders a placeholder for a table that has no rows.
@@ -114,7 +172,11 @@ pub(crate) fn empty(sentence: &str) -> Html {
 }
 
 pub(crate) fn tile(label: &str, figure: &str) -> Html {
-    html! { div.card { dt { (label) } dd { (figure) } } }
+    tile_if_known(label, Some(figure.to_owned()))
+}
+
+pub(crate) fn tile_if_known(label: &str, figure: Option<String>) -> Html {
+    html! { div.card { dt { (label) } dd { (known(figure)) } } }
 }
 
 /// Renders a stored key for a table cell, shortened if it is long.

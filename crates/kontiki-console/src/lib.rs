@@ -1,6 +1,6 @@
 //! A read-only web console for a Kontiki cluster: problems, nodes, partitions, slow calls, keys,
 //! tables, queues, locks, leases, transactions, namespaces and the audit log. It is rendered on the
-//! server, and has no JavaScript.
+//! server. One small script, `follow.js`, keeps an open page up to date.
 //!
 //! [`Console`] is a `tower` service over the types of the crate `http`, so it does not depend on
 //! the version of a web framework. It has no login, so it shows stored data only with
@@ -33,7 +33,8 @@
 //!
 //! **Invariants:** the query string alone selects a page, and all links are relative, so the
 //! console works at any path. Only `maud` writes markup, and it escapes every key, value and
-//! message.
+//! message. No page shows an old or unknown state as a fact: the frame says when a page was read,
+//! and a page that lacks a part says so with `layout::incomplete` and `layout::unknown`.
 
 mod clock;
 mod console;

@@ -1,6 +1,7 @@
 //! Selects the page for a query, and turns a failure into a page that explains it.
 
 mod audit;
+mod job;
 mod keys;
 mod leases;
 mod locks;
@@ -19,22 +20,26 @@ mod value;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, REFRESH};
+use futures::future::join;
+use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use http::{HeaderValue, Response, StatusCode};
-use kontiki_client::{Client, Error, ErrorKind};
+use kontiki_client::namespace::{Namespace, Selection};
+use kontiki_client::{Client, Error, ErrorKind, Quotas, Severity};
 use maud::{Html, html};
 use tokio::time::timeout;
 
 use crate::health::Health;
-use crate::layout::{self, SECTIONS, Tone};
+use crate::layout::{self, Reading, SECTIONS, Tone};
 use crate::problems::Problems;
 use crate::query::Query;
-use crate::text;
+use crate::{clock, text};
 
 /// The total time limit for all client calls that one page makes.
 const PAGE_MAX: Duration = Duration::from_secs(4);
-/// The seconds after which a browser loads the overview, or a page about an outage, again.
-const REFRESH_S: &str = "5";
+/// The pause after which a browser reads a page of live state again.
+const PAUSE: Duration = Duration::from_secs(2);
+/// The pause of a page whose reads would use up a namespace's quota, which its application needs.
+const PAUSE_UNDER_QUOTA: Duration = Duration::from_secs(30);
 
 pub(crate) fn response(
     status: StatusCode,
@@ -49,126 +54,87 @@ pub(crate) fn response(
 
 pub(crate) async fn respond(client: &Client, shows_keys: bool, query: &str) -> Response<Bytes> {
     let (query, refused) = Query::parse(query);
+    let asset =
+        |content_type, text: &'static str| response(StatusCode::OK, content_type, text.into());
     let section = match query.page.as_str() {
-        "style" => {
-            return response(
-                StatusCode::OK,
-                "text/css; charset=utf-8",
-                include_str!("style.css").into(),
-            );
-        }
-        "icon" => {
-            return response(StatusCode::OK, "image/svg+xml", include_str!("icon.svg").into());
-        }
+        "style" => return asset("text/css; charset=utf-8", include_str!("style.css")),
+        "script" => return asset("text/javascript; charset=utf-8", include_str!("follow.js")),
+        "icon" => return asset("image/svg+xml", include_str!("icon.svg")),
         "" => "overview",
         "value" | "download" => "keys",
         "table" => "tables",
-        "queue" => "queues",
+        "queue" | "job" | "body" => "queues",
         "lock" => "locks",
         "lease" => "leases",
         page => page,
     };
 
-    let framed = |status, content: Html| {
-        let page = layout::frame(&query, section, shows_keys, &content);
+    let at_ms = clock::now_ms();
+    let framed = |status, pause, content: Html| {
+        let page = layout::frame(&query, section, shows_keys, Reading { at_ms, pause }, &content);
         response(status, "text/html; charset=utf-8", page.into_string().into())
     };
     if !SECTIONS.iter().any(|(page, _, has_keys)| *page == section && (shows_keys || !has_keys)) {
-        return framed(
-            StatusCode::NOT_FOUND,
-            layout::notice(Tone::Note, "There is no such page at this address", ""),
-        );
+        let notice = layout::notice(Tone::Note, "There is no such page at this address", "");
+        return framed(StatusCode::NOT_FOUND, None, notice);
     }
 
-    let late = |_| {
-        Err(Error::new(
-            ErrorKind::Unavailable,
-            format!("no answer within {} s", PAGE_MAX.as_secs()),
-        ))
-    };
-    let answer = match refused {
-        Some(why) => Err(Error::new(ErrorKind::Invalid, why)),
-        None => timeout(PAGE_MAX, answer(client, shows_keys, &query)).await.unwrap_or_else(late),
-    };
-
-    match answer {
-        Ok(PageContent::Page(content)) => framed(StatusCode::OK, content),
-        Ok(PageContent::Refreshing(content)) => refreshing(framed(StatusCode::OK, content)),
-        Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, content),
-        Ok(PageContent::File(value)) => {
-            let mut file = response(StatusCode::OK, "application/octet-stream", value);
-            // The header needs no escaping, because the file name has only letters, digits, dots,
-            // dashes and underscores.
-            let header = HeaderValue::try_from(format!(
-                "attachment; filename=\"{}\"",
-                value::file_name(&query.key)
-            ));
-            file.headers_mut().insert(
-                CONTENT_DISPOSITION,
-                header.unwrap_or(HeaderValue::from_static("attachment")),
-            );
-            file
+    let answer = async {
+        if let Some(why) = refused {
+            return Err(Error::new(ErrorKind::Invalid, why));
         }
-        Err(error) if error.kind() == ErrorKind::Unavailable => refreshing(framed(
-            StatusCode::SERVICE_UNAVAILABLE,
-            outage(client, shows_keys, &error).await,
-        )),
+        let late = format!("no answer within {} s", PAGE_MAX.as_secs());
+        let answer = timeout(PAGE_MAX, answer(client, shows_keys, &query)).await;
+        answer.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, late)))
+    };
+    let (answer, pause) = join(answer, pause(client, &query, section)).await;
+
+    // The past does not change.
+    let if_live = Some(pause).filter(|_| query.at.is_none());
+    match answer {
+        Ok(PageContent::Page(content)) => framed(StatusCode::OK, if_live, content),
+        Ok(PageContent::Missing(content)) => framed(StatusCode::NOT_FOUND, if_live, content),
+        Ok(PageContent::File { name, value }) => file(&name, value),
         Err(error) => {
-            let form = match query.page.as_str() {
-                "keys" | "value" | "download" => keys::form(&query),
-                "tables" | "queues" | "locks" => names::form(&query),
-                _ => html! {},
-            };
-            let readable = if shows_keys && error.kind() == ErrorKind::Denied {
-                keys::readable(client).await
-            } else {
-                None
-            };
-            let has_chosen = !query.key.is_empty()
-                || !matches!(query.page.as_str(), "" | "keys" | "tables" | "queues");
-            match readable {
-                // A user who has asked for nothing in particular is shown the way, and no refusal.
-                Some(readable) if !has_chosen => {
-                    framed(StatusCode::OK, html! { (form) (readable) })
-                }
-                readable => {
-                    let (status, notice) = explained(&error);
-                    framed(status, html! { (form) (notice) (readable.unwrap_or_default()) })
-                }
-            }
+            // A refused request is not repeated, because the nodes count and log each denial.
+            let (status, content) = failure(client, shows_keys, &query, &error).await;
+            let is_outage = status == StatusCode::SERVICE_UNAVAILABLE;
+            framed(status, is_outage.then_some(pause), content)
         }
     }
 }
 
-fn refreshing(mut response: Response<Bytes>) -> Response<Bytes> {
-    response.headers_mut().insert(REFRESH, HeaderValue::from_static(REFRESH_S));
-    response
+fn file(name: &[u8], value: Bytes) -> Response<Bytes> {
+    let mut file = response(StatusCode::OK, "application/octet-stream", value);
+    // The header needs no escaping, because the file name has only letters, digits, dots, dashes
+    // and underscores.
+    let header = format!("attachment; filename=\"{}\"", value::file_name(name));
+    let header = HeaderValue::try_from(header).unwrap_or(HeaderValue::from_static("attachment"));
+    file.headers_mut().insert(CONTENT_DISPOSITION, header);
+    file
 }
 
 enum PageContent {
     Page(Html),
-    /// A page that the browser loads again by itself.
-    Refreshing(Html),
     /// A page about something that does not exist.
     Missing(Html),
-    File(Bytes),
-}
-
-impl PageContent {
-    fn refreshing_if(condition: bool, content: Html) -> Self {
-        if condition { Self::Refreshing(content) } else { Self::Page(content) }
-    }
+    File {
+        name: Bytes,
+        value: Bytes,
+    },
 }
 
 async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<PageContent, Error> {
+    let survey = || Health::survey(client, shows_keys);
     Ok(PageContent::Page(match query.page.as_str() {
-        "keys" => return keys::page(&in_namespace(client, query).await?, query).await,
+        "keys" => keys::page(&in_namespace(client, query).await?, query).await?,
         "value" => return value::page(&in_namespace(client, query).await?, query).await,
         "download" => return value::download(&in_namespace(client, query).await?, query).await,
         "tables" => tables::list(&in_namespace(client, query).await?, query).await?,
         "table" => return tables::one(&in_namespace(client, query).await?, query).await,
         "queues" => queues::list(&in_namespace(client, query).await?, query).await?,
         "queue" => return queues::one(&in_namespace(client, query).await?, query).await,
+        "job" | "body" => return job::page(&in_namespace(client, query).await?, query).await,
         "locks" => locks::list(&in_namespace(client, query).await?, query).await?,
         "lock" => return locks::one(&in_namespace(client, query).await?, query).await,
         "leases" => leases::list(&in_namespace(client, query).await?, query).await?,
@@ -177,17 +143,9 @@ async fn answer(client: &Client, shows_keys: bool, query: &Query) -> Result<Page
         "slow" => slow::page(client).await?,
         "namespaces" => namespaces::page(client, shows_keys).await?,
         "audit" => audit::page(client, query).await?,
-        page => {
-            let health = Health::survey(client, shows_keys).await?;
-            let has_problems = !Problems::of(&health).are_harmless();
-            return Ok(match page {
-                "nodes" => PageContent::refreshing_if(has_problems, nodes::page(&health)),
-                "partitions" => {
-                    PageContent::refreshing_if(has_problems, partitions::page(&health, shows_keys))
-                }
-                _ => PageContent::Refreshing(overview::page(&health)),
-            });
-        }
+        "nodes" => nodes::page(&survey().await?),
+        "partitions" => partitions::page(&survey().await?, query, shows_keys),
+        _ => overview::page(&survey().await?, query),
     }))
 }
 
@@ -198,7 +156,38 @@ async fn in_namespace(client: &Client, query: &Query) -> Result<Client, Error> {
     }
 }
 
-fn explained(error: &Error) -> (StatusCode, Html) {
+/// Returns the record of the namespace that a page is about, if it can be read.
+async fn namespace_of(client: &Client, query: &Query) -> Option<Namespace> {
+    let list = client.list_namespaces(Selection::All).await.ok()?;
+    list.namespaces.into_iter().find(|namespace| match &query.namespace {
+        Some(name) => namespace.gone_at_ms.is_none() && namespace.is_called(name),
+        None => namespace.id == client.namespace_id(),
+    })
+}
+
+/// Returns the pause after which a page of live state is read again.
+async fn pause(client: &Client, query: &Query, section: &str) -> Duration {
+    let may_read_much = matches!(section, "keys" | "tables" | "queues");
+    let has_quota = |one: Namespace| one.quotas.reads.min(one.quotas.writes) != Quotas::UNLIMITED;
+    if may_read_much && namespace_of(client, query).await.is_some_and(has_quota) {
+        PAUSE_UNDER_QUOTA
+    } else {
+        PAUSE
+    }
+}
+
+/// Explains why a page could not be read. The page keeps its form, with what was typed.
+async fn failure(
+    client: &Client,
+    shows_keys: bool,
+    query: &Query,
+    error: &Error,
+) -> (StatusCode, Html) {
+    let form = match query.page.as_str() {
+        "keys" | "value" | "download" => keys::form(query),
+        "tables" | "queues" | "locks" => names::form(query),
+        _ => html! {},
+    };
     let (status, tone, title) = match error.kind() {
         ErrorKind::Denied => (StatusCode::FORBIDDEN, Tone::Warning, "You may not see this page"),
         ErrorKind::Invalid => (StatusCode::BAD_REQUEST, Tone::Warning, "The request is invalid"),
@@ -206,35 +195,51 @@ fn explained(error: &Error) -> (StatusCode, Html) {
             (StatusCode::NOT_FOUND, Tone::Warning, "There is no such namespace")
         }
         ErrorKind::Version => {
-            (StatusCode::NOT_FOUND, Tone::Note, "This version is outside the retained history")
+            (StatusCode::NOT_FOUND, Tone::Note, "This is outside the retained history")
         }
-        _ => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            Tone::Critical,
-            "The cluster cannot serve this page now",
-        ),
+        _ => {
+            let outage = outage(client, shows_keys, error).await;
+            return (StatusCode::SERVICE_UNAVAILABLE, html! { (form) (outage) });
+        }
     };
-    (status, layout::notice(tone, title, &error.to_string()))
+
+    let is_denied = shows_keys && error.kind() == ErrorKind::Denied;
+    let readable = if is_denied { keys::readable(client).await } else { None };
+    let has_chosen =
+        !query.key.is_empty() || !matches!(query.page.as_str(), "" | "keys" | "tables" | "queues");
+    match readable {
+        // A user who has asked for nothing in particular is shown the way, and no refusal.
+        Some(readable) if !has_chosen => (StatusCode::OK, html! { (form) (readable) }),
+        readable => {
+            let notice = layout::notice(tone, title, error.message());
+            (status, html! { (form) (notice) (readable.unwrap_or_default()) })
+        }
+    }
 }
 
 /// Explains why the cluster has not answered. The error of the call is shown only if no problem of
 /// the cluster does that.
 async fn outage(client: &Client, shows_keys: bool, error: &Error) -> Html {
-    let problems =
-        Health::survey(client, shows_keys).await.ok().map(|health| Problems::of(&health));
-    let problems = problems.filter(|problems| !problems.are_harmless());
-    let is_explained = problems.as_ref().is_some_and(Problems::are_critical);
-    let detail = if is_explained { String::new() } else { error.to_string() };
+    let health = Health::survey(client, shows_keys).await;
+    let problems = health.ok().map(|health| Problems::of(&health));
+    let problems = problems.filter(|problems| problems.severity() > Severity::Note);
+    let is_explained = error.kind() == ErrorKind::Unavailable
+        && problems.as_ref().is_some_and(Problems::stop_calls);
+    let detail = if is_explained {
+        String::new()
+    } else {
+        format!("A read has failed: {}.", text::cause(error))
+    };
     html! {
-        (layout::notice(Tone::Critical, "The cluster cannot serve this page now", &detail))
-        @if let Some(problems) = &problems { (problems.render_briefly()) }
-        p.muted { "This page tries again every " (REFRESH_S) " s." }
+        (layout::notice(Tone::Critical, "The console cannot read this page now", &detail))
+        @if let Some(problems) = &problems { (problems.render()) }
     }
 }
 
 fn stale_notice(age_ms: u64) -> Html {
     let detail = format!(
-        "No leader has answered, so this is one replica's data. It is at most {} old.",
+        "No leader has answered, so reads and writes of these keys fail. This is one replica's \
+         data, which is at most {} old.",
         text::duration(age_ms)
     );
     layout::notice(Tone::Warning, "This may be out of date", &detail)

@@ -1,68 +1,87 @@
 //! Shows the cluster's list of problems.
 
+use std::cmp::Reverse;
+
 use kontiki_client::{Problem, Severity};
 use kontiki_types::problem::code;
 use maud::{Html, html};
 
-use crate::health::Health;
+use crate::health::{self, Health};
 use crate::layout::{self, Tone};
-use crate::query::Link;
 
-pub(crate) struct Problems(Vec<Problem>);
+/// The problems that a console would also see if it were itself cut off from a working cluster.
+const OF_SILENCE: [&str; 4] =
+    [code::NO_MAJORITY, code::NO_LEADER, code::UNDER_REPLICATED, code::NODE_DOWN];
+
+pub(crate) struct Problems {
+    /// The notice that replaces the problems in `OF_SILENCE`, if the console is cut off.
+    cut_off: Option<Html>,
+    listed: Vec<Problem>,
+}
 
 impl Problems {
     pub(crate) fn of(health: &Health) -> Self {
-        Self(health.problems())
+        let cut_off = health::is_cut_off(health).then(|| cut_off(health));
+        let mut listed = health.problems();
+        listed.retain(|problem| cut_off.is_none() || !OF_SILENCE.contains(&&*problem.code));
+
+        // A node without replicas alarms nobody, but the tables show it in red. They also have the
+        // network's error.
+        for problem in listed.iter_mut().filter(|problem| problem.code == code::NODE_DOWN) {
+            problem.severity = problem.severity.max(Severity::Warning);
+            problem.summary.truncate(problem.summary.find(": ").unwrap_or(usize::MAX));
+        }
+        listed.sort_by_key(|problem| Reverse(problem.severity));
+        Self { cut_off, listed }
     }
 
-    /// Whether nothing needs an operator. There may still be notes.
-    pub(crate) fn are_harmless(&self) -> bool {
-        self.0.iter().all(|problem| problem.severity == Severity::Note)
+    /// Returns the severity of the most urgent problem. Without any, that is a note.
+    pub(crate) fn severity(&self) -> Severity {
+        match self.cut_off {
+            Some(_) => Severity::Critical,
+            None => self.listed.first().map_or(Severity::Note, |problem| problem.severity),
+        }
     }
 
-    pub(crate) fn are_critical(&self) -> bool {
-        self.0.iter().any(|problem| problem.severity == Severity::Critical)
+    /// Returns whether a problem explains why a read gets no answer.
+    pub(crate) fn stop_calls(&self) -> bool {
+        let is_outage = |one: &Problem| [code::NO_MAJORITY, code::NO_LEADER].contains(&&*one.code);
+        self.cut_off.is_some() || self.listed.iter().any(is_outage)
     }
 
     pub(crate) fn render(&self) -> Html {
-        html! { @for problem in &self.0 { (notice(problem, &problem.summary)) } }
-    }
-
-    /// Renders the critical problems, and only names the others, most of which follow from those.
-    /// Without a critical problem, it renders all in full.
-    pub(crate) fn render_briefly(&self) -> Html {
-        let (critical, others): (Vec<_>, Vec<_>) =
-            self.0.iter().partition(|problem| problem.severity == Severity::Critical);
-        if critical.is_empty() {
-            return self.render();
-        }
-
-        let others: Vec<_> = others.into_iter().map(headline).collect();
         html! {
-            @for problem in &critical { (notice(problem, headline(problem))) }
-            p.muted {
-                @if !others.is_empty() { "Also: " (others.join(" · ")) ". " }
-                a href=(Link::to("nodes")) { "All problems in full" }
-            }
+            @if let Some(notice) = &self.cut_off { (notice) }
+            @for problem in &self.listed { (notice(problem)) }
         }
     }
 }
 
-/// Returns the summary, without the network error of a node that is down.
-fn headline(problem: &Problem) -> &str {
-    match problem.summary.split_once(": ") {
-        Some((headline, _)) if problem.code == code::NODE_DOWN => headline,
-        _ => &problem.summary,
-    }
+fn cut_off(health: &Health) -> Html {
+    let silent = health.nodes.iter().filter(|node| node.status.is_err());
+    let silent = silent.map(|node| node.info.id.to_string()).collect::<Vec<_>>().join(", ");
+    let Some(local) = health.local else {
+        let detail = "The nodes are down, so that all reads and writes fail, or the console is cut \
+                      off from them. Start them, or repair the network.";
+        return layout::notice(Tone::Critical, "The console cannot reach any node", detail);
+    };
+
+    let detail = format!(
+        "{local} gets no answer from {silent}, so reads and writes through it fail. The cluster \
+         may still serve without it. Open the console of another node, or run `kontiki doctor` on \
+         another machine."
+    );
+    layout::notice(Tone::Critical, "This node cannot reach the others", &detail)
 }
 
-fn notice(problem: &Problem, title: &str) -> Html {
+fn notice(problem: &Problem) -> Html {
     let tone = match problem.severity {
         Severity::Note => Tone::Note,
         Severity::Warning => Tone::Warning,
         _ => Tone::Critical,
     };
-    layout::notice(tone, title, &format!("What to do: {}. Code: {}", problem.remedy, problem.code))
+    let detail = format!("What to do: {}. Code: {}", problem.remedy, problem.code);
+    layout::notice(tone, &problem.summary, &detail)
 }
 
 #[cfg(test)]
@@ -98,7 +117,7 @@ mod tests {
     fn findings_stay_text_and_the_most_serious_comes_first() {
         let page = rendered(true);
         assert!(
-            page.contains("`&lt;script&gt;secret`: &lt;b&gt;differs")
+            page.contains("<code>&lt;script&gt;secret</code>: &lt;b&gt;differs")
                 && !page.contains("<script")
                 && !page.contains("<b>")
         );

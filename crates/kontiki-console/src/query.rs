@@ -4,11 +4,14 @@
 use std::fmt;
 
 use bytes::Bytes;
+use jiff::civil::Time;
+use jiff::{SignedDuration, Timestamp};
 use kontiki_client::{LeaseId, Version, key};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::text;
+use crate::{clock, text};
 
+const DAY_MS: i64 = 86_400_000;
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
 /// The parameters of a request. Unknown ones are ignored, because a host application may add its
@@ -26,6 +29,8 @@ pub(crate) struct Query {
     pub(crate) from: Bytes,
     /// The version at which keys are read. `None` means the newest.
     pub(crate) at: Option<Version>,
+    /// What was entered for `at`, even if it is invalid.
+    pub(crate) at_typed: Option<String>,
     /// The id of the lease to show, or the id at which a page of leases starts.
     pub(crate) lease: LeaseId,
     /// The page shows only audit log rows with a number below this one.
@@ -37,6 +42,9 @@ pub(crate) struct Query {
     pub(crate) is_descending: bool,
     /// The state of the jobs to show.
     pub(crate) state: Option<String>,
+    /// The order key and the number of the job to show.
+    pub(crate) order_key: Bytes,
+    pub(crate) job: u128,
 }
 
 impl Query {
@@ -58,6 +66,7 @@ impl Query {
             "key" => self.key = bytes.into(),
             "typed" => self.key = key::unescape(&bytes).into(),
             "from" => self.from = bytes.into(),
+            "order_key" => self.order_key = bytes.into(),
             _ if word.is_empty() => {}
             "index" => self.index = Some(String::from_utf8_lossy(&bytes).into_owned()),
             "find" => self.find = Some(word),
@@ -66,10 +75,13 @@ impl Query {
             "page" => self.page = word,
             "namespace" => self.namespace = Some(word),
             "at" => {
-                let what = "a version or a time; give a number, or a time in UTC such as \
-                            2030-01-31 14:05:00";
-                self.at = Some(version(&word).ok_or_else(|| wrong(what))?);
+                let what = "a time or a version; give a time in UTC such as `16:53` or `2030-01-31 \
+                            14:05:00`, an age such as `5m`, or a number";
+                self.at = version(&word, clock::now_ms());
+                self.at_typed = Some(word);
+                self.at.ok_or_else(|| wrong(what))?;
             }
+            "job" => self.job = word.parse().map_err(|_| wrong("the number of a job"))?,
             "lease" => {
                 self.lease = word
                     .parse()
@@ -113,14 +125,25 @@ impl Query {
     }
 }
 
-fn version(word: &str) -> Option<Version> {
+/// Parses a version, a time or an age. A time without a zone is in UTC, as the console shows it.
+/// Without a date, it is the latest such time.
+fn version(word: &str, now_ms: u64) -> Option<Version> {
     if let Ok(number) = word.parse() {
         return Some(Version(number));
     }
 
-    // A time without a zone is in UTC, as the console shows it.
-    let time: jiff::Timestamp = word.parse().or_else(|_| format!("{word}Z").parse()).ok()?;
-    Some(Version::from_ms(time.as_millisecond().try_into().ok()?))
+    let now_ms = i64::try_from(now_ms).ok()?;
+    let word = word.trim_end_matches(" UTC");
+    let ms = if let Ok(time) = word.parse::<Timestamp>().or_else(|_| format!("{word}Z").parse()) {
+        time.as_millisecond()
+    } else if let Ok(time) = word.parse::<Time>().or_else(|_| format!("0{word}").parse()) {
+        let of_day_ms = i64::try_from(time.duration_since(Time::midnight()).as_millis()).ok()?;
+        now_ms - (now_ms - of_day_ms).rem_euclid(DAY_MS)
+    } else {
+        let age: SignedDuration = word.parse().ok()?;
+        now_ms - i64::try_from(age.as_millis().abs()).ok()?
+    };
+    Some(Version::from_ms(ms.try_into().ok()?))
 }
 
 /// A relative link that consists of a query string.
@@ -139,13 +162,54 @@ impl Link {
         }
     }
 
-    pub(crate) fn at(self, version: Version) -> Self {
-        self.with("at", version.to_string().as_bytes())
+    /// Adds a version. A form may show it, so it is a time if that loses nothing.
+    pub(crate) fn at(self, at: Version) -> Self {
+        let time = i64::try_from(at.ms()).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let typed = match time.filter(|_| text::is_time(at) && Version::from_ms(at.ms()) == at) {
+            Some(time) => time.strftime("%F %T%.f").to_string(),
+            None => at.to_string(),
+        };
+        self.with("at", typed.as_bytes())
     }
 }
 
 impl fmt::Display for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_and_ages_are_understood() {
+        let now = version("2030-01-31T14:05:00Z", 0).unwrap();
+        for (typed, expected) in [
+            ("2030-01-02 03:04", "2030-01-02 03:04:00"),
+            ("2030-01-02 03:04:05 UTC", "2030-01-02 03:04:05"),
+            ("2030-01-02T03:04:05+01:00", "2030-01-02 02:04:05"),
+            ("14:04:30", "2030-01-31 14:04:30"),
+            ("9:30", "2030-01-31 09:30:00"),
+            ("16:53", "2030-01-30 16:53:00"),
+            ("5m", "2030-01-31 14:00:00"),
+            ("10m", "2030-01-31 13:55:00"),
+            ("1h 30s ago", "2030-01-31 13:04:30"),
+        ] {
+            assert_eq!(version(typed, now.ms()).map(text::time_of).as_deref(), Some(expected));
+        }
+        for typed in ["soon", "25:00", "9999999999h", "1960-01-01 00:00"] {
+            assert_eq!(version(typed, now.ms()), None, "{typed}");
+        }
+    }
+
+    #[test]
+    fn a_link_keeps_its_version_exactly() {
+        let time = Version::from_ms(1_896_098_700_120);
+        assert!(Link::to("keys").at(time).to_string().contains("2030-01-31"));
+        for at in [time, Version(time.0 - 1), Version(0), Version(7), Version(u64::MAX)] {
+            assert_eq!(Query::parse(&Link::to("keys").at(at).to_string()[1..]).0.at, Some(at));
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::str::Chars;
 
-use kontiki_client::{Version, key};
+use kontiki_client::{Error, Version, key};
 use kontiki_recipes::inspect::TableKey;
 use serde::de::IgnoredAny;
 
@@ -166,6 +166,17 @@ pub(crate) fn is_time(version: Version) -> bool {
 /// Formats the time at which a version was written, if the version is a timestamp.
 pub(crate) fn time_of(version: Version) -> String {
     if is_time(version) { time(version.ms()) } else { "–".to_owned() }
+}
+
+/// Formats a version within a sentence, as a time if it is one.
+pub(crate) fn moment(version: Version) -> String {
+    if is_time(version) { time(version.ms()) + " UTC" } else { format!("version {version}") }
+}
+
+/// Returns the innermost cause of an error, without the calls that have passed it on.
+pub(crate) fn cause(error: &Error) -> &str {
+    let rest = error.message().rsplit("unavailable: ").next().unwrap_or_default();
+    rest.rsplit("Unavailable: ").next().unwrap_or_default()
 }
 
 #[cfg(test)]

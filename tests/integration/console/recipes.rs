@@ -1,6 +1,7 @@
 //! The pages for tables, queues and locks, with what the recipes themselves have written. The user
 //! may only read `shop/`.
 
+use std::future::pending;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -9,7 +10,7 @@ use kontiki::console::Console;
 use kontiki::recipes::{Election, JobFailure, Lock, Queue, Table};
 use kontiki::{Client, ScanOptions};
 
-use super::{links, listed, node, page};
+use super::{fetch, links, listed, node, page};
 use crate::security::until;
 
 const MARKUP: &str = "<script>alert(1)</script>";
@@ -23,7 +24,7 @@ async fn clerk(client: &Client) -> Console {
 
 #[track_caller]
 fn assert_says(page: &str, parts: &[&str]) {
-    assert!(!page.contains("<script") && !page.contains("hidden/"), "{page}");
+    assert!(!page.contains("<script>") && !page.contains("hidden/"), "{page}");
     for part in parts {
         assert!(page.contains(part), "{part} is missing: {page}");
     }
@@ -123,6 +124,50 @@ async fn a_dead_job_shows_its_error() {
     );
     assert_says(&page(&console, "?page=queue&key=shop/none", 404).await, &["no such queue"]);
     page(&console, "?page=queue&key=hidden/queue", 403).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_job_leads_to_the_job_that_holds_it_back() {
+    let (node, _folder) = node(|builder| builder).await;
+    let client = node.client();
+    let console = clerk(&client).await;
+    let mail = Queue::new(&client, "shop/mail");
+    let body = "x".repeat(2000) + MARKUP;
+    let dead = mail.push("anna", body.clone()).await.unwrap();
+    for order_key in ["anna", "bo", "bo"] {
+        mail.push(order_key, "receipt").await.unwrap();
+    }
+
+    let due = "?page=queue&key=shop/mail&state=due";
+    assert_says(&page(&console, due, 200).await, &["has no worker", "Waits for a worker"]);
+    let both_wait = until("both order keys are held back", async || {
+        let shown = page(&console, due, 200).await;
+        shown.contains("Waits behind a dead job")
+            && shown.contains("Waits behind an earlier job")
+            && !shown.contains("has no worker")
+    });
+    let work = mail.work_until(both_wait, Duration::ZERO, 2, async |job| {
+        if job.number != dead {
+            pending::<()>().await;
+        }
+        Err(JobFailure::permanent("no such address").into())
+    });
+    work.await.unwrap();
+
+    let shown = page(&console, due, 200).await;
+    let blocker =
+        links(&shown, "<td><a").into_iter().find(|link| link.ends_with(&dead.to_string()));
+    let blocker = blocker.expect("a link to the dead job");
+    assert_says(
+        &page(&console, &blocker, 200).await,
+        &["<dd>Dead<", "Holds back its order key", "no such address", ESCAPED],
+    );
+    assert_eq!(*fetch(&console, &blocker.replace("page=job", "page=body")).await.body(), body);
+
+    mail.cancel("anna", dead).await.unwrap();
+    assert_says(&page(&console, &blocker, 404).await, &["does not have this job"]);
+    assert!(!page(&console, due, 200).await.contains("a dead job"));
+    page(&console, &blocker.replace("shop/", "hidden/"), 403).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

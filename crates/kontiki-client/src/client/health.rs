@@ -31,6 +31,8 @@ pub struct Health {
     pub zone_risks: BTreeMap<String, Vec<PartitionId>>,
     /// The zone or host that holds all replicas, if one does.
     pub sole_domain: Option<String>,
+    /// The node from which the others were queried, if the client is embedded in one.
+    pub local: Option<NodeId>,
 }
 
 #[non_exhaustive]
@@ -144,7 +146,13 @@ impl Health {
                 partition.note_checks(report, shows_keys);
             }
         }
-        Ok(Self { nodes, partitions, zone_risks: map.zone_risks(), sole_domain: map.sole_domain() })
+        Ok(Self {
+            nodes,
+            partitions,
+            zone_risks: map.zone_risks(),
+            sole_domain: map.sole_domain(),
+            local: client.router().peers.local(),
+        })
     }
 
     /// Returns the statuses of the nodes that have responded.

@@ -89,7 +89,7 @@ impl Member {
     }
 
     /// Returns the link from this member to another. Nothing is known about it unless both work.
-    pub(super) fn link_to(&self, peer: &Self) -> PeerLink {
+    pub fn link_to(&self, peer: &Self) -> PeerLink {
         let (Some(from), Some(to)) = (self.working(), peer.working()) else {
             return PeerLink::default();
         };

@@ -8,7 +8,7 @@ use kontiki_client::{Client, Error, ErrorKind, ReadLevel, key};
 use kontiki_recipes::inspect::{TableKey, format_tuple};
 use maud::{Html, html};
 
-use super::{PageContent, stale_notice};
+use super::stale_notice;
 use crate::listing::{Entry, Listing};
 use crate::query::{Link, Query};
 use crate::{history, layout, text};
@@ -16,7 +16,7 @@ use crate::{history, layout, text};
 /// The maximum number of folders in the breadcrumb path above a listing.
 const CRUMBS_MAX: usize = 12;
 
-pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, Error> {
+pub(super) async fn page(client: &Client, query: &Query) -> Result<Html, Error> {
     if client.map().partitions.is_empty() {
         client.refresh_map().await?;
     }
@@ -40,8 +40,8 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
     let may_be_deleted = !query.key.is_empty()
         && !is_listed
         && (listing.entries.is_empty() || !query.key.ends_with(b"/"));
-    let content = html! {
-        h1 { "Keys" }
+    Ok(html! {
+        h1 { "Keys" @if let Some(at) = query.at { small { "as of " (text::moment(at)) } } }
         (form(query))
         @if is_stale { (stale_notice(listing.age_ms)) }
         (path(query))
@@ -70,8 +70,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
                 }
             }
         }
-    };
-    Ok(PageContent::refreshing_if(is_stale, content))
+    })
 }
 
 fn row(query: &Query, entry: &Entry) -> Html {
@@ -116,7 +115,9 @@ pub(super) fn form(query: &Query) -> Html {
                 ] spellcheck="false";
             }
             label {
-                "As of" input name="at" value=[query.at] placeholder="version or time" spellcheck="false";
+                "As of (UTC)"
+                input name="at" value=[query.at_typed.as_ref()] placeholder="16:53, 5m or a version"
+                    spellcheck="false";
             }
             button { "Show" }
         }

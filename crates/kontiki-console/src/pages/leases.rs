@@ -51,7 +51,7 @@ pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> 
 }
 
 pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, Error> {
-    let head = html! { h1 { "Lease " (query.lease) } };
+    let head = html! { h1 { "Lease " (query.lease) (layout::namespace(query)) } };
     let Some(lease) = client.lease_status(query.lease).await? else {
         return Ok(PageContent::Missing(html! {
             (head) (layout::notice(Tone::Note, "The lease has ended, or never existed", ""))

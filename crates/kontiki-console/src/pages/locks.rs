@@ -83,7 +83,8 @@ fn cells(entry: &LockEntry) -> Html {
             }
         }
         td.number title=(text::time_of(entry.version)) {
-            (text::duration(clock::now_ms().saturating_sub(entry.version.ms())))
+            @let age_ms = clock::now_ms().saturating_sub(entry.version.ms());
+            (layout::known(text::is_time(entry.version).then(|| text::duration(age_ms))))
         }
         td.number.muted { (entry.version) }
     }

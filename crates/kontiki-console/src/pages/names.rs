@@ -7,7 +7,7 @@ use kontiki_client::{Client, Error, key};
 use kontiki_recipes::inspect::{Kind, Search};
 use maud::{Html, html};
 
-use crate::layout::{self, Tone};
+use crate::layout;
 use crate::query::Query;
 
 pub(super) const NAMES_MAX: usize = 50;
@@ -39,9 +39,7 @@ impl Names {
                       of a name to search fewer.";
         html! {
             (form(query))
-            @if !self.is_complete {
-                (layout::notice(Tone::Note, "The list may be incomplete", detail))
-            }
+            @if !self.is_complete { (layout::incomplete(detail)) }
             @if self.names.is_empty() {
                 (layout::empty(&format!(
                     "No {} were found among the keys that you may read.",

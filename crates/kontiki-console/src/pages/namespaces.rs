@@ -1,7 +1,7 @@
 //! The namespaces, with their usage and quotas.
 
 use kontiki_client::namespace::{Namespace, Selection, Usage};
-use kontiki_client::{Client, Error, ErrorKind, Quotas};
+use kontiki_client::{Client, Error, ErrorKind, NamespaceId, Quotas};
 use maud::{Html, html};
 
 use crate::layout::{self, Tone};
@@ -17,22 +17,29 @@ pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Html, Erro
         }
         list => (list?, true),
     };
+    let usage_of = |namespace: &Namespace| {
+        is_measured.then(|| list.usages.get(&namespace.id).copied().unwrap_or_default())
+    };
+    let is_unverified = list.usages.values().any(|usage| usage.is_size_unverified);
+    // The nodes count no calls until they have to tell namespaces apart, or to enforce a quota.
+    let counts_calls = list.usages.values().any(|usage| usage.reads > 0 || usage.writes > 0)
+        || list.namespaces.iter().any(|namespace| {
+            namespace.id != NamespaceId::DEFAULT || namespace.quotas != Quotas::default()
+        });
+
     let rows = html! {
         @for namespace in &list.namespaces {
-            (row(
-                namespace,
-                is_measured.then(|| list.usages.get(&namespace.id).copied().unwrap_or_default()),
-                shows_keys,
-            ))
+            (row(namespace, usage_of(namespace), counts_calls, shows_keys))
         }
     };
     Ok(html! {
         h1 { "Namespaces" }
         @if !is_measured {
-            (layout::notice(
-                Tone::Warning,
-                "The usage is missing",
-                "A node has not reported it in time.",
+            (layout::incomplete("A node has not reported the usage in time."))
+        } @else if is_unverified {
+            (layout::incomplete(
+                "A leader has not answered, or is still measuring. A size with ~ may lack whole \
+                 partitions, and the rates may lack that leader's calls.",
             ))
         }
         (layout::table(
@@ -47,29 +54,62 @@ pub(super) async fn page(client: &Client, shows_keys: bool) -> Result<Html, Erro
             ],
             rows,
         ))
+        @if !counts_calls {
+            p.muted { "Calls are counted once the cluster has a quota or a second namespace." }
+        }
     })
 }
 
-fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Html {
-    let quotas = namespace.quotas;
-    let share = |used: Option<u64>, limit: u64, show: fn(u64) -> String| {
-        html! {
-            (used.map_or_else(|| "–".to_owned(), show))
-            @if limit != Quotas::UNLIMITED { span.muted { " of " (show(limit)) } }
-        }
-    };
+/// Renders a figure beside its quota.
+fn share(used: Option<String>, limit: u64, show: fn(u64) -> String) -> Html {
+    html! {
+        (layout::known(used))
+        @if limit != Quotas::UNLIMITED { span.muted { " of " (show(limit)) } }
+    }
+}
 
-    let (tone, state) = match namespace.gone_at_ms {
-        Some(_) if namespace.is_reserved() => (Tone::Note, "being created".to_owned()),
-        Some(at_ms) => (Tone::Warning, format!("deleted, kept until {}", text::time(at_ms))),
-        None if usage.is_some_and(|usage| usage.bytes >= quotas.bytes) => {
-            (Tone::Critical, "full".to_owned())
+/// Renders the accepted calls, from those that were requested and those that were refused.
+fn rate(calls: Option<(u64, u64)>, limit: u64) -> Html {
+    let accepted = calls.map(|(requested, refused)| requested.saturating_sub(refused));
+    let refused = calls.map_or(0, |(_, refused)| refused);
+    html! {
+        (share(accepted.map(|rate| rate.to_string()), limit, |rate| rate.to_string()))
+        @if refused > 0 {
+            div { (layout::pill(Tone::Warning, &format!("throttled, {refused} refused"))) }
+        } @else if accepted.is_some_and(|rate| rate > limit) {
+            div { (layout::pill(Tone::Warning, "a burst, which later calls pay for")) }
         }
-        None if usage.is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) => {
-            (Tone::Critical, "history fills its quota".to_owned())
+    }
+}
+
+fn state(namespace: &Namespace, usage: Option<Usage>) -> Html {
+    let quotas = namespace.quotas;
+    let has_size_quota = quotas.bytes.min(quotas.total_bytes) != Quotas::UNLIMITED;
+    match (namespace.gone_at_ms, usage.filter(|usage| !usage.is_size_unverified)) {
+        (Some(_), _) if namespace.is_reserved() => layout::pill(Tone::Note, "being created"),
+        (Some(at_ms), _) => {
+            layout::pill(Tone::Warning, &format!("deleted, kept until {}", text::time(at_ms)))
         }
-        None => (Tone::Good, "in use".to_owned()),
+        (None, Some(usage)) if usage.bytes >= quotas.bytes => layout::pill(Tone::Critical, "full"),
+        _ if usage.is_some_and(|usage| usage.total_bytes >= quotas.total_bytes) => {
+            layout::pill(Tone::Critical, "history fills its quota")
+        }
+        (None, None) if has_size_quota => layout::unknown(),
+        (None, _) => layout::pill(Tone::Good, "in use"),
+    }
+}
+
+fn row(namespace: &Namespace, usage: Option<Usage>, counts_calls: bool, shows_keys: bool) -> Html {
+    let quotas = namespace.quotas;
+    let size = |bytes: fn(Usage) -> u64| {
+        let usage = usage?;
+        match (usage.is_size_unverified, bytes(usage)) {
+            (true, 0) => None,
+            (true, bytes) => Some(format!("~{}", text::size(bytes))),
+            (false, bytes) => Some(text::size(bytes)),
+        }
     };
+    let counted = usage.filter(|_| counts_calls);
     html! {
         tr {
             th {
@@ -85,22 +125,17 @@ fn row(namespace: &Namespace, usage: Option<Usage>, shows_keys: bool) -> Html {
                 }
             }
             td.muted { (namespace.id) }
-            td { (layout::pill(tone, &state)) }
+            td { (state(namespace, usage)) }
             td.number {
-                @if usage.is_some_and(|usage| usage.is_size_unverified) { "~" }
-                (share(usage.map(|usage| usage.bytes), quotas.bytes, text::size))
+                (share(size(|usage| usage.bytes), quotas.bytes, text::size))
                 @if quotas.total_bytes != Quotas::UNLIMITED {
                     br;
-                    (share(usage.map(|usage| usage.total_bytes), quotas.total_bytes, text::size))
+                    (share(size(|usage| usage.total_bytes), quotas.total_bytes, text::size))
                     span.muted { " with history" }
                 }
             }
-            td.number {
-                (share(usage.map(|usage| usage.reads), quotas.reads, |rate| rate.to_string()))
-            }
-            td.number {
-                (share(usage.map(|usage| usage.writes), quotas.writes, |rate| rate.to_string()))
-            }
+            td.number { (rate(counted.map(|one| (one.reads, one.refused_reads)), quotas.reads)) }
+            td.number { (rate(counted.map(|one| (one.writes, one.refused_writes)), quotas.writes)) }
             td.number { (quotas.weight) }
         }
     }

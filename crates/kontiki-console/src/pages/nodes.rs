@@ -3,9 +3,10 @@
 use kontiki_client::key;
 use maud::{Html, html};
 
-use crate::health::Health;
+use crate::health::{self, Health};
+use crate::layout::{self, Tone};
 use crate::problems::Problems;
-use crate::{layout, text};
+use crate::text;
 
 pub(super) fn page(health: &Health) -> Html {
     let programs = html! {
@@ -56,9 +57,12 @@ pub(super) fn page(health: &Health) -> Html {
 pub(super) fn table(health: &Health) -> Html {
     let rows = html! {
         @for node in &health.nodes {
-            @let (tone, word) = crate::health::of_node(node);
+            @let (tone, word) = health::of_node(health, node);
+            @let is_learner = health.partitions.iter().any(
+                |one| one.descriptor.learner().is_some_and(|learner| learner.node == node.info.id)
+            );
             tr {
-                th { (node.info.id) }
+                th { (node.info.id) @if is_learner { " " span.muted { "learner" } } }
                 td { (layout::pill(tone, word)) }
                 td { code { (node.info.addr) } }
                 td {
@@ -66,17 +70,17 @@ pub(super) fn table(health: &Health) -> Html {
                         (key::escape(node.info.zone.as_bytes()))
                     }
                 }
-                @if let Ok(status) = &node.status {
-                    @let leads = health.partitions.iter().filter(
-                        |partition| partition.leader == Some(node.info.id)
-                    ).count();
-                    td.number { (leads) " of " (status.partitions.len()) }
-                    td.number { (text::size(status.data_bytes)) }
-                    td.number { (text::size(status.log_bytes)) }
-                    td.number { (text::latency(status.fsync_us)) }
-                    td.number { (text::duration(status.uptime_ms)) }
-                } @else {
-                    td colspan="5" {}
+                @match &node.status {
+                    Ok(status) => {
+                        td.number { (health::leads(health, node)) " of " (status.partitions.len()) }
+                        td.number { (text::size(status.data_bytes)) }
+                        td.number { (text::size(status.log_bytes)) }
+                        td.number { (text::latency(status.fsync_us)) }
+                        td.number { (text::duration(status.uptime_ms)) }
+                    }
+                    Err(error) => {
+                        td.cause colspan="5" { (layout::prose(text::cause(error))) }
+                    }
                 }
             }
         }
@@ -103,16 +107,24 @@ fn round_trips(health: &Health) -> Html {
     let headings: Vec<&str> =
         ["From"].into_iter().chain(targets.iter().map(String::as_str)).collect();
     let rows = html! {
-        @for status in health.statuses() {
-            tr {
-                th { (status.node.id) }
-                @for to in &health.nodes {
-                    // Hide the round-trip time to a node that is down, because that average dates
-                    // from before its failure.
-                    @let trip_us = status.round_trips_us.get(&to.info.id).filter(
-                        |_| to.status.is_ok()
-                    );
-                    td.number { (trip_us.map_or_else(|| "–".to_owned(), |us| text::latency(*us))) }
+        @for from in &health.nodes {
+            @if let Ok(status) = &from.status {
+                tr {
+                    th { (from.info.id) }
+                    @for to in &health.nodes {
+                        // The average of a link that is down dates from before its failure.
+                        @let trip_us = status.round_trips_us.get(&to.info.id);
+                        @let trip_us = trip_us.filter(|_| to.status.is_ok());
+                        td.number {
+                            @if to.info.id == from.info.id {
+                                "–"
+                            } @else if from.link_to(to).is_broken {
+                                (layout::pill(Tone::Critical, "broken"))
+                            } @else {
+                                (layout::known(trip_us.map(|us| text::latency(*us))))
+                            }
+                        }
+                    }
                 }
             }
         }

@@ -1,25 +1,29 @@
 //! The overview page: problems, totals, the diagram of the partitions, and the nodes.
 
-use kontiki_client::key;
+use kontiki_client::{Severity, key};
 use maud::{Html, html};
 
 use super::{nodes, picture};
-use crate::health::{Health, Partition};
+use crate::health::{self, Health, Partition};
 use crate::layout::{self, Tone};
 use crate::problems::Problems;
+use crate::query::Query;
 use crate::text;
 
-pub(super) fn page(health: &Health) -> Html {
+pub(super) fn page(health: &Health, query: &Query) -> Html {
     let problems = Problems::of(health);
     let first = health.statuses().next();
-    let serving = health.statuses().filter(|status| status.ready && status.fault.is_none()).count();
+    let serving = health.nodes.iter().filter(|node| health::of_node(health, node).0 <= Tone::Note);
     let led = health.partitions.iter().filter(|partition| partition.leader.is_some()).count();
     let measured: Vec<_> =
         health.partitions.iter().filter_map(|partition| partition.figures.as_ref()).collect();
     let total = |figure: String| match measured.len() {
-        0 => "–".to_owned(),
-        count if count < health.partitions.len() => format!("≥ {figure}"),
-        _ => figure,
+        0 => None,
+        count if count < health.partitions.len() => Some(format!("≥ {figure}")),
+        _ => Some(figure),
+    };
+    let share = |part: usize, whole: usize| {
+        (!health::is_cut_off(health)).then(|| format!("{part} of {whole}"))
     };
     let mark = if measured.iter().any(|figures| figures.is_size_unverified) { "~" } else { "" };
     let live_data =
@@ -35,29 +39,29 @@ pub(super) fn page(health: &Health) -> Html {
                 small { "cluster level " (status.cluster_level) " · access " (status.access.mode) }
             }
         }
-        @if problems.are_harmless() {
+        @if problems.severity() == Severity::Note {
             (layout::notice(
                 Tone::Good,
                 "No problems",
                 "Every node serves, and every partition has a leader and all its replicas.",
             ))
         }
-        (problems.render_briefly())
+        (problems.render())
         @if first.is_some() {
             dl.tiles {
-                (layout::tile("Nodes ready", &format!("{serving} of {}", health.nodes.len())))
-                (layout::tile(
+                (layout::tile_if_known("Nodes ready", share(serving.count(), health.nodes.len())))
+                (layout::tile_if_known(
                     "Partitions with a leader",
-                    &format!("{led} of {}", health.partitions.len()),
+                    share(led, health.partitions.len()),
                 ))
-                (layout::tile("Live data", &total(live_data)))
-                (layout::tile(
+                (layout::tile_if_known("Live data", total(live_data)))
+                (layout::tile_if_known(
                     "Load",
-                    &total(text::load(measured.iter().map(|figures| figures.load_us).sum())),
+                    total(text::load(measured.iter().map(|figures| figures.load_us).sum())),
                 ))
             }
             h2 { "Partitions on nodes" }
-            (picture::draw(health))
+            (picture::draw(health, query))
         }
         h2 { "Nodes" }
         (nodes::table(health))

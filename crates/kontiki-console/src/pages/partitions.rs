@@ -4,12 +4,17 @@ use kontiki_client::{BoundaryReason, NamespaceId, PartitionId, key};
 use maud::{Html, html};
 
 use super::picture;
-use crate::health::{Health, Partition};
+use crate::health::{Health, Partition, ReplicaState};
 use crate::layout::{self, Tone};
 use crate::problems::Problems;
+use crate::query::Query;
 use crate::text;
 
-pub(super) fn page(health: &Health, shows_keys: bool) -> Html {
+/// The states that need no word beside a replica's node.
+const USUAL: [ReplicaState; 3] =
+    [ReplicaState::Leader, ReplicaState::Follower, ReplicaState::Learner];
+
+pub(super) fn page(health: &Health, query: &Query, shows_keys: bool) -> Html {
     let mut headings =
         vec!["Partition", "State", "Replicas", ">Size", ">Stored", ">Load", "Checked", "Boundary"];
     headings.extend(shows_keys.then_some("First key"));
@@ -17,25 +22,30 @@ pub(super) fn page(health: &Health, shows_keys: bool) -> Html {
         h1 { "Partitions" }
         (Problems::of(health).render())
         @if !health.partitions.is_empty() {
-            (picture::draw(health))
+            (picture::draw(health, query))
             (layout::table(
                 &headings,
-                html! { @for partition in &health.partitions { (row(partition, shows_keys)) } },
+                html! { @for one in &health.partitions { (row(health, one, shows_keys)) } },
             ))
         }
     }
 }
 
-fn row(partition: &Partition, shows_keys: bool) -> Html {
+fn row(health: &Health, partition: &Partition, shows_keys: bool) -> Html {
     let id = partition.descriptor.id;
-    let (tone, word) = crate::health::of_partition(partition);
+    let (tone, word) = crate::health::of_partition(health, partition);
+    let learner = partition.descriptor.learner().map(|learner| learner.node);
     html! {
         tr id=(id) {
             th { (id) @if id == PartitionId::SYSTEM { " " span.muted { "system" } } }
             td { (layout::pill(tone, word)) }
             td {
                 @for (node, state) in &partition.replicas {
-                    span class={ "chip " (state.word()) } title=(state.word()) { (node) }
+                    span class={ "chip " (state.word()) } title=(state.word()) {
+                        (node)
+                        @if learner == Some(*node) { " learner" }
+                        @if !USUAL.contains(state) { " " (state.word()) }
+                    }
                 }
             }
             @if let Some(figures) = &partition.figures {
@@ -47,7 +57,7 @@ fn row(partition: &Partition, shows_keys: bool) -> Html {
                 }
                 td.number { (text::load(figures.load_us)) }
             } @else {
-                @for _ in 0..3 { td.number.muted { "–" } }
+                @for _ in 0..3 { td.number { (layout::unknown()) } }
             }
             td.muted {
                 @if partition.finding.is_some() { (layout::pill(Tone::Warning, "failed")) " " }

@@ -6,7 +6,7 @@
 use maud::{Html, html};
 
 use crate::health::{Health, Partition, ReplicaState};
-use crate::query::Link;
+use crate::query::Query;
 use crate::text;
 
 /// The width of one horizontal band of the diagram. All lengths here are in SVG `viewBox` units.
@@ -38,7 +38,7 @@ const LEGEND: [ReplicaState; 9] = [
     ReplicaState::CutOff,
 ];
 
-pub(super) fn draw(health: &Health) -> Html {
+pub(super) fn draw(health: &Health, query: &Query) -> Html {
     let count = health.partitions.len().max(1);
     let columns = count.div_ceil(count.div_ceil(COLUMNS_MAX));
     let full_bytes =
@@ -56,6 +56,7 @@ pub(super) fn draw(health: &Health) -> Html {
                 @for partitions in health.partitions.chunks(columns) {
                     (band(
                         health,
+                        query,
                         partitions,
                         ((WIDTH - LEFT) / columns).min(COLUMN_WIDTH_MAX),
                         full_bytes,
@@ -72,7 +73,13 @@ pub(super) fn draw(health: &Health) -> Html {
     }
 }
 
-fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64) -> Html {
+fn band(
+    health: &Health,
+    query: &Query,
+    partitions: &[Partition],
+    step: usize,
+    full_bytes: u64,
+) -> Html {
     let bottom = TOP + health.nodes.len() * ROW + BAR + GAP;
     let width = step - GAP;
     html! {
@@ -86,8 +93,8 @@ fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64)
                 @let bar = (
                     (partition.size_bytes() as f64 / full_bytes as f64 * BAR as f64) as usize
                 ).max(1);
-                a href={ (Link::to("partitions")) "#" (id) } {
-                    title { (summary(partition)) }
+                a href={ (query.link("partitions")) "#" (id) } {
+                    title { (summary(health, partition)) }
                     @if column % LABEL.div_ceil(step) == 0 {
                         text x=(x + width / 2) y=(TOP - 6) text-anchor="middle" { (id) }
                     }
@@ -99,14 +106,18 @@ fn band(health: &Health, partitions: &[Partition], step: usize, full_bytes: u64)
                                 height=(ROW - GAP) rx="3" {}
                         }
                     }
-                    rect.bar x=(x) y=(bottom - bar) width=(width) height=(bar) rx="1" {}
+                    @if partition.figures.is_some() {
+                        rect.bar x=(x) y=(bottom - bar) width=(width) height=(bar) rx="1" {}
+                    } @else {
+                        text x=(x + width / 2) y=(bottom - 2) text-anchor="middle" { "?" }
+                    }
                 }
             }
         }
     }
 }
 
-fn summary(partition: &Partition) -> String {
+fn summary(health: &Health, partition: &Partition) -> String {
     let size = partition
         .figures
         .as_ref()
@@ -117,7 +128,7 @@ fn summary(partition: &Partition) -> String {
     format!(
         "{}: {}{size}\n{}",
         partition.descriptor.id,
-        crate::health::of_partition(partition).1,
+        crate::health::of_partition(health, partition).1,
         replicas.join(", ")
     )
 }

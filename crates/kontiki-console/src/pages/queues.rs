@@ -1,8 +1,10 @@
 //! The queues, and the jobs of one queue in each state.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use bytes::Bytes;
+use futures::future::{join_all, try_join_all, try_join3};
 use kontiki_client::{Client, Error, ErrorKind};
 use kontiki_recipes::inspect::{Kind, queue_exists};
 use kontiki_recipes::{JobState, ListedJob, ListedSchedule, Queue, QueueStats};
@@ -10,6 +12,7 @@ use maud::{Html, html};
 use tokio::time::timeout;
 
 use super::PageContent;
+use super::job::{self, Blocker, Progress, TABS, Tab};
 use super::names::{self, Names};
 use crate::layout::{self, Tone};
 use crate::query::Query;
@@ -18,54 +21,8 @@ use crate::{clock, text};
 const JOBS_MAX: usize = 25;
 /// How long the list waits for the figures of its queues.
 const STATS_BUDGET: Duration = Duration::from_millis(500);
-
-/// A state of jobs, as a page shows it.
-struct Tab {
-    state: JobState,
-    /// The value of the parameter `state`.
-    name: &'static str,
-    title: &'static str,
-    /// What [`ListedJob::at`] means in this state.
-    time: &'static str,
-    count: fn(&QueueStats) -> u64,
-}
-
-static TABS: [Tab; 4] = [
-    Tab {
-        state: JobState::Due,
-        name: "due",
-        title: "Due",
-        time: "Due since",
-        count: |stats| stats.due,
-    },
-    Tab {
-        state: JobState::Delayed,
-        name: "delayed",
-        title: "Delayed",
-        time: "Due at",
-        count: |stats| stats.delayed,
-    },
-    Tab {
-        state: JobState::Running,
-        name: "running",
-        title: "Running",
-        time: "Started",
-        count: |stats| stats.running,
-    },
-    Tab {
-        state: JobState::Dead,
-        name: "dead",
-        title: "Dead",
-        time: "Pushed",
-        count: |stats| stats.dead,
-    },
-];
-
-impl Tab {
-    fn figure(&self, stats: &QueueStats) -> String {
-        text::count((self.count)(stats), stats.is_partial)
-    }
-}
+/// A tick is overdue after this time, which allows for clocks that differ a little.
+const TICK_LATE_MS: u64 = 10_000;
 
 fn oldest_due(stats: &QueueStats) -> String {
     stats.oldest_due.map_or_else(|| "–".to_owned(), |age| text::duration(age.as_millis() as u64))
@@ -73,31 +30,42 @@ fn oldest_due(stats: &QueueStats) -> String {
 
 pub(super) async fn list(client: &Client, query: &Query) -> Result<Html, Error> {
     let found = Names::find(client, query, Kind::Queue).await?;
-    let reads: Vec<_> = found.names.iter().map(|name| summary(client, query, name)).collect();
-    let rows = join_all(reads).await;
+    let reads: Vec<_> = found.names.iter().map(|name| count(client, name)).collect();
+    let counts = join_all(reads).await;
+    let rows = html! {
+        @for (name, stats) in found.names.iter().zip(&counts) {
+            (summary(query, name, stats.as_ref()))
+        }
+    };
     let headings = ["Queue", ">Due", ">Delayed", ">Running", ">Dead", ">Oldest due"];
     Ok(html! {
-        h1 { "Queues" } (found.render(query, &headings, html! { @for row in &rows { (row) } }))
+        h1 { "Queues" }
+        @if counts.contains(&None) {
+            (layout::incomplete("Some queues were not counted in time. See their own pages."))
+        }
+        (found.render(query, &headings, rows))
     })
 }
 
+async fn count(client: &Client, name: &[u8]) -> Option<QueueStats> {
+    timeout(STATS_BUDGET, Queue::new(client, name).stats()).await.ok()?.ok()
+}
+
 /// A queue whose jobs cannot be counted is still listed.
-async fn summary(client: &Client, query: &Query, name: &[u8]) -> Html {
-    let queue = Queue::new(client, name);
-    let stats = timeout(STATS_BUDGET, queue.stats()).await.ok().and_then(Result::ok);
+fn summary(query: &Query, name: &[u8], stats: Option<&QueueStats>) -> Html {
     html! {
         tr {
             td.wide {
                 a href=(query.link("queue").with("key", name)) { (layout::key(name)) }
-                @if stats.as_ref().is_some_and(|stats| stats.is_paused) {
+                @if stats.is_some_and(|stats| stats.is_paused) {
                     " " (layout::pill(Tone::Warning, "paused"))
                 }
             }
-            @if let Some(stats) = &stats {
+            @if let Some(stats) = stats {
                 @for tab in &TABS { td.number { (tab.figure(stats)) } }
                 td.number { (oldest_due(stats)) }
             } @else {
-                td.number.muted colspan="5" { "not counted; see its page" }
+                @for _ in 0..5 { td.number { (layout::unknown()) } }
             }
         }
     }
@@ -112,8 +80,9 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     }
 
     let queue = Queue::new(client, &query.key);
-    let stats = queue.stats().await?;
-    let schedules = queue.schedules().await?;
+    let (stats, schedules, has_worker) =
+        try_join3(queue.stats(), queue.schedules(), queue.has_worker()).await?;
+    let progress = Progress { is_paused: stats.is_paused, has_worker };
     let tab = chosen_tab(query, &stats)?;
 
     let after = Some(&query.from[..]).filter(|from| !from.is_empty());
@@ -125,19 +94,20 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
     };
     let has_more = jobs.len() > JOBS_MAX;
     jobs.truncate(JOBS_MAX);
+    let blockers = blockers(&queue, &jobs).await?;
+    let rows = html! {
+        @for listed in &jobs {
+            @let blocker = blockers.get(&listed.job.order_key).copied().flatten();
+            (row(query, listed, job::reason(query, listed, blocker, progress)))
+        }
+    };
 
     let link =
         |tab: &Tab| query.link("queue").with("key", &query.key).with("state", tab.name.as_bytes());
-    let headings = ["Job", "Order key", tab.time, ">Failures", "Body, and last error"];
+    let headings = ["Job", "Order key", "Status", tab.time, ">Failures", "Body, and last error"];
     Ok(PageContent::Page(html! {
         (heading)
-        @if stats.is_paused {
-            (layout::notice(
-                Tone::Warning,
-                "The queue is paused",
-                "No job starts until `kontiki queue resume`.",
-            ))
-        }
+        (progress.notices())
         dl.tiles.compact {
             @for other in &TABS {
                 div.card.chosen[other.state == tab.state] {
@@ -158,7 +128,7 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
         @if jobs.is_empty() {
             (layout::empty(&format!("There are no {} jobs here.", tab.name)))
         } @else {
-            (layout::table(&headings, html! { @for job in &jobs { (row(job)) } }))
+            (layout::table(&headings, rows))
             @if tab.state == JobState::Dead {
                 p.muted {
                     code { "kontiki queue retry" }
@@ -170,6 +140,14 @@ pub(super) async fn one(client: &Client, query: &Query) -> Result<PageContent, E
             (layout::more(&link(tab).with("from", &last.key), "Next page"))
         }
     }))
+}
+
+/// Finds the job that holds back each order key of these jobs.
+async fn blockers(queue: &Queue, jobs: &[ListedJob]) -> Result<BTreeMap<Bytes, Blocker>, Error> {
+    let waiting = jobs.iter().filter(|listed| listed.state != JobState::Running);
+    let order_keys: BTreeSet<_> = waiting.map(|listed| listed.job.order_key.clone()).collect();
+    let reads: Vec<_> = order_keys.iter().cloned().map(|key| queue.blocker(key)).collect();
+    Ok(order_keys.into_iter().zip(try_join_all(reads).await?).collect())
 }
 
 /// Without a choice, the dead jobs come first, because they need an operator.
@@ -189,16 +167,21 @@ fn chosen_tab(query: &Query, stats: &QueueStats) -> Result<&'static Tab, Error> 
         .ok_or_else(|| Error::new(ErrorKind::Invalid, why()))
 }
 
-fn row(listed: &ListedJob) -> Html {
+fn row(query: &Query, listed: &ListedJob, reason: Html) -> Html {
     let job = &listed.job;
     html! {
         tr {
-            td { code { (job.number) } }
+            td {
+                a href=(job::link(query, "job", &job.order_key, job.number)) {
+                    code { (job.number) }
+                }
+            }
             td { (layout::key(&job.order_key)) }
+            td { (reason) }
             td.muted { (text::time(clock::ms_of(listed.at))) }
             td.number { (job.failures) }
             td.wide {
-                (layout::preview(&job.body, 1024))
+                (layout::preview(&job.body, 240))
                 @if !listed.error.is_empty() {
                     div.error { (layout::preview(listed.error.as_bytes(), 1024)) }
                 }
@@ -215,7 +198,12 @@ fn schedule_row(schedule: &ListedSchedule) -> Html {
             td { code { (schedule.cron) } }
             td { (schedule.zone) }
             td.muted { (schedule.last.map_or_else(|| "–".to_owned(), time)) }
-            td { (time(schedule.next)) }
+            td {
+                (time(schedule.next))
+                @if clock::ms_of(schedule.next) + TICK_LATE_MS < clock::now_ms() {
+                    " " (layout::pill(Tone::Warning, "overdue"))
+                }
+            }
         }
     }
 }

@@ -28,8 +28,7 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
         match answer {
             Ok(calls) => all.extend(calls.into_iter().rev().map(|call| (node.id, call))),
             Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
-            Err(error) => missing
-                .push((format!("The slow calls of {} are missing", node.id), error.to_string())),
+            Err(_) => missing.push(format!("The slow calls of {} are missing.", node.id)),
         }
     }
 
@@ -58,7 +57,7 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
 
     Ok(html! {
         h1 { "Slow calls" small { "where their time went, newest first" } }
-        @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }
+        @if !missing.is_empty() { (layout::incomplete(&missing.join(" "))) }
         @if all.is_empty() {
             (layout::empty(NOTHING))
         } @else {

@@ -55,7 +55,10 @@ async fn summary(client: &Client, query: &Query, name: &[u8]) -> Html {
                     td.wide { (indexes(&schema.indexes)) }
                 }
                 Ok(None) => { td.number { "plain" } td.wide { "–" } }
-                Err(error) => { td.number { "–" } td.wide.muted { (error) } }
+                Err(error) => {
+                    td.number { (layout::unknown()) }
+                    td.wide.cause { (layout::prose(text::cause(error))) }
+                }
             }
         }
     }

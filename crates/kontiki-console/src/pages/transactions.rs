@@ -19,8 +19,7 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
         match answer {
             Ok(listed) => all.extend(listed),
             Err(error) if !has_answer || error.kind() == ErrorKind::Denied => return Err(error),
-            Err(error) => missing
-                .push((format!("The partitions that {node} leads are missing"), error.to_string())),
+            Err(_) => missing.push(format!("The partitions that {node} leads are missing.")),
         }
     }
 
@@ -47,7 +46,7 @@ pub(super) async fn page(client: &Client) -> Result<Html, Error> {
 
     Ok(html! {
         h1 { "Transactions" small { "over several partitions, oldest first" } }
-        @for (title, detail) in &missing { (layout::notice(Tone::Warning, title, detail)) }
+        @if !missing.is_empty() { (layout::incomplete(&missing.join(" "))) }
         @if all.is_empty() {
             (layout::empty("No leader has reported a transaction in progress."))
         } @else {

@@ -1,13 +1,13 @@
 //! One key: its value as text or as a hex dump, its earlier versions, and the value as a file.
 
-use kontiki_client::namespace::{DEFAULT_NAME, Selection};
+use kontiki_client::namespace::DEFAULT_NAME;
 use kontiki_client::{
     Client, Error, ErrorKind, NamespaceId, ReadLevel, Row, Seen, Ttl, Version, key,
 };
 use kontiki_recipes::inspect::{TableKey, TablePart, format_tuple};
 use maud::{Html, html};
 
-use super::{PageContent, keys, stale_notice};
+use super::{PageContent, keys, namespace_of, stale_notice};
 use crate::layout::{self, Tone};
 use crate::query::{Link, Query};
 use crate::{history, text};
@@ -25,7 +25,8 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
     let head = html! {
         h1 {
             "Value" small {
-                "namespace " (namespace) @if let Some(at) = query.at { " · as of version " (at) }
+                "namespace " (namespace)
+                @if let Some(at) = query.at { " · as of " (text::moment(at)) }
             }
         }
         (keys::path(query))
@@ -39,23 +40,29 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
         }
     };
     let Some(row) = seen.value else {
-        let title = if query.at.is_some() {
-            "The key did not exist at this version"
-        } else {
-            "The key does not exist"
+        let title = match query.at {
+            Some(_) => "The key did not exist then",
+            None if is_stale => "This replica does not have the key",
+            None => "The key does not exist",
         };
-        let detail = deleted.map(|version| {
-            format!("It was deleted by version {version} ({}).", text::time_of(version))
-        });
+        let detail = match deleted {
+            Ok(Some(version)) if text::is_time(version) => {
+                format!("It was deleted at {}.", text::moment(version))
+            }
+            Ok(Some(version)) => format!("It was deleted by version {version}."),
+            Ok(None) => "The retained history has no earlier value.".to_owned(),
+            Err(_) => String::new(),
+        };
         return Ok(PageContent::Missing(html! {
             (head)
-            (layout::notice(
-                Tone::Note,
-                title,
-                detail.as_deref().unwrap_or("The retained history has no earlier value."),
-            ))
+            (layout::notice(Tone::Note, title, &detail))
+            @if deleted.is_err() {
+                (layout::incomplete(
+                    "The key's history could not be read, so it may have had an earlier value.",
+                ))
+            }
             p.actions {
-                @if let Some(version) = deleted {
+                @if let Ok(Some(version)) = deleted {
                     a.button rel="prev" href=(before(query, version)) { "Last value" }
                 }
                 (newest)
@@ -64,9 +71,9 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
     };
 
     // The value is worth showing even if its expiry cannot be read.
-    let has_ttl = query.at.is_none() && !is_stale;
-    let ttl = if has_ttl { client.ttl(&query.key).await.ok().flatten() } else { None };
-    let content = html! {
+    let is_newest = query.at.is_none() && !is_stale;
+    let ttl = if is_newest { client.ttl(&query.key).await.ok().flatten() } else { None };
+    Ok(PageContent::Page(html! {
         (head)
         (facts(query, &row, ttl))
         p.actions {
@@ -75,8 +82,7 @@ pub(super) async fn page(client: &Client, query: &Query) -> Result<PageContent, 
             a.button href=(query.link_to_key("download", &query.key)) { "Download" }
         }
         (contents(&row.value))
-    };
-    Ok(PageContent::refreshing_if(is_stale, content))
+    }))
 }
 
 pub(super) async fn download(client: &Client, query: &Query) -> Result<PageContent, Error> {
@@ -85,7 +91,9 @@ pub(super) async fn download(client: &Client, query: &Query) -> Result<PageConte
             ErrorKind::Unavailable,
             "no leader has answered, so the file could be out of date",
         )),
-        (Seen { value: Some(row), .. }, false) => Ok(PageContent::File(row.value)),
+        (Seen { value: Some(row), .. }, false) => {
+            Ok(PageContent::File { name: query.key.clone(), value: row.value })
+        }
         (Seen { value: None, .. }, false) => page(client, query).await,
     }
 }
@@ -95,11 +103,14 @@ async fn read(
     client: &Client,
     query: &Query,
     level: ReadLevel,
-) -> Result<(Seen<Option<Row>>, Option<Version>), Error> {
+) -> Result<(Seen<Option<Row>>, Result<Option<Version>, Error>), Error> {
     let at = if let ReadLevel::Snapshot(version) = &level { Some(*version) } else { None };
     let seen = client.get_with(&query.key, level).await?;
-    let deleted =
-        if seen.value.is_none() { history::deletion(client, &query.key, at).await } else { None };
+    let deleted = if seen.value.is_none() {
+        history::deletion(client, &query.key, at).await
+    } else {
+        Ok(None)
+    };
     Ok((seen, deleted))
 }
 
@@ -108,17 +119,7 @@ async fn namespace_name(client: &Client, query: &Query) -> String {
     match &query.namespace {
         Some(name) => name.clone(),
         None if id == NamespaceId::DEFAULT => DEFAULT_NAME.to_owned(),
-        None => {
-            let listed = client
-                .list_namespaces(Selection::All)
-                .await
-                .map(|list| list.namespaces)
-                .unwrap_or_default();
-            listed
-                .into_iter()
-                .find(|namespace| namespace.id == id)
-                .map_or_else(|| id.to_string(), |namespace| namespace.name)
-        }
+        None => namespace_of(client, query).await.map_or_else(|| id.to_string(), |one| one.name),
     }
 }
 
@@ -174,13 +175,14 @@ fn facts(query: &Query, row: &Row, ttl: Option<Ttl>) -> Html {
                         }
                     }
                 }
+                None if query.at.is_none() => { (layout::tile_if_known("Expires", None)) }
                 _ => {}
             }
         }
     }
 }
 
-fn contents(value: &[u8]) -> Html {
+pub(super) fn contents(value: &[u8]) -> Html {
     let (shown, shown_bytes, class) = match text::as_text(value) {
         Some(whole) => {
             let start = text::start_of(whole, TEXT_BYTES_MAX);

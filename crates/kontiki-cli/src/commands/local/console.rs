@@ -10,6 +10,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::http::header::REFRESH;
 use axum::response::{IntoResponse as _, Response};
 use kontiki::console::Console;
 use kontiki_client::{Client, ClientOptions, Error, ErrorKind};
@@ -69,11 +70,10 @@ async fn answer(State(lazy): State<Arc<Lazy>>, request: Request) -> Response {
             );
             (StatusCode::FORBIDDEN, why).into_response()
         }
-        Err(error) => {
-            let why = format!(
-                "no node answers; `kontiki local status` shows which nodes run ({error})\n"
-            );
-            (StatusCode::SERVICE_UNAVAILABLE, why).into_response()
+        Err(_) => {
+            let why = "No node answers, so all reads and writes fail. To see which nodes run, \
+                       enter: kontiki local status\n";
+            (StatusCode::SERVICE_UNAVAILABLE, [(REFRESH, "2")], why).into_response()
         }
     }
 }
