@@ -16,14 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use hyper_util::rt::TokioIo;
 use kontiki_client::{Client, ClientOptions, Credentials, Dial, Io};
 use kontiki_tests::ports::free_port;
 use kontiki_tests::progress;
 use tokio::net::TcpSocket;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::dice::Dice;
 use crate::disk::Disk;
 use crate::links::Links;
 use crate::machine::{Machine, plug_in};
@@ -247,52 +245,17 @@ impl Cluster {
         }
     }
 
-    /// Returns a channel from a client machine to the etcd port of a random node. It connects on
-    /// the first call.
-    ///
-    /// # Errors
-    /// If that node does not serve the etcd API.
-    pub fn etcd(&self, machine: u64, dice: &mut Dice) -> Result<Channel, String> {
-        let nodes: Vec<&Node> = self.nodes.values().collect();
-        let addr =
-            dice.pick(&nodes).etcd.clone().ok_or("the nodes do not serve clients of etcd")?;
-        self.channel(machine, addr)
-    }
-
-    /// Returns a channel from a client machine to the gRPC port of a random node. It connects on
-    /// the first call.
+    /// Returns a gRPC channel from a client machine to a node's address. It connects on the first
+    /// call.
     ///
     /// # Errors
     /// If TLS cannot be set up.
-    pub fn plain(&self, machine: u64, dice: &mut Dice) -> Result<Channel, String> {
-        self.channel(machine, dice.pick(&self.addrs()).clone())
-    }
-
-    fn channel(&self, machine: u64, addr: String) -> Result<Channel, String> {
-        let from = DialFrom(self.client_address(machine));
-        let credentials = self
-            .common
-            .secret
-            .clone()
-            .map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
-        let guard = credentials
-            .map(|credentials| from.guard(credentials))
-            .transpose()
-            .map_err(|error| error.to_string())?;
-        Ok(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(
-            move |_| {
-                let addr = addr.clone();
-                let guard = guard.clone();
-                async move {
-                    let io = from.dial(addr.clone()).await?;
-                    Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard {
-                        guard.connect(io, &addr).await?
-                    } else {
-                        io
-                    }))
-                }
-            },
-        )))
+    pub fn channel(&self, machine: u64, addr: String) -> Result<Channel, String> {
+        let from = Arc::new(DialFrom(self.client_address(machine)));
+        let secret = self.common.secret.clone();
+        let credentials =
+            secret.map(|secret| Credentials { secret: Some(secret), ..Credentials::default() });
+        kontiki_scenarios::etcd::channel(from, credentials, addr).map_err(|error| error.to_string())
     }
 
     /// Returns the settings that all nodes share.

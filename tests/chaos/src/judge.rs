@@ -8,13 +8,13 @@ use std::fmt;
 
 use kontiki_checker::history::{Operation, Transaction};
 use kontiki_checker::linear::{self, Budget};
-use kontiki_checker::{age, cut, explain, serial, session, timeline};
+use kontiki_checker::{age, causal, cut, explain, serial, session, timeline};
 use serde::Serialize;
 
 use counts::Counts;
 
+use crate::scenarios::Testimony;
 use crate::starvation::Lateness;
-use crate::witness::Testimony;
 use crate::workload::{Kind, STALE_MS_MAX};
 
 /// The maximum number of violations that are explained in full. Further ones get one line each.
@@ -146,7 +146,7 @@ pub struct Noticed {
     pub wrongs: Vec<String>,
     /// The list-append transactions.
     pub transactions: Vec<Transaction>,
-    /// The reports of the self-checking clients (see `witness`).
+    /// The reports of the checks whose input is not in the history (see `scenarios`).
     pub testimonies: Vec<Testimony>,
     /// Recovery failures, such as nodes that did not come back or keys that could not be read.
     pub troubles: Vec<String>,
@@ -156,6 +156,8 @@ pub struct Noticed {
     pub workloads: Vec<Kind>,
     /// Whether faults were selected, but none was injected.
     pub lacks_faults: bool,
+    /// When the first fault of a wall clock began.
+    pub clock_fault_us: Option<u64>,
     /// How long the clients had to wait for a processor, if that was measured.
     pub lateness: Option<Lateness>,
 }
@@ -229,6 +231,12 @@ pub fn judge(history: &[Operation], noticed: &Noticed) -> Judgement {
     let check =
         Check::of("Transactions are strictly serializable", judged, anomaly.into_iter().collect());
     checks.extend(of_workload(Kind::Txn, serial == Ok(0), check));
+
+    let order = causal::check(history, noticed.clock_fault_us.unwrap_or(u64::MAX));
+    let judged = format!("{} writes before any fault of a clock", order.checked);
+    let promise = "A write follows all that its caller has seen";
+    let check = Check::of(promise, judged, contradictions(&order.violations));
+    checks.extend((order.checked > 0).then_some(check));
 
     for Testimony { promise, judged, is_vacuous, wrongs } in &noticed.testimonies {
         checks.push(
@@ -384,6 +392,7 @@ mod tests {
         let finding = &stale.checks[0].findings[0];
         assert!(finding.lanes.contains("get x 1"), "{}", finding.lanes);
         assert_eq!(stale.counts.stale_reads, 1);
+        assert_eq!(judged("p1 [put x 1 @9] [put y 1 @8]").verdict(), Verdict::Fail);
         let backwards = judged("p1 [put x 1 @5 #1] [put x 2 @6 #1] [get~ x 1 @5 #1]");
         let finding = &backwards.checks[1].findings[0];
         assert!(finding.what.starts_with("read your writes"), "{}", finding.what);

@@ -14,8 +14,8 @@
 //!   nemesis      draw: derives faults from a seed ── act, operator: inject and heal them
 //!   reshaper     splits and merges partitions, concurrently with all faults
 //!   workload     callers that use the public client ── record ── history
-//!   witness      self-checking clients: watchers, lease and lock holders, tenants, etcd clients
-//!                and a backup job
+//!   scenarios    the simulator's clients of watches, leases, locks, queues, namespaces and etcd's
+//!                API, and a backup job
 //!   judge        the checkers of kontiki-checker, and counts of lost writes, duplicate writes and
 //!                stale reads
 //!   report       one HTML file, next to history.jsonl, history.edn, run.json and the nodes' logs
@@ -53,7 +53,7 @@ pub mod report;
 pub mod reshaper;
 pub mod room;
 pub mod run;
+pub mod scenarios;
 pub mod starvation;
 pub mod wire;
-pub mod witness;
 pub mod workload;

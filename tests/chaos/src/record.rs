@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kontiki_checker::history::{Operation, Outcome, Recorder, Ticket};
+use kontiki_checker::history::{ListOp, Operation, Outcome, Recorder, Ticket};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -16,6 +16,7 @@ struct Inner {
     began: Instant,
     recorder: Mutex<Recorder>,
     wrong: Mutex<Vec<String>>,
+    views: Mutex<Vec<Vec<ListOp>>>,
     calls: AtomicU64,
     acknowledged: AtomicU64,
 }
@@ -27,6 +28,7 @@ impl Record {
             began: Instant::now(),
             recorder: Mutex::default(),
             wrong: Mutex::default(),
+            views: Mutex::default(),
             calls: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
         }))
@@ -67,6 +69,16 @@ impl Record {
     /// Records a response that is wrong regardless of the rest of the history.
     pub fn wrong(&self, what: String) {
         self.0.wrong.lock().push(what);
+    }
+
+    /// Records the lists that one run of a transaction's closure has read so far.
+    pub fn add_view(&self, reads: &[ListOp]) {
+        self.0.views.lock().push(reads.to_vec());
+    }
+
+    /// Returns the views that `add_view` recorded.
+    pub fn views(&self) -> Vec<Vec<ListOp>> {
+        self.0.views.lock().clone()
     }
 
     /// Returns the numbers of calls made and of calls acknowledged.

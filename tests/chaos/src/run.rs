@@ -9,11 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
 use kontiki_checker::history::{Operation, Transaction};
+use kontiki_checker::serial;
 use kontiki_client::{ClientOptions, Secret};
 use parking_lot::Mutex as Cell;
 use serde::{Deserialize, Serialize};
@@ -30,8 +31,8 @@ use crate::preload::{self, Suffering};
 use crate::record::Record;
 use crate::report;
 use crate::reshaper::Reshaper;
+use crate::scenarios::{Scenarios, Testimony};
 use crate::starvation::{Lateness, Probe};
-use crate::witness::{Testimony, Witnesses};
 use crate::workload::{self, Clients, Load, read_everything};
 
 /// Clients work for this long before the first fault.
@@ -39,7 +40,7 @@ const WARM_UP: Duration = Duration::from_millis(1500);
 /// The time limit for the cluster to serve again after all faults are healed.
 const HEALED_WITHIN: Duration = Duration::from_secs(60);
 /// A partition that accepts no write within this time after a fault ends has failed to recover.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
 /// The interval for checking whether the clients' writes are acknowledged again.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The time limit for callers to finish their last call.
@@ -105,6 +106,9 @@ pub struct Outcome {
     /// How long the clients had to wait for a processor.
     #[serde(default)]
     pub lateness: Option<Lateness>,
+    /// When the first fault of a wall clock began.
+    #[serde(default)]
+    pub clock_fault_us: Option<u64>,
     /// When all faults were healed.
     pub healed_us: u64,
     /// When the clients were asked to stop.
@@ -116,7 +120,7 @@ pub struct Outcome {
     /// The list-append transactions.
     #[serde(default)]
     pub transactions: Vec<Transaction>,
-    /// The reports of the self-checking clients, such as watchers and holders of leases and locks.
+    /// The reports of the checks whose input is not in the history, such as those of watches.
     #[serde(default)]
     pub testimonies: Vec<Testimony>,
     /// Failures to recover or to serve.
@@ -140,6 +144,7 @@ impl Outcome {
             lacks_faults: !self.order.nemeses.is_empty()
                 && self.injected.is_empty()
                 && self.windows.is_empty(),
+            clock_fault_us: self.clock_fault_us,
             lateness: self.lateness,
         }
     }
@@ -185,6 +190,7 @@ struct Running {
     record: Record,
     windows: Arc<Cell<Vec<Window>>>,
     injected: Arc<Cell<BTreeMap<Kind, u64>>>,
+    clock_fault_us: Arc<OnceLock<u64>>,
     troubles: Arc<Cell<Vec<String>>>,
     /// The nodes whose disks have returned errors or died. They may need a restart.
     broken_disks: Arc<Cell<BTreeSet<u64>>>,
@@ -253,7 +259,7 @@ pub async fn run(
 
     let record = Record::begin_now();
     let clients = Clients::start(&operator, &order.load, order.seed, &record).await?;
-    let witnesses = Witnesses::start(&operator, &order.load, order.seed, &record).await?;
+    let mut scenarios = Scenarios::start(&operator, order, &record).await?;
     tell(format!("{} nodes serve; {} callers begin", order.nodes, order.load.callers));
     sleep(WARM_UP).await;
 
@@ -263,6 +269,7 @@ pub async fn run(
         record: record.clone(),
         windows: Arc::default(),
         injected: Arc::default(),
+        clock_fault_us: Arc::default(),
         troubles: Arc::default(),
         broken_disks: Arc::default(),
         over: Instant::now()
@@ -317,9 +324,8 @@ pub async fn run(
     let follower_reads = clients.follower_reads(&operator).await;
     let stopped_us = record.now_us();
     let lateness = Some(probe.finish());
-    let (stopped, mut testimonies) =
-        tokio::join!(clients.stop(STOP_WITHIN), witnesses.stop(HEALED_WITHIN));
-    testimonies.extend(follower_reads);
+    let (stopped, ()) =
+        tokio::join!(clients.stop(STOP_WITHIN), scenarios.stop(&operator, HEALED_WITHIN));
     running.troubles.lock().extend(stopped.err());
     tell(format!("{:6.1} s  clients have stopped; everything is read", seconds(record.now_us())));
 
@@ -331,7 +337,14 @@ pub async fn run(
     let mut windows = std::mem::take(&mut *running.windows.lock());
     windows.sort_by_key(|window| window.from_us);
     let mut troubles = std::mem::take(&mut *running.troubles.lock());
-    troubles.extend(not_recovered(&record.operations(), &windows, stopped_us));
+    let ended_us = record.now_us();
+    let history = record.operations();
+    troubles.extend(not_recovered(&history, &windows, stopped_us));
+
+    let transactions = record.with(|recorder, _| recorder.transactions().to_vec());
+    let mut testimonies = scenarios.testimonies(&history, &windows);
+    testimonies.extend(follower_reads);
+    testimonies.extend(views_of_closures(&transactions, &record));
 
     let outcome = Outcome {
         order: order.clone(),
@@ -339,17 +352,29 @@ pub async fn run(
         windows,
         injected,
         lateness,
+        clock_fault_us: running.clock_fault_us.get().copied(),
         healed_us,
         stopped_us,
-        ended_us: record.now_us(),
+        ended_us,
         wrongs: record.wrongs(),
-        transactions: record.with(|recorder, _| recorder.transactions().to_vec()),
+        transactions,
         testimonies,
         troubles,
         ended,
         notes,
     };
-    Ok((outcome, record.operations()))
+    Ok((outcome, history))
+}
+
+/// Checks the reads of each run of a transaction's closure, if any has read several lists.
+fn views_of_closures(transactions: &[Transaction], record: &Record) -> Option<Testimony> {
+    let views = record.views();
+    (!views.is_empty()).then(|| Testimony {
+        promise: "Each run of a transaction's closure sees one state".to_owned(),
+        judged: format!("{} views of closures", views.len()),
+        is_vacuous: false,
+        wrongs: serial::check_views(transactions, &views).err().into_iter().collect(),
+    })
 }
 
 /// Converts microseconds to seconds.
@@ -407,6 +432,10 @@ impl Running {
 
             let name = planned.fault.to_string();
             let from_us = self.record.now_us();
+            if planned.fault.kind() == Kind::Clock {
+                self.clock_fault_us.get_or_init(|| from_us);
+            }
+
             let mut detail = String::new();
             let result = async {
                 let going = act::begin(&self.operator, &planned).await?;

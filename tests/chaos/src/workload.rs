@@ -8,10 +8,12 @@
 //! Each caller has its own client, as separate processes would. A read-only caller therefore does
 //! not learn of a new leader from the failed writes of other callers. With the register workload,
 //! each client machine also has a reader that uses plain gRPC, to reach followers (`followers`).
+//! With the session workload, it has one that makes only stale reads.
 //!
 //! The keys of partition `b` are `br/3-0` (a register of epoch 3), `bc/..` (counters), `be/..`
 //! (counters with one writer) and `bs/..` (sets, in which each element is a key). `b/0` to `b/9`
 //! are the registers for scans. They span two partitions, because there is a boundary at `b/5`.
+//! The scenarios use the keys `bw/..`.
 //!
 //! For each key, the history records the partition that held it at the start, regardless of later
 //! splits and merges. Those initial key ranges are fixed for the whole run, so write outages can be
@@ -29,10 +31,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use kontiki_checker::history::{Call, Operation, Outcome, Recorder, Ticket};
+use kontiki_checker::history::{Call, ListOp, Operation, Outcome, Recorder, Ticket};
 use kontiki_client::{Client, ClientOptions};
 pub use kontiki_workload::STALE_MS_MAX;
-use kontiki_workload::{counter, register, session, txn};
+use kontiki_workload::{Caller as _, counter, register, session, txn};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -42,17 +44,19 @@ pub use last::read_everything;
 use crate::dice::Dice;
 use crate::operator::Operator;
 use crate::record::Record;
-use crate::witness::Testimony;
+use crate::scenarios::{self, Testimony};
 
 /// The pause that a caller makes after an error.
 const AFTER_ERROR: Duration = Duration::from_millis(50);
 /// The length of an epoch in microseconds. Callers switch to new keys in each epoch.
 const EPOCH_US: u64 = 10_000_000;
 /// The timeout of a workload's call, including retries.
-const PATIENCE: Duration = Duration::from_secs(4);
+const PATIENCE: Duration = kontiki_scenarios::CALL_TIMEOUT;
 /// The number of registers that a scan covers. Half of them lie on each side of a partition
 /// boundary.
 const SCANNED: u64 = 10;
+/// How many of the latest calls in the history are searched for a recently written register.
+const RECENT_CALLS: usize = 200;
 
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
@@ -74,14 +78,16 @@ pub enum Kind {
     Session,
     /// Lists, accounts and write skew over several partitions: strictly serializable
     Txn,
-    /// Three extra clients watch all keys: each write arrives once, and each watcher's copy of the
-    /// data matches a scan
+    /// Three extra clients watch all keys and random ranges: each write arrives once, and each
+    /// watcher's copy of the data matches a scan
     Watch,
     /// Three extra clients write keys with leases and TTLs: the keys expire, and never early
     Lease,
-    /// Three extra clients compete for a lock and are sometimes paused: no guarded write succeeds
-    /// after one by a later holder
+    /// Three extra clients compete for a lock and are sometimes paused: it has one holder, and no
+    /// guarded write succeeds after one by a later holder
     Lock,
+    /// Three extra clients push jobs and run them: each job has one result, in order
+    Queue,
     /// Three extra clients create and delete namespaces: each namespace holds its own writes and no
     /// others
     Namespace,
@@ -94,15 +100,6 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Whether this workload is run by witnesses (self-checking clients) rather than by callers
-    /// that record the history.
-    fn is_witness(self) -> bool {
-        matches!(
-            self,
-            Self::Watch | Self::Lease | Self::Lock | Self::Namespace | Self::Etcd | Self::Backup
-        )
-    }
-
     /// Its name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
@@ -112,8 +109,7 @@ impl Kind {
 /// The load of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Load {
-    /// The selected workloads. Those that witnesses do not run are assigned to the callers
-    /// round-robin.
+    /// The selected workloads. Those that are no scenarios are assigned to the callers round-robin.
     pub kinds: Vec<Kind>,
     /// The number of callers.
     pub callers: u64,
@@ -149,7 +145,8 @@ impl Load {
         let letter = *dice.pick(&self.letters());
         let epoch = now_us / EPOCH_US;
         let number = dice.below(self.keys);
-        match *dice.pick(&['r', 'c', 'l', 's', 'a', 'd', 'e', '/']) {
+        match *dice.pick(&['r', 'c', 'l', 's', 'a', 'd', 'e', '/', 'w']) {
+            'w' => format!("{letter}w/{}", dice.pick(&["t/1", "w/2", "q/.queue/jobs/32/"])),
             '/' => format!("{letter}/{}", dice.below(SCANNED)),
             's' => format!("{letter}s/{epoch}-{number}/{}", dice.between(1, 9)),
             kind @ ('a' | 'd' | 'e') => format!("{letter}{kind}/{}", dice.between(1, 9)),
@@ -201,10 +198,10 @@ impl Clients {
         let machines = cluster.client_addresses().len() as u64;
         let mut running = JoinSet::new();
 
-        // Witnesses are not callers. If only witnesses are selected, run the register workload so
-        // that they have writes to observe.
-        let mut kinds: Vec<_> =
-            load.kinds.iter().copied().filter(|kind| !kind.is_witness()).collect();
+        // If only scenarios are selected, run the register workload so that they have writes to
+        // observe.
+        let is_recorded = |kind: &Kind| scenarios::promise(*kind).is_none();
+        let mut kinds: Vec<_> = load.kinds.iter().copied().filter(is_recorded).collect();
         kinds.extend(kinds.is_empty().then_some(Kind::Register));
         for number in 0..load.callers {
             let kind = kinds[(number as usize) % kinds.len()];
@@ -224,13 +221,13 @@ impl Clients {
                 Kind::Scan => running.spawn(loops::scans(caller)),
                 Kind::Txn => running.spawn(txn::run(caller)),
                 Kind::Session => running.spawn(session::run(caller)),
-                Kind::Watch
-                | Kind::Lease
-                | Kind::Lock
-                | Kind::Namespace
-                | Kind::Etcd
-                | Kind::Backup => continue,
+                _ => unreachable!("{kind:?} is a scenario"),
             };
+        }
+
+        for machine in (1..=machines).filter(|_| kinds.contains(&Kind::Session)) {
+            let client = cluster.client(machine, options(seed ^ machine << 48)).await?;
+            running.spawn(loops::stale_reads(Caller::new(&scene, client)));
         }
 
         if kinds.contains(&Kind::Register) {
@@ -309,6 +306,19 @@ impl Caller {
     fn letter(&mut self) -> char {
         *self.dice.pick(&self.scene.load.letters())
     }
+
+    /// Returns a register to read. It prefers the one that was written last, because a follower is
+    /// most likely to lack that write.
+    fn recent_register(&mut self) -> String {
+        let is_write = |call: &&Operation| {
+            call.is_ok() && call.call.changes() && call.key.get(1..3) == Some("r/")
+        };
+        let written_last = self.scene.record.with(|recorder, _| {
+            let mut recent = recorder.operations().iter().rev().take(RECENT_CALLS);
+            recent.find(is_write).map(|call| call.key.clone())
+        });
+        written_last.filter(|_| self.chance(3, 4)).unwrap_or_else(|| self.key('r'))
+    }
 }
 
 impl kontiki_workload::Caller for Caller {
@@ -349,6 +359,10 @@ impl kontiki_workload::Caller for Caller {
 
     fn record<T>(&self, write: impl FnOnce(&mut Recorder, u64) -> T) -> T {
         self.scene.record.with(write)
+    }
+
+    fn record_view(&self, reads: &[ListOp]) {
+        self.scene.record.add_view(reads);
     }
 
     fn value(&mut self) -> String {

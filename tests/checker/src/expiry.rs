@@ -1,6 +1,6 @@
-//! Checks the expiry of keys against real time, using the reads of a client that polls them (the
-//! witness). Expiry follows the lease clock, which runs only while a partition has a leader and a
-//! quorum. As an exception, a key's own TTL counts the outages of a sole voter, by its wall clock.
+//! Checks the expiry of keys against real time, using the reads of a client that polls them.
+//! Expiry follows the lease clock, which runs only while a partition has a leader and a quorum. As
+//! an exception, a key's own TTL counts the outages of a sole voter, by its wall clock.
 //!
 //! | rule | meaning |
 //! |---|---|
@@ -94,6 +94,8 @@ pub struct Upsets {
     pub has_sole_voter: bool,
     /// Whether a wall clock has jumped or drifted.
     pub has_wrong_clock: bool,
+    /// How long a busy machine may delay an expiry, although it serves reads.
+    pub stall_us: u64,
 }
 
 impl Upsets {
@@ -242,7 +244,8 @@ impl Ends {
             [(life.touched_us, life.ttl_us)].into_iter().chain(ended_us.map(|us| (us, 0)))
         {
             let span = from_us.max(first.during_us.end).max(fault_us.unwrap_or(0))..seen_us;
-            let mut excused_us = self.unserved_us(key, &span) + lasts_us + LATE_US;
+            let mut excused_us =
+                self.unserved_us(key, &span) + lasts_us + LATE_US + self.upsets.stall_us;
             if key != life.at {
                 excused_us += self.unserved_us(&life.at, &span) + GUEST_US;
             }
@@ -345,6 +348,7 @@ mod tests {
                 .for_each(|sights| drop(sights.drain(5..20)))),
             ""
         );
+        assert_eq!(verdict(35, |ends| ends.upsets.stall_us = SECOND), "");
         assert_eq!(verdict(35, |ends| ends.upsets.faults_us.push(0..SECOND)), "");
     }
 

@@ -98,11 +98,10 @@ pub struct Watched {
     pub updates: Vec<Update>,
 }
 
-/// The values of the known writes, by key and version.
-type Known<'a> = BTreeMap<(&'a str, u64), &'a Option<String>>;
+/// The values of the known writes, by version and key.
+type Known<'a> = BTreeMap<(u64, &'a str), &'a Option<String>>;
 
-/// Checks all watches, and returns the number of events delivered. `written` must be in order of
-/// acknowledgement.
+/// Checks all watches, and returns the number of events delivered.
 ///
 /// # Errors
 /// A description of the first violation.
@@ -116,7 +115,7 @@ pub fn check(watches: &[Watched], written: &[Written]) -> Result<usize, String> 
     };
     let mut known = Known::new();
     for Change { key, version, value } in written.iter().map(|write| &write.change).chain(told()) {
-        if let Some(other) = known.insert((key, *version), value).filter(|other| *other != value) {
+        if let Some(other) = known.insert((*version, key), value).filter(|other| *other != value) {
             return Err(format!(
                 "watchers: {key} at {version} is told as {value:?}, and is known as {other:?}"
             ));
@@ -215,7 +214,14 @@ impl Watched {
     }
 
     fn check_whole(&self, stretch: &Stretch<'_>, known: &Known<'_>) -> Result<(), String> {
-        for (key, version) in known.keys().filter(|(key, _)| self.covers(key)) {
+        let steps = stretch.first.steps.iter().chain(&stretch.last.steps);
+        let versions = steps.map(|(_, version)| *version);
+        let lowest = versions.clone().fold(stretch.first.at(&self.start), u64::min);
+        let highest = versions.max().unwrap_or(0);
+        let later = known.range((lowest, "")..).map(|(write, _)| write);
+        let between = later.take_while(|(version, _)| *version <= highest);
+
+        for (version, key) in between.filter(|(_, key)| self.covers(key)) {
             let first = stretch.first.at(key);
             let last = stretch.last.at(key);
             let stands_for_it =

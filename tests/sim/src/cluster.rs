@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use kontiki_checker::expiry::Upsets;
+use kontiki_scenarios::World as _;
 use kontiki_server::{EtcdOptions, Node};
 use kontiki_testing::links::Trouble;
 use kontiki_testing::machines::{Machines, PORT};
@@ -168,7 +169,7 @@ impl Cluster {
 
     /// Records a fault's effect on lease timing, for the expiry checker.
     pub(crate) fn note_upset(&self, note: impl FnOnce(&mut Upsets)) {
-        note(&mut self.shared.ledger().ends.upsets);
+        note(&mut self.shared.seen().ends.upsets);
     }
 
     /// Reports a violation.
@@ -357,7 +358,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
     if plan.extras.contains(&Extra::Etcd) {
         let mut etcd = EtcdOptions::default();
         etcd.progress_every = Duration::from_millis(300);
-        node = node.etcd_options(etcd).etcd(format!("0.0.0.0:{}", workload::etcd::PORT));
+        node = node.etcd_options(etcd).etcd(format!("0.0.0.0:{}", workload::scenarios::ETCD_PORT));
     }
 
     let host = Host::new(plan.seed, name, node, plan.pace, Arc::clone(&shared.story));
@@ -385,7 +386,7 @@ fn host(plan: &Plan, index: usize, shared: &Arc<Shared>) -> Arc<Host> {
             tokio::spawn(workload::flushes::run(Arc::clone(&reading), Arc::clone(&node)));
         }
         if watches {
-            tokio::spawn(workload::watchers::embedded(Arc::clone(&reading), node.client()));
+            tokio::spawn(workload::scenarios::watch_embedded(Arc::clone(&reading), node.client()));
         }
         tokio::spawn(workload::followers::run(Arc::clone(&reading), node.client()));
         workload::stale::run(Arc::clone(&reading), node.client()).boxed()

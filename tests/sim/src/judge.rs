@@ -4,6 +4,7 @@ use kontiki_checker::expiry::Ends;
 use kontiki_checker::history::{Call, ListOp, Operation, Transaction};
 use kontiki_checker::linear::{self, Budget, Verdict};
 use kontiki_checker::{age, causal, cut, explain, serial, session, watch};
+use kontiki_scenarios::Observations;
 
 use crate::workload::STALE_MS_MAX;
 use crate::workload::ledger::Ledger;
@@ -115,26 +116,26 @@ impl Judgement {
     }
 
     /// Checks the observations of the optional workloads (see `Extra`).
-    pub fn add_extras(&mut self, ledger: &Ledger) {
+    pub fn add_extras(&mut self, seen: &Observations, ledger: &Ledger) {
         let verdicts = [
             (
-                watch::check(&ledger.watches, &ledger.written),
-                format!("events told to {} watches", ledger.watches.len()),
+                watch::check(&seen.watches, &seen.written),
+                format!("events told to {} watches", seen.watches.len()),
             ),
             (
-                ledger.ends.check(),
-                format!("keys of {} leases and timed puts seen to end", ledger.ends.lives.len()),
+                seen.ends.check(),
+                format!("keys of {} leases and timed puts seen to end", seen.ends.lives.len()),
             ),
-            (ledger.turns.check_lock(&ledger.ends.upsets), "holders of the lock".to_owned()),
-            (ledger.turns.check_queue(), "jobs of the queue".to_owned()),
+            (seen.turns.check_lock(&seen.ends.upsets), "holders of the lock".to_owned()),
+            (seen.turns.check_queue(), "jobs of the queue".to_owned()),
             (
-                check_tenants(ledger),
+                check_tenants(seen, ledger),
                 format!(
                     "expired keys, holders and jobs in {} further namespaces",
                     ledger.tenants.len()
                 ),
             ),
-            (ledger.etcd.check(), "events told to watchers of etcd".to_owned()),
+            (seen.etcd.check(), "events told to watchers of etcd".to_owned()),
             (Ok(ledger.backups), "backups compared with a scan".to_owned()),
             (
                 Ok(ledger.retries_answered),
@@ -154,8 +155,8 @@ impl Judgement {
 
 /// Checks the leases, locks and queues in the namespaces other than `default`, and returns the
 /// number of observations checked.
-fn check_tenants(ledger: &Ledger) -> Result<usize, String> {
-    let upsets = &ledger.ends.upsets;
+fn check_tenants(seen: &Observations, ledger: &Ledger) -> Result<usize, String> {
+    let upsets = &seen.ends.upsets;
     let counts = ledger.tenants.iter().map(|(ends, turns)| {
         let ends = Ends { upsets: upsets.clone(), ..ends.clone() };
         Ok(ends.check()? + turns.check_lock(upsets)? + turns.check_queue()?)

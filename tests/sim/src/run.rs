@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use kontiki_checker::history::{Operation, Outcome};
+use kontiki_scenarios::World as _;
 
 use crate::budgets::{Pressure, Reached};
 use crate::clock;
@@ -267,7 +268,7 @@ impl Run {
         let mut judgement = judge::judge(&history, &transactions);
         judgement.add_causal_order(&history, self.watch.clocks_apart_us.unwrap_or(u64::MAX));
         judgement.add_views(&transactions, &self.shared.ledger().views);
-        judgement.add_extras(&self.shared.ledger());
+        judgement.add_extras(&self.shared.seen(), &self.shared.ledger());
         if plan.has_only_hangs() {
             judgement.add_resumption(&history);
         }

@@ -7,12 +7,12 @@
 //!                         ── caller   retries: one session of its own for all partitions
 //!           ── Clients    ── caller   heirs: accesses the keys that a split or merge moves, with stale maps
 //!                               └── Shared: the history, the phase
-//!           ── optional workloads: watchers, expiry, recipes, etcd ── Ledger; namespaces, tenants, backups, deletes
+//!           ── optional: `kontiki-scenarios` ── Observations; tenants, backups, deletes ── Ledger
 //!   node    ── its own Client ── caller   stale, followers, watchers; flushes
 //!   operator ── transfers leadership; after all faults heal, writes to every partition; at the end reads every key
 //!            ── reshape  splits and merges
 //!            ── health   demands a listed problem while writes fail, and tries `can-stop`
-//!            ── expiry   observes when keys expire
+//!            ── polls the keys that expire
 //!            ── access   with authentication: grants and revokes rights, and tries forbidden calls
 //! ```
 //!
@@ -22,22 +22,18 @@
 mod access;
 mod backups;
 mod deletes;
-pub(crate) mod etcd;
-mod expiry;
 pub(crate) mod flushes;
 pub(crate) mod followers;
 mod health;
 mod heirs;
 pub mod ledger;
 mod loops;
-mod namespaces;
 pub mod operator;
-mod recipes;
 mod reshape;
 mod retries;
+pub(crate) mod scenarios;
 pub(crate) mod stale;
 mod tenants;
-pub(crate) mod watchers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -47,6 +43,7 @@ use std::time::Duration;
 
 use kontiki_checker::history::{ListOp, Operation, Outcome, Recorder, Ticket, Transaction};
 use kontiki_client::{Client, ClientOptions, Dial, Replication, UserToken};
+use kontiki_scenarios::{CALL_TIMEOUT, Observations, Setting, etcd, expiry, recipes, watchers};
 use kontiki_testing::machines::{Ended, PORT};
 use kontiki_types::{NodeId, PartitionId, PartitionMap};
 pub use kontiki_workload::STALE_MS_MAX;
@@ -57,6 +54,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::ledger::Ledger;
+use self::scenarios::play;
 use crate::clock;
 use crate::dice::Dice;
 use crate::env::SimulatedDial;
@@ -67,8 +65,6 @@ use crate::story::Story;
 
 /// How long a caller pauses after an error.
 const AFTER_ERROR_MS: u64 = 20;
-/// The timeout of a client call, including all its attempts.
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The number of callers for each role (such as writer or watcher) in an optional workload, spread
 /// over the client machines.
 const EXTRA_CALLERS: usize = 3;
@@ -162,9 +158,8 @@ pub struct Shared {
     is_prepared: AtomicBool,
     recorder: Mutex<Recorder>,
     ledger: Mutex<Ledger>,
-    /// The state that one watcher has saved for another to resume from: its options, its resume
-    /// token and its copy of the data.
-    kept: Mutex<Option<watchers::WatcherState>>,
+    setting: Setting,
+    seen: Mutex<Observations>,
     phase: AtomicU8,
     busy: AtomicI64,
     processes: AtomicU64,
@@ -200,7 +195,8 @@ impl Shared {
             is_prepared: AtomicBool::new(!plan.is_closed),
             recorder: Mutex::default(),
             ledger: Mutex::default(),
-            kept: Mutex::default(),
+            setting: scenarios::setting(plan),
+            seen: Mutex::default(),
             phase: AtomicU8::new(Phase::Starting as u8),
             busy: AtomicI64::new(0),
             processes: AtomicU64::new(1),
@@ -274,7 +270,7 @@ impl Shared {
         self.recorder.lock().transactions().to_vec()
     }
 
-    /// Returns the observations of the optional workloads so far.
+    /// Returns the observations of the simulator's own optional workloads so far.
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock()
     }
@@ -285,7 +281,7 @@ impl Shared {
     }
 
     pub(crate) fn note_bounds(&self, map: &PartitionMap) {
-        self.ledger().ends.upsets.handovers_us.push(clock::now_us());
+        self.seen.lock().ends.upsets.handovers_us.push(clock::now_us());
         self.newest_map.send_replace(Arc::new(map.clone()));
     }
 
@@ -396,21 +392,26 @@ pub(crate) async fn machine(shared: Arc<Shared>, at: usize) -> Ended {
         match extra {
             Extra::SmallBudgets | Extra::SmallThresholds | Extra::Flushes => {}
             Extra::Deletes => drop((number == 0).then(|| running.spawn(deletes::run(caller())))),
-            Extra::Watchers if number == 0 => drop((
-                running.spawn(watchers::write(caller())),
-                running.spawn(watchers::run(caller())),
-            )),
-            Extra::Watchers => drop(running.spawn(watchers::run(caller()))),
-            Extra::Backups => drop((number == 0).then(|| running.spawn(backups::run(caller())))),
-            Extra::Ends => drop(running.spawn(expiry::run(caller()))),
-            Extra::Namespaces => drop(running.spawn(namespaces::run(caller()))),
-            Extra::Etcd => {
-                drop((running.spawn(etcd::write(caller())), running.spawn(etcd::watch(caller()))))
+            Extra::Watchers => {
+                if number == 0 {
+                    running.spawn(play(&shared, &client, watchers::write));
+                }
+                running.spawn(play(&shared, &client, watchers::run));
             }
-            Extra::Recipes => drop((
-                running.spawn(recipes::contend(caller())),
-                running.spawn_local(recipes::queue(caller())),
-            )),
+            Extra::Backups => drop((number == 0).then(|| running.spawn(backups::run(caller())))),
+            Extra::Ends => drop(running.spawn(play(&shared, &client, expiry::run))),
+            Extra::Namespaces => {
+                let own = Arc::clone(&shared);
+                running.spawn(play(&shared, &client, |actor| scenarios::namespaces(own, actor)));
+            }
+            Extra::Etcd => {
+                running.spawn(play(&shared, &client, etcd::write));
+                running.spawn(play(&shared, &client, etcd::watch));
+            }
+            Extra::Recipes => {
+                running.spawn(play(&shared, &client, recipes::contend));
+                running.spawn_local(play(&shared, &client, recipes::queue));
+            }
         }
     }
 
@@ -510,9 +511,7 @@ impl kontiki_workload::Caller for Caller {
     }
 
     fn record_view(&self, reads: &[ListOp]) {
-        if reads.len() > 1 {
-            self.shared.ledger().views.push(reads.to_vec());
-        }
+        self.shared.ledger().views.push(reads.to_vec());
     }
 
     fn value(&mut self) -> String {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::future::join_all;
-use kontiki_checker::history::{Call, Operation, Outcome, Reply};
+use kontiki_checker::history::{Call, Outcome, Reply};
 use kontiki_tests::{processes, progress};
 use kontiki_workload::Caller as _;
 use prost::Message;
@@ -24,14 +24,12 @@ use tonic_prost::ProstCodec;
 
 use super::{Caller, PATIENCE, Scene};
 use crate::operator::Operator;
-use crate::witness::Testimony;
+use crate::scenarios::Testimony;
 
 /// How long to wait for a get before trying another node.
 const GET_WITHIN: Duration = Duration::from_millis(1_500);
 /// The mean number of gets before a reader switches to another random node.
 const GETS_PER_NODE: u64 = 10;
-/// How many of the latest calls in the history are searched for a recently written register.
-const RECENT_CALLS: usize = 200;
 /// The pause between two samples of the metrics, and the time limit for each.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// In a run with at least this many gets, followers must have served some reads. Fewer gets may all
@@ -114,17 +112,16 @@ pub(super) async fn read(mut caller: Caller, operator: Operator, machine: u64) {
     while caller.turn().await {
         let channel = match kept.take().filter(|_| !caller.chance(1, GETS_PER_NODE)) {
             Some(channel) => channel,
-            None => match operator.cluster().await.plain(machine, &mut caller.dice) {
-                Ok(channel) => channel,
-                Err(why) => return caller.violated(why),
-            },
+            None => {
+                let cluster = operator.cluster().await;
+                match cluster.channel(machine, caller.dice.pick(&cluster.addrs()).clone()) {
+                    Ok(channel) => channel,
+                    Err(why) => return caller.violated(why),
+                }
+            }
         };
 
-        // Prefer the register that was written last, because a follower is most likely to lack that
-        // write.
-        let key = written_last(&caller)
-            .filter(|_| caller.chance(3, 4))
-            .unwrap_or_else(|| caller.key('r'));
+        let key = caller.recent_register();
         let ticket = caller.invoke(&key, Call::Get, |_| {});
         caller.scene.tally.sent.fetch_add(1, Relaxed);
         match timeout(GET_WITHIN, get(channel.clone(), key))
@@ -147,21 +144,6 @@ pub(super) async fn read(mut caller: Caller, operator: Operator, machine: u64) {
             }
         }
     }
-}
-
-/// Returns the register with the latest acknowledged write, if that is recent.
-fn written_last(caller: &Caller) -> Option<String> {
-    let is_write =
-        |call: &&Operation| call.is_ok() && call.call.changes() && call.key.get(1..3) == Some("r/");
-    caller.record(|recorder, _| {
-        recorder
-            .operations()
-            .iter()
-            .rev()
-            .take(RECENT_CALLS)
-            .find(is_write)
-            .map(|call| call.key.clone())
-    })
 }
 
 async fn get(channel: Channel, key: String) -> Result<Option<Row>, String> {

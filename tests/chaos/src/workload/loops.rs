@@ -39,6 +39,16 @@ pub(super) async fn counters_alone(mut caller: Caller) {
     }
 }
 
+/// Reads stale registers, also through a client that allows stale reads.
+pub(super) async fn stale_reads(mut caller: Caller) {
+    while caller.turn().await {
+        let key = caller.recent_register();
+        if !register::get_any_stale(&mut caller, &key).await {
+            caller.breathe().await;
+        }
+    }
+}
+
 /// Writes registers whose common prefix spans two partitions, and scans that prefix at one version.
 pub(super) async fn scans(mut caller: Caller) {
     while caller.turn().await {

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{ScanOptions, WatchOptions, WriteBatch};
+use kontiki_scenarios::text;
 use kontiki_storage::simulation;
 use kontiki_types::{Error, ErrorKind, ReadLevel, Version, limits};
 use kontiki_workload::Caller as _;
 use tokio::time::{sleep, timeout};
 
 use super::Caller;
-use super::ledger::text;
 use crate::faults::Kind;
 
 /// The number of keys in a range.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::Client;
+use kontiki_scenarios::{expiry, recipes};
 use kontiki_testing::machines::Ended;
 use kontiki_types::NodeId;
 use kontiki_types::namespace::DEFAULT_NAME;
@@ -13,7 +14,7 @@ use kontiki_workload::{Caller as _, object};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::{Caller, Order, Phase, Shared, access, expiry, health, recipes, reshape};
+use super::{Caller, Order, Phase, Shared, access, health, reshape, scenarios};
 use crate::clock;
 use crate::faults::Kind;
 use crate::plan::Extra;
@@ -34,9 +35,9 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
     tokio::task::spawn_local(health::run(Arc::clone(&shared), client.clone()));
 
     for prefix in
-        expiry::prefixes(&shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends))
+        expiry::prefixes(&*shared).into_iter().filter(|_| shared.plan.extras.contains(&Extra::Ends))
     {
-        tokio::spawn(expiry::witness(Arc::clone(&shared), client.clone(), prefix));
+        tokio::spawn(scenarios::poll(Arc::clone(&shared), client.clone(), prefix));
     }
 
     let client = client.with_timeout(ATTEMPT);
@@ -73,7 +74,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Ended {
         tokio::spawn(follow_replication(Arc::clone(&shared), client.clone()));
     }
     if shared.plan.extras.contains(&Extra::Recipes) {
-        recipes::read_results(&shared, &client).await;
+        recipes::read_results(&*shared, &client).await;
     }
     read_every_key(&shared, client).await;
     std::future::pending().await

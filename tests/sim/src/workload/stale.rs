@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki_client::Client;
-use kontiki_types::ReadLevel;
 use kontiki_workload::{Caller as _, register};
 use tokio::time::sleep;
 
@@ -17,8 +16,6 @@ const TIMEOUT: Duration = Duration::from_millis(800);
 /// The range of the pause between reads while links are faulty, in ms. Replicas become stale only
 /// then.
 const TROUBLED_EVERY_MS: (u64, u64) = (5, 40);
-/// A staleness bound that every replica satisfies.
-const ANY_AGE_MS: u64 = 3_600_000;
 
 pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
     shared.phase(Phase::Working).await;
@@ -40,13 +37,7 @@ pub(crate) async fn run(shared: Arc<Shared>, client: Client) {
         // write.
         let newest = if caller.chance(3, 4) { shared.written_last() } else { None };
         let key = newest.unwrap_or_else(|| caller.key('r'));
-        let age_ms_max = *caller.dice.pick(&[100, ANY_AGE_MS, ANY_AGE_MS]);
-        let is_fine = if caller.chance(1, 3) {
-            register::get_stale(&mut caller, &key, age_ms_max).await
-        } else {
-            register::get(&caller, &key, ReadLevel::BoundedStale { age_ms_max }, None).await.is_ok()
-        };
-        if !is_fine {
+        if !register::get_any_stale(&mut caller, &key).await {
             caller.breathe().await;
         }
     }

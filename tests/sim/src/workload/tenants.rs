@@ -13,11 +13,13 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
 use kontiki_client::{Client, WriteBatch};
+use kontiki_scenarios::{World as _, expiry, recipes};
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_workload::Caller as _;
 use tokio::time::sleep;
 
-use super::{Caller, Phase, Shared, expiry, recipes};
+use super::scenarios::{play, poll};
+use super::{Caller, Phase, Shared};
 use crate::plan::{Extra, Plan};
 
 /// A TTL much longer than a run, so that only deleting the namespace removes the keys and leases
@@ -73,7 +75,7 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
             inner.enter(Phase::Stopping);
             work.clone().await;
             if outer.plan.extras.contains(&Extra::Recipes) {
-                recipes::read_results(&inner, &own).await;
+                recipes::read_results(&*inner, &own).await;
             }
         }
     };
@@ -87,8 +89,8 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
     .await;
 
     let seen = {
-        let ledger = inner.ledger();
-        (ledger.ends.clone(), ledger.turns.clone())
+        let seen = inner.seen();
+        (seen.ends.clone(), seen.turns.clone())
     };
     outer.ledger().tenants.push(seen);
     let delete = async {
@@ -106,20 +108,15 @@ async fn live(caller: &mut Caller, root: &Client) -> Option<()> {
 }
 
 fn workloads(inner: &Arc<Shared>, client: &Client) -> Vec<LocalBoxFuture<'static, ()>> {
-    let caller = || Caller::new(inner, client.clone());
     let mut all = Vec::new();
     if inner.plan.extras.contains(&Extra::Ends) {
-        let witness =
-            |prefix| expiry::witness(Arc::clone(inner), client.clone(), prefix).boxed_local();
-        all.extend(expiry::prefixes(inner).into_iter().map(witness));
-        all.extend([expiry::run(caller()).boxed_local(), expiry::run(caller()).boxed_local()]);
+        let poll = |prefix| poll(Arc::clone(inner), client.clone(), prefix).boxed_local();
+        all.extend(expiry::prefixes(&**inner).into_iter().map(poll));
+        all.extend((0..2).map(|_| play(inner, client, expiry::run).boxed_local()));
     }
     if inner.plan.extras.contains(&Extra::Recipes) {
-        all.extend([
-            recipes::contend(caller()).boxed_local(),
-            recipes::contend(caller()).boxed_local(),
-        ]);
-        all.push(recipes::queue(caller()).boxed_local());
+        all.extend((0..2).map(|_| play(inner, client, recipes::contend).boxed_local()));
+        all.push(play(inner, client, recipes::queue).boxed_local());
     }
     all
 }

@@ -69,8 +69,8 @@ pub trait Caller: Send + Sync {
     /// Reports a response that is wrong regardless of the rest of the history.
     fn violated(&self, why: String);
 
-    /// Records the lists that one run of a transaction's closure has read so far, if this caller's
-    /// history keeps them.
+    /// Records the lists that one run of a transaction's closure has read so far, if there are
+    /// several and this caller's history keeps them.
     fn record_view(&self, _reads: &[ListOp]) {}
 
     /// Returns `true` with probability `part / of`.

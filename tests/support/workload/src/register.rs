@@ -11,6 +11,8 @@ use crate::{Caller, failed_read, failed_write};
 /// The slack added to the staleness that a response reports. That staleness is truncated to whole
 /// ms, and the clocks of two simulated machines may be one simulation step apart.
 const AGE_SLACK_MS: u64 = 2;
+/// A staleness bound that every replica satisfies.
+const ANY_AGE_MS: u64 = 3_600_000;
 
 /// Makes calls of all kinds on random registers until the workload ends. A compare-and-swap expects
 /// the value that the caller has just read.
@@ -104,6 +106,17 @@ pub async fn get_stale(caller: &mut impl Caller, key: &str, age_ms_max: u64) -> 
         caller.state_age(&ticket, (age_ms_max + AGE_SLACK_MS) * 1000);
     }
     finish_read(caller, ticket, result).is_ok()
+}
+
+/// Makes a stale read of a random kind, with a bound that is either tight or hardly one at all.
+/// Returns `false` on an error.
+pub async fn get_any_stale(caller: &mut impl Caller, key: &str) -> bool {
+    let age_ms_max = if caller.chance(1, 3) { 100 } else { ANY_AGE_MS };
+    if caller.chance(1, 3) {
+        get_stale(caller, key, age_ms_max).await
+    } else {
+        get(caller, key, ReadLevel::BoundedStale { age_ms_max }, None).await.is_ok()
+    }
 }
 
 fn finish_read(

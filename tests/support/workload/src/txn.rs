@@ -89,7 +89,9 @@ async fn on_lists(caller: &impl Caller, ops: Vec<ListOp>, pauses: bool) -> Resul
                 // Only the first read of a key shows the store without this run's own appends.
                 if !view.iter().any(|read| matches!(read, ListOp::Read(known, _) if known == key)) {
                     view.push(ListOp::Read(key.clone(), elements_of(&list)));
-                    caller.record_view(&view);
+                    if view.len() > 1 {
+                        caller.record_view(&view);
+                    }
                 }
 
                 match op {

@@ -66,7 +66,8 @@ pub struct ClusterArgs {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "register,counter,exact,set,scan,session,txn,watch,lease,lock,namespace,etcd,backup",
+        default_value = "register,counter,exact,set,scan,session,txn,\
+                         watch,lease,lock,queue,namespace,etcd,backup",
         value_name = "KIND"
     )]
     pub workload: Vec<workload::Kind>,

@@ -34,10 +34,14 @@ pub struct Seen {
     pub(crate) watches: Vec<Watched>,
     /// The acknowledged revisions with their keys and values. A delete has an empty value.
     pub(crate) acknowledged: Vec<(i64, Vec<(Bytes, Bytes)>)>,
+    /// The key of each successful compare-and-swap, the revision that it expected, and its own.
+    swaps: Vec<(Bytes, i64, i64)>,
     /// The results of reads, each with all key-value pairs at a revision.
     pub(crate) reads: Vec<(i64, Vec<KeyValue>)>,
     /// The key-value pairs that each revision changed, for all revisions after the first.
     history: Vec<Vec<KeyValue>>,
+    /// The same pairs, by key.
+    by_key: BTreeMap<Bytes, Vec<KeyValue>>,
     compacted: i64,
 }
 
@@ -66,12 +70,20 @@ impl Seen {
         self.compacted
     }
 
+    pub(crate) fn swapped(&mut self, key: Bytes, value: Bytes, expected: i64, revision: i64) {
+        self.swaps.push((key.clone(), expected, revision));
+        self.acknowledged.push((revision, vec![(key, value)]));
+    }
+
     pub(crate) fn tell(&mut self, watcher: usize, told: Told) {
         if let (true, Told::Events(events)) = (self.watches[watcher].has_all, &told) {
             for of_one in pairs(events).chunk_by(|one, next| one.mod_revision == next.mod_revision)
             {
                 if of_one[0].mod_revision == self.known() + 1 {
                     self.history.push(of_one.to_vec());
+                    for pair in of_one {
+                        self.by_key.entry(pair.key.clone()).or_default().push(pair.clone());
+                    }
                 }
             }
         }
@@ -84,14 +96,21 @@ impl Seen {
         self.history.iter().take(count(upto)).skip(count(after)).flatten()
     }
 
-    fn state(&self, revision: i64) -> BTreeMap<&Bytes, &KeyValue> {
-        let mut state: BTreeMap<_, _> =
-            self.changes(0, revision).map(|pair| (&pair.key, pair)).collect();
-        state.retain(|_, pair| pair.version > 0);
-        state
+    /// Returns the pair that a key had at a revision, unless the key did not exist.
+    fn pair_at(&self, key: &Bytes, revision: i64) -> Option<&KeyValue> {
+        let changes = self.by_key.get(key)?;
+        let made = changes.partition_point(|pair| pair.mod_revision <= revision);
+        changes[..made].last().filter(|pair| pair.version > 0)
+    }
+
+    fn state(&self, revision: i64) -> Vec<&KeyValue> {
+        self.by_key.keys().filter_map(|key| self.pair_at(key, revision)).collect()
     }
 
     /// Checks all observations, and returns the number of events checked.
+    ///
+    /// # Errors
+    /// A description of the first violation.
     pub fn check(&self) -> Result<usize, String> {
         let checked = self
             .check_history()
@@ -129,10 +148,18 @@ impl Seen {
                 ));
             }
         }
+        for (key, expected, revision) in &self.swaps {
+            let replaced = self.pair_at(key, revision - 1).map_or(0, |pair| pair.mod_revision);
+            if *revision <= self.known() && replaced != *expected {
+                return Err(format!(
+                    "the swap at {revision} expects revision {expected}, and replaces {replaced}"
+                ));
+            }
+        }
         match self
             .reads
             .iter()
-            .find(|(at, read)| *at <= self.known() && !self.state(*at).into_values().eq(read))
+            .find(|(at, read)| *at <= self.known() && !self.state(*at).into_iter().eq(read))
         {
             Some((at, read)) => Err(format!(
                 "a range at {at} has {read:?}, and the events make {:?}",
@@ -179,13 +206,9 @@ impl Seen {
             }
 
             for (event, pair) in events.iter().zip(&got) {
-                let before = self
-                    .changes(0, pair.mod_revision - 1)
-                    .filter(|other| other.key == pair.key)
-                    .last();
+                let before = self.pair_at(&pair.key, pair.mod_revision - 1);
                 let may_lack = event.prev_kv.is_none() && pair.mod_revision <= self.compacted;
-                if event.prev_kv.as_ref() != before.filter(|before| before.version > 0) && !may_lack
-                {
+                if event.prev_kv.as_ref() != before && !may_lack {
                     return Err(format!("{event:?} follows {before:?}"));
                 }
             }
@@ -212,6 +235,27 @@ mod tests {
             lease: 0,
         };
         Event { kv: Some(pair), ..Event::default() }
+    }
+
+    #[test]
+    fn a_swap_that_overwrites_a_newer_value_is_found() {
+        let first = put("a", 2);
+        let mut second = put("a", 3);
+        let pair = second.kv.as_mut().unwrap();
+        pair.create_revision = 2;
+        pair.version = 2;
+        second.prev_kv = first.kv.clone();
+
+        let judged = |expected| {
+            let mut seen = Seen::default();
+            let keys = "a".into().."z".into();
+            seen.watches.push(Watched { keys, has_all: true, start: 2, told: Vec::new() });
+            seen.tell(0, Told::Events(vec![first.clone(), second.clone()]));
+            seen.swapped("a".into(), "a3".into(), expected, 3);
+            seen.check()
+        };
+        assert_eq!(judged(2), Ok(2));
+        assert!(judged(0).is_err_and(|why| why.contains("the swap")));
     }
 
     #[test]

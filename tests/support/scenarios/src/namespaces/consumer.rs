@@ -9,10 +9,8 @@ use kontiki_types::watch::Mark;
 use kontiki_types::{Error, ErrorKind, NamespaceId};
 use tokio::time::{Instant, timeout_at};
 
-use crate::clock;
-use crate::workload::Shared;
-use crate::workload::ledger::text;
-use crate::workload::watchers::{follows_leap, has_outlived_history};
+use crate::watchers::{follows_leap, has_outlived_history};
+use crate::{World, text};
 
 /// How long the consumer waits to catch up. Faults may prevent it from catching up.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
@@ -35,12 +33,16 @@ impl Consumer {
     /// Updates this consumer's copy of a namespace by watching it through the client `own`. The
     /// namespace must still exist. Returns whether the copy includes every write acknowledged
     /// before the call, or a description of a violation.
-    pub(super) async fn catch_up(&mut self, shared: &Shared, own: &Client) -> Result<bool, String> {
+    pub(super) async fn catch_up(
+        &mut self,
+        world: &dyn World,
+        own: &Client,
+    ) -> Result<bool, String> {
         let id = own.namespace_id();
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != id) {
             self.watch = Some((self.resume(own).await?, id));
         }
-        match self.follow(shared).await {
+        match self.follow(world).await {
             Ok(has_caught_up) => Ok(has_caught_up),
             // The watch may have been running while the namespace was deleted. Its resume token
             // stays valid.
@@ -49,7 +51,7 @@ impl Consumer {
             }
             // Only the first page of the initial snapshot can fail because its version is no longer
             // retained. If that happens on a later page, the watch restarts by itself.
-            Err(error) if self.stored.is_none() && has_outlived_history(shared, &error, None) => {
+            Err(error) if self.stored.is_none() && has_outlived_history(world, &error, None) => {
                 Ok(false)
             }
             Err(error) => Err(format!("the watch of {id} ends with: {error}")),
@@ -60,7 +62,7 @@ impl Consumer {
     /// of its namespace.
     pub(super) async fn check_ended(
         &mut self,
-        shared: &Shared,
+        world: &dyn World,
         ended: NamespaceId,
     ) -> Result<(), String> {
         // The watch may still belong to a namespace that was abandoned after a change with an
@@ -68,7 +70,7 @@ impl Consumer {
         if self.watch.as_ref().is_none_or(|(_, watched)| *watched != ended) {
             return Ok(());
         }
-        match self.follow(shared).await {
+        match self.follow(world).await {
             Ok(true) => {
                 Err("a watch catches up after its namespace was deleted or replaced".to_owned())
             }
@@ -107,17 +109,20 @@ impl Consumer {
 
     /// Applies updates until one proves that every write acknowledged before the call has been
     /// delivered, or until the timeout.
-    async fn follow(&mut self, shared: &Shared) -> Result<bool, Error> {
+    async fn follow(&mut self, world: &dyn World) -> Result<bool, Error> {
         let Some((mut watch, id)) = self.watch.take() else { return Ok(false) };
-        let since_us = clock::now_us();
+        let since_us = world.now_us();
         let until = Instant::now() + CATCH_UP_WITHIN;
         let mut has_caught_up = false;
-        while !has_caught_up && let Ok(Some(update)) = timeout_at(until, watch.next()).await {
+        while !has_caught_up
+            && let Ok((Some(update), polled_us)) =
+                timeout_at(until, world.stamped(watch.next())).await
+        {
             let update = update?;
             let complete_us =
-                update.age.map(|age| clock::now_us().saturating_sub(age.as_micros() as u64));
+                update.age.map(|age| polled_us.saturating_sub(age.as_micros() as u64));
             has_caught_up =
-                complete_us.is_some_and(|at_us| at_us > since_us && !follows_leap(shared, at_us));
+                complete_us.is_some_and(|at_us| at_us > since_us && !follows_leap(world, at_us));
             self.take(update, id);
         }
         self.watch = Some((watch, id));

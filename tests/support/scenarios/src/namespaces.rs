@@ -1,73 +1,77 @@
-//! The namespace workload. Each caller creates a namespace with a unique name, uses it, renames,
+//! The namespace scenario. Each caller creates a namespace with a unique name, uses it, renames,
 //! replaces and deletes it, and starts again. A watch maintains a copy of the namespace throughout.
 //!
-//! A caller uses the same keys as the registers in the namespace `default`, so a write that lands
-//! in the wrong namespace also shows in the registers' history. Each caller is the only writer of
-//! its namespace, so it knows which values each key may have.
+//! Each caller is the only writer of its namespace, so it knows which values each key may have. In
+//! the simulator, it uses the same keys as the registers in the namespace `default`, so a write
+//! that lands there also shows in the registers' history.
 
 mod consumer;
+mod writes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
 use kontiki_client::{Client, ScanOptions, WriteBatch};
 use kontiki_types::namespace::{NamespaceChange, QuotaChange};
 use kontiki_types::{Error, ErrorKind, NamespaceId, Row};
-use kontiki_workload::Caller as _;
 
 use self::consumer::Consumer;
-use super::Caller;
-use super::ledger::text;
-use crate::faults::Kind;
+use self::writes::Writes;
+use crate::{Actor, text};
 
-/// Creates and deletes namespaces until the clients stop.
-pub(super) async fn run(caller: Caller) {
-    let root = caller.shared.connect_as(None, caller.shared.plan.seed ^ caller.id << 32).await;
-    let name = format!("team-{}", caller.id);
+/// The name of the count of namespaces that were used from their creation to their deletion.
+pub const LIVES: &str = "namespaces created and deleted";
+/// The name of the count of scans that were checked.
+pub const SCANS: &str = "scans of a namespace";
+/// The name of the count of watched copies that were checked.
+pub const COPIES: &str = "watched copies of a namespace";
+
+/// Creates and deletes namespaces with the administrator's client `root`, until the clients stop.
+/// Each namespace has up to `keys_per_area` keys in each of the world's areas.
+pub async fn run(actor: Actor, root: Client, keys_per_area: u64) {
+    let name = format!("team-{}", actor.id);
     let mut team = Team {
-        caller,
+        actor,
         root,
         name,
         newest: NamespaceId::DEFAULT,
-        keys: BTreeMap::new(),
+        keys_per_area,
+        writes: Writes::default(),
         consumer: Consumer::default(),
     };
-    while team.caller.turn().await {
-        if team.live().await.is_none() {
-            team.name = format!("team-{}", team.caller.value());
+    while team.actor.turn().await {
+        match team.live().await {
+            Some(()) => team.actor.world.count(LIVES, 1),
+            None => team.name = format!("team-{}", team.actor.value()),
         }
     }
 }
 
 struct Team {
-    caller: Caller,
+    actor: Actor,
     root: Client,
     name: String,
     newest: NamespaceId,
-    keys: BTreeMap<String, Values>,
+    keys_per_area: u64,
+    writes: Writes,
     consumer: Consumer,
-}
-
-/// The values that one key may hold.
-#[derive(Debug, Default)]
-struct Values {
-    acknowledged: Option<String>,
-    /// The values of writes with an unknown outcome, which may still be applied at any time.
-    open: BTreeSet<String>,
 }
 
 /// These methods return `None` when the clients stop or the namespace's state is unknown.
 impl Team {
+    fn key(&mut self) -> String {
+        let area = self.actor.area();
+        format!("{area}r/{}", self.actor.dice.below(self.keys_per_area))
+    }
+
     async fn live(&mut self) -> Option<()> {
         let mut own = self.create(self.name.clone()).await?;
-        for _ in 0..self.caller.dice.between(3, 30) {
-            self.caller.turn().await.then_some(())?;
-            match self.caller.below(24) {
+        for _ in 0..self.actor.dice.between(3, 30) {
+            self.actor.turn().await.then_some(())?;
+            match self.actor.dice.below(24) {
                 0 => self.rename().await?,
                 1 => self.delete(&own, false).await?,
-                2 => drop(
-                    self.root.in_namespace(own.namespace_id()).split_at(self.caller.key('r')).await,
-                ),
+                2 => drop(self.root.in_namespace(own.namespace_id()).split_at(self.key()).await),
                 3 => own = self.replace(&own).await?,
                 4..8 => self.watch(&own).await,
                 8..14 => self.read(&own).await,
@@ -81,8 +85,8 @@ impl Team {
 
     /// Creates an empty namespace, whose keys are the ones that are checked from now on.
     async fn create(&mut self, name: String) -> Option<Client> {
-        let quotas = QuotaChange::default().weight(self.caller.dice.between(1, 3) as u32);
-        let quotas = if self.caller.chance(1, 2) {
+        let quotas = QuotaChange::default().weight(self.actor.dice.between(1, 3) as u32);
+        let quotas = if self.actor.dice.chance(1, 2) {
             quotas.bytes(1 << 20).writes(30).reads(30)
         } else {
             quotas
@@ -90,19 +94,21 @@ impl Team {
         self.change(NamespaceChange::Create { name: name.clone(), quotas }).await?;
         let own = self.look_up(&name).await?;
         if std::mem::replace(&mut self.newest, own.namespace_id()) >= own.namespace_id() {
-            self.caller.violated(format!("namespaces: {name} gets the id {} again", self.newest));
+            self.actor
+                .world
+                .violated(format!("namespaces: {name} gets the id {} again", self.newest));
         }
-        self.keys.clear();
+        self.writes = Writes::default();
         Some(own)
     }
 
     async fn look_up(&mut self, name: &str) -> Option<Client> {
         loop {
-            match self.caller.client.namespace(name).await {
+            match self.actor.client.namespace(name).await {
                 Ok(own) => return Some(own),
                 Err(error) => self.note(&error),
             }
-            self.caller.turn().await.then_some(())?;
+            self.actor.turn().await.then_some(())?;
         }
     }
 
@@ -110,7 +116,7 @@ impl Team {
     /// one with it.
     async fn replace(&mut self, old: &Client) -> Option<Client> {
         let name = self.name.clone();
-        let with = format!("draft-{}", self.caller.value());
+        let with = format!("draft-{}", self.actor.value());
         let draft = self.create(with.clone()).await?;
         self.write(&draft).await;
         let is_confirmed =
@@ -118,7 +124,7 @@ impl Team {
         self.check_refused(old, is_confirmed).await;
         let new = self.look_up(&name).await?;
         if new.namespace_id() != draft.namespace_id() {
-            self.caller.violated(format!(
+            self.actor.world.violated(format!(
                 "namespaces: {name} is {} after its replacement",
                 new.namespace_id()
             ));
@@ -126,7 +132,7 @@ impl Team {
         self.watch(&new).await;
         let purge =
             NamespaceChange::Delete { name: format!("replaced-{}", old.namespace_id()), now: true };
-        if self.caller.shared.plan.kinds.contains(&Kind::ClockJump) {
+        if self.actor.world.setting().has_clock_jumps {
             // The replaced namespace is kept for a day by the wall clock, so it may already have
             // been purged if a clock has jumped.
             self.root.change_namespace(purge).await.ok()?;
@@ -138,13 +144,13 @@ impl Team {
 
     /// Lets the watch consumer catch up, and checks its copy of the namespace.
     async fn watch(&mut self, own: &Client) {
-        if self.caller.chance(1, 3) {
+        if self.actor.dice.chance(1, 3) {
             self.consumer.pause();
         }
-        match self.consumer.catch_up(&self.caller.shared, own).await {
-            Ok(true) => self.check("the watched copy", &self.consumer.rows),
+        match self.consumer.catch_up(&*self.actor.world, own).await {
+            Ok(true) => self.check(COPIES, &self.consumer.rows),
             Ok(false) => {}
-            Err(why) => self.caller.violated(format!("namespaces: {}: {why}", self.name)),
+            Err(why) => self.actor.world.violated(format!("namespaces: {}: {why}", self.name)),
         }
     }
 
@@ -153,21 +159,17 @@ impl Team {
     async fn check_refused(&mut self, own: &Client, is_confirmed: bool) {
         // A node that has just joined, or whose disk was wiped or rolled back, may serve the
         // namespace without having been asked to confirm the change.
-        let plan = &self.caller.shared.plan;
-        let keeps_nodes = plan.spares == 0
-            && !plan.kinds.contains(&Kind::Wipe)
-            && !plan.kinds.contains(&Kind::OldCopy);
-        if !is_confirmed || !keeps_nodes {
+        if !is_confirmed || !self.actor.world.setting().keeps_nodes {
             return;
         }
         if own.get("a/r/0").await.is_ok() {
-            self.caller.violated(format!(
+            self.actor.world.violated(format!(
                 "namespaces: {} is read after all nodes have confirmed its deletion",
                 self.name
             ));
         }
-        if let Err(why) = self.consumer.check_ended(&self.caller.shared, own.namespace_id()).await {
-            self.caller.violated(format!("namespaces: {}: {why}", self.name));
+        if let Err(why) = self.consumer.check_ended(&*self.actor.world, own.namespace_id()).await {
+            self.actor.world.violated(format!("namespaces: {}: {why}", self.name));
         }
     }
 
@@ -178,16 +180,19 @@ impl Team {
         loop {
             match self.root.change_namespace(change.clone()).await {
                 Ok(changed) => return Some(changed.unconfirmed.is_empty()),
-                Err(error) if error.kind() == ErrorKind::Ambiguous => return None,
+                Err(error) if matches!(error.kind(), ErrorKind::Ambiguous | ErrorKind::Storage) => {
+                    return None;
+                }
                 Err(error)
                     if self.may_have_expired(&change)
                         && error.to_string().contains("there is no namespace") =>
                 {
                     return None;
                 }
-                Err(error) => self.note(&error),
+                Err(error) if error.is_retryable() => {}
+                Err(error) => self.report(&error),
             }
-            self.caller.turn().await.then_some(())?;
+            self.actor.turn().await.then_some(())?;
         }
     }
 
@@ -195,11 +200,11 @@ impl Team {
     /// clock has jumped.
     fn may_have_expired(&self, change: &NamespaceChange) -> bool {
         matches!(change, NamespaceChange::Undelete { .. })
-            && self.caller.shared.plan.kinds.contains(&Kind::ClockJump)
+            && self.actor.world.setting().has_clock_jumps
     }
 
     async fn rename(&mut self) -> Option<()> {
-        let to = format!("team-{}", self.caller.value());
+        let to = format!("team-{}", self.actor.value());
         self.change(NamespaceChange::Rename {
             name: self.name.clone(),
             to: to.clone(),
@@ -224,25 +229,23 @@ impl Team {
     }
 
     async fn write(&mut self, own: &Client) {
-        let keys = [self.caller.key('r'), self.caller.key('r')];
-        let value = self.caller.value();
+        let keys = [self.key(), self.key()];
+        let value = self.actor.value();
         let written = own
             .write(
                 keys.iter()
                     .fold(WriteBatch::new(), |batch, key| batch.put(key.clone(), value.clone())),
             )
             .await;
-        for key in keys {
-            let values = self.keys.entry(key).or_default();
-            match &written {
-                Ok(_) => values.acknowledged = Some(value.clone()),
-                Err(error) if matches!(error.kind(), ErrorKind::Ambiguous | ErrorKind::Session) => {
-                    values.open.insert(value.clone());
+        match written {
+            Ok(_) => self.writes.acknowledge(keys, &value),
+            Err(error) => {
+                if error.may_have_applied() {
+                    self.writes.leave_open(keys, value);
                 }
-                Err(_) => {}
+                self.note(&error);
             }
         }
-        written.inspect_err(|error| self.note(error)).ok();
     }
 
     async fn read(&mut self, own: &Client) {
@@ -250,26 +253,16 @@ impl Team {
             Ok(rows) => rows,
             Err(error) => return self.note(&error),
         };
-        self.check("a scan", &rows.iter().map(|row| (text(&row.key), text(&row.value))).collect());
+        self.check(SCANS, &rows.iter().map(|row| (text(&row.key), text(&row.value))).collect());
     }
 
-    /// Checks that each key has a value that the writes so far could have produced.
-    fn check(&self, what: &str, found: &BTreeMap<String, String>) {
-        let fits = |key: &String| {
-            let value = found.get(key);
-            let may_hold = |may: &Values| {
-                value == may.acknowledged.as_ref()
-                    || value.is_some_and(|value| may.open.contains(value))
-            };
-            self.keys.get(key).is_some_and(may_hold)
-        };
-        if let Some(key) = found.keys().chain(self.keys.keys()).find(|key| !fits(key)) {
-            let found = found.get(key);
-            let may = self.keys.get(key);
-            self.caller.violated(format!(
-                "namespaces: {key} of {} is {found:?} in {what}, and may be {may:?}",
-                self.name
-            ));
+    /// Checks the rows of the namespace, and counts them as one of `what`.
+    fn check(&self, what: &'static str, found: &BTreeMap<String, String>) {
+        self.actor.world.count(what, 1);
+        if let Some(why) = self.writes.contradicted_by(found) {
+            self.actor
+                .world
+                .violated(format!("namespaces: {}, among the {what}: {why}", self.name));
         }
     }
 
@@ -277,7 +270,11 @@ impl Team {
     fn note(&self, error: &Error) {
         use ErrorKind::{Denied, Internal, Invalid, NoNamespace, QuotaExceeded};
         if matches!(error.kind(), Invalid | Internal | Denied | NoNamespace | QuotaExceeded) {
-            self.caller.violated(format!("namespaces: the caller of {} gets: {error}", self.name));
+            self.report(error);
         }
+    }
+
+    fn report(&self, error: &Error) {
+        self.actor.world.violated(format!("namespaces: the caller of {} gets: {error}", self.name));
     }
 }

@@ -11,9 +11,10 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use kontiki::{Node, NodeBuilder};
 use kontiki_client::{Client, ScanOptions};
+use kontiki_scenarios::World as _;
 use kontiki_tests::program;
 use kontiki_types::lease::Lifetime;
-use kontiki_types::pinned::{Call, Freshness, Op, Query, Range};
+use kontiki_types::pinned::{Call, Freshness, NO_LEASE, Op, Query, Range};
 use kontiki_types::{Bytes, Error, ErrorKind, KeyRange, NamespaceId, ReadLevel, Version};
 use serde::Deserialize;
 use tokio::process::Command;
@@ -90,14 +91,14 @@ impl Job {
     async fn run(&mut self) -> Result<(), String> {
         let mut number = 0;
         let mut has_compared_increment = false;
-        while !(has_compared_increment && self.case.stops()) {
+        while !(has_compared_increment && self.case.is_stopping()) {
             if number == 0 {
                 remove(&self.folder)?;
             }
             let is_made = self.back_up_and_compare(number).await?;
             has_compared_increment |= is_made && number > 0;
             number = if is_made { (number + 1) % CHAIN_MAX } else { 0 };
-            if !self.case.stops() {
+            if !self.case.is_stopping() {
                 sleep(Duration::from_millis(self.dice.between(RESTS_MS.0, RESTS_MS.1))).await;
             }
         }
@@ -117,7 +118,7 @@ impl Job {
 
     /// Makes and verifies backup `number` of the chain. Returns whether the backup could be made.
     async fn back_up_and_compare(&mut self, number: u64) -> Result<bool, String> {
-        let key = format!("{}b/before", self.dice.pick(&self.case.letters));
+        let key = format!("{}b/before", self.dice.pick(&self.case.order.load.letters()));
         let acknowledged = loop {
             match self.client.put(key.clone(), number.to_string()).await {
                 Ok(version) => break version,
@@ -316,7 +317,7 @@ async fn rows(client: &Client, revision: Option<i64>, version: Version) -> Resul
         let page = answer
             .into_page()
             .map_err(|_| Error::new(ErrorKind::Version, "the revision is compacted"))?;
-        let rows = page.pairs.into_iter().map(|pair| {
+        let rows = page.pairs.into_iter().filter(|pair| pair.lease == NO_LEASE).map(|pair| {
             (pair.key, (format!("{:?}, put {} times", pair.value, pair.version).into(), false))
         });
         return Ok(rows.collect());

@@ -1,17 +1,19 @@
 //! etcd clients. They use etcd's gRPC API on any node, and switch to another node after an error or
 //! at random.
 
-pub(crate) mod judge;
+pub mod judge;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::mpsc;
 use hyper_util::rt::TokioIo;
-use kontiki_client::{Credentials, Dial as _};
+use kontiki_client::{Credentials, Dial};
+use kontiki_etcd::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_etcd::pb::etcdserverpb::watch_request::RequestUnion;
 use kontiki_etcd::pb::etcdserverpb::{self as pb, request_op::Request};
-use kontiki_types::Bytes;
-use kontiki_workload::Caller as _;
+use kontiki_etcd::pb::mvccpb::KeyValue;
+use kontiki_types::{Bytes, Error};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::client::Grpc;
@@ -20,11 +22,11 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use self::judge::{Told, Watched};
-use super::{CALL_TIMEOUT, Caller, Phase};
-use crate::env::SimulatedDial;
+use crate::{Actor, CALL_TIMEOUT};
 
-/// The port of the etcd front ends.
-pub(crate) const PORT: u16 = 2379;
+/// The name of the count of compare-and-swaps that succeeded.
+pub const SWAPS: &str = "swaps through etcd's API";
+
 /// The number of keys. Each key is a single digit.
 const KEYS: u64 = 8;
 /// A watcher that has received nothing for this long requests a progress notification. After three
@@ -41,65 +43,77 @@ fn revision(header: Option<pb::ResponseHeader>) -> i64 {
 
 /// A caller with its connection.
 struct Etcd {
-    caller: Caller,
+    actor: Actor,
     grpc: Grpc<Channel>,
 }
 
-fn connect(caller: &mut Caller) -> Grpc<Channel> {
-    let addr = format!("{}:{PORT}", caller.dice.pick(&caller.shared.plan.node_names()));
-    let worker = caller
-        .shared
-        .credentials
-        .as_ref()
-        .map(|all| Credentials { token: Some(all.worker.clone()), ..Default::default() });
-    let guard =
-        worker.map(|worker| SimulatedDial.guard(worker).expect("invariant: the token is valid"));
-    Grpc::new(Endpoint::from_static("http://node").connect_with_connector_lazy(tower::service_fn(
-        move |_| {
-            let addr = addr.clone();
-            let guard = guard.clone();
-            async move {
-                let io = SimulatedDial.dial(addr.clone()).await?;
-                Ok::<_, std::io::Error>(TokioIo::new(if let Some(guard) = guard {
-                    guard.connect(io, &addr).await?
-                } else {
-                    io
-                }))
-            }
-        },
-    )))
+async fn connect(actor: &mut Actor) -> Grpc<Channel> {
+    Grpc::new(actor.world.etcd(&mut actor.dice).await)
+}
+
+/// Returns a gRPC channel that connects to `addr` on its first call.
+///
+/// # Errors
+/// If TLS cannot be set up with the credentials.
+pub fn channel(
+    dial: Arc<dyn Dial>,
+    credentials: Option<Credentials>,
+    addr: String,
+) -> Result<Channel, Error> {
+    let guard = credentials.map(|credentials| dial.guard(credentials)).transpose()?;
+    let connector = tower::service_fn(move |_| {
+        let dial = Arc::clone(&dial);
+        let addr = addr.clone();
+        let guard = guard.clone();
+        async move {
+            let io = dial.dial(addr.clone()).await?;
+            let io = if let Some(guard) = guard { guard.connect(io, &addr).await? } else { io };
+            Ok::<_, std::io::Error>(TokioIo::new(io))
+        }
+    });
+    Ok(Endpoint::from_static("http://node").connect_with_connector_lazy(connector))
 }
 
 /// Writes, reads and compacts until the clients stop.
-pub(super) async fn write(mut caller: Caller) {
-    let mut etcd = Etcd { grpc: connect(&mut caller), caller };
-    while etcd.caller.turn().await {
-        let done = match etcd.caller.below(20) {
-            0 => etcd.compact().await,
-            1..3 => etcd.delete().await,
-            3..8 => etcd.read().await,
+pub async fn write(mut actor: Actor) {
+    let mut etcd = Etcd { grpc: connect(&mut actor).await, actor };
+    while etcd.actor.turn().await {
+        let done = match etcd.actor.dice.below(20) {
+            0 if etcd.actor.world.setting().compacts_etcd => etcd.compact().await,
+            0..3 => etcd.delete().await,
+            3..8 => etcd.read().await.map(drop),
             8 => etcd.lease().await,
             _ => etcd.put(0).await,
         };
-        if done.is_none() || etcd.caller.chance(1, 30) {
-            etcd.grpc = connect(&mut etcd.caller);
+        if done.is_none() || etcd.actor.dice.chance(1, 30) {
+            etcd.grpc = connect(&mut etcd.actor).await;
         }
     }
     // This final put must eventually succeed, or the run fails.
     while etcd.put(0).await.is_none() {
-        etcd.caller.breathe().await;
-        etcd.grpc = connect(&mut etcd.caller);
+        etcd.actor.breathe().await;
+        etcd.grpc = connect(&mut etcd.actor).await;
+    }
+}
+
+/// Replaces the value of one key by compare-and-swap, until the clients stop.
+pub async fn swap(mut actor: Actor) {
+    let mut etcd = Etcd { grpc: connect(&mut actor).await, actor };
+    while etcd.actor.turn().await {
+        if etcd.swap().await.is_none() || etcd.actor.dice.chance(1, 30) {
+            etcd.grpc = connect(&mut etcd.actor).await;
+        }
     }
 }
 
 /// Watches until the clients stop, and all acknowledged changes have been seen.
-pub(super) async fn watch(mut caller: Caller) {
-    let mut etcd = Etcd { grpc: connect(&mut caller), caller };
-    while etcd.caller.turn().await || etcd.caller.shared.ledger().etcd.lacks_events() {
+pub async fn watch(mut actor: Actor) {
+    let mut etcd = Etcd { grpc: connect(&mut actor).await, actor };
+    while etcd.actor.turn().await || etcd.actor.world.seen().etcd.lacks_events() {
         if etcd.watch().await.is_none() {
-            etcd.caller.breathe().await;
+            etcd.actor.breathe().await;
         }
-        etcd.grpc = connect(&mut etcd.caller);
+        etcd.grpc = connect(&mut etcd.actor).await;
     }
 }
 
@@ -113,7 +127,7 @@ impl Etcd {
             _ => is_of_transport,
         };
         if !is_expected {
-            self.caller.violated(format!("etcd: {what} gets {status}"));
+            self.actor.world.violated(format!("etcd: {what} gets {status}"));
         }
     }
 
@@ -132,18 +146,18 @@ impl Etcd {
     }
 
     fn range(&mut self) -> (Bytes, Bytes) {
-        let start = self.caller.below(KEYS);
-        (digit(start), digit(self.caller.dice.between(start + 1, KEYS)))
+        let start = self.actor.dice.below(KEYS);
+        (digit(start), digit(self.actor.dice.between(start + 1, KEYS)))
     }
 
     /// Puts up to three keys in descending order, to check that events follow the order of the
     /// operations.
     async fn put(&mut self, lease: i64) -> Option<()> {
-        let first = self.caller.below(KEYS - 2);
-        let count = self.caller.dice.between(1, 3);
+        let first = self.actor.dice.below(KEYS - 2);
+        let count = self.actor.dice.between(1, 3);
         let pairs: Vec<_> = (first..first + count)
             .rev()
-            .map(|key| (digit(key), Bytes::from(self.caller.value())))
+            .map(|key| (digit(key), Bytes::from(self.actor.value())))
             .collect();
         let put = |(key, value)| pb::RequestOp {
             request: Some(Request::RequestPut(pb::PutRequest {
@@ -158,7 +172,32 @@ impl Etcd {
             ..Default::default()
         };
         let answer: pb::TxnResponse = self.call("KV/Txn", txn).await?;
-        self.caller.shared.ledger().etcd.acknowledged.push((revision(answer.header), pairs));
+        self.actor.world.seen().etcd.acknowledged.push((revision(answer.header), pairs));
+        Some(())
+    }
+
+    async fn swap(&mut self) -> Option<()> {
+        let key = digit(0);
+        let pairs = self.read().await?;
+        let modified =
+            pairs.iter().find(|pair| pair.key == key).map_or(0, |pair| pair.mod_revision);
+        let compare = pb::Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key: key.clone(),
+            range_end: Bytes::new(),
+            target_union: Some(TargetUnion::ModRevision(modified)),
+        };
+
+        let value = Bytes::from(self.actor.value());
+        let put = pb::PutRequest { key: key.clone(), value: value.clone(), ..Default::default() };
+        let put = pb::RequestOp { request: Some(Request::RequestPut(put)) };
+        let txn = pb::TxnRequest { compare: vec![compare], success: vec![put], failure: vec![] };
+        let answer: pb::TxnResponse = self.call("KV/Txn", txn).await?;
+        if answer.succeeded {
+            self.actor.world.count(SWAPS, 1);
+            self.actor.world.seen().etcd.swapped(key, value, modified, revision(answer.header));
+        }
         Some(())
     }
 
@@ -169,9 +208,9 @@ impl Etcd {
             .await?;
         let pairs: Vec<_> =
             answer.prev_kvs.into_iter().map(|pair| (pair.key, Bytes::new())).collect();
-        self.caller
-            .shared
-            .ledger()
+        self.actor
+            .world
+            .seen()
             .etcd
             .acknowledged
             .extend((!pairs.is_empty()).then_some((revision(answer.header), pairs)));
@@ -183,7 +222,7 @@ impl Etcd {
         let pb::LeaseGrantResponse { id, .. } =
             self.call("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 2, id: 0 }).await?;
         self.put(id).await?;
-        if self.caller.chance(1, 2) {
+        if self.actor.dice.chance(1, 2) {
             self.call::<_, pb::LeaseRevokeResponse>(
                 "Lease/LeaseRevoke",
                 pb::LeaseRevokeRequest { id },
@@ -193,9 +232,9 @@ impl Etcd {
         Some(())
     }
 
-    async fn read(&mut self) -> Option<()> {
-        let serializable = self.caller.chance(1, 3);
-        let newest = self.caller.shared.ledger().etcd.newest();
+    async fn read(&mut self) -> Option<Vec<KeyValue>> {
+        let serializable = self.actor.dice.chance(1, 3);
+        let newest = self.actor.world.seen().etcd.newest();
         let all = pb::RangeRequest {
             key: digit(0),
             range_end: digit(KEYS),
@@ -204,20 +243,20 @@ impl Etcd {
         };
         let pb::RangeResponse { header, kvs, .. } = self.call("KV/Range", all).await?;
         if !serializable && revision(header) < newest {
-            self.caller.violated(format!(
+            self.actor.world.violated(format!(
                 "etcd: a range is read at {}, after {newest} was acknowledged",
                 revision(header)
             ));
         }
-        self.caller.shared.ledger().etcd.reads.push((revision(header), kvs));
-        Some(())
+        self.actor.world.seen().etcd.reads.push((revision(header), kvs.clone()));
+        Some(kvs)
     }
 
     /// Requests an etcd compaction, but only up to a revision whose events the checker has already
     /// seen.
     async fn compact(&mut self) -> Option<()> {
-        let behind = self.caller.below(40).cast_signed();
-        let revision = self.caller.shared.ledger().etcd.will_compact(behind);
+        let behind = self.actor.dice.below(40).cast_signed();
+        let revision = self.actor.world.seen().etcd.will_compact(behind);
         self.call::<_, pb::CompactionResponse>(
             "KV/Compact",
             pb::CompactionRequest { revision, physical: false },
@@ -233,14 +272,14 @@ impl Etcd {
         let ask = |request| {
             requests.unbounded_send(pb::WatchRequest { request_union: Some(request) }).ok()
         };
-        let known = self.caller.shared.ledger().etcd.known();
+        let known = self.actor.world.seen().etcd.known();
         let mut places = Vec::new();
-        for number in 0..self.caller.dice.between(1, 4) {
+        for number in 0..self.actor.dice.between(1, 4) {
             let (key, range_end) = if number == 0 { (digit(0), digit(KEYS)) } else { self.range() };
-            let other = [0, known + 5, known - self.caller.below(60).cast_signed()];
+            let other = [0, known + 5, known - self.actor.dice.below(60).cast_signed()];
             let start_revision =
-                if number == 0 { known + 1 } else { *self.caller.dice.pick(&other) }.max(0);
-            let all = &mut self.caller.shared.ledger().etcd.watches;
+                if number == 0 { known + 1 } else { *self.actor.dice.pick(&other) }.max(0);
+            let all = &mut self.actor.world.seen().etcd.watches;
             places.push(all.len());
             all.push(Watched {
                 keys: key.clone()..range_end.clone(),
@@ -278,10 +317,10 @@ impl Etcd {
             opened.inspect_err(|status| self.failed("a watch", status)).ok()?.into_inner();
         let mut quiet = 0;
 
-        for _ in 0..self.caller.dice.between(5, 200) {
+        for _ in 0..self.actor.dice.between(5, 200) {
             let Ok(response) = timeout(QUIET, responses.message()).await else {
                 quiet += 1;
-                (quiet < 3 && !self.caller.shared.is(Phase::Stopping)).then_some(())?;
+                (quiet < 3 && !self.actor.world.is_stopping()).then_some(())?;
                 ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}))?;
                 continue;
             };
@@ -302,7 +341,7 @@ impl Etcd {
             };
             concerned
                 .iter()
-                .for_each(|place| self.caller.shared.ledger().etcd.tell(*place, told.clone()));
+                .for_each(|place| self.actor.world.seen().etcd.tell(*place, told.clone()));
         }
 
         Some(())
