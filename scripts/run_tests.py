@@ -2,8 +2,8 @@
 """Runs the tests of all test programs side by side, each in a process of its own.
 
 tests/tiers.txt divides the tests into tiers, and a call runs one of them. Most tests wait for timers, so several can share a
-processor; tests/schedule.txt names those that cannot. nextest could do most of this, but Debian 12 does not package it, so every
-newcomer would have to compile it first.
+processor; tests/schedule.txt names those that cannot. nextest could keep that schedule, but it runs neither doc tests nor the
+Python suite, and does not come with Rust. `make test` would still need this runner.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ FIRST_TIER_PHASES = [[list(THIRDS)]]
 # What each tier leaves to the others.
 LEFT_OUT = {
     "first": """\
-These were the core tests, in the unoptimised build. Left out, for `make test-all`: the unit tests above Raft, most of the command
-line, and the suites of the API, backups, stored formats, the Python client, etcd's API, security, recipes, the manual's examples,
-the simulator's seeds and chaos. That includes every test that needs root or an idle machine.""",
+These were the core tests. Left out, for `make test-all`: the unit tests above Raft, most of the command line, and the suites of
+the API, backups, stored formats, the Python client, etcd's API, security, recipes, the manual's examples, the simulator's seeds
+and chaos. That includes every test that needs root or an idle machine.""",
     "second": "Left out, for `make drill`: new seeds, upgrades, other programs, long runs, and repetitions of what has run here.",
 }
 
@@ -190,12 +190,12 @@ def first_match(test: Test, rules: list[tuple[str, str]], default: str) -> tuple
     return next(matching, (default, sys.maxsize))
 
 
-def tests_of(tier: str) -> list[Test]:
-    """Builds the tests of a tier and returns them. The tier `all` is every test, in the optimised build."""
+def tests_of(tier: str, optimised: bool) -> list[Test]:
+    """Builds the tests of a tier and returns them. The tier `all` is every test. Only the first has an unoptimised build."""
     tiers = read_rules(TIERS, ["first", "second", "check", "version"])
     schedule = read_rules(SCHEDULE, THIRDS)
 
-    if tier == "first":
+    if tier == "first" and not optimised:
         own_rules = [rule for rule in tiers if rule[0] == "first"]
         tests = discover(first_tier_build({pattern.partition("::")[0] for _, pattern in own_rules}))
         check_rules(TIERS, own_rules, tests)
@@ -211,7 +211,7 @@ def tests_of(tier: str) -> list[Test]:
         test.kind, test.rank = first_match(test, schedule, "waiting")
         # The second tier would leave such a test to the first, and it would run in neither.
         if tier == test.tier == "first" and test.is_ignored:
-            sys.exit(f"{TIERS}: {test.name} is ignored in the unoptimised build; move it to the second tier")
+            sys.exit(f"{TIERS}: {test.name} is ignored in this build; move it to the second tier")
     return sorted((test for test in tests if tier in (test.tier, "all") and not test.is_ignored), key=lambda test: test.name)
 
 
@@ -314,11 +314,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("words", nargs="*", help="run only the tests whose names contain one of these")
     parser.add_argument("--tier", choices=["first", "second", "version", "all"], default="all", help="see tests/tiers.txt")
+    parser.add_argument("--optimised", action="store_true", help="run the first tier in the build of the other tiers")
     parser.add_argument("--show", action="store_true", help="also print the output of tests that pass")
     parser.add_argument("--list", action="store_true", help="print each test with its tier and class, and run none")
     args = parser.parse_args()
 
-    tests = tests_of(args.tier)
+    tests = tests_of(args.tier, args.optimised)
     if args.words:
         tests = [test for test in tests if any(word in test.name for word in args.words)]
     if not tests:
